@@ -132,8 +132,8 @@ fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five mi
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
 
-parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; 100 minutes)
-	for target in snappy write request_line messages wal index chunk template; do \
+parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; two hours)
+	for target in snappy write request_line messages wal index chunk column shard template; do \
 		./fuzz/run $$target -max_total_time=600 -timeout=20 -print_final_stats=1 || exit 1; done
 
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)

@@ -59,23 +59,25 @@ fn main() -> Result<()> {
 
 fn compare(thanos: &Path, history: impl Fn(usize, i64) -> History) -> Result<()> {
     let narthex = narthex_binary()?;
-    let ours = |history: History, rounds| median(history, &narthex, &["--data.dir=work"], rounds);
-    let (cpu, memory) = ours(history(1000, 15_000), ROUNDS)?;
     let flags = ["--data-dir=work", &format!("--http-address=127.0.0.1:{}", free_port()?)];
     let (peer_cpu, peer_memory) = median(history(1000, 15_000), thanos, &flags, ROUNDS)?;
     println!("1,000 series x 30 days at 15 s, median of {ROUNDS}");
-    println!("  Narthex {cpu:6.2} CPU-s {memory:5.0} MiB\n  Thanos  {peer_cpu:6.2} CPU-s {peer_memory:5.0} MiB");
-    println!(
-        "  ratio   {:6.2} (target 0.33) {:.2} (target 0.5)",
-        cpu / peer_cpu,
-        memory / peer_memory
-    );
-    for (name, series, interval) in [("series", 10_000, 15_000), ("scrape rate", 1000, 1500)] {
-        let (cpu, larger) = ours(history(series, interval), 1)?;
+    println!("Thanos: {peer_cpu:.2} CPU-s, {peer_memory:.0} MiB");
+    for format in ["columnar", "thanos"] {
+        let flags = ["--data.dir=work", "--compact.block-format", format];
+        let (cpu, memory) = median(history(1000, 15_000), &narthex, &flags, ROUNDS)?;
         println!(
-            "10x the {name}: {cpu:.2} CPU-s, {larger:.0} MiB, {:.2}x the memory (target 1.5)",
-            larger / memory
+            "Narthex, {format} format: {cpu:.2} CPU-s ({:.2}x), {memory:.0} MiB ({:.2}x)",
+            cpu / peer_cpu,
+            memory / peer_memory
         );
+        for (name, series, interval) in [("series", 10_000, 15_000), ("scrape rate", 1000, 1500)] {
+            let (cpu, larger) = median(history(series, interval), &narthex, &flags, 1)?;
+            println!(
+                "  10x the {name}: {cpu:.2} CPU-s, {larger:.0} MiB, {:.2}x the memory",
+                larger / memory
+            );
+        }
     }
     Ok(())
 }

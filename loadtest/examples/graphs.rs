@@ -1,10 +1,13 @@
 //! The CPU time of long graphs over 1,000 series, beside VictoriaMetrics on the same samples (`make graphs`).
+//!
+//! With directories of Prometheus blocks as arguments, it compares only the bytes that their samples take.
 #![expect(clippy::disallowed_methods, reason = "a benchmark uses real time and files")]
 
 #[path = "../tests/suite/history.rs"]
 mod history;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use futures::executor::block_on;
 use history::History;
 use loadtest::{
     harness::{
@@ -15,7 +18,12 @@ use loadtest::{
     },
     workload::wire::Protocol,
 };
-use model::sample::{FloatSample, SampleBuffer};
+use model::{
+    label::Labels,
+    sample::{FloatSample, SampleBuffer},
+    select::{Select as _, SelectRequest},
+    time::TimeRange,
+};
 use proto::remote_write::encode::{Points, V1Encoder};
 use std::{
     collections::BTreeSet,
@@ -26,7 +34,7 @@ use std::{
     time::Duration,
 };
 use storage::{
-    block::{BlockMeta, BlockWriter},
+    block::{Block, BlockFormat, BlockMeta, BlockWriter},
     chunk::encode_samples,
     disk::Disk,
     downsample::downsample,
@@ -85,19 +93,33 @@ fn write_hourly(history: &History, bucket: &Path) -> Result<()> {
     Ok(())
 }
 
-fn victoria_metrics(history: &History, dir: &Path) -> Result<Server> {
+type Floats = (Labels, Vec<(i64, f64)>);
+
+fn series_of(history: &History) -> impl Iterator<Item = Floats> {
+    let scrapes = 0..history.hours * HOUR / history.interval_ms;
+    (0..history.series).map(move |number| {
+        (
+            history.labels(number),
+            scrapes.clone().map(|scrape| history.sample(number, scrape)).collect(),
+        )
+    })
+}
+
+fn victoria_metrics(series: impl Iterator<Item = Floats>, dir: &Path) -> Result<Server> {
     let mut launch = Launch::victoria_metrics(dir)?
         .with("-retentionPeriod=100y")
         .with("-search.disableCache");
     launch.binary = newer_peer("victoria-metrics").unwrap_or(launch.binary);
     let server = launch.start()?;
     let mut probe = server.probe();
-    for number in 0..history.series {
-        let samples = (0..history.hours * HOUR / history.interval_ms).map(|scrape| history.sample(number, scrape));
-        let floats: Vec<_> = samples.map(|(at, value)| FloatSample { at, value, start: 0 }).collect();
+    for (labels, samples) in series {
+        let floats: Vec<_> = samples
+            .into_iter()
+            .map(|(at, value)| FloatSample { at, value, start: 0 })
+            .collect();
         let (mut encoder, floats) = (V1Encoder::default(), &floats[..]);
         encoder.series(
-            history.labels(number).iter(),
+            labels.iter(),
             Points {
                 floats,
                 ..Points::default()
@@ -158,54 +180,172 @@ fn measure(name: &str, server: &Server, history: &History, step_hours: i64, leve
     Ok((total, sum))
 }
 
+fn flag(bucket: &Path) -> String {
+    format!("--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}")
+}
+
+fn narthex(bucket: &Path, words: &[&str]) -> Result<()> {
+    let work = tempfile::tempdir()?;
+    let output = Command::new(narthex_binary()?)
+        .args(words)
+        .arg(flag(bucket))
+        .current_dir(&work)
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+/// Compacts a bucket, and prints its bytes per raw sample. Returns the number of those samples.
+fn compact(name: &str, bucket: &Path, format: BlockFormat) -> Result<f64> {
+    narthex(
+        bucket,
+        &[
+            "compact",
+            "--consistency-delay=0s",
+            "--delete-delay=0s",
+            "--compact.block-format",
+            format.name(),
+        ],
+    )?;
+    let (mut bytes, mut samples) = ([0.0; 2], 0.0);
+    for entry in std::fs::read_dir(bucket)? {
+        let path = entry?.path();
+        if path.join("meta.json").exists() {
+            let meta = BlockMeta::read(&Disk, &path)?;
+            bytes[usize::from(meta.resolution() > 0)] += size_of_tree(&path)?;
+            samples += if meta.resolution() == 0 {
+                meta.stats.num_samples as f64
+            } else {
+                0.0
+            };
+        }
+    }
+    let [raw, windows] = bytes.map(|bytes| bytes / samples);
+    println!(
+        "{name}, {}: {raw:.3} bytes per sample, and {windows:.3} for 5m and 1h",
+        format.name()
+    );
+    Ok(samples)
+}
+
+fn size_of_tree(path: &Path) -> Result<f64> {
+    match path.is_dir() {
+        true => std::fs::read_dir(path)?.map(|entry| size_of_tree(&entry?.path())).sum(),
+        false => Ok(path.metadata()?.len() as f64),
+    }
+}
+
+/// Stops VictoriaMetrics and prints the size of its samples and index, without its caches.
+fn print_peer_size(name: &str, peer: Server, dir: &Path, samples: f64) -> Result<()> {
+    peer.terminate(Duration::from_secs(60))?;
+    let parts = ["data/data", "data/indexdb"].map(|part| dir.join(part));
+    let bytes: Result<f64> = parts
+        .iter()
+        .filter(|part| part.exists())
+        .map(|part| size_of_tree(part))
+        .sum();
+    println!("{name}, VictoriaMetrics: {:.3} bytes per sample", bytes? / samples);
+    Ok(())
+}
+
+fn compare_sizes(blocks: &Path) -> Result<()> {
+    let (bucket, dir, name) = (tempfile::tempdir()?, tempfile::tempdir()?, blocks.to_string_lossy());
+    narthex(
+        bucket.path(),
+        &["tools", "bucket", "upload-blocks", "--label=set=real", "--path", &name],
+    )?;
+    compact(&name, bucket.path(), BlockFormat::Thanos)?;
+    let (samples, mut all) = (
+        compact(&name, bucket.path(), BlockFormat::Columnar)?,
+        Vec::<Floats>::new(),
+    );
+    for entry in std::fs::read_dir(blocks)? {
+        let block = Block::open(&Disk, &entry?.path())?;
+        let mut set = block_on(block.select(SelectRequest::new(Vec::new(), TimeRange::ALL)))?;
+        while let Some(batch) = block_on(set.next()) {
+            for series in batch? {
+                let mut read = SampleBuffer::default();
+                series.samples.read(TimeRange::ALL, &mut read)?;
+                all.push((series.labels, read.timestamps.into_iter().zip(read.values).collect()));
+            }
+        }
+    }
+    print_peer_size(
+        &name,
+        victoria_metrics(all.into_iter(), dir.path())?,
+        dir.path(),
+        samples,
+    )
+}
+
+/// Counts the range requests of a one-day graph of 200 neighbouring series, on a server that has read no samples.
+fn cold_requests(server: &Server) -> Result<u64> {
+    let count = || {
+        let metrics = server.api().get("/metrics")?.text();
+        let line = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("narthex_storage_gateway_fetches_total "));
+        anyhow::Ok(line.context("the metric of bucket reads")?.parse::<u64>()?)
+    };
+    let (before, start) = (count()?, MONTH.start + 60 * HOUR);
+    let graph = server.api().range(
+        r#"temperature{instance=~"host-[12].."}"#,
+        start,
+        start + 24 * HOUR,
+        60_000,
+    )?;
+    ensure!(graph.series.len() == 200);
+    Ok(count()? - before)
+}
+
 fn main() -> Result<()> {
+    if std::env::args().len() > 1 {
+        return std::env::args()
+            .skip(1)
+            .try_for_each(|blocks| compare_sizes(&std::path::absolute(blocks)?));
+    }
     let dirs = tempfile::tempdir()?;
     let dir = |name: &str| std::fs::create_dir(dirs.path().join(name)).map(|()| dirs.path().join(name));
     let (month, uneven, year) = (dir("month-bucket")?, dir("uneven-bucket")?, dir("year-bucket")?);
-    let flag = |bucket: &Path| format!("--objstore.config={{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}");
-    let (in_month, in_uneven, in_year) = (flag(&month), flag(&uneven), flag(&year));
     MONTH.write(&month)?;
     MONTH.write_late(&uneven, jitter)?;
-    for (bucket, work) in [(&in_month, "compact"), (&in_uneven, "compact-uneven")] {
-        let mut compact = Command::new(narthex_binary()?);
-        compact.args(["compact", bucket, "--consistency-delay=0s", "--delete-delay=0s"]);
-        let output = compact.current_dir(dir(work)?).output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
     write_hourly(&YEAR, &year)?;
-    let start = |name, bucket: &str| {
-        let mut launch = Launch::narthex(&dir(name)?)?
-            .with(bucket)
-            .with("--query-range.cache-bytes=0")
-            .with("--query-range.split-interval=0s");
-        launch.arguments.insert(0, "query".to_owned());
-        let server = launch.start()?;
-        wait_until_idle(&server).map(|()| server)
-    };
-
-    let peer = measure(
-        "VictoriaMetrics, 30 days",
-        &victoria_metrics(&MONTH, &dir("peer")?)?,
-        &MONTH,
-        1,
-        "",
-    )?;
-    let server = start("month", &in_month)?;
-    let raw = measure("raw, 30 days", &server, &MONTH, 1, "0s")?;
-    let late = measure("raw, 30 days, uneven", &start("uneven", &in_uneven)?, &MONTH, 1, "0s")?;
-    let auto = measure("auto (5m), 30 days", &server, &MONTH, 1, "auto")?;
-    let hourly = measure("auto (1h), one year", &start("year", &in_year)?, &YEAR, 12, "auto")?;
-    for ours in [raw, late, auto] {
-        ensure!(
-            (ours.1 / peer.1 - 1.0).abs() < 0.01,
-            "results differ: {} and {}",
-            ours.1,
-            peer.1
-        );
+    let peer_dir = dir("peer")?;
+    let peer_server = victoria_metrics(series_of(&MONTH), &peer_dir)?;
+    let peer = measure("VictoriaMetrics, 30 days", &peer_server, &MONTH, 1, "")?;
+    let samples = MONTH.series as i64 * MONTH.hours * HOUR / MONTH.interval_ms;
+    print_peer_size("30 days", peer_server, &peer_dir, samples as f64)?;
+    for format in [BlockFormat::Thanos, BlockFormat::Columnar] {
+        compact("30 days", &month, format)?;
+        compact("30 days, uneven", &uneven, format)?;
+        narthex(&year, &["tools", "bucket", "convert", "--to", format.name()])?;
+        let start = |name, bucket: &Path| {
+            let mut launch = Launch::narthex(&dir(&format!("{name}-{}", format.name()))?)?
+                .with(&flag(bucket))
+                .with("--query-range.cache-bytes=0")
+                .with("--query-range.split-interval=0s");
+            launch.arguments.insert(0, "query".to_owned());
+            let server = launch.start()?;
+            wait_until_idle(&server).map(|()| server)
+        };
+        let server = start("month", &month)?;
+        println!("cold one-day graph: {} requests", cold_requests(&server)?);
+        let raw = measure("raw, 30 days", &server, &MONTH, 1, "0s")?;
+        let late = measure("raw, 30 days, uneven", &start("uneven", &uneven)?, &MONTH, 1, "0s")?;
+        let auto = measure("auto (5m), 30 days", &server, &MONTH, 1, "auto")?;
+        let hourly = measure("auto (1h), one year", &start("year", &year)?, &YEAR, 12, "auto")?;
+        for ours in [raw, late, auto] {
+            ensure!(
+                (ours.1 / peer.1 - 1.0).abs() < 0.01,
+                "results differ: {} and {}",
+                ours.1,
+                peer.1
+            );
+        }
+        println!("raw / VictoriaMetrics:  {:.2}", raw.0 / peer.0);
+        println!("uneven / even:          {:.2}", late.0 / raw.0);
+        println!("auto / VictoriaMetrics: {:.2}", auto.0 / peer.0);
+        println!("one year / 30 days:     {:.2}", hourly.0 / auto.0);
     }
-    println!("raw / VictoriaMetrics:  {:.2} (target 1)", raw.0 / peer.0);
-    println!("uneven / even:          {:.2} (target 1.3)", late.0 / raw.0);
-    println!("auto / VictoriaMetrics: {:.2} (target 0.25)", auto.0 / peer.0);
-    println!("one year / 30 days:     {:.2} (target 2)", hourly.0 / auto.0);
     Ok(())
 }

@@ -107,6 +107,11 @@ impl<'a> Cursor<'a> {
         None
     }
 
+    /// Reads a uvarint that must not exceed `max`.
+    pub(crate) fn count(&mut self, max: usize) -> Option<usize> {
+        usize::try_from(self.uvarint()?).ok().filter(|count| *count <= max)
+    }
+
     /// Reads a zigzag-encoded signed varint.
     #[inline]
     pub fn varint(&mut self) -> Option<i64> {

@@ -1,7 +1,7 @@
 //! Sample storage in files and buckets: chunk codecs, the index, blocks, the store gateway and the compactor.
 //!
-//! Block contents are byte-compatible with Prometheus, and the bucket layout with Thanos; docs/block-format.md
-//! describes both. Modules are listed in reading order, and each imports only from those above it.
+//! Blocks of the default format are byte-compatible with Prometheus, and the bucket layout with Thanos; see
+//! docs/block-format.md. Modules are listed in reading order, and each imports only from those above it.
 
 pub mod disk;
 pub mod file;
@@ -10,6 +10,7 @@ pub mod merge;
 pub mod chunk;
 mod sink;
 pub mod index;
+mod columnar;
 pub mod block;
 pub mod prometheus;
 pub mod bucket;

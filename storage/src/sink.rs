@@ -27,12 +27,17 @@ pub(crate) struct Sink {
 impl Sink {
     /// Creates the file, which must not exist.
     pub(crate) fn create(fs: &dyn Fs, path: &Path) -> io::Result<Self> {
-        Ok(Self {
-            file: Paced::new(fs.create(path)?),
+        fs.create(path).map(Self::over)
+    }
+
+    /// Appends to `file`. Positions count from its present end.
+    pub(crate) fn over(file: Box<dyn File>) -> Self {
+        Self {
+            file: Paced::new(file),
             // Grow the buffer on demand, since most files are small.
             buffer: Vec::new(),
             flushed: 0,
-        })
+        }
     }
 
     /// Returns the offset of the next byte written.

@@ -5,7 +5,7 @@ mod file;
 mod store;
 mod tenancy;
 mod values;
-mod compact;
+pub(crate) mod compact;
 mod otlp;
 mod pushgateway;
 mod traces;

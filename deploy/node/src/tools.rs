@@ -10,6 +10,7 @@ pub mod ring;
 pub(crate) mod rules;
 pub(crate) mod compact;
 pub(crate) mod manual;
+mod convert;
 mod rewrite;
 mod transfer;
 pub(crate) mod backup;

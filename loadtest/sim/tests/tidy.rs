@@ -70,7 +70,11 @@ const RESTRICTED: &[(&str, &[&str], &str)] = &[
         &["proto", "loadtest"],
         "only proto (and the load generator) knows compression",
     ),
-    ("zstd", &["proto"], "only proto knows compression"),
+    (
+        "zstd",
+        &["proto", "storage"],
+        "only the wire and block formats know compression",
+    ),
     ("flate2", &["proto"], "only proto knows compression"),
     (
         "object_store",

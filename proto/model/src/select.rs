@@ -149,6 +149,12 @@ pub trait Samples: Send + Sync {
         self.chunks().map(|chunks| chunks.iter().for_each(visit))
     }
 
+    /// Like [`Self::for_each_chunk`], for callers that only measure or hash the chunks. These may be in an encoding that
+    /// is private to the source, which saves converting them.
+    fn for_each_stored_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        self.for_each_chunk(visit)
+    }
+
     /// Returns the only sample if it is a float that needs no decoding, which saves instant queries a buffer per
     /// series. After `None`, use [`Self::read`].
     fn lone_float(&self) -> Option<(Timestamp, f64)> {

@@ -223,7 +223,7 @@ impl Probe {
                 cost.bytes += labels.text_len() as u64;
                 cost.resolution_ms = cost.resolution_ms.max(samples.resolution());
                 // Ignore a damaged chunk here; the evaluation reports it.
-                let _ = samples.for_each_chunk(&mut |chunk| cost.bytes += chunk.data.len() as u64);
+                let _ = samples.for_each_stored_chunk(&mut |chunk| cost.bytes += chunk.data.len() as u64);
             }
         });
     }

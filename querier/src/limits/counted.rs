@@ -177,7 +177,7 @@ impl CountedSet {
             Measure::Bytes => {
                 for series in batch {
                     self.count += series.labels.text_len() as u64;
-                    (series.samples).for_each_chunk(&mut |chunk| self.count += chunk.data.len() as u64)?;
+                    (series.samples).for_each_stored_chunk(&mut |chunk| self.count += chunk.data.len() as u64)?;
                 }
             }
         }

@@ -5,7 +5,11 @@
 //! repository.
 #![expect(clippy::disallowed_methods, reason = "a test that reads recorded answers")]
 
+#[path = "../../../storage/tests/suite/golden/convert.rs"]
+mod convert;
+
 use crate::common::api::Status;
+use convert::Columnar;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use model::{
@@ -146,11 +150,16 @@ impl Clock for AfterRecording {
     }
 }
 
-async fn router(golden: &Path, bucket: &str, scratch: &Path) -> Option<axum::Router> {
+async fn router(golden: &Path, bucket: (&str, Columnar), scratch: &Path) -> Option<axum::Router> {
     router_with(golden, bucket, scratch, QuerierSettings::default()).await
 }
 
-async fn router_with(golden: &Path, bucket: &str, scratch: &Path, querier: QuerierSettings) -> Option<axum::Router> {
+async fn router_with(
+    golden: &Path,
+    (bucket, columnar): (&str, Columnar),
+    scratch: &Path,
+    querier: QuerierSettings,
+) -> Option<axum::Router> {
     let archive = golden.join(format!("{bucket}.tar.xz"));
     match Command::new("tar")
         .arg("xJf")
@@ -177,6 +186,7 @@ async fn router_with(golden: &Path, bucket: &str, scratch: &Path, querier: Queri
     settings.deletion_marks_delay = Duration::ZERO;
     let mut registry = Registry::default();
     let store = Arc::new(LocalFileSystem::new_with_prefix(scratch.join(bucket)).unwrap());
+    columnar.apply(&env, store.clone(), scratch).await;
     let gateway = Gateway::new(env.clone(), store, settings, &mut registry);
     gateway.sync().await.unwrap();
     let fanout = Arc::new(Fanout::new(vec![("bucket".to_owned(), Arc::new(gateway))]));
@@ -292,7 +302,7 @@ async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampl
         use_start_timestamps: true,
         ..QuerierSettings::default()
     };
-    let Some(router) = router_with(&golden, "compacted", scratch.path(), settings).await else {
+    let Some(router) = router_with(&golden, ("compacted", Columnar::None), scratch.path(), settings).await else {
         return;
     };
     let run = async |function: &str, resolution: &str| {
@@ -323,9 +333,10 @@ async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
     let read = |name: &str| -> Value { serde_json::from_slice(&std::fs::read(golden.join(name)).unwrap()).unwrap() };
     let recorded = read("queries.json");
     let mut faults = Vec::new();
-    for bucket in ["raw", "compacted", "vertical"] {
+    let cases = Columnar::CASES.map(|columnar| ["raw", "compacted", "vertical"].map(|bucket| (bucket, columnar)));
+    for (bucket, columnar) in cases.concat() {
         let scratch = tempfile::tempdir().unwrap();
-        let Some(router) = router(&golden, bucket, scratch.path()).await else {
+        let Some(router) = router(&golden, (bucket, columnar), scratch.path()).await else {
             return;
         };
         let (mut equal, mut kept, mut total) = (0, 0, 0);
@@ -365,7 +376,9 @@ async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
                     kept += 1;
                     eprintln!("kept: {bucket}/{name}: {difference} ({reason})");
                 }
-                (Some(difference), None) => faults.push(format!("{bucket}/{name}: {difference}")),
+                (Some(difference), None) => {
+                    faults.push(format!("{bucket}/{name}, {columnar:?} columnar: {difference}"))
+                }
             }
         }
         eprintln!("{bucket}: {total} asked, {equal} equal, {kept} differ on purpose");

@@ -8,6 +8,14 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
+/// The start of a columnar block's `meta.json`. The CRC32C of all later lines follows, in hex.
+const CHECKSUM_PREFIX: &str = "{\n\t\"checksum\": \"";
+
+/// The first two lines of a `meta.json` that continues with `rest`.
+fn checksum_lines(rest: &[u8]) -> String {
+    format!("{CHECKSUM_PREFIX}{:08x}\",\n", crc32c::crc32c(rest))
+}
+
 /// A block's metadata, as stored in `meta.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -24,7 +32,7 @@ pub struct BlockMeta {
     /// Compaction history.
     #[serde(default)]
     pub compaction: Compaction,
-    /// Format version, always 1.
+    /// Format version: 1, or 2 for a columnar block.
     pub version: u32,
     /// The `thanos` section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -214,9 +222,18 @@ impl BlockMeta {
 
     /// Parses and validates `meta.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self, String> {
-        let meta: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-        if meta.version != 1 {
-            return Err(format!("version {} is not supported, only version 1 is", meta.version));
+        let mut meta: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        if bytes.starts_with(CHECKSUM_PREFIX.as_bytes()) {
+            let rest = bytes.get(checksum_lines(&[]).len()..).unwrap_or_default();
+            if !bytes.starts_with(checksum_lines(rest).as_bytes()) {
+                return Err("it fails its checksum; after editing it, remove the key \"checksum\"".to_owned());
+            }
+        }
+        match meta.version {
+            1 => {}
+            2 if meta.shards().is_empty() => return Err("version 2 needs a list of shards".to_owned()),
+            2 => drop(meta.unknown.remove("checksum")),
+            other => return Err(format!("version {other} is not supported, only versions 1 and 2 are")),
         }
         if meta.min_time > meta.max_time {
             return Err(format!("minTime {} is after maxTime {}", meta.min_time, meta.max_time));
@@ -232,7 +249,10 @@ impl BlockMeta {
         // Writing to memory cannot fail, and all keys of the maps are strings.
         self.serialize(&mut serializer)
             .expect("a block description can always be written");
-        bytes
+        match bytes.strip_prefix(b"{\n").filter(|_| self.version == 2) {
+            Some(rest) => [checksum_lines(rest).as_bytes(), rest].concat(),
+            None => bytes,
+        }
     }
 }
 

@@ -9,10 +9,12 @@
 //!     meta.json        written last: a directory without it is not a block
 //! ```
 //!
-//! The head writes blocks with [`BlockWriter`]; queries read them through [`Block`].
+//! The head writes blocks with [`BlockWriter`]; queries read them through [`Block`]. The compactor can also write
+//! columnar blocks, which have other files in place of the index and the chunks.
 
 mod meta;
 mod segment;
+mod format;
 mod tombstones;
 pub mod extras;
 mod writer;
@@ -20,6 +22,8 @@ mod open;
 mod select;
 mod read_extras;
 
+pub use format::BlockFormat;
+pub(crate) use format::{is_index_file, is_samples_file};
 pub use meta::{
     BlockFile, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,
 };

@@ -1,7 +1,8 @@
 //! An open local block, with its index and chunks memory-mapped and its metadata and tombstones loaded.
 
 use super::{
-    BlockMeta, CHUNKS_DIR, ChunkFrame, FrameError, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones, TombstonesError,
+    BlockFormat, BlockMeta, CHUNKS_DIR, ChunkFrame, FrameError, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
+    TombstonesError,
     extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
     read_frame,
     segment::{check_header, is_segment_name, segment_name},
@@ -92,11 +93,26 @@ pub(super) struct Inner {
     damaged: AtomicBool,
 }
 
+impl BlockMeta {
+    /// Reads the `meta.json` of the local block in `dir`, which may have any format.
+    pub fn read(fs: &dyn Fs, dir: &Path) -> Result<Self, BlockError> {
+        let path = dir.join(META_FILE);
+        Self::from_json(&fs.read(&path)?).map_err(|reason| BlockError::Meta { path, reason })
+    }
+}
+
 impl Block {
     /// Opens the block in the folder `dir`.
     pub fn open(fs: &dyn Fs, dir: &Path) -> Result<Self, BlockError> {
-        let path = dir.join(META_FILE);
-        let meta = BlockMeta::from_json(&fs.read(&path)?).map_err(|reason| BlockError::Meta { path, reason })?;
+        let meta = BlockMeta::read(fs, dir)?;
+        if meta.format() != BlockFormat::Thanos {
+            let reason =
+                "a columnar block is served only from a bucket; use `narthex tools bucket upload-blocks`".to_owned();
+            return Err(BlockError::Meta {
+                path: dir.join(META_FILE),
+                reason,
+            });
+        }
         let path = dir.join(INDEX_FILE);
         let index = Index::open(fs.map_what_is_there(&path)?).map_err(|error| BlockError::Index { path, error })?;
         let segments = open_segments(fs, &dir.join(CHUNKS_DIR))?;

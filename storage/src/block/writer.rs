@@ -1,13 +1,14 @@
 //! Writes a block, series by series in label order, into a temporary directory that is renamed once it is durable.
 
 use super::{
-    BlockFile, BlockMeta, BlockStats, CHUNKS_DIR, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
+    BlockFile, BlockFormat, BlockMeta, BlockStats, CHUNKS_DIR, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
     extras::{self, EXEMPLARS_FILE, METADATA_FILE, PageWriter},
     meta::IndexSizes,
     segment::{SEGMENT_BYTES_MAX, SegmentWriter, segment_name},
 };
 use crate::{
-    chunk::{self, ChunkError, is_histogram},
+    chunk::{self, ChunkError, column::chunk_count, is_histogram},
+    columnar,
     index::{ChunkRef, IndexStats, IndexWriteError, IndexWriter},
     sink::Durability,
 };
@@ -100,6 +101,8 @@ pub struct BlockWriter {
     meta: BlockMeta,
     /// The index and segment writers; `None` once the block has been completed.
     parts: Option<Parts>,
+    /// The writer of a columnar block, in place of `parts`.
+    columns: Option<Box<columnar::Writer>>,
     refs: Vec<ChunkRef>,
     /// The exemplars and metadata files, once they have content.
     extras: BTreeMap<&'static str, PageWriter>,
@@ -131,6 +134,48 @@ impl BlockWriter {
         symbols: impl IntoIterator<Item = S>,
         segment_bytes_max: u64,
     ) -> Result<Self, BlockWriteError> {
+        let (ulid, mut writer) = (meta.ulid, Self::empty(fs, folder, meta)?);
+        let chunks = writer.temporary.join(CHUNKS_DIR);
+        writer
+            .fs
+            .create_dir(&chunks)
+            .map_err(|error| BlockWriteError::Io { ulid, error })?;
+        let index = IndexWriter::create(&*writer.fs, &writer.temporary.join(INDEX_FILE), symbols);
+        let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
+        writer.parts = Some(Parts {
+            index,
+            segments: SegmentWriter::new(&chunks, segment_bytes_max),
+        });
+        Ok(writer)
+    }
+
+    /// Starts a columnar block with at most `shard_series` series in a shard. It takes series by [`Self::add_series`].
+    pub(crate) fn columnar(
+        fs: Arc<dyn Fs>,
+        folder: &Path,
+        meta: BlockMeta,
+        shard_series: usize,
+    ) -> Result<Self, BlockWriteError> {
+        let (ulid, mut writer) = (meta.ulid, Self::empty(Arc::clone(&fs), folder, meta)?);
+        let columns = columnar::Writer::create(fs, &writer.temporary, writer.meta.range(), shard_series);
+        writer.columns = Some(Box::new(columns.map_err(|error| BlockWriteError::Io { ulid, error })?));
+        writer.meta.set_format(BlockFormat::Columnar);
+        Ok(writer)
+    }
+
+    /// Moves the shards of the columnar block in `dir` to the end of this one.
+    pub(crate) fn adopt(&mut self, dir: &Path, meta: &BlockMeta) -> io::Result<()> {
+        let columns = self.columns.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        let (stats, added) = (&mut self.meta.stats, &meta.stats);
+        stats.num_series += added.num_series;
+        stats.num_chunks += added.num_chunks;
+        stats.num_samples += added.num_samples;
+        stats.num_float_samples += added.num_float_samples;
+        stats.num_histogram_samples += added.num_histogram_samples;
+        columns.adopt(dir, meta.shards())
+    }
+
+    fn empty(fs: Arc<dyn Fs>, folder: &Path, mut meta: BlockMeta) -> Result<Self, BlockWriteError> {
         let ulid = meta.ulid;
         let temporary = folder.join(format!("{ulid}{CREATION_SUFFIX}"));
         let io = |error| BlockWriteError::Io { ulid, error };
@@ -140,25 +185,17 @@ impl BlockWriter {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io(error)),
         }
-        let chunks = temporary.join(CHUNKS_DIR);
-        fs.create_dir(&chunks).map_err(io)?;
-        let mut writer = Self {
+        meta.stats = BlockStats::default();
+        Ok(Self {
             fs,
             folder: folder.to_owned(),
             temporary,
             meta,
             parts: None,
+            columns: None,
             refs: Vec::new(),
             extras: BTreeMap::new(),
-        };
-        let index = IndexWriter::create(&*writer.fs, &writer.temporary.join(INDEX_FILE), symbols);
-        let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
-        writer.parts = Some(Parts {
-            index,
-            segments: SegmentWriter::new(&chunks, segment_bytes_max),
-        });
-        writer.meta.stats = BlockStats::default();
-        Ok(writer)
+        })
     }
 
     /// Reserves memory for `series` series with `labels` labels in total, to avoid over-allocation while growing.
@@ -171,6 +208,17 @@ impl BlockWriter {
     /// Adds a series. Series must be sorted by labels; chunks must be sorted, disjoint and within the block's time
     /// range. A series without chunks is skipped. After an error, drop the writer: the block cannot be completed.
     pub fn add_series(&mut self, labels: &Labels, chunks: &[Chunk]) -> Result<(), BlockWriteError> {
+        if let Some(columns) = self.columns.as_mut().filter(|_| !chunks.is_empty()) {
+            let ulid = self.meta.ulid;
+            for chunk in chunks {
+                count_samples(&mut self.meta, chunk, || labels.clone())?;
+                self.meta.stats.num_chunks += chunk_count(chunk) as u64;
+            }
+            self.meta.stats.num_series += 1;
+            return columns
+                .add(labels, chunks)
+                .map_err(|error| BlockWriteError::Io { ulid, error });
+        }
         let summed = chunks
             .iter()
             .map(|chunk| (chunk, chunk::checksum(chunk.encoding, &chunk.data)));
@@ -234,29 +282,10 @@ impl BlockWriter {
         let Some(parts) = &mut self.parts else { return Ok(()) };
         self.refs.clear();
         for (chunk, sum) in chunks {
-            if chunk.min_time < self.meta.min_time || chunk.max_time >= self.meta.max_time {
-                let (labels, min_time, max_time) = (labels(&parts.index), chunk.min_time, chunk.max_time);
-                return Err(BlockWriteError::OutsideSpan {
-                    ulid,
-                    labels,
-                    min_time,
-                    max_time,
-                });
-            }
-            let count = chunk::sample_count(chunk.encoding, &chunk.data).map_err(|error| BlockWriteError::Chunk {
-                ulid,
-                labels: labels(&parts.index),
-                error,
-            })?;
+            count_samples(&mut self.meta, chunk, || labels(&parts.index))?;
             let reference = parts.segments.write(&*self.fs, chunk, sum);
             self.refs
                 .push(reference.map_err(|error| BlockWriteError::Io { ulid, error })?);
-            let stats = &mut self.meta.stats;
-            stats.num_samples += u64::from(count);
-            match is_histogram(chunk.encoding) {
-                true => stats.num_histogram_samples += u64::from(count),
-                false => stats.num_float_samples += u64::from(count),
-            }
         }
         Ok(())
     }
@@ -307,22 +336,14 @@ impl BlockWriter {
     fn complete(&mut self, durability: Durability) -> Result<bool, BlockWriteError> {
         let ulid = self.meta.ulid;
         let io = |error| BlockWriteError::Io { ulid, error };
-        let Some(Parts { index, segments }) = self.parts.take() else {
-            return Ok(false);
-        };
         if self.meta.stats.num_series == 0 {
             return Ok(false);
         }
-        // Sync files before their directories, so that a durable entry always has durable content.
-        let (segment_sizes, chunk_max_size) = segments.finish(durability).map_err(io)?;
-        if durability == Durability::Now {
-            self.fs.sync_dir(&self.temporary.join(CHUNKS_DIR)).map_err(io)?;
+        match (self.parts.take(), self.columns.take()) {
+            (Some(parts), _) => self.complete_parts(parts, durability)?,
+            (_, Some(columns)) => self.complete_columns(*columns, durability).map_err(io)?,
+            (None, None) => return Ok(false),
         }
-        let index = index.complete(durability);
-        let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
-        let tombstones = self.temporary.join(TOMBSTONES_FILE);
-        write_file(&*self.fs, &tombstones, &Tombstones::default().write(), durability).map_err(io)?;
-        self.record_files(&segment_sizes, chunk_max_size, index);
         for (name, file) in std::mem::take(&mut self.extras) {
             let size_bytes = file.finish(durability).map_err(io)?;
             if let Some(thanos) = &mut self.meta.thanos {
@@ -340,6 +361,48 @@ impl BlockWriter {
             self.fs.sync_dir(&self.temporary).map_err(io)?;
         }
         Ok(true)
+    }
+
+    fn complete_parts(
+        &mut self,
+        Parts { index, segments }: Parts,
+        durability: Durability,
+    ) -> Result<(), BlockWriteError> {
+        let ulid = self.meta.ulid;
+        let io = |error| BlockWriteError::Io { ulid, error };
+        // Sync files before their directories, so that a durable entry always has durable content.
+        let (segment_sizes, chunk_max_size) = segments.finish(durability).map_err(io)?;
+        if durability == Durability::Now {
+            self.fs.sync_dir(&self.temporary.join(CHUNKS_DIR)).map_err(io)?;
+        }
+        let index = index.complete(durability);
+        let index = index.map_err(|error| BlockWriteError::Index { ulid, error })?;
+        let tombstones = self.temporary.join(TOMBSTONES_FILE);
+        write_file(&*self.fs, &tombstones, &Tombstones::default().write(), durability).map_err(io)?;
+        self.record_files(&segment_sizes, chunk_max_size, index);
+        Ok(())
+    }
+
+    fn complete_columns(&mut self, columns: columnar::Writer, durability: Durability) -> io::Result<()> {
+        self.meta.set_shards(&columns.finish()?);
+        let file = |rel_path, size_bytes| BlockFile {
+            rel_path,
+            size_bytes,
+            hash: None,
+        };
+        let mut files = vec![file(META_FILE.to_owned(), 0)];
+        for name in self.meta.shard_files() {
+            let size = self.fs.size(&self.temporary.join(&name))?;
+            files.push(file(name, size));
+        }
+        files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
+        if let Some(thanos) = &mut self.meta.thanos {
+            (thanos.files, thanos.segment_files, thanos.index_stats) = (files, Vec::new(), IndexSizes::default());
+        }
+        match durability {
+            Durability::Now => sync_tree(&*self.fs, &self.temporary),
+            Durability::Later => Ok(()),
+        }
     }
 
     /// Fills in the file list and index stats of the `thanos` section.
@@ -366,11 +429,38 @@ impl BlockWriter {
     }
 }
 
+/// Checks that a chunk belongs in the block, and adds its samples to the block's statistics.
+#[inline(always)]
+fn count_samples(meta: &mut BlockMeta, chunk: &Chunk, labels: impl Fn() -> Labels) -> Result<(), BlockWriteError> {
+    let ulid = meta.ulid;
+    if chunk.min_time < meta.min_time || chunk.max_time >= meta.max_time {
+        let (labels, min_time, max_time) = (labels(), chunk.min_time, chunk.max_time);
+        return Err(BlockWriteError::OutsideSpan {
+            ulid,
+            labels,
+            min_time,
+            max_time,
+        });
+    }
+    let count = chunk::sample_count(chunk.encoding, &chunk.data).map_err(|error| BlockWriteError::Chunk {
+        ulid,
+        labels: labels(),
+        error,
+    })?;
+    let stats = &mut meta.stats;
+    stats.num_samples += u64::from(count);
+    match is_histogram(chunk.encoding) {
+        true => stats.num_histogram_samples += u64::from(count),
+        false => stats.num_float_samples += u64::from(count),
+    }
+    Ok(())
+}
+
 impl Drop for BlockWriter {
     fn drop(&mut self) {
         if !self.temporary.as_os_str().is_empty() {
             // Close the files first. If removal fails, the next startup cleans up.
-            self.parts = None;
+            (self.parts, self.columns) = (None, None);
             self.extras.clear();
             let _ = self.fs.remove_dir(&self.temporary);
         }

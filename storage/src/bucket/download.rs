@@ -3,9 +3,9 @@
 use super::{BlockListing, BucketError, block_dir, block_object};
 use crate::{
     block::{
-        BlockMeta, CHUNKS_DIR, INDEX_FILE, META_FILE,
+        BlockMeta, CHUNKS_DIR, META_FILE,
         extras::{EXEMPLARS_FILE, METADATA_FILE},
-        is_segment_name,
+        is_index_file, is_samples_file,
     },
     disk::incremental_sync::Paced,
 };
@@ -52,7 +52,7 @@ pub async fn list_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockList
 /// Compares the objects of a block with the names and sizes in its `meta.json`. Returns one message per difference.
 pub fn check_files(files: &BTreeMap<String, u64>, meta: &BlockMeta) -> Vec<String> {
     let mut problems = Vec::new();
-    if !files.contains_key(INDEX_FILE) {
+    if !files.keys().any(|name| is_index_file(name)) {
         problems.push("the index is missing".to_owned());
     }
     let expected = meta.thanos.iter().flat_map(|thanos| &thanos.files);
@@ -76,8 +76,13 @@ pub async fn download_block(
 ) -> Result<(), DownloadError> {
     env.fs.create_dir(&dir.join(CHUNKS_DIR))?;
     for (name, size) in &listing.files {
-        let is_segment = matches!(name.split_once('/'), Some((CHUNKS_DIR, name)) if is_segment_name(name));
-        if is_segment || [INDEX_FILE, META_FILE, EXEMPLARS_FILE, METADATA_FILE].contains(&name.as_str()) {
+        if is_index_file(name)
+            || is_samples_file(name)
+            || [META_FILE, EXEMPLARS_FILE, METADATA_FILE].contains(&name.as_str())
+        {
+            if let Some((folder, _)) = name.split_once('/').filter(|(folder, _)| *folder != CHUNKS_DIR) {
+                env.fs.create_dir(&dir.join(folder))?;
+            }
             download(store, env, &block_object(listing.ulid, name), *size, &dir.join(name)).await?;
         }
     }

@@ -100,7 +100,11 @@ impl Manifest {
         if sum != crc32c::crc32c(json) {
             return Err("it fails its checksum".to_owned());
         }
-        serde_json::from_slice(json).map_err(|error| error.to_string())
+        let manifest: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        match manifest.blocks.iter().find(|block| block.meta.version > 2) {
+            Some(block) => Err(format!("block {} has an unknown format", block.meta.ulid)),
+            None => Ok(manifest),
+        }
     }
 }
 

@@ -2,7 +2,10 @@
 //! already uploaded.
 
 use super::{BucketError, LocalFile, StoredBytes, block_object};
-use crate::block::{Block, BlockError, BlockFile, BlockMeta, META_FILE};
+use crate::block::{
+    Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
+    extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
+};
 use bytes::Bytes;
 use model::{env::Fs, time::Timestamp};
 use object_store::{
@@ -59,15 +62,58 @@ pub enum UploadError {
     Bucket(#[from] BucketError),
 }
 
-/// Opens the block in `dir` and uploads it with [`upload_open_block`], resuming any earlier attempt.
+/// A local block of any format.
+struct Source {
+    meta: BlockMeta,
+    /// The path and content of each file except `meta.json`, in upload order.
+    files: Vec<(String, Bytes)>,
+}
+
+impl Source {
+    fn of(block: &Block) -> Result<Self, UploadError> {
+        match block.tombstones().is_empty() {
+            true => Ok(Self {
+                meta: block.meta().clone(),
+                files: block.files(),
+            }),
+            false => Err(UploadError::Deletions(block.meta().ulid)),
+        }
+    }
+
+    fn open(fs: &dyn Fs, dir: &Path) -> Result<Self, UploadError> {
+        let meta = BlockMeta::read(fs, dir)?;
+        if meta.format() == BlockFormat::Thanos {
+            return Self::of(&Block::open(fs, dir)?);
+        }
+        let extras = [EXEMPLARS_FILE, METADATA_FILE]
+            .into_iter()
+            .filter(|name| listed_size(&meta, name).is_some());
+        let mut files = Vec::new();
+        for name in meta.shard_files().into_iter().chain(extras.map(str::to_owned)) {
+            let bytes = Bytes::from_owner(fs.map(&dir.join(&name))?);
+            if listed_size(&meta, &name).is_some_and(|size| size != bytes.len() as u64) {
+                return Err(io::Error::other(format!("the size of {name} differs from that in {META_FILE}")).into());
+            }
+            files.push((name, bytes));
+        }
+        Ok(Self { meta, files })
+    }
+
+    fn labelled(mut self, labels: BTreeMap<String, String>, source: &str) -> Self {
+        let thanos = self.meta.thanos.get_or_insert_default();
+        (thanos.version, thanos.labels, thanos.source) = (1, labels, source.to_owned());
+        self
+    }
+}
+
+/// Uploads the block in `dir` like [`upload_open_block`], resuming any earlier attempt.
 pub async fn upload_block(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
     dir: &Path,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    let block = Block::open(fs, dir)?;
-    upload_open_block(store, fs, dir, &block, false, now).await
+    upload(store, fs, dir, Source::open(fs, dir)?, false, now).await
 }
 
 /// Uploads the open block stored in `dir`: chunks, then the index, then `meta.json`. `now` becomes the upload time.
@@ -83,15 +129,7 @@ pub async fn upload_open_block(
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    upload_with_meta(
-        store,
-        fs,
-        dir,
-        block,
-        meta_for_upload(block, block.meta().clone(), now)?,
-        is_new,
-    )
-    .await
+    upload(store, fs, dir, Source::of(block)?, is_new, now).await
 }
 
 /// Like [`upload_block`], but the block gets these external labels in the bucket. The local block is not changed.
@@ -114,8 +152,15 @@ pub async fn upload_block_as(
     source: &str,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    let block = Block::open(fs, dir)?;
-    upload_open_block_as(store, fs, dir, &block, (labels, source), false, now).await
+    upload(
+        store,
+        fs,
+        dir,
+        Source::open(fs, dir)?.labelled(labels, source),
+        false,
+        now,
+    )
+    .await
 }
 
 /// Like [`upload_open_block`], but the uploaded `meta.json` gets the external `labels` and names `source` as the
@@ -129,10 +174,7 @@ pub async fn upload_open_block_as(
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    let mut meta = block.meta().clone();
-    let thanos = meta.thanos.get_or_insert_default();
-    (thanos.version, thanos.labels, thanos.source) = (1, labels, source.to_owned());
-    upload_with_meta(store, fs, dir, block, meta_for_upload(block, meta, now)?, is_new).await
+    upload(store, fs, dir, Source::of(block)?.labelled(labels, source), is_new, now).await
 }
 
 /// Uploads the chunks and index of a new block. It stays invisible until the result is passed to [`publish_meta`].
@@ -142,9 +184,9 @@ pub(crate) async fn upload_data(
     dir: &Path,
     now: Timestamp,
 ) -> Result<BlockMeta, UploadError> {
-    let block = Block::open(fs, dir)?;
-    let mut uploaded = Uploaded::nothing(meta_for_upload(&block, block.meta().clone(), now)?);
-    uploaded.send_data(store, fs, dir, &block, true).await?;
+    let block = Source::open(fs, dir)?;
+    let mut uploaded = Uploaded::nothing(meta_for_upload(&block, now)?);
+    uploaded.send_data(store, fs, dir, block.files, true).await?;
     Ok(uploaded.meta)
 }
 
@@ -153,14 +195,15 @@ pub(crate) async fn publish_meta(store: &dyn ObjectStore, meta: &BlockMeta) -> R
     Uploaded::nothing(meta.clone()).send_meta(store).await
 }
 
-async fn upload_with_meta(
+async fn upload(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
     dir: &Path,
-    block: &Block,
-    meta: BlockMeta,
+    block: Source,
     is_new: bool,
+    now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
+    let meta = meta_for_upload(&block, now)?;
     let ulid = meta.ulid;
     // An existing `meta.json` means that an earlier upload completed.
     let present = match is_new {
@@ -173,7 +216,7 @@ async fn upload_with_meta(
         return Err(UploadError::Another(Box::new(present.clone())));
     }
     let mut uploaded = Uploaded::nothing(meta);
-    uploaded.send_data(store, fs, dir, block, is_new).await?;
+    uploaded.send_data(store, fs, dir, block.files, is_new).await?;
     // Writing `meta.json` makes the block visible, so it comes last.
     if let Some(meta) = present {
         uploaded.meta = meta;
@@ -184,11 +227,9 @@ async fn upload_with_meta(
     Ok(uploaded)
 }
 
-/// Returns `meta` with the file list and upload time filled in. Rejects blocks that cannot be uploaded.
-fn meta_for_upload(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result<BlockMeta, UploadError> {
-    if !block.tombstones().is_empty() {
-        return Err(UploadError::Deletions(meta.ulid));
-    }
+/// Returns the block's metadata with the file list and upload time filled in. Rejects blocks that cannot be uploaded.
+fn meta_for_upload(block: &Source, now: Timestamp) -> Result<BlockMeta, UploadError> {
+    let mut meta = block.meta.clone();
     let Some(thanos) = meta.thanos.as_mut().filter(|thanos| !thanos.labels.is_empty()) else {
         return Err(UploadError::NoLabels(meta.ulid));
     };
@@ -198,7 +239,7 @@ fn meta_for_upload(block: &Block, mut meta: BlockMeta, now: Timestamp) -> Result
         hash: None,
     };
     thanos.files = block
-        .files()
+        .files
         .iter()
         .map(|(path, bytes)| file(path, bytes.len() as u64))
         .collect();
@@ -230,10 +271,10 @@ impl Uploaded {
         store: &dyn ObjectStore,
         fs: &dyn Fs,
         dir: &Path,
-        block: &Block,
+        files: Vec<(String, Bytes)>,
         is_new: bool,
     ) -> Result<(), UploadError> {
-        for (rel_path, bytes) in block.files() {
+        for (rel_path, bytes) in files {
             let path = block_object(self.meta.ulid, &rel_path);
             if !is_new && size_in_bucket(store, &path).await? == Some(bytes.len() as u64) {
                 self.objects_present += 1;

@@ -3,7 +3,7 @@
 //! A sealed chunk is represented by its time span, length, sample count and stored CRC32C, so its data is not read. The
 //! digest is therefore the same in the head, in a local block and in the bucket.
 
-use super::{ENCODING_XOR, ENCODING_XOR2, checksum, sample_count};
+use super::{ENCODING_XOR, ENCODING_XOR2, checksum, column::ENCODING_COLUMN, sample_count};
 use model::{
     select::{Chunk, Contents, Samples, SelectError},
     time::{TimeRange, Timestamp},
@@ -37,7 +37,7 @@ impl Outline {
         Contents {
             digest: xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), key),
             bytes: u32::try_from(self.len + FRAMING_BYTES).unwrap_or(u32::MAX),
-            has_other_than_floats: !matches!(self.encoding, ENCODING_XOR | ENCODING_XOR2),
+            has_other_than_floats: !matches!(self.encoding, ENCODING_XOR | ENCODING_XOR2 | ENCODING_COLUMN),
         }
     }
 }
@@ -73,6 +73,6 @@ pub fn of_samples(samples: &dyn Samples, key: u64) -> Result<Contents, SelectErr
         return Ok(of_float(sample, key));
     }
     let mut contents = Contents::default();
-    samples.for_each_chunk(&mut |chunk| contents.add(of_chunk(chunk, key)))?;
+    samples.for_each_stored_chunk(&mut |chunk| contents.add(of_chunk(chunk, key)))?;
     Ok(contents)
 }

@@ -19,10 +19,13 @@ mod xor2;
 pub mod aggregate;
 pub mod windows;
 pub(crate) mod note;
+pub(crate) mod column;
+mod column_samples;
 pub mod digest;
 
 pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};
 pub(crate) use bits::{put_uvarint, put_varint};
+pub(crate) use column_samples::stored_samples;
 pub use histogram_writer::{HISTOGRAM_CHUNK_BYTES, HISTOGRAM_CHUNK_SAMPLES_MIN, HistogramChunk};
 pub use samples::{ChunkSamples, Chunks, decode_run};
 pub use trailer::StartRuns;
@@ -86,7 +89,7 @@ pub fn has_trailer(data: &[u8]) -> bool {
 
 #[inline(never)]
 fn decode_with_trailer(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
-    let Some((samples, runs)) = trailer::split(data) else {
+    let Some((samples, runs)) = trailer::split(data).filter(|_| encoding != column::ENCODING_COLUMN) else {
         return decode_samples(encoding, data, range, out);
     };
     let mut all = SampleBuffer::default();
@@ -102,6 +105,7 @@ fn decode_samples(encoding: u8, data: &[u8], range: TimeRange, out: &mut SampleB
         ENCODING_HISTOGRAM | ENCODING_FLOAT_HISTOGRAM | ENCODING_HISTOGRAM_START | ENCODING_FLOAT_HISTOGRAM_START => {
             histogram_reader::decode(encoding, data, range, out)
         }
+        column::ENCODING_COLUMN => column::decode(data, range, out),
         other => Err(ChunkError::Encoding(other)),
     }
 }

@@ -36,7 +36,7 @@ fn prefetch_chunk(chunk: &Chunk) {
 pub struct ChunkSamples {
     chunks: Chunks,
     /// Where the chunks came from, for errors.
-    origin: Arc<str>,
+    pub(super) origin: Arc<str>,
     /// Whether the chunks point into a mapped file, and so take no memory.
     is_mapped: bool,
 }

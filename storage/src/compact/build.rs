@@ -10,8 +10,9 @@ use super::{
     settings::Deduplication,
 };
 use crate::{
-    block::{BlockMeta, BlockWriter},
+    block::{BlockFormat, BlockMeta, BlockWriter},
     bucket::remove_intervals,
+    chunk::column::{expand_all, expand_verified},
     downsample::{Backfill, downsample, record_gaps},
     index::ChunkRef,
     merge::SeriesMerge,
@@ -37,14 +38,31 @@ const ENTRY_BYTES: usize = 64;
 /// Changes the labels of a series, or drops it by returning `None`.
 pub type Relabel = Arc<dyn Fn(&Labels) -> Option<Labels> + Send + Sync>;
 
+/// The part of a block that one [`Build`] writes.
+#[derive(Clone)]
+pub(super) enum Share {
+    Whole,
+    /// Only the series of one portion, given by its number and the number of portions.
+    Portion(usize, usize),
+    /// The whole block, with the series taken from these portions.
+    Join(Vec<LocalBlock>),
+}
+
 /// Everything needed to write a block.
+#[derive(Clone)]
 pub(super) struct Build {
     pub(super) fs: Arc<dyn Fs>,
     /// The parent directory of the new block, which is written to a subdirectory named by its ULID.
     pub(super) dir: PathBuf,
     /// The input blocks, all of the same resolution. They are downsampled if `meta` has a coarser one.
     pub(super) inputs: Vec<LocalBlock>,
+    /// The new block's metadata, which also decides its format.
     pub(super) meta: BlockMeta,
+    /// Whether only the format changes, so that `meta` already describes the samples.
+    pub(super) is_conversion: bool,
+    /// Maximum number of series in a shard of a columnar block.
+    pub(super) shard_series: usize,
+    pub(super) share: Share,
     pub(super) deduplication: Option<Deduplication>,
     pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
@@ -56,6 +74,7 @@ pub(super) struct Build {
 /// A series of one input whose chunks have not been read.
 struct Entry {
     input: usize,
+    id: u32,
     replica: Vec<String>,
     chunks: Vec<ChunkRef>,
     removed: Vec<TimeRange>,
@@ -80,6 +99,9 @@ impl Inexact {
         }
     }
 }
+
+/// The replica that an earlier merge of an input preferred.
+type Base = Option<Arc<[String]>>;
 
 /// The ids of the series of an input that are still to be read.
 type Ids = std::vec::IntoIter<u32>;
@@ -121,6 +143,10 @@ impl Build {
 
     fn verify(&self, meta: &BlockMeta) -> Result<(), CompactError> {
         let block = LocalBlock::unfiltered(self.dir.join(meta.ulid.to_string()), meta.clone());
+        if meta.format() == BlockFormat::Columnar {
+            // The writer has compared every column with its samples, and read every shard back.
+            return extras::verify(&*self.fs, &block);
+        }
         let (series, chunks) = read_all(&*self.fs, &block, |_| Ok(()))?;
         match (series, chunks) == (meta.stats.num_series, meta.stats.num_chunks) {
             true => Ok(()),
@@ -152,23 +178,17 @@ impl std::ops::Deref for Attempt<'_> {
 
 impl Attempt<'_> {
     /// Builds the new block's `meta.json`. Also returns, for each input, the replica that an earlier merge preferred.
-    fn describe(&self, inputs: &[Input<'_>]) -> (BlockMeta, Vec<Option<Arc<[String]>>>) {
+    fn describe(&self, inputs: &[Input<'_>]) -> Result<(BlockMeta, Vec<Base>), CompactError> {
+        if self.is_conversion {
+            return Ok((self.meta.clone(), vec![None; inputs.len()]));
+        }
         let (mut meta, mut history, mut bases) = (self.meta.clone(), self.history.clone(), Vec::new());
         for input in inputs {
-            let first = |name: &String| {
-                let own = || {
-                    input
-                        .index
-                        .label_values(name)
-                        .next()
-                        .filter(|_| !history.external.contains(name))
-                };
-                self.external_value(input.block, name)
-                    .or_else(own)
-                    .unwrap_or("")
-                    .to_owned()
+            let first = |name: &String| match history.external.contains(name) {
+                true => Ok(self.external_value(input.block, name).unwrap_or("").to_owned()),
+                false => input.first_value(name).map(Option::unwrap_or_default),
             };
-            let preferred = Vec::from_iter(self.replica_labels().iter().map(first));
+            let preferred = self.replica_labels().iter().map(first).collect::<Result<Vec<_>, _>>()?;
             if preferred.iter().any(|value| !value.is_empty()) {
                 history.extend(ReplicaHistory {
                     preferred,
@@ -182,7 +202,7 @@ impl Attempt<'_> {
         let metas = Vec::from_iter(self.inputs.iter().map(|block| &block.meta));
         Backfill::record(&metas, &mut meta);
         record_gaps(&metas, &mut meta);
-        (meta, bases)
+        Ok((meta, bases))
     }
 
     /// Returns the block's value of the replica label `name`, if that is an external label.
@@ -203,13 +223,24 @@ impl Attempt<'_> {
         let mut symbols = BTreeSet::new();
         let ids = inputs.iter().map(|input| self.prepare(input, &mut symbols));
         let mut ids = ids.collect::<Result<Vec<Ids>, _>>()?;
-        let (meta, bases) = self.describe(&inputs);
+        if let Share::Portion(portion, count) = self.share {
+            keep_portion(&inputs, &mut ids, portion, count)?;
+        }
+        let (meta, bases) = self.describe(&inputs)?;
         let preferred = ReplicaHistory::of(&meta).preferred;
         let shifts_counters = self
             .deduplication
             .as_ref()
             .is_some_and(|pairs| treats_counters(pairs.merge));
-        let mut writer = BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?;
+        let mut writer = match meta.format() {
+            BlockFormat::Thanos => BlockWriter::create(Arc::clone(&self.fs), &self.dir, meta, symbols)?,
+            BlockFormat::Columnar => BlockWriter::columnar(Arc::clone(&self.fs), &self.dir, meta, self.shard_series)?,
+        };
+        if let Share::Join(portions) = &self.share {
+            portions
+                .iter()
+                .try_for_each(|portion| writer.adopt(&portion.dir, &portion.meta))?;
+        }
         let relations = Relations {
             may_repeat: self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap(),
             related: self.related_inputs(),
@@ -232,17 +263,24 @@ impl Attempt<'_> {
                     |input: usize, last: &Labels| self.next(input, &views[input], &mut ids[input], Some(last));
                 let Some((labels, entries)) = merge.next(advance)? else {
                     let is_final = *learned == ReplicaHistory::default();
-                    if is_final {
+                    if is_final && !matches!(self.share, Share::Portion(..)) {
                         self.carry_extras(&mut writer)?;
                     }
                     let written = if is_final { writer.finish()? } else { None };
                     return Ok(written.inspect(|meta| inexact.log(meta.ulid)));
                 };
                 let mut parts = Vec::with_capacity(entries.len());
+                let may_overlap = self.deduplication.is_some() || (relations.may_repeat && entries.len() > 1);
                 for entry in entries {
                     let view = &mut views[entry.input];
                     let base = bases[entry.input].clone();
-                    parts.push(self.read_part(entry, base, view, &mut bytes)?);
+                    let mut part = self.read_part(entry, base, view, &mut bytes)?;
+                    if may_overlap && view.input.block.meta.format() == BlockFormat::Columnar {
+                        // Overlaps are resolved chunk by chunk, with the same result in either format.
+                        part.chunks =
+                            expand_all(&part.chunks, TimeRange::ALL).map_err(|error| view.input.damaged(error))?;
+                    }
+                    parts.push(part);
                 }
                 // Look for series of one input block that differ only in a replica label but are not HA replicas of
                 // each other.
@@ -335,14 +373,25 @@ impl Attempt<'_> {
     /// Adds the label names and values that `input` contributes to `symbols`, and returns its series IDs sorted by the
     /// labels that the series will have in the new block.
     fn prepare<'a>(&self, input: &'a Input<'_>, symbols: &mut BTreeSet<Cow<'a, str>>) -> Result<Ids, CompactError> {
-        let ids = input.series_ids()?.into_iter();
-        let is_replica_label = |name: &str| {
-            !self.history.external.contains(name) && self.replica_labels().iter().any(|replica| replica == name)
-        };
-        let changes_labels = self.relabel.is_some() || input.index.label_names().any(is_replica_label);
-        let sorts = changes_labels || self.salvage;
-        if !sorts && input.block.filter.is_empty() {
-            symbols.extend(input.index.symbols().map(Cow::Borrowed));
+        if let Share::Join(_) = self.share {
+            return Ok(Ids::default());
+        }
+        let ids = input
+            .readable_ids(|error| self.tolerate::<()>(Err(error)).map(drop))?
+            .into_iter();
+        let mut sorts = self.relabel.is_some() || self.salvage;
+        for name in self
+            .replica_labels()
+            .iter()
+            .filter(|name| !self.history.external.contains(*name))
+        {
+            sorts = sorts || input.first_value(name)?.is_some();
+        }
+        if !sorts && self.meta.format() == BlockFormat::Columnar {
+            return Ok(ids);
+        }
+        if let Some(all) = input.symbols().filter(|_| !sorts && input.block.filter.is_empty()) {
+            symbols.extend(all.map(Cow::Borrowed));
             return Ok(ids);
         }
         // Collect the symbols from the remaining series only, so that the label values of deleted series do not stay in
@@ -416,6 +465,7 @@ impl Attempt<'_> {
         let labels = self.renamed(labels).filter(|_| !chunks.is_empty());
         let entry = Entry {
             input,
+            id,
             replica,
             chunks,
             removed,
@@ -426,14 +476,14 @@ impl Attempt<'_> {
     fn read_part(
         &self,
         entry: Entry,
-        base: Option<Arc<[String]>>,
+        base: Base,
         view: &mut View<'_>,
         bytes: &mut usize,
     ) -> Result<Part, CompactError> {
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         *bytes += ENTRY_BYTES;
         for reference in &entry.chunks {
-            let chunk = view.chunk(reference).and_then(|chunk| match self.salvage {
+            let chunk = view.chunk(entry.id, reference).and_then(|chunk| match self.salvage {
                 true => check_chunk(&chunk)
                     .map(|()| chunk)
                     .map_err(|reason| view.input.damaged(reason)),
@@ -474,6 +524,8 @@ impl Attempt<'_> {
         };
         if to > from {
             merged.chunks = downsample(&merged.chunks, to).map_err(|error| error.to_string())?;
+        } else if self.meta.format() == BlockFormat::Thanos {
+            merged.chunks = expand_verified(merged.chunks).map_err(|error| error.to_string())?;
         }
         Ok(merged)
     }
@@ -487,6 +539,40 @@ impl Attempt<'_> {
         };
         parts.iter().find_map(damage).unwrap_or(otherwise)
     }
+}
+
+/// Reduces the series of each input to one of `count` ranges of labels, which divide the largest input evenly.
+fn keep_portion(inputs: &[Input<'_>], ids: &mut [Ids], portion: usize, count: usize) -> Result<(), CompactError> {
+    let labels = |input: &Input<'_>, id: u32| input.view(&input.map_entries()?).series(id).map(|(labels, _)| labels);
+    let Some((largest, all)) = inputs.iter().zip(&*ids).max_by_key(|(_, ids)| ids.len()) else {
+        return Ok(());
+    };
+    let start_of = |portion: usize| match all.as_slice().get(all.len() * portion / count) {
+        _ if portion == 0 => Ok(Some(Labels::empty())),
+        id => id.map(|id| labels(largest, *id)).transpose(),
+    };
+    let (start, end) = (start_of(portion)?, start_of(portion + 1)?);
+    for (input, ids) in inputs.iter().zip(ids) {
+        let position = |bound: &Option<Labels>| {
+            let (mut low, mut high) = (0, ids.len());
+            while let Some(bound) = bound.as_ref().filter(|_| low < high) {
+                let middle = low.midpoint(high);
+                if labels(input, ids.as_slice()[middle])? < *bound {
+                    low = middle + 1
+                } else {
+                    high = middle
+                }
+            }
+            Ok::<_, CompactError>(high)
+        };
+        let (first, last) = (position(&start)?, position(&end)?);
+        let kept = ids
+            .as_slice()
+            .get(first..last)
+            .ok_or_else(|| input.damaged("its series are out of order"))?;
+        *ids = Vec::from(kept).into_iter();
+    }
+    Ok(())
 }
 
 /// Verifies the checksum of every series entry and chunk, and passes each chunk to `check`. Returns the numbers of
@@ -508,7 +594,7 @@ pub(super) fn read_all(
                 return Err(input.damaged(format!("series {labels} is out of order")));
             }
             for reference in &references {
-                let chunk = view.chunk(reference)?;
+                let chunk = view.chunk(id, reference)?;
                 check(&chunk).map_err(|reason| input.damaged(format!("series {labels}: {reason}")))?;
                 bytes += chunk.data.len();
             }

@@ -12,8 +12,9 @@ use super::{
 };
 use crate::{
     block::{
-        BlockMeta, CHUNKS_DIR, INDEX_FILE,
+        BlockMeta, INDEX_FILE,
         extras::{EXEMPLARS_FILE, listed_size},
+        is_samples_file,
     },
     bucket::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_block,
@@ -279,7 +280,12 @@ impl Catalog {
             nominal: provenance.nominal,
             sections: provenance.sections,
             bytes: listing.files.values().sum(),
-            index_bytes: listing.files.get(INDEX_FILE).copied().unwrap_or(0),
+            index_bytes: meta
+                .expanded_bytes()
+                .map(|(index, _)| index)
+                .or(listing.files.get(INDEX_FILE).copied())
+                .unwrap_or(0),
+            format: meta.format(),
             fresh: is_upload
                 && delay > 0
                 && self.scanned_at.saturating_sub(listing.modified) < delay
@@ -303,7 +309,7 @@ impl Catalog {
 /// no files.
 pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
     let mut problems = check_files(&listing.files, meta);
-    let has_chunks = listing.files.keys().any(|name| name.starts_with(CHUNKS_DIR));
+    let has_chunks = listing.files.keys().any(|name| is_samples_file(name));
     if problems.is_empty() && meta.stats.num_chunks > 0 && !has_chunks {
         problems.push("the chunks are missing".to_owned());
     }

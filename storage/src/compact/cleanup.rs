@@ -1,12 +1,13 @@
 //! Deletes blocks whose delete delay has passed, and abandoned uploads.
 
 use super::{
+    background::in_background,
     build::read_all,
     catalog::{Catalog, Stored, own_sources, sources_of},
     deletions::awaits_purge,
     error::CompactError,
     input::LocalBlock,
-    job::{Scratch, in_background},
+    job::Scratch,
     reason::Cause,
     recovery::{Holdings, Orphans, is_given_up},
     retention::millis,

@@ -148,7 +148,7 @@ impl Edit {
                     .filter(|chunk| removed.iter().any(|range| range.overlaps(chunk.range())))
                 {
                     impact
-                        .add(view.chunk(reference)?, &removed)
+                        .add(view.chunk(*id, reference)?, &removed)
                         .map_err(|error| input.damaged(error))?;
                 }
                 impact.series += u64::from(impact.samples > before);

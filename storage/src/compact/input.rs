@@ -5,8 +5,10 @@
 
 use super::error::CompactError;
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, INDEX_FILE, read_frame, segment_name},
+    block::{BlockFormat, BlockMeta, CHUNKS_DIR, INDEX_FILE, read_frame, segment_name},
     bucket::BlockDeletions,
+    chunk::column::expand_aggregates,
+    columnar::Reader,
     index::{ChunkRef, Index, RawSeries, SeriesBytes, SeriesReader},
 };
 use bytes::Bytes;
@@ -21,6 +23,7 @@ use std::{
     collections::{BTreeMap, btree_map::Entry},
     io,
     path::PathBuf,
+    rc::Rc,
 };
 
 /// The offset of a series entry in the index is its ID times this alignment.
@@ -73,44 +76,123 @@ impl LocalBlock {
     }
 }
 
-/// A local block with its index open.
+/// An open local block of any format.
 pub(super) struct Input<'a> {
     fs: &'a dyn Fs,
     pub(super) block: &'a LocalBlock,
-    pub(super) index: Index,
+    source: Source<'a, Box<Index>>,
+}
+
+/// Where series are read: from the index `I` of a Thanos block, or from a columnar block.
+enum Source<'a, I> {
+    Index(I),
+    Columns(Rc<Reader<'a>>),
 }
 
 impl<'a> Input<'a> {
     pub(super) fn open(fs: &'a dyn Fs, block: &'a LocalBlock) -> Result<Self, CompactError> {
-        let index = Index::open(fs.map(&block.dir.join(INDEX_FILE))?);
-        let index = index.map_err(|error| CompactError::damaged(block.meta.ulid, error))?;
-        Ok(Self { fs, block, index })
+        let source = match block.meta.format() {
+            BlockFormat::Columnar => Source::Columns(Rc::new(Reader::new(fs, &block.dir, block.meta.shards()))),
+            BlockFormat::Thanos => {
+                let index = Index::open(fs.map(&block.dir.join(INDEX_FILE))?);
+                Source::Index(Box::new(
+                    index.map_err(|error| CompactError::damaged(block.meta.ulid, error))?,
+                ))
+            }
+        };
+        Ok(Self { fs, block, source })
     }
 
     pub(super) fn damaged(&self, reason: impl std::fmt::Display) -> CompactError {
         CompactError::damaged(self.block.meta.ulid, reason)
     }
 
+    /// Tells damage in a columnar block from a failure of the local disk.
+    fn failed(&self, error: io::Error) -> CompactError {
+        if error.kind() == io::ErrorKind::InvalidData {
+            self.damaged(error)
+        } else {
+            error.into()
+        }
+    }
+
     /// The ids of all series, in label order.
     pub(super) fn series_ids(&self) -> Result<Vec<u32>, CompactError> {
-        self.index.matching_exactly(&[]).map_err(|error| self.damaged(error))
+        self.readable_ids(Err)
+    }
+
+    /// Like [`Self::series_ids`], but leaves out a shard that cannot be read if `tolerate` accepts the error.
+    pub(super) fn readable_ids(
+        &self,
+        tolerate: impl Fn(CompactError) -> Result<(), CompactError>,
+    ) -> Result<Vec<u32>, CompactError> {
+        let reader = match &self.source {
+            Source::Index(index) => return index.matching_exactly(&[]).map_err(|error| self.damaged(error)),
+            Source::Columns(reader) => reader,
+        };
+        let mut ids = Vec::new();
+        for shard in 0..reader.shard_count() {
+            match reader.series_of(shard) {
+                Ok(series) => ids.extend(series),
+                Err(error) => tolerate(self.failed(error))?,
+            }
+        }
+        Ok(ids)
+    }
+
+    /// All label names and values, if the block has one list of them.
+    pub(super) fn symbols(&self) -> Option<impl Iterator<Item = &str>> {
+        match &self.source {
+            Source::Index(index) => Some(index.symbols()),
+            Source::Columns(_) => None,
+        }
+    }
+
+    /// The smallest value of the series label `name`.
+    pub(super) fn first_value(&self, name: &str) -> Result<Option<String>, CompactError> {
+        match &self.source {
+            Source::Index(index) => Ok(index.label_values(name).next().map(str::to_owned)),
+            Source::Columns(reader) => reader.first_value(name).map_err(|error| self.failed(error)),
+        }
     }
 
     /// A new mapping of the series entries, for [`Self::view`].
     pub(super) fn map_entries(&self) -> io::Result<Entries> {
-        self.fs.map(&self.block.dir.join(INDEX_FILE)).map(Entries)
+        match self.source {
+            Source::Index(_) => self.fs.map(&self.block.dir.join(INDEX_FILE)).map(Entries),
+            Source::Columns(_) => Ok(Entries(Mapped::new(Vec::new()))),
+        }
     }
 
     pub(super) fn view<'v>(&'v self, entries: &'v Entries) -> View<'v> {
         View {
             input: self,
-            series: self.index.series_of(entries),
+            source: match &self.source {
+                Source::Index(index) => Source::Index(index.series_of(entries)),
+                Source::Columns(reader) => Source::Columns(Rc::clone(reader)),
+            },
             segments: BTreeMap::new(),
         }
     }
 
+    /// Like [`Self::is_affected`], for a block without postings.
+    fn scan_for_affected(&self, reader: &Reader<'_>) -> Result<bool, CompactError> {
+        for id in self.series_ids()? {
+            let (labels, chunks) = reader.series(id).map_err(|error| self.failed(error))?;
+            let is_hit = |range: &TimeRange| chunks.iter().any(|chunk| range.overlaps(chunk.range()));
+            if self.block.filter.intervals(&labels).iter().any(is_hit) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Whether the filter may remove a sample. Reads only the index.
     pub(super) fn is_affected(&self) -> Result<bool, CompactError> {
+        let index = match &self.source {
+            Source::Index(index) => index,
+            Source::Columns(reader) => return self.scan_for_affected(reader),
+        };
         let filter = &self.block.filter;
         let deleted = filter
             .deletions
@@ -118,13 +200,9 @@ impl<'a> Input<'a> {
             .iter()
             .map(|(selector, range)| (selector, *range));
         let expired = filter.expired.iter().map(|selector| (selector, TimeRange::ALL));
-        let (reader, mut series) = (self.index.series(), RawSeries::default());
+        let (reader, mut series) = (index.series(), RawSeries::default());
         for (selector, range) in deleted.chain(expired) {
-            for id in self
-                .index
-                .matching_exactly(selector)
-                .map_err(|error| self.damaged(error))?
-            {
+            for id in index.matching_exactly(selector).map_err(|error| self.damaged(error))? {
                 reader.read(id, &mut series).map_err(|error| self.damaged(error))?;
                 if series.chunks.iter().any(|chunk| range.overlaps(chunk.range())) {
                     return Ok(true);
@@ -147,26 +225,31 @@ impl SeriesBytes for Entries {
 /// resident in memory.
 pub(super) struct View<'a> {
     pub(super) input: &'a Input<'a>,
-    series: SeriesReader<'a>,
+    source: Source<'a, SeriesReader<'a>>,
     segments: BTreeMap<u32, Bytes>,
 }
 
 impl View<'_> {
     pub(super) fn series(&self, id: u32) -> Result<(Labels, Vec<ChunkRef>), CompactError> {
+        let reader = match &self.source {
+            Source::Index(reader) => reader,
+            Source::Columns(reader) => return reader.series(id).map_err(|error| self.input.failed(error)),
+        };
         let mut series = RawSeries::default();
-        let labels = self
-            .series
-            .read(id, &mut series)
-            .and_then(|()| self.series.labels(&series));
+        let labels = reader.read(id, &mut series).and_then(|()| reader.labels(&series));
         Ok((labels.map_err(|error| self.input.damaged(error))?, series.chunks))
     }
 
-    /// Reads a chunk and verifies its checksum.
-    pub(super) fn chunk(&mut self, reference: &ChunkRef) -> Result<Chunk, CompactError> {
+    /// Reads a chunk of the series `id` and verifies its checksum.
+    pub(super) fn chunk(&mut self, id: u32, reference: &ChunkRef) -> Result<Chunk, CompactError> {
         let (input, number) = (self.input, reference.segment());
         let meta = &input.block.meta;
         if reference.min_time < meta.min_time || reference.max_time >= meta.max_time {
             return Err(input.damaged("a chunk lies outside the time range of the block"));
+        }
+        if let Source::Columns(reader) = &self.source {
+            let chunk = reader.chunk(id, reference).map_err(|error| input.failed(error))?;
+            return expand_aggregates(chunk).map_err(|error| input.damaged(error));
         }
         if let Entry::Vacant(slot) = self.segments.entry(number) {
             let name = segment_name(number);

@@ -4,21 +4,25 @@
 //! before its `meta.json` makes it visible, and only then are the inputs marked for deletion.
 
 use super::{
-    build::{Build, Relabel},
+    background::in_background,
+    build::{Build, Relabel, Share},
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
     edges::Edges,
     error::CompactError,
     extras,
     input::{Filter, Input, LocalBlock},
+    lease::Leases,
     plan::{Candidate, Job, Kind},
     provenance::{Provenance, is_of_thanos},
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
     replicas::{keep_series_labels, learn_bases},
+    retention::digest,
     revision::{add_revision, is_revision},
     settings::{CompactorSettings, Scope},
+    sharing::{Portions, portion_count},
 };
 use crate::{
-    block::{BlockMeta, BlockParent, INDEX_FILE, META_FILE, extras::EXEMPLARS_FILE},
+    block::{BlockFormat, BlockMeta, BlockParent, META_FILE, extras::EXEMPLARS_FILE, is_index_file},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
         NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, compare_with_file, delete_block,
@@ -35,14 +39,12 @@ use model::{
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
     path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
-use tokio::sync::oneshot;
 use ulid::Ulid;
 
 /// Maximum number of blocks downloaded concurrently. Each download holds one byte range in memory.
@@ -56,6 +58,8 @@ pub(super) struct JobRun<'a> {
     pub(super) settings: &'a CompactorSettings,
     /// The ID of the compactor that runs the job; empty for a manual rewrite.
     pub(super) compactor: &'a str,
+    /// The compactor's leases, with which it shares a large job.
+    pub(super) leases: Option<&'a Leases>,
     pub(super) job: &'a Job,
     pub(super) catalog: &'a Catalog,
     pub(super) live: &'a BTreeMap<Ulid, LiveBlock<'a>>,
@@ -118,7 +122,7 @@ impl JobRun<'_> {
         self.blocks(&self.job.inputs)
     }
 
-    pub(super) async fn run(self) -> Result<Outcome, CompactError> {
+    pub(super) async fn run(&self) -> Result<Outcome, CompactError> {
         let scratch = Scratch::new(self.env, self.settings);
         let listings = self.list(&self.job.inputs).await?;
         let is_filter_only = self.job.kind == Kind::Rewrite && self.relabel.is_none() && !self.salvage;
@@ -130,31 +134,10 @@ impl JobRun<'_> {
         if !checks.is_empty() && !self.is_any_affected(&scratch, checks).await? {
             return Ok(Outcome::Unaffected);
         }
-        let needed = self.job.bytes.saturating_mul(2);
-        let free = self.env.fs.free_space(&self.settings.work_dir)?;
-        if needed > free {
-            return Err(CompactError::DiskSpace { needed, free });
+        let mut build = self.prepare(&scratch, &listings).await?;
+        if let Some(portions) = self.portions() {
+            build.share = Share::Join(Box::pin(portions.collect(&build)).await?);
         }
-        let downloads = self.inputs().into_iter().zip(&listings);
-        let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
-        let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
-        let (inputs, mut meta) = (downloads.try_collect().await?, self.new_meta());
-        let edges = self.consult_neighbours(&mut meta);
-        let mut build = Build {
-            fs: Arc::clone(&self.env.fs),
-            dir: scratch.dir.clone(),
-            inputs,
-            meta,
-            edges,
-            deduplication: self
-                .settings
-                .deduplication
-                .clone()
-                .filter(|_| self.job.kind == Kind::Merge),
-            relabel: self.relabel.clone(),
-            salvage: self.salvage,
-            cancelled: Arc::clone(&scratch.cancelled),
-        };
         let (filter, dir) = (self.after_relabel.clone(), scratch.dir.clone());
         let write = move || {
             if !filter.is_empty() {
@@ -176,6 +159,103 @@ impl JobRun<'_> {
             self.retire_inputs(written.as_ref()).await?;
         }
         Ok(written.map_or(Outcome::Empty, |meta| Outcome::Written(Box::new(meta))))
+    }
+
+    /// Builds portions of a job whose lease another compactor holds, if the job is large enough to share.
+    pub(super) async fn help(&self) -> Result<(), CompactError> {
+        // These jobs often turn out to have nothing to write.
+        let may_be_skipped = self.job.kind == Kind::Rewrite || !self.job.checks.is_empty();
+        if let Some(portions) = self.portions().filter(|_| !may_be_skipped)
+            && portions.need_help().await
+        {
+            let (scratch, listings) = (
+                Scratch::new(self.env, self.settings),
+                self.list(&self.job.inputs).await?,
+            );
+            portions.help(&self.prepare(&scratch, &listings).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the job's portions if it can be shared. A merge of HA replicas cannot, because it reorders the series and
+    /// decides for whole metrics.
+    fn portions(&self) -> Option<Portions<'_>> {
+        let (job, inputs) = (self.job, self.inputs());
+        let count = portion_count(
+            inputs.iter().map(|block| block.meta.stats.num_series).max()?,
+            self.settings.shard_series,
+        );
+        let deduplicates = job.kind == Kind::Merge && self.settings.deduplication.is_some();
+        let leases = self
+            .leases
+            .filter(|_| job.format == BlockFormat::Columnar && count > 1 && !deduplicates)?;
+        let filters = inputs.iter().map(|block| {
+            let requests = self
+                .deletions
+                .iter()
+                .filter(|request| request.is_pending_for(block.meta));
+            let rules = block
+                .pending_rules(self.settings, self.catalog.trusted_now())
+                .into_iter();
+            (
+                Vec::from_iter(requests.map(|request| request.id())),
+                Vec::from_iter(rules.map(|rule| rule.fingerprint())),
+                block.visible.to_string(),
+            )
+        });
+        let content = (
+            env!("CARGO_PKG_VERSION"),
+            job.kind,
+            &job.inputs,
+            &job.cuts,
+            count,
+            Vec::from_iter(filters),
+        );
+        Some(Portions {
+            env: self.env,
+            leases,
+            job: format!("{}-{}", job.inputs[0], digest(&format!("{content:?}"))),
+            count,
+        })
+    }
+
+    /// Downloads the inputs.
+    async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
+        let expanded = |block: &LiveBlock<'_>| {
+            block
+                .meta
+                .expanded_bytes()
+                .filter(|_| self.job.format == BlockFormat::Thanos)
+        };
+        let growth = self.inputs().into_iter().filter_map(expanded).map(|(_, bytes)| bytes);
+        let needed = growth.fold(self.job.bytes.saturating_mul(2), u64::saturating_add);
+        let free = self.env.fs.free_space(&self.settings.work_dir)?;
+        if needed > free {
+            return Err(CompactError::DiskSpace { needed, free });
+        }
+        let downloads = self.inputs().into_iter().zip(listings);
+        let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
+        let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
+        let (inputs, mut meta) = (downloads.try_collect().await?, self.new_meta());
+        let edges = self.consult_neighbours(&mut meta);
+        Ok(Build {
+            is_conversion: self.job.kind == Kind::Convert,
+            shard_series: self.settings.shard_series,
+            share: Share::Whole,
+            fs: Arc::clone(&self.env.fs),
+            dir: scratch.dir.clone(),
+            inputs,
+            meta,
+            edges,
+            deduplication: self
+                .settings
+                .deduplication
+                .clone()
+                .filter(|_| self.job.kind == Kind::Merge),
+            relabel: self.relabel.clone(),
+            salvage: self.salvage,
+            cancelled: Arc::clone(&scratch.cancelled),
+        })
     }
 
     /// Inspects the other raw blocks of the compaction group before HA replicas are merged. Records in `meta` the
@@ -229,7 +309,10 @@ impl JobRun<'_> {
             cut.cover(block.meta, BTreeSet::new());
             requests.push(Arc::new(cut));
         }
-        let filter = pending_filter(block, &requests, self.settings, self.catalog.trusted_now())?;
+        let filter = match self.job.kind {
+            Kind::Convert => Filter::default(),
+            _ => pending_filter(block, &requests, self.settings, self.catalog.trusted_now())?,
+        };
         let meta = block.meta.clone();
         let visible = block.visible.clone();
         Ok(LocalBlock {
@@ -246,7 +329,7 @@ impl JobRun<'_> {
         for (block, mut listing) in self.blocks(ids).into_iter().zip(self.list(ids).await?) {
             listing
                 .files
-                .retain(|name, _| name == INDEX_FILE || name == EXEMPLARS_FILE);
+                .retain(|name, _| is_index_file(name) || name == EXEMPLARS_FILE);
             let parent = scratch.dir.join("index");
             let local = self.download(block, &listing, parent.clone()).await?;
             let fs = Arc::clone(&self.env.fs);
@@ -297,6 +380,7 @@ impl JobRun<'_> {
         let replica_labels = match self.job.kind {
             Kind::Merge => self.settings.replica_labels(),
             Kind::Downsample(_) | Kind::Rewrite => &[],
+            Kind::Convert => return self.converted_meta(result),
         };
         let meta = BlockMeta::new(result.ulid, result.min_time, result.max_time);
         let mut stream = inputs[0].stream(replica_labels);
@@ -309,6 +393,7 @@ impl JobRun<'_> {
         if !replica_labels.is_empty() && !self.settings.deduplicates_series_labels {
             keep_series_labels(&mut meta, replica_labels);
         }
+        meta.set_format(result.format);
         meta.compaction.level = result.level;
         meta.compaction.sources = result.sources;
         let parent = |block: &&LiveBlock<'_>| BlockParent {
@@ -335,6 +420,26 @@ impl JobRun<'_> {
             ..Provenance::default()
         };
         self.record_filters(&mut meta, provenance);
+        meta
+    }
+
+    /// Describes the same samples under a new ID. Pending deletions apply to the new block as they did to the old.
+    fn converted_meta(&self, result: Candidate) -> BlockMeta {
+        let mut meta = self.inputs()[0].meta.clone();
+        meta.compaction.parents = vec![BlockParent {
+            ulid: meta.ulid,
+            min_time: meta.min_time,
+            max_time: meta.max_time,
+        }];
+        (meta.ulid, meta.compaction.level, meta.compaction.sources) = (result.ulid, result.level, result.sources);
+        meta.set_format(result.format);
+        let provenance = Provenance {
+            compactor: self.compactor.to_owned(),
+            converted: self.compactor.is_empty(),
+            nominal: result.nominal,
+            ..Provenance::of(&meta)
+        };
+        provenance.store(&mut meta);
         meta
     }
 
@@ -393,7 +498,7 @@ impl JobRun<'_> {
         for name in names {
             compare_with_file(self.store, fs, &block_object(ulid, name), &dir.join(name)).await?;
         }
-        if self.job.kind == Kind::Rewrite {
+        if matches!(self.job.kind, Kind::Rewrite | Kind::Convert) {
             let input = &self.inputs()[0].candidate;
             let marks = [
                 (NO_COMPACT_MARK_FILE, input.no_compact && !input.quarantined),
@@ -431,7 +536,7 @@ impl JobRun<'_> {
             }
             (_, Some(result)) => self.mark(&inputs, &format!("{REPLACED_BY}{}", result.ulid), now).await,
             (_, None) => {
-                let is_manual = self.compactor.is_empty() && !self.salvage;
+                let is_manual = self.compactor.is_empty() && !self.salvage && self.job.kind != Kind::Convert;
                 let text = if is_manual { EMPTIED_BY_REWRITE } else { EMPTIED };
                 if is_manual {
                     for block in inputs.iter().chain(&replaced) {
@@ -456,7 +561,7 @@ impl JobRun<'_> {
             // restores the blocks whose marks name it, and a downsampled block that has been rebuilt must not come
             // back.
             let mut rules = block.pending_rules(self.settings, self.catalog.trusted_now());
-            rules.retain(|_| self.job.inputs.contains(&block.meta.ulid));
+            rules.retain(|_| self.job.kind != Kind::Convert && self.job.inputs.contains(&block.meta.ulid));
             let rules: Vec<String> = rules.iter().map(|rule| rule.fingerprint()).collect();
             let (ulid, details) = (
                 block.meta.ulid,
@@ -562,18 +667,4 @@ async fn copy_mark(store: &dyn ObjectStore, from: Ulid, to: Ulid, name: &str) ->
     };
     copy.await
         .map_err(BucketError::store(format!("copy {name} of block {from}")))
-}
-
-/// Runs `work` on a low-priority thread.
-pub(super) async fn in_background<T: Send + 'static>(
-    env: &Env,
-    work: impl FnOnce() -> Result<T, CompactError> + Send + 'static,
-) -> Result<T, CompactError> {
-    let (sender, receiver) = oneshot::channel();
-    env.spawn
-        .background("compact", Box::new(move || drop(sender.send(work()))))
-        .await;
-    receiver
-        .await
-        .map_err(|_| io::Error::other("the compaction thread ended early"))?
 }

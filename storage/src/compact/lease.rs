@@ -4,6 +4,7 @@
 //! and the next pass removes one of them.
 
 use crate::bucket::{BucketError, delete_object};
+use futures::future::{Either, select};
 use model::{env::Clock, time::Timestamp};
 use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,7 @@ struct Lease {
 
 /// One compactor's access to the leases of a bucket.
 pub(super) struct Leases {
-    store: Arc<dyn ObjectStore>,
+    pub(super) store: Arc<dyn ObjectStore>,
     clock: Arc<dyn Clock>,
     pub(super) owner: String,
     /// Whether the store honours `If-None-Match`.
@@ -105,6 +106,23 @@ impl Leases {
             },
             Err(error) => Err(BucketError::store(format!("write {path}"))(error)),
         }
+    }
+
+    /// Runs `work` under the lease `name`. Returns `None` if another compactor holds the lease or takes it meanwhile.
+    pub(super) async fn holding<T, E: From<BucketError>>(
+        &self,
+        name: &str,
+        work: impl Future<Output = Result<T, E>> + Unpin,
+    ) -> Result<Option<T>, E> {
+        if !self.acquire(name).await? {
+            return Ok(None);
+        }
+        let outcome = match select(work, Box::pin(self.keep(name))).await {
+            Either::Left((outcome, _)) => outcome.map(Some),
+            Either::Right(_) => Ok(None),
+        };
+        self.release(name).await;
+        outcome
     }
 
     /// Whether another compactor holds a lease.

@@ -1,20 +1,21 @@
 //! Operations on single blocks that an operator asks for: rewriting, deep verification and repair.
 
 use super::{
+    background::in_background,
     build::{Relabel, read_all},
     catalog::{Catalog, LiveBlock, file_problems},
     error::CompactError,
     impact::{Edit, Impact},
     input::{Filter, Input, LocalBlock},
-    job::{JobRun, Outcome, Scratch, in_background, quarantine},
-    plan::{Candidate, Job, Kind, Lineage},
+    job::{JobRun, Outcome, Scratch, quarantine},
+    plan::{Candidate, Job, Kind, Lineage, final_at},
     reason::PARENTS_RESTORED,
     recovery::unmark,
     series::check_chunk,
     settings::CompactorSettings,
 };
 use crate::{
-    block::{BlockMeta, INDEX_FILE, META_FILE},
+    block::{BlockFormat, BlockMeta, META_FILE, is_index_file},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, ObjectStore, block_object,
         delete_object, download_block, list_block, mark_for_deletion,
@@ -70,7 +71,21 @@ pub enum Repair {
     Discarded,
 }
 
-/// Rewrites, verifies and repairs blocks. It knows only the blocks that the bucket had when it was opened.
+/// A block that is not in the wanted format.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Conversion {
+    /// The block's ID.
+    pub ulid: Ulid,
+    /// Milliseconds between samples; 0 for raw data.
+    pub resolution: i64,
+    /// The size of the block's objects.
+    pub bytes: u64,
+    /// Whether the block is old enough for the format.
+    pub is_due: bool,
+}
+
+/// Rewrites, converts, verifies and repairs blocks. It knows only the blocks that the bucket had when it was opened.
 pub struct BlockEditor {
     env: Env,
     store: Arc<dyn ObjectStore>,
@@ -95,6 +110,42 @@ impl BlockEditor {
     /// Replaces a block with a changed copy, and marks it for deletion.
     pub async fn rewrite(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Outcome, CompactError> {
         self.replace(ulid, rewrite, false).await
+    }
+
+    /// Lists the blocks without a deletion mark that are not known to have `format`. Fails if the list may be incomplete.
+    pub fn conversions(&self, format: BlockFormat) -> Result<Vec<Conversion>, CompactError> {
+        if let Some(error) = self.catalog.errors.first() {
+            return Err(BucketError::invalid(&"the bucket".into(), error.to_string()).into());
+        }
+        let complete = self
+            .catalog
+            .blocks
+            .values()
+            .filter(|stored| stored.marked_at.is_none() && stored.meta.is_some());
+        let others = complete.filter(|stored| stored.valid_meta().is_none_or(|meta| meta.format() != format));
+        let is_over = |meta: &BlockMeta| final_at(meta.max_time) <= self.catalog.scanned_at;
+        Ok(others
+            .map(|stored| Conversion {
+                ulid: stored.listing.ulid,
+                resolution: stored.valid_meta().map_or(0, BlockMeta::resolution),
+                bytes: stored.listing.files.values().sum(),
+                is_due: format == BlockFormat::Thanos || stored.valid_meta().is_none_or(is_over),
+            })
+            .collect())
+    }
+
+    /// Replaces a block with one that has the same samples in `format`. Returns the size of the new block.
+    pub async fn convert(&self, ulid: Ulid, format: BlockFormat, dry_run: bool) -> Result<u64, CompactError> {
+        let live = self.catalog.live_blocks(&self.settings);
+        let job = Job {
+            format,
+            ..Job::new(Kind::Convert, &[&find(&live, ulid)?.candidate])
+        };
+        let Outcome::Written(meta) = Box::pin(self.job_run(&job, &live, dry_run).run()).await? else {
+            return Ok(0);
+        };
+        let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
+        Ok(files.map(|file| file.size_bytes).sum::<u64>() + meta.to_json().len() as u64)
     }
 
     /// Reports the data that [`Self::rewrite`] would remove and relabel.
@@ -128,7 +179,7 @@ impl BlockEditor {
             Scratch::new(&self.env, &self.settings),
             self.catalog.blocks[&ulid].listing.clone(),
         );
-        listing.files.retain(|name, _| name == INDEX_FILE);
+        listing.files.retain(|name, _| is_index_file(name));
         download_block(&*self.store, &self.env, &listing, &scratch.dir).await?;
         let (fs, local) = (
             Arc::clone(&self.env.fs),
@@ -347,20 +398,31 @@ impl BlockEditor {
         let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
         job.replaces = derived.map(|other| other.ulid).collect();
         let run = JobRun {
-            env: &self.env,
-            store: &*self.store,
-            settings: &self.settings,
-            compactor: "",
-            job: &job,
-            catalog: &self.catalog,
-            live: &live,
             deletions: &deletions,
             relabel: rewrite.relabel.clone(),
             after_relabel,
             salvage,
-            dry_run: rewrite.dry_run,
+            ..self.job_run(&job, &live, rewrite.dry_run)
         };
         Box::pin(run.run()).await
+    }
+
+    fn job_run<'a>(&'a self, job: &'a Job, live: &'a BTreeMap<Ulid, LiveBlock<'a>>, dry_run: bool) -> JobRun<'a> {
+        JobRun {
+            env: &self.env,
+            store: &*self.store,
+            settings: &self.settings,
+            compactor: "",
+            leases: None,
+            job,
+            catalog: &self.catalog,
+            live,
+            deletions: &[],
+            relabel: None,
+            after_relabel: Filter::default(),
+            salvage: false,
+            dry_run,
+        }
     }
 }
 
@@ -387,8 +449,8 @@ pub(super) async fn measure(
     let scratch = Scratch::new(env, &CompactorSettings::new(dir));
     let mut block = LocalBlock::unfiltered(scratch.dir.clone(), meta.clone());
     let (mut index, mut rest) = (listing.clone(), listing.clone());
-    index.files.retain(|name, _| name == INDEX_FILE);
-    rest.files.remove(INDEX_FILE);
+    index.files.retain(|name, _| is_index_file(name));
+    rest.files.retain(|name, _| !is_index_file(name));
     download_block(store, env, &index, &scratch.dir).await?;
     if edit.relabel.is_none() && edit.after.is_empty() {
         block.filter = edit.before.clone();

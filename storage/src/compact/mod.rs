@@ -7,6 +7,7 @@
 //! the block that replaced it.
 
 mod error;
+mod background;
 mod retention;
 mod settings;
 mod metrics;
@@ -26,6 +27,7 @@ mod series;
 mod edges;
 mod build;
 mod impact;
+mod sharing;
 mod job;
 mod recovery;
 mod cleanup;
@@ -40,7 +42,7 @@ pub use catalog::{QUARANTINE_REASON, file_problems};
 pub use error::CompactError;
 pub use impact::Impact;
 pub use job::Outcome;
-pub use manual::{BlockEditor, Repair, Rewrite, Semantics, verify_local};
+pub use manual::{BlockEditor, Conversion, Repair, Rewrite, Semantics, verify_local};
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
 pub use provenance::block_of_thanos;

@@ -16,15 +16,14 @@ use super::{
     recovery::{Ground, restorations},
     retention::digest,
     settings::{CompactorSettings, Scope},
+    sharing,
     stream::Stream,
 };
 use crate::bucket::{ObjectStore, list_block, mark_for_deletion, prune_removals, record_removal};
-use futures::future::{Either, select};
 use model::env::Env;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fmt,
-    pin::pin,
 };
 use ulid::Ulid;
 
@@ -58,6 +57,8 @@ pub struct Report {
     pub restored: usize,
     /// Blocks whose work cannot be done until an operator repairs them or frees disk space.
     pub blocked: usize,
+    /// Blocks converted to another format.
+    pub converted: usize,
 }
 
 impl Report {
@@ -82,7 +83,11 @@ impl fmt::Display for Report {
             self.leased,
             self.blocked,
             self.failed
-        )
+        )?;
+        match self.converted {
+            0 => Ok(()),
+            converted => write!(f, ", {converted} converted"),
+        }
     }
 }
 
@@ -107,6 +112,8 @@ pub(super) struct Pass<'a> {
 pub(super) struct State {
     /// Jobs already attempted. Nothing is tried twice, so the pass ends even if something keeps failing.
     tried_jobs: HashSet<Job>,
+    /// The inputs of the jobs that have succeeded.
+    finished: HashSet<Ulid>,
     tried_marks: HashSet<(Ulid, &'static str)>,
     tried_restorations: HashSet<Ulid>,
     /// Blocks whose replacement was missing in one scan. They are restored if a second scan confirms it.
@@ -157,6 +164,15 @@ impl Pass<'_> {
         }
         if let Err(error) = prune_removals(self.store, catalog.trusted_now()).await {
             self.fail("prune the records of removed blocks", &error);
+        }
+        let is_gone = |ulid: Ulid| match catalog.blocks.get(&ulid) {
+            Some(block) => {
+                block.marked_at.is_some() || (self.report.leased == 0 && self.state.finished.contains(&ulid))
+            }
+            None => (ulid.timestamp_ms() as i64) < catalog.scanned_at,
+        };
+        if let Err(error) = sharing::prune(self.store, catalog.trusted_now(), is_gone).await {
+            self.fail("delete the staged portions of jobs", &error);
         }
         let stored = catalog.blocks.values();
         self.report.quarantined = stored
@@ -391,6 +407,7 @@ impl Pass<'_> {
             store: self.store,
             settings: self.settings,
             compactor: &self.leases.owner,
+            leases: Some(self.leases),
             job,
             catalog,
             live,
@@ -406,7 +423,7 @@ impl Pass<'_> {
                 self.count(job, &outcome);
                 let seconds = self.env.clock.monotonic().saturating_sub(started).as_secs_f64();
                 let report = &self.report;
-                let done = report.compacted + report.downsampled + report.rewritten;
+                let done = report.compacted + report.downsampled + report.rewritten + report.converted;
                 let total = done as i64 + self.metrics.pending_jobs.get().max(0);
                 (self.progress)(&format!("[{done}/{total}] {description} in {seconds:.1}s"));
                 "success"
@@ -450,22 +467,19 @@ impl Pass<'_> {
     }
 
     /// Runs a job while holding the lease for its compaction group and 14-day range. Returns `None` if another
-    /// compactor holds the lease.
+    /// compactor holds the lease, after helping it with a large job.
     async fn with_lease(&self, stream: &Stream, run: JobRun<'_>) -> Result<Option<Outcome>, CompactError> {
         let range = range_start(run.job.min_time, RANGES[RANGES.len() - 1]);
         let name = format!("{}-{range}", digest(&stream.to_string()));
-        if !self.leases.acquire(&name).await? {
-            return Ok(None);
+        let outcome = self.leases.holding(&name, Box::pin(run.run())).await?;
+        if outcome.is_none() {
+            Box::pin(run.help()).await?;
         }
-        let outcome = match select(Box::pin(run.run()), pin!(self.leases.keep(&name))).await {
-            Either::Left((outcome, _)) => outcome.map(Some),
-            Either::Right(_) => Ok(None),
-        };
-        self.leases.release(&name).await;
-        outcome
+        Ok(outcome)
     }
 
     fn count(&mut self, job: &Job, outcome: &Outcome) {
+        self.state.finished.extend(&job.inputs);
         self.metrics.pending_jobs.dec();
         self.metrics.last_progress.set(self.env.clock.now() / 1000);
         match job.kind {
@@ -473,6 +487,7 @@ impl Pass<'_> {
             Kind::Downsample(_) if *outcome == Outcome::Unaffected => self.report.rewritten += 1,
             Kind::Downsample(_) => self.report.downsampled += 1,
             Kind::Rewrite => self.report.rewritten += 1,
+            Kind::Convert => self.report.converted += 1,
         }
         if let Outcome::Written(meta) = outcome {
             self.state.verified.insert(meta.ulid, true);
@@ -493,6 +508,7 @@ fn foreign_work(catalog: &Catalog, own_id: &str) -> Option<Ulid> {
     let foreign = metas.rfind(|meta| {
         let written = i64::try_from(meta.ulid.timestamp_ms()).unwrap_or(i64::MAX);
         catalog.scanned_at.saturating_sub(written) < RECENT_WORK_MS
+            && !Provenance::of(meta).converted
             && match &*Provenance::of(meta).compactor {
                 "" => meta.thanos.as_ref().is_some_and(|thanos| thanos.source == "compactor"),
                 id => id != own_id,

@@ -19,7 +19,10 @@ use super::{
     retention::{Periods, has_expired},
     revision::is_manual_revision,
 };
-use crate::chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M};
+use crate::{
+    block::BlockFormat,
+    chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
+};
 use lineage::Need;
 use model::time::Timestamp;
 use std::collections::{HashMap, HashSet};
@@ -55,6 +58,10 @@ pub(super) struct Policy {
     pub(super) downsample: bool,
     /// The largest total size of a merge's inputs.
     pub(super) bytes_max: u64,
+    /// The format of the blocks whose 2-day range is over.
+    pub(super) format: BlockFormat,
+    /// Whether to plan converting existing blocks to `format`.
+    pub(super) convert: bool,
 }
 
 /// The work that can start now. No block is the input of two jobs.
@@ -99,7 +106,21 @@ pub(super) fn plan(blocks: &[Candidate], policy: &Policy) -> Plan {
             .collect();
         planner.plan_resolution(&level, &mut plan);
     }
+    for job in &mut plan.jobs {
+        // A rewrite never turns a columnar block into a much larger one.
+        if job.kind != Kind::Rewrite || job.format == BlockFormat::Thanos {
+            job.format = planner.format_until(job.max_time);
+        }
+    }
+    if policy.convert {
+        planner.plan_conversions(&live, &mut plan);
+    }
     plan
+}
+
+/// The end of the 2-day range in which a block with this `max_time` ends.
+pub(super) fn final_at(max_time: Timestamp) -> Timestamp {
+    range_start(max_time.saturating_sub(1), DOWNSAMPLING_RANGE).saturating_add(DOWNSAMPLING_RANGE)
 }
 
 struct Planner<'a> {
@@ -238,8 +259,41 @@ impl<'a> Planner<'a> {
 
     /// Whether no more blocks are expected in the downsampling range that contains a block's end time `max_time`.
     fn is_final(&self, max_time: Timestamp) -> bool {
-        let start = range_start(max_time.saturating_sub(1), DOWNSAMPLING_RANGE);
-        self.is_complete(start.saturating_add(DOWNSAMPLING_RANGE))
+        self.is_complete(final_at(max_time))
+    }
+
+    /// The format of a new block that ends at `max_time`.
+    fn format_until(&self, max_time: Timestamp) -> BlockFormat {
+        if self.is_final(max_time) {
+            self.policy.format
+        } else {
+            BlockFormat::Thanos
+        }
+    }
+
+    /// Plans the conversion of the blocks whose time range has no other work.
+    fn plan_conversions(&self, blocks: &[&Candidate], plan: &mut Plan) {
+        let (format, others) = (self.policy.format, plan.jobs.len());
+        for block in blocks
+            .iter()
+            .filter(|block| block.format != format && self.is_final(block.max_time))
+        {
+            if block.quarantined
+                || block.needs_rewrite
+                || self.is_changing(block.min_time, block.max_time, &plan.jobs[..others])
+            {
+                continue;
+            }
+            match block.bytes <= self.policy.bytes_max {
+                true => plan.jobs.push(Job {
+                    format,
+                    ..Job::new(Kind::Convert, &[block])
+                }),
+                false => plan
+                    .obstacles
+                    .push(self.obstacle(block, Why::ConversionSpace(block.bytes))),
+            }
+        }
     }
 
     /// Whether a time range may still change, because it overlaps a block that is still within the consistency delay,
@@ -334,12 +388,9 @@ impl<'a> Planner<'a> {
     /// separately would lose samples that only one of them has in a shared window, so they are downsampled separately
     /// only if they can never be merged.
     fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
-        let index_bytes: u64 = partners(block, blocks)
-            .chain([block])
-            .map(|block| block.index_bytes)
-            .sum();
+        let group = Vec::from_iter(partners(block, blocks).chain([block]));
         let partner = partners(block, blocks).find(|other| self.may_join(&[block, other]));
-        partner.filter(|_| index_bytes <= merge::INDEX_BYTES_MAX)
+        partner.filter(|_| !self.exceeds_index_limit(&group))
     }
 }
 

@@ -10,7 +10,7 @@ use super::{
     settings::{CompactorSettings, Scope},
     stream::Stream,
 };
-use crate::bucket::DELETION_MARK_FILE;
+use crate::{block::BlockFormat, bucket::DELETION_MARK_FILE};
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
@@ -38,6 +38,8 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
         // Limit the inputs to two fifths of the free space. The result may take as much again, which leaves a fifth for
         // other users of the disk, such as the WAL.
         bytes_max: free / 5 * 2,
+        format: settings.block_format,
+        convert: settings.block_format != BlockFormat::Thanos && settings.scope == Scope::All,
     }
 }
 
@@ -49,6 +51,7 @@ pub(super) fn describe(stream: &Stream, job: &Job) -> String {
             format!("rebuild the {}m windows of a block", resolution / 60_000)
         }
         Kind::Downsample(resolution) => format!("downsample to {}m a block", resolution / 60_000),
+        Kind::Convert => format!("convert to the {} format a block", job.format.name()),
         Kind::Rewrite => "apply deletions to a block".to_owned(),
     };
     let (from, to, megabytes) = (shown(job.min_time), shown(job.max_time), job.bytes as f64 / 1e6);

@@ -36,6 +36,9 @@ pub(super) struct Provenance {
     /// Thanos are gone.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) as_thanos: bool,
+    /// Whether an operator converted the block, so that its ULID is no sign of a running compactor.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) converted: bool,
 }
 
 impl Provenance {

@@ -1,6 +1,7 @@
 //! Settings of the compactor.
 
 use super::retention::Retention;
+use crate::{block::BlockFormat, columnar::SHARD_SERIES};
 use model::{select::Samples, tenant::Tenant};
 use std::{path::PathBuf, time::Duration};
 
@@ -60,6 +61,10 @@ pub struct CompactorSettings {
     pub scope: Scope,
     /// The blocks to work on, so that several compactors can share a bucket.
     pub selector: crate::bucket::Selector,
+    /// The format of the blocks whose 2-day range is over. Newer blocks always have the Thanos format.
+    pub block_format: BlockFormat,
+    /// Maximum number of series in a shard of a columnar block.
+    pub shard_series: usize,
 }
 
 impl CompactorSettings {
@@ -78,6 +83,8 @@ impl CompactorSettings {
             keeps_copy_labels: false,
             stand_down: false,
             scope: Scope::All,
+            block_format: BlockFormat::Thanos,
+            shard_series: SHARD_SERIES,
         }
     }
 

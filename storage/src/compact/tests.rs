@@ -6,6 +6,7 @@ mod faults;
 mod derived;
 mod recovery;
 mod cancellation;
+mod columnar;
 
 use super::*;
 use crate::{

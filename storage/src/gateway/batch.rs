@@ -7,23 +7,25 @@ use super::{
     Shared,
     ahead::Ahead,
     fetch::{STREAM_BYTES_MIN, STREAMS, streams_for},
+    header::Header,
     memory::Held,
     merge::{CursorMerge, JoinedSeries, Next, limit},
+    pages::RemoteShard,
     remote::{Caching, ChunkWant, RemoteBlock},
     view::View,
 };
 use crate::{
     bucket::remove_intervals,
-    chunk::{ChunkSamples, distinct},
+    chunk::stored_samples,
     warnings::{A_CHUNK, Gaps},
 };
-use futures::{TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use model::{
     identity::Identity,
     label::Labels,
     matcher::Pace,
     quota::Hold,
-    select::{Chunk, IdentifiedBatch, IdentifiedSet, Samples, SelectError, Series, SeriesSet},
+    select::{Chunk, IdentifiedBatch, IdentifiedSet, SelectError, Series, SeriesSet},
     time::TimeRange,
 };
 use std::{collections::VecDeque, sync::Arc};
@@ -84,7 +86,10 @@ struct Requested {
 /// The context shared by a query's chunk reads.
 struct ReadContext {
     shared: Arc<Shared>,
+    /// The block of each cursor. A columnar block appears once for each shard.
     blocks: Vec<Arc<RemoteBlock>>,
+    headers: Vec<Arc<Header>>,
+    range: TimeRange,
     /// Each block's name for error messages.
     origins: Vec<Arc<str>>,
     /// Collects the warnings about data that is missing from the result.
@@ -154,9 +159,9 @@ impl RemoteSet {
     pub(super) fn new(
         cursors: CursorMerge,
         view: View,
-        blocks: Vec<Arc<RemoteBlock>>,
+        (blocks, headers): (Vec<Arc<RemoteBlock>>, Vec<Arc<Header>>),
         gaps: Arc<Gaps>,
-        (labels_only, limit): (bool, usize),
+        (labels_only, limit, range): (bool, usize, TimeRange),
     ) -> Self {
         let shared = cursors.shared();
         let origin = |block: &Arc<RemoteBlock>| format!("block {}", block.ulid()).into();
@@ -171,6 +176,8 @@ impl RemoteSet {
                 shared,
                 origins: blocks.iter().map(origin).collect(),
                 blocks,
+                headers,
+                range,
                 gaps,
             }),
             requested: VecDeque::new(),
@@ -328,7 +335,10 @@ impl RemoteSet {
         }
         for part in &series.parts {
             let block = &self.context.blocks[part.block];
-            let own = block.wants(&part.chunks, part.behind.as_ref(), &self.context.gaps);
+            let own = match self.context.shard(part.block) {
+                Some(shard) => part.chunks.iter().map(|chunk| shard.want(chunk)).collect(),
+                None => block.wants(&part.chunks, part.behind.as_ref(), &self.context.gaps),
+            };
             wants.extend(own.into_iter().map(|want| (part.block, want)));
         }
         let bytes: u64 = wants.iter().map(|(_, want)| want.bytes()).sum();
@@ -341,6 +351,15 @@ impl RemoteSet {
 }
 
 impl ReadContext {
+    fn shard(&self, cursor: usize) -> Option<RemoteShard<'_>> {
+        let header = &self.headers[cursor];
+        Some(RemoteShard {
+            block: &self.blocks[cursor],
+            number: header.shard,
+            directory: header.pages.as_ref()?,
+        })
+    }
+
     /// Adds chunks of one block to their series, without the deleted samples.
     fn distribute(&self, block: usize, found: Vec<(usize, Chunk)>, series: &[BatchSeries], chunks: &mut [Vec<Chunk>]) {
         for (number, chunk) in found {
@@ -376,10 +395,15 @@ impl ReadContext {
                         caching,
                         &self.gaps,
                     );
-                    reads.push(read.map_ok(move |found| (block, found)));
+                    reads.push(read.map_ok(move |found| (block, found)).left_future());
                     continue;
                 }
                 let Some((block, wants)) = blocks.next() else { break };
+                if let Some(shard) = self.shard(block) {
+                    let read = async move { shard.read(&self.shared, wants, streams, caching, &self.gaps).await };
+                    reads.push(read.map_ok(move |found| (block, found)).boxed().right_future());
+                    continue;
+                }
                 let (found, fetches) = self.blocks[block].cached_and_plan(&self.shared, wants, streams, caching);
                 self.distribute(block, found, &series, &mut chunks);
                 planned.extend(fetches.into_iter().map(|fetch| (block, fetch)));
@@ -391,7 +415,7 @@ impl ReadContext {
         }
         let series = series.into_iter().zip(chunks).map(|(shown, chunks)| {
             let origin = Arc::clone(&self.origins[shown.block]);
-            let samples: Box<dyn Samples> = Box::new(ChunkSamples::new(distinct(chunks), origin));
+            let samples = stored_samples(chunks, self.range, origin);
             let labels = shown.labels;
             (shown.identity, Series { labels, samples })
         });
@@ -420,7 +444,9 @@ impl RemoteSet {
 
     fn ulids(&self) -> Vec<String> {
         let ulid = |block: &Arc<RemoteBlock>| block.ulid().to_string();
-        self.context.blocks.iter().map(ulid).collect()
+        let mut ulids = Vec::from_iter(self.context.blocks.iter().map(ulid));
+        ulids.dedup();
+        ulids
     }
 }
 

@@ -7,12 +7,13 @@ use super::{
     Shared,
     ahead::Ahead,
     fetch::streams_for,
+    header::Header,
     order::Order,
     remote::{Caching, Entries, RemoteBlock},
 };
 use crate::{
     block::{add_interval, is_covered},
-    index::{ChunkRef, FoundSeries, Index, Matching, Scan},
+    index::{ChunkRef, FoundSeries, Matching, Scan},
     merge::external_labels::with_external,
     warnings::Gaps,
 };
@@ -67,7 +68,7 @@ pub(super) struct BlockCursor {
     pub(super) block: Arc<RemoteBlock>,
     /// Index of the block in the query.
     number: usize,
-    index: Arc<Index>,
+    pub(super) index: Arc<Header>,
     /// Candidate series IDs, ascending. The entries before `next` have been fetched.
     ids: Vec<u32>,
     next: usize,
@@ -97,7 +98,7 @@ impl BlockCursor {
     pub(super) async fn open(
         block: Arc<RemoteBlock>,
         number: usize,
-        index: Arc<Index>,
+        index: Arc<Header>,
         own: &[Matcher],
         gaps: Arc<Gaps>,
         pace: &mut Pace,

@@ -1,7 +1,6 @@
 //! Tracks which index headers are on disk and which are open. Both sets are bounded, with LRU eviction.
 
-use super::metrics::GatewayMetrics;
-use crate::index::Index;
+use super::{header::Header, metrics::GatewayMetrics};
 use model::{
     env::{Env, Fs},
     memory::{self, Charge, Consumer, Demand},
@@ -63,8 +62,8 @@ struct Entry {
     disk_bytes: u64,
     used: u64,
     /// A reference that keeps the header open between queries, and the bytes charged for it.
-    open: Option<(Arc<Index>, usize)>,
-    index: Weak<Index>,
+    open: Option<(Arc<Header>, usize)>,
+    index: Weak<Header>,
     /// Locked while the header is being loaded, so that concurrent queries share one download.
     loading: Arc<tokio::sync::Mutex<()>>,
 }
@@ -145,7 +144,7 @@ impl HeaderCache {
     }
 
     /// The header, if it is open.
-    pub(super) fn get(&self, ulid: Ulid) -> Option<Arc<Index>> {
+    pub(super) fn get(&self, ulid: Ulid) -> Option<Arc<Header>> {
         self.state.lock().touch(ulid).index.upgrade()
     }
 
@@ -195,7 +194,7 @@ impl HeaderCache {
     }
 
     /// Registers an index header that was just opened, and keeps it open for later queries if the memory budget allows.
-    pub(super) fn put(&self, ulid: Ulid, index: &Arc<Index>, location: Location) {
+    pub(super) fn put(&self, ulid: Ulid, index: &Arc<Header>, location: Location) {
         let mut state = self.state.lock();
         self.close(&mut state, ulid);
         let entry = state.touch(ulid);

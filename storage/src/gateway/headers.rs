@@ -5,12 +5,14 @@ use super::{
     cache_file::CacheFile,
     failure::Failure,
     fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS},
+    header::{Header, header_id},
     header_cache::{HeaderCache, Location, MAPPED_BYTES_MIN},
     state::State,
 };
 use crate::{
     block::INDEX_FILE,
     bucket::{BucketError, ManifestBlock, block_object},
+    columnar::{SERIES_DIR, Shard, Table, shard_file},
     index::{HeaderPlan, Index, IndexError},
 };
 use bytes::Bytes;
@@ -36,6 +38,9 @@ const TAIL_BYTES: u64 = 64 << 10;
 /// preloads at most `PRELOAD_BLOCKS_MAX` headers.
 const PRELOAD_MS: i64 = 48 * 3_600_000;
 const PRELOAD_BLOCKS_MAX: usize = 64;
+
+/// Generous size of a series in the header of a columnar shard.
+const SERIES_HEADER_BYTES: u64 = 500;
 
 /// The last bytes of an index, and the plan derived from them for reading the rest of the header.
 struct Tail {
@@ -79,23 +84,29 @@ impl Shared {
         // limit together.
         let mut room = self.headers.disk_bytes_max();
         let fitting = recent.take(PRELOAD_BLOCKS_MAX).filter(|block| {
-            let left = room.checked_sub(index_size(&block.known).unwrap_or(0));
+            let built = block.meta().stats.num_series.saturating_mul(SERIES_HEADER_BYTES);
+            let left = room.checked_sub(index_size(&block.known).unwrap_or(built));
             left.inspect(|left| room = *left).is_some()
         });
         fitting.map(|block| block.ulid()).collect()
     }
 
-    /// Returns a block's index header, loading it if necessary.
-    pub(super) async fn header(&self, block: &ManifestBlock) -> Result<Arc<Index>, Failure> {
-        match self.headers.get(block.meta.ulid) {
+    /// Returns the header of a block's `shard`, loading it if necessary.
+    pub(super) async fn header(&self, block: &ManifestBlock, shard: usize) -> Result<Arc<Header>, Failure> {
+        match self.headers.get(header_id(block.meta.ulid, shard)) {
             Some(index) => Ok(index),
-            None => Box::pin(self.load_header(block, false)).await,
+            None => Box::pin(self.load_header(block, shard, false)).await,
         }
     }
 
     /// Like [`Self::header`]. With `force`, the cached copy is discarded and the header is downloaded again.
-    pub(super) async fn load_header(&self, block: &ManifestBlock, force: bool) -> Result<Arc<Index>, Failure> {
-        let (ulid, size) = (block.meta.ulid, index_size(block)?);
+    pub(super) async fn load_header(
+        &self,
+        block: &ManifestBlock,
+        shard: usize,
+        force: bool,
+    ) -> Result<Arc<Header>, Failure> {
+        let ulid = header_id(block.meta.ulid, shard);
         let loading = self.headers.loading(ulid);
         let _loading = loading.lock().await;
         if force {
@@ -104,13 +115,100 @@ impl Shared {
         if let Some(index) = self.headers.get(ulid) {
             return Ok(index);
         }
-        let (index, location) = match self.open_header(&self.headers.path(ulid), size) {
-            Some(index) => (index, Location::Disk),
-            None => self.download_header(ulid, size).await?,
+        let (index, location) = match block.meta.shards().into_iter().nth(shard) {
+            Some(entry) => self.load_shard(block, shard, entry).await?,
+            None => self.load_index(ulid, index_size(block)?).await?,
         };
         let index = Arc::new(index);
         self.headers.put(ulid, &index, location);
         Ok(index)
+    }
+
+    async fn load_index(&self, ulid: Ulid, size: u64) -> Result<(Header, Location), Failure> {
+        let (index, location) = match self.open_header(&self.headers.path(ulid), size) {
+            Some(index) => (index, Location::Disk),
+            None => self.download_header(ulid, size).await?,
+        };
+        Ok((index.into(), location))
+    }
+
+    /// Opens the cached header of a columnar shard, or builds it from the shard's `series` file.
+    async fn load_shard(
+        &self,
+        block: &ManifestBlock,
+        number: usize,
+        shard: Shard,
+    ) -> Result<(Header, Location), Failure> {
+        let (id, name) = (header_id(block.meta.ulid, number), shard_file(SERIES_DIR, number));
+        let (path, object) = (self.headers.path(id), block_object(block.meta.ulid, &name));
+        if let Some(header) = self
+            .header_bytes(&path)
+            .ok()
+            .and_then(|bytes| Header::open(bytes, number, &shard))
+        {
+            return Ok((header, Location::Disk));
+        }
+        self.metrics.index_downloads.inc();
+        self.headers.discard(id);
+        let damaged = |reason: &dyn std::fmt::Display| Failure::permanent("index", format!("{name}: {reason}"));
+        let size = block
+            .files
+            .get(&name)
+            .filter(|size| **size > 0)
+            .ok_or_else(|| damaged(&"the file is missing or empty"))?;
+        let _download = self.charge(*size as usize, "the labels of a block cannot be read")?;
+        let file = self.reads.range(&object, 0..*size).await;
+        let file = file.map_err(BucketError::store(format!("read {object}")))?;
+        let permit = Arc::clone(&self.header_builds).acquire_owned().await;
+        let needed = Table::memory_needed(&file, &shard).map_err(|error| damaged(&error))?;
+        let charge = self.charge(needed, "the labels of a block cannot be indexed")?;
+        let ((sender, receiver), entry) = (tokio::sync::oneshot::channel(), shard.clone());
+        let build = move || {
+            let built = Header::build(&file, &entry);
+            charge.set(built.as_ref().map_or(0, Vec::len));
+            drop(permit);
+            drop(sender.send(built.map(|bytes| Resident { bytes, _charge: charge })));
+        };
+        self.env.spawn.blocking("index-header", Box::new(build)).await;
+        let built = receiver
+            .await
+            .map_err(io::Error::other)?
+            .map_err(|error| damaged(&error))?;
+
+        let (location, discard) = (
+            self.headers.reserve(id, built.bytes.len() as u64),
+            Discard(Some(&self.headers), id),
+        );
+        let store = || {
+            let mut copy = CacheFile::begin(self, &path)?;
+            copy.append(&built.bytes)?;
+            copy.finish().and_then(|()| self.header_bytes(&path))
+        };
+        let (bytes, location) = match (location != Location::Memory).then(store) {
+            Some(Ok(bytes)) => (bytes, location),
+            _ => (Mapped::new(built), Location::Memory),
+        };
+        let header = Header::open(bytes, number, &shard).ok_or_else(|| io::Error::other("a new header is damaged"))?;
+        self.settle(location, discard);
+        Ok((header, location))
+    }
+
+    /// Keeps the file of a new header if it is within the disk limit, and otherwise counts the overflow.
+    fn settle(&self, location: Location, mut discard: Discard<'_>) {
+        match location {
+            Location::Disk => discard.0 = None,
+            Location::Temporary => self.metrics.header_overflowed("limit"),
+            Location::Memory => self.metrics.header_overflowed("disk"),
+        }
+    }
+
+    /// Charges `bytes` to the memory budget. `problem` completes the message if that fails.
+    fn charge(&self, bytes: usize, problem: &str) -> Result<Charge, Failure> {
+        let budget = self.env.memory();
+        let charge = budget.charge(Consumer::Reads);
+        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {TRY_AGAIN}"));
+        charge.try_grow(budget.read_demand(bytes), bytes).map_err(refused)?;
+        Ok(charge)
     }
 
     fn header_bytes(&self, path: &Path) -> io::Result<Mapped> {
@@ -137,7 +235,7 @@ impl Shared {
         let (before, behind) = (tail.plan.before_series(), tail.plan.behind_series());
         let length = tail.plan.begin().len() as u64 + before.end + (behind.end - behind.start);
         let mut location = self.headers.reserve(ulid, length);
-        let mut discard = Discard(Some(&self.headers), ulid);
+        let discard = Discard(Some(&self.headers), ulid);
         let on_disk = match location {
             Location::Memory => None,
             _ => match self.download_to_disk(&tail, &self.headers.path(ulid)).await {
@@ -156,11 +254,7 @@ impl Shared {
             }
         };
         let index = Index::open_header(bytes, size).map_err(damaged)?;
-        match location {
-            Location::Disk => discard.0 = None,
-            Location::Temporary => self.metrics.header_overflowed("limit"),
-            Location::Memory => self.metrics.header_overflowed("disk"),
-        }
+        self.settle(location, discard);
         Ok((index, location))
     }
 
@@ -185,12 +279,7 @@ impl Shared {
     }
 
     async fn download_to_memory(&self, tail: &Tail, length: usize) -> Result<Mapped, Failure> {
-        let budget = self.env.memory();
-        let charge = budget.charge(Consumer::Reads);
-        charge.try_grow(budget.read_demand(length), length).map_err(|error| {
-            let reason = format!("{error}, and the disk has no room for an index header; {TRY_AGAIN}");
-            Failure::transient(Failure::LOCAL, reason)
-        })?;
+        let charge = self.charge(length, "the disk has no room for an index header")?;
         let mut bytes = Vec::with_capacity(length);
         let append = |piece: &[u8]| {
             bytes.extend_from_slice(piece);

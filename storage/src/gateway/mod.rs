@@ -14,11 +14,13 @@ mod cache;
 mod circuit_breaker;
 mod reads;
 mod cache_file;
+mod header;
 mod header_cache;
 mod headers;
 mod memory;
 mod admission;
 mod remote;
+mod pages;
 mod all_tenants;
 mod resolutions;
 mod choose;
@@ -128,6 +130,8 @@ struct Shared {
     cache: Arc<Cache>,
     /// The index headers that are cached on disk or open.
     headers: Arc<HeaderCache>,
+    /// Limits the headers of columnar shards that are built at once, since each takes much memory.
+    header_builds: Arc<tokio::sync::Semaphore>,
     /// A counter for unique temporary file names, since a sync and a query may download the same file.
     copies: AtomicU64,
 }
@@ -174,6 +178,7 @@ impl Gateway {
                 memory,
                 cache,
                 headers,
+                header_builds: Arc::new(tokio::sync::Semaphore::new(2)),
                 copies: AtomicU64::new(0),
             }),
         }

@@ -4,19 +4,22 @@ use super::{
     Shared,
     cache::Part,
     fetch::{Fetch, Want, likely_end, plan, streams_for},
+    header::{Header, shards_of},
 };
 use crate::{
     block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, select_error},
     bucket::{BlockDeletions, ManifestBlock, block_object, chunks_object},
     chunk::windows::with_neighbours,
+    columnar::Shard,
     downsample::Backfill,
-    index::{ChunkRef, EntryRange, Index, IndexError, Matching, Scan, SeriesBytes, is_entry_intact},
+    index::{ChunkRef, EntryRange, IndexError, Matching, Scan, SeriesBytes, is_entry_intact},
     warnings::{A_CHUNK, Gaps},
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     label::Labels,
+    matcher::Matcher,
     select::{CatalogBlock, Lineage},
     select::{Chunk, SelectError},
     tenant::Tenant,
@@ -53,6 +56,8 @@ pub(super) struct RemoteBlock {
     pub(super) visible: Labels,
     /// Sizes of the block's chunk segments in bytes.
     pub(super) segments: Vec<u64>,
+    /// The shards of a columnar block.
+    shards: Vec<Shard>,
     /// The level-1 blocks whose samples this block holds, ascending; never empty.
     pub(super) sources: Vec<Ulid>,
     /// The block's resolution, time range and sources, as needed to choose between it and blocks of other resolutions.
@@ -68,8 +73,8 @@ pub(super) struct RemoteBlock {
 /// Mutable per-block state, updated by queries and syncs.
 #[derive(Default)]
 pub(super) struct BlockStatus {
-    /// IDs of the series whose samples are all removed by `deletions`, ascending.
-    deleted_series: tokio::sync::OnceCell<Vec<u32>>,
+    /// For each header, the IDs of the series whose samples are all removed by `deletions`, ascending.
+    deleted_series: Vec<tokio::sync::OnceCell<Vec<u32>>>,
     /// Set when a query could not get one of the block's files.
     pub(super) missing: AtomicBool,
     /// Set once a query has triggered a sync because one of the block's files was missing.
@@ -179,7 +184,9 @@ impl RemoteBlock {
         lineage.backfill = Backfill::of(&known.meta).iter().map(backfill).collect();
         let gaps = crate::downsample::gaps_of(&known.meta);
         lineage.backfill.extend(gaps.into_iter().map(|gap| (gap, Vec::new())));
+        let deleted_series = shards_of(&known.meta).map(|_| Default::default()).collect();
         Self {
+            shards: known.meta.shards(),
             sources,
             lineage,
             deletions,
@@ -187,7 +194,10 @@ impl RemoteBlock {
             tenant,
             visible,
             segments,
-            status: Arc::default(),
+            status: Arc::new(BlockStatus {
+                deleted_series,
+                ..BlockStatus::default()
+            }),
             relabelled: parking_lot::Mutex::default(),
         }
     }
@@ -217,6 +227,13 @@ impl RemoteBlock {
         self.known.meta.ulid
     }
 
+    /// The numbers of the headers that may have series for `own`, the matchers on series labels.
+    pub(super) fn shards_for(&self, own: &[Matcher]) -> Vec<usize> {
+        let numbers = Vec::from_iter((0..self.shards.len()).filter(|number| self.shards[*number].may_match(own)));
+        // A block counts as queried only if one of its headers was read.
+        if numbers.is_empty() { vec![0] } else { numbers }
+    }
+
     pub(super) fn has_source(&self, source: &Ulid) -> bool {
         self.sources.binary_search(source).is_ok()
     }
@@ -228,7 +245,7 @@ impl RemoteBlock {
     }
 
     /// The series that have no sample left after the pending deletions, ascending.
-    pub(super) async fn deleted_series(&self, shared: &Shared, index: &Index) -> Result<&[u32], SelectError> {
+    pub(super) async fn deleted_series(&self, shared: &Shared, index: &Header) -> Result<&[u32], SelectError> {
         let find = async || {
             let (mut deleted, mut partly) = (Vec::new(), Vec::new());
             for (matchers, range) in self.deletions.selectors() {
@@ -258,8 +275,7 @@ impl RemoteBlock {
             deleted.dedup();
             Ok(deleted)
         };
-        self.status
-            .deleted_series
+        self.status.deleted_series[index.shard]
             .get_or_try_init(find)
             .await
             .map(Vec::as_slice)
@@ -295,7 +311,7 @@ impl RemoteBlock {
 
     /// Builds the query error for a failed read. A missing file is reported as corruption, so that the query can
     /// continue with other blocks.
-    fn read_error(&self, file: &str, error: object_store::Error) -> SelectError {
+    pub(super) fn read_error(&self, file: &str, error: object_store::Error) -> SelectError {
         if matches!(error, object_store::Error::NotFound { .. }) {
             self.status.missing.store(true, Ordering::Relaxed);
         }
@@ -307,11 +323,11 @@ impl RemoteBlock {
         }
     }
 
-    /// Returns the entries of the ascending `ids`, from the cache or else the bucket.
+    /// Returns the entries of the ascending `ids`, from the header, the cache or else the bucket.
     pub(super) async fn entries(
         &self,
         shared: &Shared,
-        index: &Index,
+        index: &Header,
         ids: &[u32],
         streams: usize,
         caching: Caching,
@@ -319,6 +335,11 @@ impl RemoteBlock {
         let ranges = index.entry_ranges(ids).map_err(|error| self.suspect_index(error))?;
         let (mut entries, mut wants) = (Entries::default(), Vec::new());
         for (number, wanted) in ranges.iter().enumerate() {
+            let length = (wanted.range.end - wanted.range.start) as usize;
+            if let Some(bytes) = index.entry(wanted.id).and_then(|rest| rest.get(..length)) {
+                entries.add(wanted, bytes);
+                continue;
+            }
             let is_intact = |bytes: &Bytes| is_entry_intact(bytes).then_some(());
             let cached = match caching {
                 Caching::On => shared.cache.get_intact(&self.entry_part(wanted), is_intact),

@@ -11,6 +11,7 @@ use super::{
     choose::Chosen,
     coverage::{Read, is_uncut},
     failure::Failure,
+    header::Header,
     merge::{CursorMerge, is_large},
     remote::RemoteBlock,
     resolutions::skipped_by,
@@ -52,8 +53,8 @@ const A_BLOCK: &str = "a block";
 /// How long a query waits for the sync that looks for the replacement of a missing block.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The blocks to read, each with its index header and the time ranges to skip in it.
-type Opened = Vec<(Arc<RemoteBlock>, Arc<Index>, Vec<TimeRange>)>;
+/// The headers to read, each with its block and the time ranges to skip in that.
+type Opened = Vec<(Arc<RemoteBlock>, Arc<Header>, Vec<TimeRange>)>;
 
 /// The component that chose the blocks of a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -274,15 +275,23 @@ impl TenantBlocks {
     /// with a warning.
     async fn open(
         &self,
-        mut blocks: Vec<Arc<RemoteBlock>>,
-        mut skipped: HashMap<Ulid, Vec<TimeRange>>,
+        blocks: Vec<Arc<RemoteBlock>>,
+        skipped: HashMap<Ulid, Vec<TimeRange>>,
         matchers: &[Matcher],
         warnings: &mut Vec<String>,
     ) -> Result<Opened, SelectError> {
-        blocks.retain(|block| rewrite_matchers(matchers, &block.visible).is_some());
-        let opened = blocks.into_iter().map(|block| async {
+        let mut shards = Vec::new();
+        for block in blocks {
+            let own = rewrite_matchers(matchers, &block.visible);
+            shards.extend(
+                own.iter()
+                    .flat_map(|own| block.shards_for(own))
+                    .map(|shard| (Arc::clone(&block), shard)),
+            );
+        }
+        let opened = shards.into_iter().map(|(block, shard)| async move {
             block.status.wanted.store(true, Ordering::Relaxed);
-            let header = self.shared.header(&block.known).await;
+            let header = self.shared.header(&block.known, shard).await;
             block.status.wanted.store(header.is_err(), Ordering::Relaxed);
             (block, header)
         });
@@ -292,7 +301,7 @@ impl TenantBlocks {
         while let Some((block, header)) = opened.next().await {
             match header {
                 Ok(index) => {
-                    let skipped = skipped.remove(&block.ulid()).unwrap_or_default();
+                    let skipped = skipped.get(&block.ulid()).cloned().unwrap_or_default();
                     found.push((block, index, skipped));
                 }
                 Err(failure) if failure.kind == Failure::LOCAL => return Err(SelectError::Limit(failure.reason)),
@@ -368,8 +377,11 @@ impl TenantBlocks {
             cursors = open_cursors(&opened, &request.matchers, &gaps).await?;
         }
         drop(opened);
-        let blocks = cursors.iter().map(|cursor| cursor.block.clone()).collect();
-        let shape = (request.labels_only, request.limit);
+        let blocks = cursors
+            .iter()
+            .map(|cursor| (cursor.block.clone(), cursor.index.clone()))
+            .collect();
+        let shape = (request.labels_only, request.limit, request.range);
         let view = View::new(&request, key);
         let mut cursors = CursorMerge::new(self.shared.clone(), request, cursors, lease)?;
         cursors.read().await?;

@@ -11,6 +11,7 @@ use super::{
     choose::replaced,
     coverage::recent_writers,
     failure::Failure,
+    header::{header_id, shards_of},
     history::anchors,
     remote::RemoteBlock,
     state::{Hidden, State, UnreadableBlock},
@@ -521,7 +522,11 @@ impl Shared {
         };
         let work = state.blocks().filter(needs).cloned().map(|block| async move {
             let force = block.status.suspect.load(Ordering::Relaxed);
-            let outcome = self.load_header(&block.known, force).await;
+            let mut outcome = self.load_header(&block.known, 0, force).await.map(drop);
+            // While one shard is readable the block is served, and queries warn of the others.
+            for shard in shards_of(block.meta()).skip(1) {
+                outcome = outcome.or(self.load_header(&block.known, shard, force).await.map(drop));
+            }
             block.status.prepared.store(true, Ordering::Relaxed);
             block.status.renewed.store(force, Ordering::Relaxed);
             block.status.suspect.store(false, Ordering::Relaxed);
@@ -620,9 +625,11 @@ impl Shared {
     /// Removes the headers of blocks that are gone or hidden.
     fn clean_cache(&self, ledger: &Ledger) {
         let state = self.state();
-        let wanted = served(&state);
-        let is_unreadable = |ulid: &Ulid| ledger.known.contains_key(ulid) && state.unreadable.contains_key(ulid);
-        self.headers.retain(|ulid| wanted.contains(ulid) || is_unreadable(ulid));
+        let unreadable = state.unreadable.keys().filter_map(|ulid| ledger.known.get(ulid));
+        let kept = state.blocks().map(|block| &block.known).chain(unreadable);
+        let ids = kept.flat_map(|block| shards_of(&block.meta).map(|shard| header_id(block.meta.ulid, shard)));
+        let ids = BTreeSet::from_iter(ids);
+        self.headers.retain(|id| ids.contains(id));
     }
 
     /// Removes the temporary files of downloads that a crash interrupted.

@@ -95,7 +95,14 @@ impl IndexWriter {
         path: &Path,
         symbols: impl IntoIterator<Item = S>,
     ) -> Result<Self, IndexWriteError> {
-        let mut out = Sink::create(fs, path)?;
+        Self::over(Sink::create(fs, path)?, symbols)
+    }
+
+    /// Like [`Self::create`], for an open file.
+    pub(crate) fn over<S: AsRef<str>>(
+        mut out: Sink,
+        symbols: impl IntoIterator<Item = S>,
+    ) -> Result<Self, IndexWriteError> {
         out.write(&MAGIC.to_be_bytes())?;
         out.write(&[VERSION])?;
         let (symbols, section) = SymbolNumbers::gather(symbols)?;

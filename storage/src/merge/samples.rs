@@ -103,6 +103,15 @@ impl Samples for MergedSamples {
         Ok(distinct(chunks))
     }
 
+    fn for_each_stored_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        let mut chunks = Vec::new();
+        for part in &self.parts {
+            part.for_each_stored_chunk(&mut |chunk| chunks.push(chunk.clone()))?;
+        }
+        distinct(chunks).iter().for_each(visit);
+        Ok(())
+    }
+
     fn resolution(&self) -> i64 {
         self.parts.iter().map(|part| part.resolution()).max().unwrap_or(0)
     }

@@ -3,6 +3,8 @@
 
 #[path = "../../../fuzz/readers.rs"]
 mod readers;
+#[path = "../../../fuzz/columnar.rs"]
+mod columnar;
 
 use model::env::{Fs as _, memory::MemoryFs};
 use std::path::{Path, PathBuf};
@@ -96,5 +98,23 @@ fn mutated_prometheus_wal_segments_never_panic() {
         for _ in 0..400 {
             readers::prometheus_wal(&rng.mutate(&bytes));
         }
+    }
+}
+
+#[test]
+fn columnar_files_written_from_the_format_description_are_read_and_never_panic_when_mutated() {
+    let (column, shards, mut rng) = (columnar::column_seed(), columnar::shard_seeds(), Rng(4));
+    let samples = columnar::column(&column).unwrap();
+    assert_eq!(
+        (samples.timestamps, samples.values),
+        (vec![10, 20, 30], vec![0.1, 0.2, 0.4])
+    );
+    assert_eq!(
+        shards.each_ref().map(|shard| columnar::shard(shard)),
+        [Some((1, 3)), Some((1, 1))]
+    );
+    for round in 0..2000 {
+        columnar::column(&rng.mutate(&column));
+        columnar::shard(&rng.mutate(&shards[round % 2]));
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The data is outside the repository, in `$NARTHEX_SHARED` or in `shared` next to the repository.
 
+mod convert;
 mod answers;
 mod chunks;
 

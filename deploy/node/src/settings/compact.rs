@@ -10,7 +10,10 @@ use config::{Error, Node, reload};
 use model::{env::Env, external::is_hidden, tenant::Tenant};
 use querier::dedup::gap_fill::{ReplicaSamples, by_penalty, by_union};
 use std::{path::PathBuf, time::Duration};
-use storage::compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule};
+use storage::{
+    block::BlockFormat,
+    compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule},
+};
 
 /// The compactor's directory inside the data directory.
 const WORK_DIR: &str = "compact";
@@ -23,6 +26,20 @@ pub struct CompactSettings {
     /// Run the compactor in this process; by default only on the embedded bucket
     #[arg(long = "compact.enable", env = "NARTHEX_COMPACT_ENABLE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub compact_enable: Option<bool>,
+
+    /// Format of the blocks whose 2-day range is over; with columnar, existing blocks are converted too
+    #[arg(
+        long = "compact.block-format",
+        env = "NARTHEX_COMPACT_BLOCK_FORMAT",
+        value_name = "FORMAT",
+        value_enum,
+        default_value = "thanos"
+    )]
+    compact_block_format: Format,
+
+    /// Most series in one shard of a columnar block; default: 131072
+    #[arg(long = "compact.shard-series", env = "NARTHEX_COMPACT_SHARD_SERIES", value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
+    compact_shard_series: Option<u32>,
 
     /// Pause between two passes of the compactor
     #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
@@ -94,6 +111,24 @@ pub struct CompactSettings {
         allow_hyphen_values = true
     )]
     pub retention_config: Option<String>,
+}
+
+/// The block formats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// An index and chunks, which Thanos and Prometheus read
+    Thanos,
+    /// Several times smaller, but only Narthex 0.3 and later reads it
+    Columnar,
+}
+
+impl From<Format> for BlockFormat {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Thanos => Self::Thanos,
+            Format::Columnar => Self::Columnar,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -211,6 +246,14 @@ impl ServerSettings {
         settings.retention = flags.retention(env)?;
         settings.selector = super::bucket::selector(&self.store, env)?;
         settings.downsample = !flags.downsampling_disable;
+        settings.block_format = flags.compact_block_format.into();
+        if let Some(series) = flags.compact_shard_series {
+            ensure!(
+                flags.compact_block_format == Format::Columnar,
+                "--compact.shard-series needs --compact.block-format=columnar"
+            );
+            settings.shard_series = series as usize;
+        }
         settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
             labels: flags.deduplication_replica_labels.clone(),
             merge: match flags.deduplication_func {

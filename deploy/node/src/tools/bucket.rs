@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 use storage::{
-    block::{Block, BlockMeta, META_FILE},
+    block::{Block, BlockError, BlockFormat, BlockMeta, META_FILE},
     bucket::{
         BlockListing, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE,
         NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion, read_meta,
@@ -255,8 +255,8 @@ impl BlockTool {
         let fs = storage::disk::Disk;
         match self {
             BlockTool::Inspect(LocalBlock { dir }) => {
-                let block = Block::open(&fs, &dir).with_context(|| format!("open {}", dir.display()))?;
-                say(String::from_utf8_lossy(&block.meta().to_json()));
+                let meta = open_local(&fs, &dir).with_context(|| format!("open {}", dir.display()))?;
+                say(String::from_utf8_lossy(&meta.to_json()));
             }
             BlockTool::Verify(LocalBlock { dir }) => match count_samples(&fs, &dir) {
                 Ok((series, samples)) => say(format_args!(
@@ -374,7 +374,7 @@ fn row(block: &ListedBlock) -> Value {
         Ok(meta) => json!({
             "ulid": ulid, "from": shown(meta.min_time), "until": shown(meta.max_time), "level": meta.compaction.level,
             "resolution": meta.resolution(), "series": meta.stats.num_series, "samples": meta.stats.num_samples,
-            "bytes": bytes, "labels": labels_of(meta), "marks": marks,
+            "bytes": bytes, "labels": labels_of(meta), "marks": marks, "format": meta.format().name(),
         }),
         Err(reason) => json!({"ulid": ulid, "bytes": bytes, "marks": marks, "problem": reason}),
     }
@@ -547,8 +547,17 @@ impl Verify {
     }
 }
 
+/// Reads the metadata of a local block. A block that a receiver could serve must also open.
+fn open_local(fs: &dyn Fs, dir: &Path) -> Result<BlockMeta, BlockError> {
+    let meta = BlockMeta::read(fs, dir)?;
+    if meta.format() == BlockFormat::Thanos {
+        Block::open(fs, dir)?;
+    }
+    Ok(meta)
+}
+
 /// Decodes every sample of a local block. Returns the number of series and samples.
 fn count_samples(fs: &dyn Fs, dir: &Path) -> Result<(u64, u64), String> {
-    let block = Block::open(fs, dir).map_err(|error| error.to_string())?;
-    verify_local(fs, dir, block.meta().clone()).map_err(|error| error.to_string())
+    let meta = open_local(fs, dir).map_err(|error| error.to_string())?;
+    verify_local(fs, dir, meta).map_err(|error| error.to_string())
 }

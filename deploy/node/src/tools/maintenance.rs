@@ -3,6 +3,7 @@
 
 use super::{
     compact::Pass,
+    convert::Convert,
     rewrite::Rewrite,
     transfer::{Replicate, UploadBlocks},
 };
@@ -15,6 +16,8 @@ use storage::compact::Scope;
 pub(crate) enum Maintenance {
     /// Delete or relabel series in chosen blocks
     Rewrite(Rewrite),
+    /// Convert blocks to the columnar format or back, with the same samples
+    Convert(Convert),
     /// Apply retention and deletion requests once
     Retention(Box<Pass>),
     /// Delete marked blocks whose delay has passed, and abandoned uploads
@@ -44,6 +47,7 @@ impl Maintenance {
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         match self {
             Self::Rewrite(tool) => tool.run(env).await,
+            Self::Convert(tool) => tool.run(env).await,
             Self::Retention(pass) => pass.run(Scope::Retention, env).await,
             Self::Cleanup(pass) => pass.run(Scope::Cleanup, env).await,
             Self::Downsample(pass) => pass.run(Scope::Downsample, env).await,

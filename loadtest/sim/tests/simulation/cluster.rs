@@ -46,6 +46,8 @@ pub(crate) struct Layout {
     pub(crate) has_zones: bool,
     /// Whether the run performs [drills](crate::drill). It then has six members instead of three and a spare receiver.
     pub(crate) is_drilled: bool,
+    /// Whether the compactor writes old data as columnar blocks, beside recent data in the Thanos format.
+    pub(crate) is_columnar: bool,
 }
 
 pub(crate) struct Cluster {
@@ -70,6 +72,7 @@ impl Cluster {
             has_ring_file,
             has_zones,
             is_drilled,
+            is_columnar,
         } = layout;
         let (numbers, members) = if is_drilled { (1..=6, 6) } else { (1..=4, 3) };
         // 192.0.2.0/24 is reserved for documentation. The simulated runtimes cannot open real sockets anyway.
@@ -110,7 +113,15 @@ impl Cluster {
         let others = [
             machine(10, Some(Role::Query), &querier),
             machine(11, Some(Role::Store), ""),
-            machine(12, None, ""),
+            machine(
+                12,
+                None,
+                if is_columnar {
+                    "--compact.block-format=columnar"
+                } else {
+                    ""
+                },
+            ),
         ]
         .map(Rc::new);
         let vacant = Rc::new(machine(20, None, ""));

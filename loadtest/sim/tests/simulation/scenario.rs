@@ -48,6 +48,7 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         has_ring_file: seed % 3 == 2,
         has_zones: seed % 2 == 1,
         is_drilled: seed % 4 == 3,
+        is_columnar: seed % 5 < 2,
     }));
     for machine in cluster.machines.iter().chain([&cluster.vacant]).cloned() {
         sim.host(machine.ip, move || {

@@ -40,6 +40,31 @@ pub(super) fn finish(compactor: Child, what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Converts every `step`th block without a deletion mark that is not in `format` yet.
+pub(super) fn convert(deployment: &Deployment, format: &str, step: usize) -> anyhow::Result<()> {
+    let bucket = format!(
+        "--objstore.config={{type: FILESYSTEM, config: {{directory: {:?}}}}}",
+        deployment.dir("bucket")?
+    );
+    let run = |words: &[&str]| {
+        let output = Command::new(narthex_binary()?)
+            .args(["tools", "bucket"])
+            .args(words)
+            .arg(&bucket)
+            .output()?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(output.stdout)
+    };
+    let mut blocks: Vec<serde_json::Value> = serde_json::from_slice(&run(&["ls", "--output=json"])?)?;
+    blocks.retain(|block| block["marks"] == "" && block["format"] != format);
+    ensure!(!blocks.is_empty(), "no block is left to convert");
+    let ids = blocks
+        .iter()
+        .step_by(step)
+        .flat_map(|block| ["--id", block["ulid"].as_str().unwrap_or_default()]);
+    run(&Vec::from_iter(["convert", "--to", format].into_iter().chain(ids))).map(drop)
+}
+
 #[test]
 fn compaction_of_ring_copies_changes_no_response() -> anyhow::Result<()> {
     let reference = Reference::record(&Deployment::new()?.process("", 0)?.start()?)?;
@@ -72,5 +97,15 @@ fn compaction_of_ring_copies_changes_no_response() -> anyhow::Result<()> {
     finish(compact(&deployment, "0s", &[])?, "deleted")?;
     reference.check("after the inputs were deleted", &running)?;
     reference.check("ring member with local copies", &ring[1])?;
-    reference.check("new reader with the manifest", &reader(3, &[])?)
+    reference.check("new reader with the manifest", &reader(3, &[])?)?;
+    for (number, format, step) in [(4, "columnar", 2), (5, "columnar", 1), (6, "thanos", 1)] {
+        convert(&deployment, format, step)?;
+        reference.check("running reader after a conversion", &running)?;
+        reference.check(
+            "converted blocks alone",
+            &reader(number, &["--store.ignore-deletion-marks-delay=0s"])?,
+        )?;
+        reference.check("ring member after a conversion", &ring[1])?;
+    }
+    Ok(())
 }

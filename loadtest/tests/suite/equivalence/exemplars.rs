@@ -126,6 +126,12 @@ fn check_deletions(at: i64, purge_range: &str) -> anyhow::Result<()> {
 
 #[test]
 fn exemplars_outlive_raw_samples_until_their_own_retention() -> anyhow::Result<()> {
+    ["--compact.block-format=thanos", "--compact.block-format=columnar"]
+        .into_iter()
+        .try_for_each(check_retention)
+}
+
+fn check_retention(format: &str) -> anyhow::Result<()> {
     let deployment = Deployment::new()?;
     let node = deployment.process("", 0)?.start()?;
     for tenant in ["main", "acme"] {
@@ -134,7 +140,7 @@ fn exemplars_outlive_raw_samples_until_their_own_retention() -> anyhow::Result<(
     cut(&node)?;
     drop(node);
     finish(
-        compact(&deployment, "0s", &["--retention.resolution-raw=5d"])?,
+        compact(&deployment, "0s", &[format, "--retention.resolution-raw=5d"])?,
         "expired",
     )?;
     let reader = deployment.process("", 1)?.with("--store.sync-interval=100ms").start()?;
@@ -142,6 +148,7 @@ fn exemplars_outlive_raw_samples_until_their_own_retention() -> anyhow::Result<(
 
     let flags = [
         "--retention.resolution-raw=5d",
+        format,
         "--retention.exemplars=7d",
         "--retention.config={tenants: {acme: {exemplars: 30d}}}",
     ];

@@ -40,7 +40,10 @@ struct Reader {
 
 impl Reader {
     fn new(bucket: &str) -> Result<Self> {
-        let store = Node::thanos("store")?.start(&[bucket])?;
+        Self::over(Node::thanos("store")?.start(&[bucket])?)
+    }
+
+    fn over(store: Node) -> Result<Self> {
         let querier = Node::thanos("query")?.start(&[&store.endpoint(), "--query.replica-label=replica"])?;
         let reader = Self { querier, _store: store };
         eventually(|| reader.values("sum(sum_over_time(temperature[1d]))", "1h").map(drop))?;
@@ -117,4 +120,28 @@ fn thanos_downsamples_narthex_5m_blocks_to_1h_with_results_close_to_raw_data() -
     let (reader, reference) = (Reader::new(&flag)?, Reader::new(&original_flag)?);
     // The histogram counter is left out: Thanos's own downsampling miscounts it at resets.
     check(&reader, &reference, "1h", &QUERIES[..4])
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_reads_columnar_blocks_through_narthex_refuses_them_itself_and_reads_them_converted_back() -> Result<()> {
+    let ((original, original_flag), (dir, flag)) = (bucket()?, bucket()?);
+    data(1).write(original.path())?;
+    data(3).write(dir.path())?;
+    let reference = Reader::new(&original_flag)?;
+    narthex_compact(&flag, &["--compact.block-format=columnar"])?;
+    let refused = Node::thanos("compact")?.run(&[&flag, "--consistency-delay=0s", "--delete-delay=0s"]);
+    ensure!(format!("{refused:?}").contains("version: 2"), "{refused:?}");
+    let check_all = |reader: Reader| {
+        ["0s", "5m", "1h"]
+            .into_iter()
+            .try_for_each(|resolution| check(&reader, &reference, resolution, &QUERIES))
+    };
+    check_all(Reader::over(Node::narthex(Some("store"))?.start(&[&flag])?)?)?;
+    let mut tool = Node::narthex(Some("tools"))?;
+    tool.launch.arguments.retain(|word| word == "tools");
+    tool.run(&["bucket", "convert", "--to=thanos", &flag])?;
+    narthex_compact(&flag, &[])?;
+    thanos_tool(&["bucket", "verify", &flag])?;
+    check_all(Reader::new(&flag)?)
 }

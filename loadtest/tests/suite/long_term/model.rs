@@ -48,6 +48,8 @@ impl Model {
 
 struct World {
     rng: Rng,
+    /// The block formats that successive runs of the compactor write.
+    formats: Vec<&'static str>,
     /// The start of the data, aligned to two days. In some runs the data crosses a 14-day boundary.
     start: i64,
     model: Model,
@@ -69,6 +71,7 @@ impl World {
         let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + rng.of(&[0, 10]) * DAY;
         Ok(Self {
             rng,
+            formats: [&["thanos"][..], &["columnar"], &["columnar", "thanos", "thanos"]][seed as usize % 3].to_vec(),
             start,
             model: Model::default(),
             backed_up: None,
@@ -232,11 +235,13 @@ impl World {
         } else {
             "--delete-delay=48h"
         };
-        self.log.push(format!("{count} compactors {delay} {flags:?}"));
+        self.formats.rotate_left(1);
+        let format = format!("--compact.block-format={}", self.formats[0]);
+        self.log.push(format!("{count} compactors {delay} {format} {flags:?}"));
         if finalizes {
             self.model.cancellable.clear();
         }
-        let flags = [&[delay, "--consistency-delay=0s"], flags].concat();
+        let flags = [&[delay, &format, "--consistency-delay=0s"], flags].concat();
         let start = |number| {
             self.site
                 .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
@@ -469,7 +474,7 @@ fn run(seed: u64) -> Result<()> {
 
 #[test]
 fn every_resolution_agrees_with_the_model() -> Result<()> {
-    let text = std::env::var("NARTHEX_SEEDS").unwrap_or_else(|_| "2".to_owned());
+    let text = std::env::var("NARTHEX_SEEDS").unwrap_or_else(|_| "3".to_owned());
     let (from, to) = text.split_once("..").unwrap_or(("0", &text));
     let seeds = from.parse()?..to.parse()?;
     ensure!(!seeds.is_empty(), "NARTHEX_SEEDS names no seed");

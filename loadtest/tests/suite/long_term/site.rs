@@ -87,7 +87,12 @@ pub(crate) fn output_of(child: Child) -> Result<String> {
 
 /// Flips a bit of a block's first chunk. The file is replaced, since it may be a hard link.
 pub(crate) fn damage(block: &Path) -> Result<()> {
-    let path = block.join("chunks/000001");
+    let columns = block.join("columns/000001");
+    let path = if columns.exists() {
+        columns
+    } else {
+        block.join("chunks/000001")
+    };
     let mut bytes = std::fs::read(&path)?;
     bytes[12] ^= 1;
     std::fs::remove_file(&path)?;

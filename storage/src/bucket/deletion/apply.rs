@@ -8,6 +8,7 @@ use crate::{
     chunk::{
         ChunkError,
         aggregate::ENCODING_AGGREGATE,
+        column::{ENCODING_COLUMN, expand_all},
         decode, encode_samples,
         note::Note,
         windows::{retain_windows, window_of},
@@ -88,6 +89,10 @@ pub fn remove_intervals(chunk: Chunk, intervals: &[TimeRange], out: &mut Vec<Chu
     if !intervals.iter().any(|interval| interval.overlaps(span)) {
         out.push(chunk);
         return Ok(());
+    }
+    if chunk.encoding == ENCODING_COLUMN {
+        let mut chunks = expand_all(&[chunk], span)?.into_iter();
+        return chunks.try_for_each(|chunk| remove_intervals(chunk, intervals, out));
     }
     if chunk.encoding == ENCODING_AGGREGATE {
         let mut kept = retain_windows(&chunk, |at| !intervals.iter().any(|interval| interval.contains(at)))?;

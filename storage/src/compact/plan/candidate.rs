@@ -1,6 +1,9 @@
 //! The planner's view of a block.
 
-use crate::compact::{deletions::Coverage, revision::is_revision};
+use crate::{
+    block::BlockFormat,
+    compact::{deletions::Coverage, revision::is_revision},
+};
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -25,7 +28,9 @@ pub(in crate::compact) struct Candidate {
     /// from; empty if unknown.
     pub(in crate::compact) sections: Vec<Section>,
     pub(in crate::compact) bytes: u64,
+    /// The size of the block's index in the Thanos format.
     pub(in crate::compact) index_bytes: u64,
+    pub(in crate::compact) format: BlockFormat,
     /// Whether the block is an upload younger than the consistency delay, so that more copies may still arrive.
     pub(in crate::compact) fresh: bool,
     pub(in crate::compact) no_compact: bool,

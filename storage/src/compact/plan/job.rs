@@ -1,7 +1,10 @@
 //! Jobs, and the blocks that they write.
 
 use super::candidate::{Candidate, Section};
-use crate::compact::{deletions::Coverage, revision::add_revision};
+use crate::{
+    block::BlockFormat,
+    compact::{deletions::Coverage, revision::add_revision},
+};
 use model::time::Timestamp;
 use ulid::Ulid;
 
@@ -13,6 +16,8 @@ pub(in crate::compact) enum Kind {
     Downsample(i64),
     /// Applies deletion requests and series retention.
     Rewrite,
+    /// Changes only the format.
+    Convert,
 }
 
 impl Kind {
@@ -21,6 +26,7 @@ impl Kind {
             Kind::Merge => "compact",
             Kind::Downsample(_) => "downsample",
             Kind::Rewrite => "rewrite",
+            Kind::Convert => "convert",
         }
     }
 }
@@ -29,6 +35,8 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(in crate::compact) struct Job {
     pub(in crate::compact) kind: Kind,
+    /// The format of the result.
+    pub(in crate::compact) format: BlockFormat,
     pub(in crate::compact) inputs: Vec<Ulid>,
     pub(in crate::compact) min_time: Timestamp,
     pub(in crate::compact) max_time: Timestamp,
@@ -51,6 +59,7 @@ impl Job {
     pub(in crate::compact) fn new(kind: Kind, inputs: &[&Candidate]) -> Self {
         Self {
             kind,
+            format: inputs.first().map(|block| block.format).unwrap_or_default(),
             inputs: inputs.iter().map(|block| block.ulid).collect(),
             min_time: inputs.iter().map(|block| block.min_time).min().unwrap_or(0),
             max_time: inputs.iter().map(|block| block.max_time).max().unwrap_or(0),
@@ -67,7 +76,7 @@ impl Job {
     pub(in crate::compact) fn retired(&self) -> &[Ulid] {
         match self.kind {
             Kind::Downsample(_) => &self.replaces,
-            Kind::Merge | Kind::Rewrite => &self.inputs,
+            Kind::Merge | Kind::Rewrite | Kind::Convert => &self.inputs,
         }
     }
 
@@ -81,6 +90,15 @@ impl Job {
         let inputs: Vec<&Candidate> = self.inputs.iter().map(&block_of).collect();
         let level = inputs.iter().map(|block| block.level).max().unwrap_or(0);
         let (resolution, level, replaced) = match self.kind {
+            // The sources stay the same, so nothing is downsampled again. The higher level supersedes the input.
+            Kind::Convert => {
+                return Candidate {
+                    ulid,
+                    format: self.format,
+                    level: level.saturating_add(1),
+                    ..inputs[0].clone()
+                };
+            }
             Kind::Downsample(resolution) => (resolution, level, self.replaces.iter().map(&block_of).collect()),
             Kind::Merge | Kind::Rewrite => (inputs[0].resolution, level.saturating_add(1), inputs.clone()),
         };
@@ -111,6 +129,7 @@ impl Job {
             nominal,
             sections: self.sections(&inputs),
             bytes: self.bytes,
+            format: self.format,
             no_compact: keeps_marks && inputs[0].no_compact && !inputs[0].quarantined,
             no_downsample: keeps_marks && inputs[0].no_downsample,
             no_query: keeps_marks && inputs[0].no_query,

@@ -7,7 +7,10 @@ use super::{
     obstacle::Why,
     range_start,
 };
-use crate::compact::{deletions::Coverage, retention::millis};
+use crate::{
+    block::BlockFormat,
+    compact::{deletions::Coverage, retention::millis},
+};
 use model::time::Timestamp;
 use std::collections::{BTreeMap, HashSet};
 use ulid::Ulid;
@@ -17,7 +20,7 @@ use ulid::Ulid;
 const INPUTS_MAX: usize = 96;
 
 /// Limit on the total index size of a merge's inputs, below the format's maximum of 64 GiB.
-pub(super) const INDEX_BYTES_MAX: u64 = 48 << 30;
+const INDEX_BYTES_MAX: u64 = 48 << 30;
 
 /// Maximum time span of a merge of overlapping blocks that crosses the aligned compaction ranges: twice Prometheus's
 /// longest block. Without a limit, an import that overlaps a year of live data would be merged with it into one block.
@@ -224,10 +227,18 @@ impl<'a> Planner<'a> {
             .all(|block| origins(block).eq(origins(group[0])) && !self.awaits_rebuild(block))
     }
 
+    /// Whether merging `group` would need too large an index. A columnar block has no such limit.
+    pub(super) fn exceeds_index_limit(&self, group: &[&Candidate]) -> bool {
+        group.iter().map(|block| u128::from(block.index_bytes)).sum::<u128>() > INDEX_BYTES_MAX.into()
+            && group
+                .iter()
+                .any(|block| self.format_until(block.max_time) == BlockFormat::Thanos)
+    }
+
     /// Whether a merge that is due can run now. If not, adds the reason to the plan's obstacles.
     fn is_feasible(&self, group: &[&Candidate], plan: &mut Plan) -> bool {
         let bytes = group.iter().map(|block| block.bytes).sum();
-        let why = if group.iter().map(|block| block.index_bytes).sum::<u64>() > INDEX_BYTES_MAX {
+        let why = if self.exceeds_index_limit(group) {
             Why::IndexSize
         } else if bytes > self.policy.bytes_max {
             Why::DiskSpace(bytes)

@@ -8,6 +8,8 @@ pub(in crate::compact) enum Why {
     Quarantined,
     /// The merge that starts with this block needs more disk space. Its inputs have this many bytes.
     DiskSpace(u64),
+    /// Converting the block of this size needs more disk space.
+    ConversionSpace(u64),
     IndexSize,
     /// The block must first be merged with this overlapping block.
     AwaitsMerge(Ulid),
@@ -40,7 +42,7 @@ pub(in crate::compact) struct Obstacle {
 impl Obstacle {
     /// Whether the obstacle persists until an operator fixes a fault. The other kinds are temporary or intended.
     pub(in crate::compact) fn is_failure(&self) -> bool {
-        matches!(self.why, Why::Quarantined | Why::DiskSpace(_))
+        matches!(self.why, Why::Quarantined | Why::DiskSpace(_) | Why::ConversionSpace(_))
     }
 }
 
@@ -58,6 +60,11 @@ impl fmt::Display for Obstacle {
             Why::DiskSpace(bytes) => write!(
                 f,
                 "is not merged with its neighbours: that needs {} bytes of free disk space",
+                bytes.saturating_mul(5).div_ceil(2)
+            ),
+            Why::ConversionSpace(bytes) => write!(
+                f,
+                "is not converted: that needs {} bytes of free disk space",
                 bytes.saturating_mul(5).div_ceil(2)
             ),
             Why::IndexSize => f.write_str("is not merged with its neighbours: their indexes exceed 48 GiB"),

@@ -37,6 +37,8 @@ fn policy(now: Timestamp, [raw, five_minutes, one_hour]: [u64; 3]) -> Policy {
         },
         merge: true,
         downsample: true,
+        format: BlockFormat::Thanos,
+        convert: false,
         bytes_max: u64::MAX,
     }
 }

@@ -5,7 +5,7 @@ use super::{
     bucket::{Fault, faulty_bucket},
     world::{DAY, Data, HOUR, World},
 };
-use crate::{bucket::missing_blocks, compact::lease::LEASE_TTL_MS};
+use crate::{block::BlockFormat, bucket::missing_blocks, compact::lease::LEASE_TTL_MS};
 use futures::{FutureExt as _, executor::block_on};
 use model::{
     env::{Clock as _, memory::MemoryFs},
@@ -45,6 +45,28 @@ impl Scenario {
             uploads: world.blocks().iter().map(|meta| meta.ulid).collect(),
             world,
             data,
+        }
+    }
+
+    /// Like [`Self::new`], in the columnar format. With `converts`, only the conversion is left to do.
+    fn columnar(converts: bool) -> Self {
+        let mut scenario = Self::new();
+        if converts {
+            scenario.world.compact();
+        }
+        (
+            scenario.world.settings.block_format,
+            scenario.world.settings.shard_series,
+        ) = (BlockFormat::Columnar, 1);
+        scenario
+    }
+
+    fn at_every_disk_step(&self) {
+        for step in 0..self.steps().1 {
+            let (world, fs) = (self.world.fork(), MemoryFs::new());
+            fs.stop_at(step);
+            let _ = block_on(world.compactor(world.bucket.clone(), &fs).run_once(&|_| {}));
+            self.check_recovery(&world, &fs.power_loss(step), &format!("disk step {step}"));
         }
     }
 
@@ -102,12 +124,16 @@ fn a_corrupted_upload_never_becomes_visible() {
 
 #[test]
 fn disk_failure_at_any_step_of_compaction_loses_no_data() {
-    let scenario = Scenario::new();
-    for step in 0..scenario.steps().1 {
-        let (world, fs) = (scenario.world.fork(), MemoryFs::new());
-        fs.stop_at(step);
-        let _ = block_on(world.compactor(world.bucket.clone(), &fs).run_once(&|_| {}));
-        scenario.check_recovery(&world, &fs.power_loss(step), &format!("disk step {step}"));
+    Scenario::new().at_every_disk_step();
+}
+
+#[test]
+fn no_fault_while_writing_or_converting_to_columnar_blocks_loses_data() {
+    for scenario in [false, true].map(Scenario::columnar) {
+        scenario.at_every_disk_step();
+        for fault in [Fault::Hang, Fault::Error, Fault::LostResponse, Fault::Corruption] {
+            scenario.at_every_request(fault);
+        }
     }
 }
 

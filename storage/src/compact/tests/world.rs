@@ -188,6 +188,12 @@ impl World {
 
     /// Returns a tenant's data as read by a new gateway that ignores marked blocks. Asserts that there are no warnings.
     pub(super) fn query(&self, tenant: &str) -> Data {
+        let (data, warnings) = self.query_with_warnings(tenant);
+        assert_eq!(warnings, Vec::<String>::new());
+        data
+    }
+
+    pub(super) fn query_with_warnings(&self, tenant: &str) -> (Data, Vec<String>) {
         let (fs, mut settings) = (MemoryFs::new(), GatewaySettings::new("/cache"));
         settings.deletion_marks_delay = Duration::ZERO;
         settings.default_tenant = self.settings.default_tenant.clone();
@@ -205,7 +211,6 @@ impl World {
                 assert_eq!(data.insert(series.labels.to_string(), samples), None);
             }
         }
-        assert_eq!(set.warnings(), Vec::<String>::new());
-        data
+        (data, set.warnings())
     }
 }

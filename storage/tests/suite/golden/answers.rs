@@ -1,6 +1,6 @@
 //! Tests that the gateway returns the same results as Thanos's store for a bucket that Thanos wrote.
 
-use crate::golden::{golden, unpack};
+use crate::golden::{convert::Columnar, golden, unpack};
 use futures::executor::block_on;
 use model::{
     env::{
@@ -271,6 +271,10 @@ fn selected_labels(select: &dyn Select, selectors: Vec<Vec<Matcher>>, range: Tim
 
 #[test]
 fn gateway_results_match_recorded_thanos_responses() {
+    Columnar::CASES.into_iter().for_each(replay_all);
+}
+
+fn replay_all(columnar: Columnar) {
     for (name, partial, downsampled) in [("raw", 1, 0), ("compacted", 1, 5)] {
         let Some((dir, bucket)) = unpack(name) else { return };
         let mut settings = GatewaySettings::new(dir.path().join("cache"));
@@ -285,6 +289,7 @@ fn gateway_results_match_recorded_thanos_responses() {
             spawn: Arc::new(TestSpawn::Inline),
         };
         let store = Arc::new(LocalFileSystem::new_with_prefix(bucket).unwrap());
+        block_on(columnar.apply(&env, store.clone(), dir.path()));
         let gateway = Gateway::new(env, store, settings, &mut Registry::default());
         let report = block_on(gateway.sync()).unwrap();
         assert_eq!(

@@ -1,0 +1,200 @@
+//! Columns: the chunk encodings of columnar blocks. docs/columnar-format.md has the layout.
+//!
+//! A column starts with its timestamps, which series share in a block. It records the chunks that it was made from, so
+//! [`expand`] restores them, and results that depend on chunk boundaries stay the same. Columns never leave the process.
+
+mod integers;
+mod floats;
+mod packer;
+
+pub(crate) use packer::{Packer, SLICE_MS};
+
+use super::{CHUNK_SAMPLES, ChunkError, ENCODING_XOR, XOR_APPEND_ROOM, XorAppender, aggregate};
+use crate::cursor::Cursor;
+use model::{
+    sample::SampleBuffer,
+    select::Chunk,
+    time::{TimeRange, Timestamp},
+};
+
+/// The floats of consecutive chunks.
+pub(crate) const ENCODING_COLUMN: u8 = 0xfe;
+/// The five float aggregates of one aggregate chunk.
+pub(crate) const ENCODING_AGGREGATE_COLUMN: u8 = 0xfd;
+
+const MALFORMED: ChunkError = ChunkError::Malformed("invalid column");
+
+/// The parts of a column.
+struct Column<'a> {
+    /// The number of samples or windows.
+    count: usize,
+    /// The number of chunks that the column was made from.
+    chunks: usize,
+    /// The timestamps, followed by the lengths of the chunks.
+    times: Cursor<'a>,
+    values: Cursor<'a>,
+}
+
+impl<'a> Column<'a> {
+    fn parse(data: &'a [u8]) -> Option<Self> {
+        let mut values = Cursor::new(data);
+        let count = usize::from(u16::from_be_bytes(values.array()?));
+        let mut times = Cursor::new(values.counted()?);
+        let chunks = times.count(count).filter(|chunks| *chunks > 0)?;
+        Some(Self {
+            count,
+            chunks,
+            times,
+            values,
+        })
+    }
+
+    fn of(chunk: &'a Chunk) -> Option<Self> {
+        matches!(chunk.encoding, ENCODING_COLUMN | ENCODING_AGGREGATE_COLUMN).then(|| Self::parse(&chunk.data))?
+    }
+
+    fn read_floats(&mut self, out: &mut SampleBuffer) -> Option<()> {
+        let start = out.timestamps.len();
+        integers::decode(&mut self.times, self.count, &mut out.timestamps)?;
+        let times = &out.timestamps[start..];
+        // No early exit, so that the loop is vectorised.
+        let disorder = times.iter().zip(&times[1..]).map(|(a, b)| u64::from(a >= b));
+        (model::cpu::with_cpu_features(
+            #[inline(always)]
+            || disorder.sum::<u64>(),
+        ) == 0)
+            .then_some(())?;
+        floats::decode(&mut self.values, self.count, &mut out.values)
+    }
+
+    fn expand_floats(mut self, range: TimeRange, out: &mut Vec<Chunk>) -> Option<()> {
+        let (mut samples, mut lengths, mut start) = (SampleBuffer::default(), Vec::new(), 0usize);
+        self.read_floats(&mut samples)?;
+        integers::decode(&mut self.times, self.chunks, &mut lengths)?;
+        for length in lengths {
+            let end = start.checked_add(usize::try_from(length).ok()?)?;
+            let times = samples.timestamps.get(start..end)?;
+            let (min_time, max_time) = (*times.first()?, *times.last()?);
+            if range.overlaps(TimeRange::new(min_time, max_time)) {
+                let data = encode_xor(times, &samples.values[start..end]).into();
+                out.push(Chunk {
+                    min_time,
+                    max_time,
+                    encoding: ENCODING_XOR,
+                    data,
+                });
+            }
+            start = end;
+        }
+        (start == self.count).then_some(())
+    }
+
+    /// Reads the counter's timestamps, which enclose those of the windows, and the values of each aggregate.
+    fn read_aggregates(mut self) -> Option<Aggregates> {
+        let (mut times, mut columns) = Aggregates::default();
+        let with_ends = u16::try_from(self.count + 2).ok()?.into();
+        integers::decode(&mut self.times, with_ends, &mut times)?;
+        for (values, count) in columns.iter_mut().zip([self.count; 4].into_iter().chain([with_ends])) {
+            floats::decode(&mut self.values, count, values)?;
+        }
+        Some((times, columns))
+    }
+}
+
+type Aggregates = (Vec<Timestamp>, [Vec<f64>; 5]);
+
+fn encode_xor(times: &[Timestamp], values: &[f64]) -> Vec<u8> {
+    let (mut appender, mut data) = (XorAppender::new(), Vec::new());
+    for (at, value) in times.iter().zip(values) {
+        if data.len() < appender.len() + XOR_APPEND_ROOM {
+            data.resize(data.len() * 3 / 2 + CHUNK_SAMPLES, 0);
+        }
+        appender.append_in(&mut data, *at, *value);
+    }
+    data.truncate(appender.len());
+    data
+}
+
+/// Appends the samples in `range` of a column of floats to `out`.
+#[inline(never)]
+pub(super) fn decode(data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
+    let start = out.timestamps.len();
+    let read = Column::parse(data).and_then(|mut column| column.read_floats(out));
+    let times = read.map_or(&[][..], |()| &out.timestamps[start..]);
+    let end = start + times.partition_point(|at| *at <= range.max);
+    let first = end.min(start + times.partition_point(|at| *at < range.min));
+    out.timestamps.truncate(end);
+    out.values.truncate(end);
+    out.timestamps.drain(start..first);
+    out.values.drain(start..first);
+    if !out.starts.is_empty() {
+        out.starts.resize(out.timestamps.len(), 0);
+    }
+    read.ok_or(MALFORMED)
+}
+
+/// Appends the chunks that a column was made from to `out`, except float chunks outside `range`. Any other chunk is
+/// appended as it is.
+pub(crate) fn expand(chunk: &Chunk, range: TimeRange, out: &mut Vec<Chunk>) -> Result<(), ChunkError> {
+    match chunk.encoding {
+        ENCODING_COLUMN => Column::of(chunk)
+            .and_then(|column| column.expand_floats(range, out))
+            .ok_or(MALFORMED),
+        _ => expand_aggregates(chunk.clone()).map(|chunk| out.push(chunk)),
+    }
+}
+
+/// [`expand`] for the chunks of a series.
+pub(crate) fn expand_all(chunks: &[Chunk], range: TimeRange) -> Result<Vec<Chunk>, ChunkError> {
+    let mut out = Vec::with_capacity(chunks.len());
+    chunks.iter().try_for_each(|chunk| expand(chunk, range, &mut out))?;
+    Ok(out)
+}
+
+/// Like [`expand_all`], and compares every sample of the new chunks with its column.
+pub(crate) fn expand_verified(chunks: Vec<Chunk>) -> Result<Vec<Chunk>, ChunkError> {
+    let mut out = Vec::with_capacity(chunks.len());
+    for chunk in chunks {
+        if chunk.encoding != ENCODING_COLUMN {
+            out.push(chunk);
+            continue;
+        }
+        let (first, mut before, mut after) = (out.len(), SampleBuffer::default(), SampleBuffer::default());
+        decode(&chunk.data, TimeRange::ALL, &mut before)?;
+        expand(&chunk, TimeRange::ALL, &mut out)?;
+        for new in &out[first..] {
+            super::decode(new.encoding, &new.data, TimeRange::ALL, &mut after)?;
+        }
+        packer::compare(&before, &after)?;
+    }
+    Ok(out)
+}
+
+/// Turns a column of aggregates into an aggregate chunk. Returns any other chunk as it is.
+pub(crate) fn expand_aggregates(chunk: Chunk) -> Result<Chunk, ChunkError> {
+    if chunk.encoding != ENCODING_AGGREGATE_COLUMN {
+        return Ok(chunk);
+    }
+    let (times, columns) = Column::of(&chunk).and_then(Column::read_aggregates).ok_or(MALFORMED)?;
+    let parts = columns.map(|values| encode_xor(&times[usize::from(values.len() < times.len())..], &values));
+    let range = TimeRange::new(chunk.min_time, chunk.max_time);
+    Ok(aggregate::encode(
+        range,
+        parts.each_ref().map(|data| Some((ENCODING_XOR, &data[..]))),
+    ))
+}
+
+/// Splits a chunk's data into the part that series with the same timestamps share, and the rest.
+pub(crate) fn split(chunk: &Chunk) -> (&[u8], &[u8]) {
+    chunk
+        .data
+        .split_at(Column::of(chunk).map_or(0, |column| chunk.data.len() - column.values.remaining()))
+}
+
+/// The number of chunks that [`expand`] makes of `chunk`.
+pub(crate) fn chunk_count(chunk: &Chunk) -> usize {
+    Column::of(chunk).map_or(1, |column| column.chunks)
+}
+
+#[cfg(test)]
+mod tests;

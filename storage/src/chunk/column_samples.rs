@@ -1,0 +1,56 @@
+//! Implements `Samples` for a series with columns, which are decoded directly but handed on as ordinary chunks.
+
+use super::{
+    ChunkSamples,
+    column::{ENCODING_COLUMN, expand},
+    distinct,
+};
+use model::{
+    sample::SampleBuffer,
+    select::{Chunk, Samples, SelectError},
+    time::TimeRange,
+};
+use std::sync::Arc;
+
+struct ColumnSamples {
+    stored: ChunkSamples,
+    /// The requested time range. A column may reach far beyond it.
+    range: TimeRange,
+}
+
+/// Wraps the chunks that blocks of any format have of a series in `range`.
+pub(crate) fn stored_samples(chunks: Vec<Chunk>, range: TimeRange, origin: Arc<str>) -> Box<dyn Samples> {
+    let has_columns = chunks.iter().any(|chunk| chunk.encoding == ENCODING_COLUMN);
+    let stored = ChunkSamples::new(distinct(chunks), origin);
+    match has_columns {
+        true => Box::new(ColumnSamples { stored, range }),
+        false => Box::new(stored),
+    }
+}
+
+impl Samples for ColumnSamples {
+    fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
+        self.stored.read(range, buffer)
+    }
+
+    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        let mut chunks = Vec::new();
+        for chunk in self.stored.chunks()? {
+            let expanded = expand(&chunk, self.range, &mut chunks);
+            expanded.map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.stored.origin)))?;
+        }
+        Ok(distinct(chunks))
+    }
+
+    fn for_each_stored_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        self.stored.for_each_chunk(visit)
+    }
+
+    fn resolution(&self) -> i64 {
+        self.stored.resolution()
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.stored.held_bytes()
+    }
+}

@@ -1,0 +1,20 @@
+//! Moves the CPU and disk work of a job off the asynchronous runtime.
+
+use super::error::CompactError;
+use model::env::Env;
+use std::io;
+use tokio::sync::oneshot;
+
+/// Runs `work` on a low-priority thread.
+pub(super) async fn in_background<T: Send + 'static>(
+    env: &Env,
+    work: impl FnOnce() -> Result<T, CompactError> + Send + 'static,
+) -> Result<T, CompactError> {
+    let (sender, receiver) = oneshot::channel();
+    env.spawn
+        .background("compact", Box::new(move || drop(sender.send(work()))))
+        .await;
+    receiver
+        .await
+        .map_err(|_| io::Error::other("the compaction thread ended early"))?
+}
