@@ -14,7 +14,7 @@ pub(crate) mod delete;
 use crate::{
     head::{
         chunk::FLAG_FREE,
-        late::OooValue,
+        out_of_order::OooValue,
         shard::{Shard, row_of, shard_of},
     },
     lock::{Mutex, MutexGuard},

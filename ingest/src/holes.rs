@@ -10,7 +10,7 @@ use crate::{
     codec::Cursor,
     commit::append_missed,
     head::{
-        late::Plain,
+        out_of_order::Plain,
         shard::{Sample, decode_samples, is_same_histogram, row_of},
     },
     state::Core,

@@ -29,8 +29,8 @@ pub enum StoredLabels {
     Named(Option<Tenant>),
 }
 
-/// A request extension for when the tenant header may have been added by Thanos's query frontend. The request reads
-/// only that tenant, with a warning if it would have returned more without the header.
+/// The tenants that a request would read without its tenant header. It is set when Thanos's query frontend may have
+/// added that header, so that the response can warn about omitted tenants.
 #[derive(Debug, Clone)]
 pub struct IfUnnamed(pub(crate) TenantSet);
 

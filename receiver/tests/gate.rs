@@ -168,7 +168,7 @@ fn decode() {
 
 #[test]
 #[ignore = "counted by `make gate`"]
-fn walk() {
+fn scan_request_protobuf() {
     assert!(counted_walk(&bodies(V1, Table::Same)) > 0);
     print_sample_count();
 }

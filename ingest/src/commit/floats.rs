@@ -8,7 +8,7 @@ use super::{
 use crate::{
     head::{
         chunk::NEVER,
-        late::OooValue,
+        out_of_order::OooValue,
         shard::{SHARD_SLOTS, Shard, row_of, shard_of},
     },
     state::Committer,

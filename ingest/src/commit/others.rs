@@ -9,7 +9,7 @@ use crate::{
     head::{
         chunk::{FLAG_HISTOGRAM, NEVER},
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
-        late::OooValue,
+        out_of_order::OooValue,
         shard::{Shard, row_of},
     },
     series_admission::{HistogramGate, histogram_bytes},
@@ -17,8 +17,8 @@ use crate::{
     wal::{
         format::RecordKind,
         histograms::put_histogram,
-        late::OooEncoder,
         log::Log,
+        out_of_order::OooEncoder,
         payload::{encode_metadata, put_exemplar},
     },
 };

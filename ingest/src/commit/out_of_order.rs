@@ -10,7 +10,7 @@
 use crate::{
     head::{
         chunk::FLAG_HISTOGRAM,
-        late::{OooValue, Plain},
+        out_of_order::{OooValue, Plain},
         shard::{Lookup, SHARD_SLOTS, Shard, is_same_histogram},
     },
     state::{
@@ -18,7 +18,7 @@ use crate::{
         late_memory::Refusal,
         local_blocks::{LocalBlock, read_series},
     },
-    wal::late::OooEncoder,
+    wal::out_of_order::OooEncoder,
 };
 use futures::executor::block_on;
 use model::{
@@ -52,7 +52,7 @@ pub(crate) struct OooStep<'a> {
     core: &'a Core,
     tenant: &'a Tenant,
     acceptable: Acceptable,
-    /// The sequence number of the newest local block that was searched for the remaining samples without finding them.
+    /// Local blocks up to this sequence number have already been checked for duplicates of the samples.
     /// Set only in the second pass of a commit, whose samples have already passed the age check.
     read_until: Option<u32>,
     /// Time ranges of the tenant's local blocks that were not yet searched for the samples, sorted by start. Each end

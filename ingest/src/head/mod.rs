@@ -13,7 +13,7 @@ pub(crate) mod projection;
 pub(crate) mod chunk;
 pub(crate) mod sealed;
 mod delete;
-pub(crate) mod late;
+pub(crate) mod out_of_order;
 pub(crate) mod shard;
 pub(crate) mod lookup;
 mod emptied;

@@ -16,7 +16,7 @@ pub(crate) use splice::{Sample, decode_samples};
 
 use super::{
     chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, FLAG_STARTS, Hashed, Hot, NEVER, Paused},
-    late::{OooSamples, OooValue},
+    out_of_order::{OooSamples, OooValue},
     sealed::{ChunkInfo, Sealed, SealedChunks},
 };
 use model::{

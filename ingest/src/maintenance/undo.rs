@@ -4,7 +4,7 @@
 //! later deletion also covers move to the undo blocks of that later deletion instead, or are dropped if it is final.
 
 use crate::{
-    head::late::merged,
+    head::out_of_order::merged,
     state::{
         BlockRanges, Core,
         deletions::DeletionRecord,

@@ -18,7 +18,7 @@ use crate::{
     head::{
         chunk::NEVER,
         extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
-        late::Plain,
+        out_of_order::Plain,
         shard::{PREFETCH_SERIES, SHARD_SLOTS, Shard, row_of, shard_of},
     },
     series_admission::posting_bytes,
@@ -27,7 +27,7 @@ use crate::{
         ended_series::identity,
         local_blocks::{LocalBlock, is_absorbed},
     },
-    wal::{floats::FloatRuns, histograms::HistogramEntry, late::OooEntry},
+    wal::{floats::FloatRuns, histograms::HistogramEntry, out_of_order::OooEntry},
 };
 use model::{
     label::Labels,

@@ -10,7 +10,7 @@ use crate::{
         floats::{self, Bases, FloatRuns},
         format::RecordKind,
         histograms::{HistogramEntry, decode_histograms},
-        late::{OooEntry, decode_ooo},
+        out_of_order::{OooEntry, decode_ooo},
         payload,
         reader::Record,
         starts,

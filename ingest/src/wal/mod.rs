@@ -7,7 +7,7 @@
 pub(crate) mod floats;
 pub(crate) mod format;
 pub(crate) mod histograms;
-pub(crate) mod late;
+pub(crate) mod out_of_order;
 pub(crate) mod starts;
 pub(crate) mod log;
 mod outbox;

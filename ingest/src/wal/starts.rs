@@ -1,10 +1,10 @@
 //! The start timestamps of a float record. They are stored in the same record as the samples, so that no crash can keep
 //! a sample and lose its start timestamp.
 
-use super::{floats::FloatRuns, late::OooEntry};
+use super::{floats::FloatRuns, out_of_order::OooEntry};
 use crate::{
     codec::{Cursor, Damage, put_varint},
-    head::late::OooValue,
+    head::out_of_order::OooValue,
 };
 use model::time::Timestamp;
 

@@ -5,7 +5,7 @@
 //! write requires. An [`Observer`] is notified of each request's outcome.
 
 mod bodies;
-mod lane;
+mod connection;
 
 use crate::{
     driver::outcome::{Outcome, Tally},
@@ -17,7 +17,7 @@ use crate::{
     },
 };
 use anyhow::ensure;
-use lane::Connection;
+use connection::Connection;
 use std::{
     sync::atomic::AtomicBool,
     thread,

@@ -5,7 +5,7 @@
 //! and `NARTHEX_DIFFERENTIAL_SEED` set their number and seed. For each line of `NARTHEX_DIFFERENTIAL_ASK`, both results
 //! of that query are printed.
 
-mod ask;
+mod client;
 mod blame;
 pub(crate) mod chance;
 mod compare;
@@ -16,8 +16,8 @@ mod known;
 mod shape;
 
 use anyhow::{Context, ensure};
-use ask::{Outcome, QueryClient};
 use blame::{Sides, same_bits};
+use client::{Outcome, QueryClient};
 use compare::{Aspect, differences};
 use dialect::{AGGREGATIONS, Dialect, FUNCTIONS};
 use generate::Generator;
@@ -128,7 +128,7 @@ fn run(peer_name: &str, binary: &Path, features: &[&str], query_count: usize, se
         peer_process: None,
         compare_messages: peer_name == known::NEW,
     };
-    let probe = sides.peer.query("{\"up\"}", ask::Times::Instant(data::start()))?;
+    let probe = sides.peer.query("{\"up\"}", client::Times::Instant(data::start()))?;
     let series = data::series(matches!(probe, Outcome::Success { .. }));
     for server in [&ours, &theirs] {
         data::load(&mut server.probe(), &series).with_context(|| format!("load {}", server.launch().name))?;
@@ -161,7 +161,7 @@ fn run(peer_name: &str, binary: &Path, features: &[&str], query_count: usize, se
 
 fn print_results(query: &str, sides: &mut Sides) -> anyhow::Result<()> {
     let (start, end, step) = (data::start() + 1_800_000, data::start() + 5_400_000, 60_000);
-    for times in [ask::Times::Instant(end), ask::Times::Range { start, end, step }] {
+    for times in [client::Times::Instant(end), client::Times::Range { start, end, step }] {
         println!("{times:?} {query}");
         let (ours, theirs) = sides.query(query, times)?;
         for (name, outcome) in [("ours", ours), ("theirs", theirs)] {

@@ -10,6 +10,7 @@
 //! skipped, an occasional query rechecks it with an `Info` call that has a short timeout.
 
 use model::{
+    backoff::Backoff,
     label::Labels,
     select::SelectError,
     tenant::Tenant,
@@ -120,7 +121,7 @@ impl Health {
         self.failures = self.failures.saturating_add(1);
         self.failure = error.to_string();
         if let Some(over) = self.failures.checked_sub(FAILURES_MAX) {
-            let pause = PAUSE_MIN.saturating_mul(1 << over.min(10)).min(PAUSE_MAX);
+            let pause = Backoff::new(PAUSE_MIN, PAUSE_MAX).delay(over);
             self.open_until = monotonic.saturating_add(pause);
             // Schedule a recheck, because the process may be down and may restart before the breaker closes.
             self.recheck_from.get_or_insert(monotonic);

@@ -1,5 +1,5 @@
-//! Tests the hash join of sources with identities: it returns the same series and samples as a sorted merge, omits
-//! unused labels, and reports failures.
+//! Tests the hash join, which matches series across sources by the hash of their labels: it returns the same series and
+//! samples as a sorted merge, omits unused labels, and reports failures.
 
 use crate::common::{Memory, collect};
 use model::{

@@ -141,7 +141,7 @@ impl ForwardingAdmin {
     /// Sends an encoded deletion to the member at `address` and returns its response.
     async fn forward(&self, address: &str, deletion: Vec<u8>) -> Result<DeletionResult, String> {
         let pending = self.asker.request(address, Topic::Deletion, deletion.into());
-        let response = peer::with_timeout(&self.env, RESPONSE_TIMEOUT, pending).await?;
+        let response = peer::with_timeout(&*self.env.clock, RESPONSE_TIMEOUT, pending).await?;
         serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
     }
 

@@ -117,7 +117,7 @@ impl Deletions {
         timeout: Duration,
         work: impl Future<Output = Result<T, String>>,
     ) -> impl Future<Output = Result<T, String>> {
-        futures::FutureExt::map(peer::with_timeout(&self.env, timeout, work), Result::flatten)
+        futures::FutureExt::map(peer::with_timeout(&*self.env.clock, timeout, work), Result::flatten)
     }
 
     /// Runs `work` to completion even if the client disconnects.

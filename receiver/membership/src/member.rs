@@ -15,7 +15,7 @@ mod discovery;
 mod disk_history;
 mod disks;
 mod history;
-mod file_place;
+mod file_identity;
 mod heartbeat;
 mod identity;
 mod lineage;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cluster::peers::{Destination, PeerError, Peers};
-use model::env::Env;
+use model::env::{Clock, Env};
 use std::time::Duration;
 
 /// Sends `request` to the process at `address`, whichever member it is, and returns its response.
@@ -14,19 +14,19 @@ pub(crate) async fn request(
     env: &Env,
 ) -> Result<Bytes, PeerError> {
     let (id, address) = (None, address.to_owned());
-    let response = with_timeout(env, timeout, peers.send(Destination { id, address }, request));
+    let response = with_timeout(&*env.clock, timeout, peers.send(Destination { id, address }, request));
     response.await.map_err(PeerError::Unreachable)?
 }
 
 /// Waits up to `timeout` for `response`. On a timeout, returns an error message that states the duration.
 pub(crate) async fn with_timeout<T>(
-    env: &Env,
+    clock: &dyn Clock,
     timeout: Duration,
     response: impl Future<Output = T>,
 ) -> Result<T, String> {
     tokio::select! {
         biased;
         response = response => Ok(response),
-        () = env.clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
+        () = clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
     }
 }

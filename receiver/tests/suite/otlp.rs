@@ -214,7 +214,7 @@ fn late_delta_at_the_timestamp_of_the_initial_zero_sample_is_added_once() {
 }
 
 #[test]
-fn total_restarts_after_an_hour_without_deltas_and_is_handed_to_another_coordinator_only_once() {
+fn delta_running_total_resets_after_an_idle_hour_and_moves_to_another_node_only_once() {
     let fixture = fixture();
     let node = member(&fixture);
     for (interval, value) in [(-400, 10), (0, 3)] {

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Upper bound on a chunk's framing overhead in a message, in bytes.
 const FRAMING_BYTES: usize = 24;
 
-/// The summary that represents a chunk in a digest.
+/// A chunk's metadata and checksum, which are hashed in place of its data to compare replicas.
 #[derive(Debug, Clone, Copy)]
 pub struct Outline {
     /// The times of the chunk's first and last sample.

@@ -114,7 +114,7 @@ fn banner(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucke
     let reach = if web.access().protections.authenticates() {
         "authentication by --web.config.file"
     } else if address.ip().is_loopback() {
-        "loopback only, no authentication; set --http.address to listen on the network"
+        "HTTP on loopback only, no authentication; set --http.address to listen on the network"
     } else {
         "open to the network WITHOUT authentication; HOST is this machine's name or address"
     };

@@ -34,13 +34,13 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::head::{chunk::Hot, late::OooValue, shard::Lookup};
+    use crate::head::{chunk::Hot, out_of_order::OooValue, shard::Lookup};
     use proptest::prelude::*;
     use std::{collections::BTreeMap, sync::Arc};
 
     fn samples(shard: &Shard) -> BTreeMap<i64, u64> {
         let mut chunks = shard.all_chunks(0);
-        let read = crate::head::late::merged(&mut chunks).unwrap();
+        let read = crate::head::out_of_order::merged(&mut chunks).unwrap();
         let pairs = read.timestamps.iter().zip(&read.values);
         pairs.map(|(&at, value)| (at, value.to_bits())).collect()
     }

@@ -3,7 +3,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, NEVER},
-    late::{OooValue, Plain},
+    out_of_order::{OooValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},

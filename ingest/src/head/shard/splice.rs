@@ -4,7 +4,7 @@
 use super::Shard;
 use crate::head::{
     chunk::{FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
-    late::{OooValue, Plain},
+    out_of_order::{OooValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
@@ -197,7 +197,7 @@ mod tests {
         let mut offered = Vec::from_iter((1..10).map(|step| float(step * 10, 2)));
         shard.splice(0, &mut offered);
         assert_eq!(offered, [float(40, 2), float(70, 2)]);
-        let read = crate::head::late::merged(&mut shard.all_chunks(0)).unwrap();
+        let read = crate::head::out_of_order::merged(&mut shard.all_chunks(0)).unwrap();
         assert_eq!(read.timestamps, [10, 30, 40, 50, 60, 70, 80]);
         assert_eq!(read.values, [1, 1, 2, 1, 1, 2, 1].map(f64::from_bits));
     }

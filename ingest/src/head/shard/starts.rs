@@ -4,7 +4,7 @@
 use super::Shard;
 use crate::head::{
     chunk::FLAG_STARTS,
-    late::{OooValue, Plain},
+    out_of_order::{OooValue, Plain},
 };
 use model::{
     histogram::Histogram,

@@ -6,7 +6,7 @@
 
 use crate::{
     head::{
-        late::merged,
+        out_of_order::merged,
         shard::{PREFETCH_SERIES, Shard, row_of, shard_of},
     },
     lock::Mutex,

@@ -2,7 +2,7 @@
 //! innermost first. That subexpression usually reveals the cause.
 
 use crate::differential::{
-    ask::{Outcome, Point, Points, QueryClient, Times},
+    client::{Outcome, Point, Points, QueryClient, Times},
     compare::{Aspect, Difference, differences},
     data,
     generate::Query,

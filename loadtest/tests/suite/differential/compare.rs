@@ -1,6 +1,6 @@
 //! Compares two responses to the same query.
 
-use crate::differential::ask::{Outcome, Point, Points};
+use crate::differential::client::{Outcome, Point, Points};
 use std::collections::BTreeMap;
 
 /// Relative tolerance for values.

@@ -4,7 +4,7 @@
 //! Values are short binary fractions, so sums do not depend on their order. Timestamps are 7 ms past whole seconds, so
 //! that no sample is on a range boundary: Prometheus 2 includes the left boundary and Prometheus 3 does not.
 
-use crate::differential::{ask::Times, chance::Rng};
+use crate::differential::{chance::Rng, client::Times};
 use loadtest::{
     harness::{
         clock::now_ms,

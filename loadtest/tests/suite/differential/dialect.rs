@@ -1,6 +1,6 @@
 //! Detects which PromQL features a peer supports by trying each function and aggregation on it.
 
-use crate::differential::ask::{Outcome, QueryClient, Times};
+use crate::differential::client::{Outcome, QueryClient, Times};
 use crate::differential::data;
 
 /// A function's argument pattern.

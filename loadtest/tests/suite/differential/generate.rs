@@ -2,8 +2,8 @@
 //! occasionally an invalid one.
 
 use crate::differential::{
-    ask::Times,
     chance::Rng,
+    client::Times,
     data::{SCRAPE, SCRAPES, start},
     dialect::{Dialect, Shape},
 };

@@ -3,8 +3,8 @@
 //! fails the test.
 
 use crate::differential::{
-    ask::{Outcome, Point},
     blame::Case,
+    client::{Outcome, Point},
     compare::Aspect,
     shape::outer_operators,
 };

@@ -1,8 +1,8 @@
 //! Predicates on a differing subexpression and its two results, for the table of known differences.
 
 use crate::differential::{
-    ask::{Outcome, Point, Points},
     blame::{Case, numbers, series},
+    client::{Outcome, Point, Points},
     compare::{Aspect, close, same_point, same_points},
 };
 use std::collections::BTreeMap;

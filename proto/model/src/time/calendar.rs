@@ -84,7 +84,8 @@ fn is_leap(year: i64) -> bool {
     (year % 4 == 0 && year % 100 != 0) || year % 400 == 0
 }
 
-/// Formats a timestamp as RFC 3339: `1970-01-01T00:00:01.5Z`.
+/// Formats a timestamp as RFC 3339: `1970-01-01T00:00:01.5Z`. Unlike `jiff`, which ends at the year 9999, it covers
+/// every timestamp that a client can send.
 pub struct Moment(pub Timestamp);
 
 impl fmt::Display for Moment {

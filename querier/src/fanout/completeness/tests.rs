@@ -3,10 +3,11 @@ use super::*;
 /// The start of every query.
 const OLDEST: Timestamp = 1000;
 
-/// A source is written as its kind, then its state, then any remarks.
+/// Returns whether a read is complete. Each word of `sources` describes one source: its kind, state and any remarks.
 ///
 /// Kinds: `m` is a member without a zone, `a` to `e` members in that zone, `s` a store gateway, `x` a sidecar.
-/// States: `+` sound; `!` failed; `~` has no bucket and covers the range; `?` has no bucket and needs it.
+/// States: `+` healthy; `!` failed; `~` its bucket listing is outdated, but it holds the queried range; `?` outdated,
+/// so blocks may be missing.
 /// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it;
 /// `e` has found it empty.
 fn is_complete(sources: &str, tolerance: FailureTolerance, unqueried: usize) -> bool {

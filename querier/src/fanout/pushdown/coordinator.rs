@@ -1,8 +1,8 @@
 //! The querier's side of a push-down.
 //!
-//! Every source scans its part of the assignment and lists a digest of each series, in the order of their identities.
-//! Copies with equal digests are the same, so one is enough. Of copies that differ, one of each kind is fetched and
-//! they are merged. Nothing depends on the ring's layout, so outages and ring changes cannot make a result wrong. The
+//! Each source scans the data assigned to it and lists a hash of each series' chunks (its digest), ordered by the hash
+//! of its labels. One copy of a series is fetched for each distinct digest, and those copies are
+//! merged. Nothing depends on the ring's layout, so outages and ring changes cannot make a result wrong. The
 //! lists are merged in batches, called *windows*, so the querier's memory does not grow with the number of series.
 
 use super::{

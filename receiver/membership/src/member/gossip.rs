@@ -5,7 +5,7 @@
 
 use super::{
     disks::{Disk, Disks, Records, is_under_replication_repaired},
-    file_place::{FilePlace, is_foreign},
+    file_identity::{FileIdentity, is_foreign},
     history::{lost_zone, restored_until, zones_of_document},
 };
 use crate::peer;
@@ -42,7 +42,7 @@ struct Report {
     founder: Option<MemberId>,
     /// A summary of the sender's ring file, if it uses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    file: Option<FilePlace>,
+    file: Option<FileIdentity>,
     disks: Records,
 }
 
@@ -125,10 +125,10 @@ impl Gossip {
     }
 
     /// Returns the summary of this node's ring file, or `None` without one.
-    pub(super) fn file_place(&self) -> Option<FilePlace> {
+    pub(super) fn file_identity(&self) -> Option<FileIdentity> {
         self.file_address.as_ref()?;
         let name = self.file_name();
-        Some(FilePlace::new(self.disks.read().members(), name.as_deref()))
+        Some(FileIdentity::new(self.disks.read().members(), name.as_deref()))
     }
 
     /// The record of this node's disk.
@@ -187,7 +187,7 @@ impl Gossip {
 
     fn encode(&self, founder: Option<MemberId>) -> Bytes {
         let report = Report {
-            file: self.file_place(),
+            file: self.file_identity(),
             disk: self.id(),
             founder,
             disks: self.disks.read().records.clone(),

@@ -129,11 +129,8 @@ impl Owners {
             id: node.id,
             address: node.address.clone(),
         };
-        let response = tokio::select! {
-            biased;
-            response = self.client.send(to, [PREFIX, &request].concat().into()) => response,
-            () = self.clock.sleep(RESPONSE_TIMEOUT) => return Err(format!("no response within {RESPONSE_TIMEOUT:?}")),
-        };
+        let response = self.client.send(to, [PREFIX, &request].concat().into());
+        let response = crate::peer::with_timeout(&*self.clock, RESPONSE_TIMEOUT, response).await?;
         let response = response.map_err(|error| error.to_string())?;
         let process = u64::from_le_bytes(*response.first_chunk().ok_or("the response is too short")?);
         match *self.state.lock().processes.entry(process).or_insert(peer) == peer {

@@ -1,12 +1,12 @@
 //! The identity that a node sends with every gRPC response, and its check by callers.
 //!
 //! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its
-//! [place in the file](super::file_place). Older versions send no identity, and confirm their id in a second call.
+//! [position in the file](super::file_identity). Older versions send no identity, and confirm their id in a second call.
 
 use super::{
     Membership,
     disks::Disks,
-    file_place::{FilePlace, hash, is_foreign},
+    file_identity::{FileIdentity, hash, is_foreign},
 };
 use axum::{
     Router,
@@ -49,7 +49,7 @@ struct Identity {
     member: Option<MemberId>,
     disk: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    file: Option<FilePlace>,
+    file: Option<FileIdentity>,
 }
 
 impl Identity {
@@ -81,7 +81,7 @@ impl Membership {
                     ring: node.founder(),
                     member: node.id(),
                     disk: node.gossip.id(),
-                    file: node.gossip.file_place(),
+                    file: node.gossip.file_identity(),
                 };
                 if let Some(value) = serde_json::to_string(&identity).ok().and_then(|text| text.parse().ok()) {
                     response.headers_mut().insert(IDENTITY_KEY, value);
@@ -306,7 +306,7 @@ mod tests {
             0,
         );
         let check = |is_member, address, disk, name, file: &str| {
-            let file = (!file.is_empty()).then(|| FilePlace::new(file.split(' '), Some(name)));
+            let file = (!file.is_empty()).then(|| FileIdentity::new(file.split(' '), Some(name)));
             let identity = Identity {
                 disk,
                 file,

@@ -148,7 +148,7 @@ fn raw_block_does_not_expire_until_late_samples_are_merged_into_it() {
 }
 
 #[test]
-fn retention_scope_rebuilds_downsampled_blocks_after_a_deletion() {
+fn retention_only_pass_rebuilds_downsampled_blocks_after_a_deletion() {
     let mut world = World::new();
     world.upload_minutes(0);
     world.compact();

@@ -11,7 +11,7 @@ const NEIGHBOURS_MAX: usize = 8;
 
 /// A summary of a node's ring file: the hashes of its own address and of some other members' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FilePlace {
+pub(super) struct FileIdentity {
     /// The hash of the node's own address; `None` for a router.
     pub(super) name: Option<u32>,
     neighbours: Vec<u32>,
@@ -21,7 +21,7 @@ pub(super) fn hash(address: &str) -> u32 {
     xxh3_64(address.as_bytes()) as u32
 }
 
-impl FilePlace {
+impl FileIdentity {
     pub(super) fn new<'a>(members: impl Iterator<Item = &'a str>, name: Option<&str>) -> Self {
         let others: BTreeSet<u32> = members.filter(|member| Some(*member) != name).map(hash).collect();
         Self {
@@ -36,7 +36,13 @@ impl FilePlace {
 ///
 /// If this process is not a member, it treats the node as foreign only if it knows a different disk at that address,
 /// because the nodes behind a router may have a ring of their own.
-pub(super) fn is_foreign(disks: &Disks, is_member: bool, address: &str, disk: u64, place: Option<&FilePlace>) -> bool {
+pub(super) fn is_foreign(
+    disks: &Disks,
+    is_member: bool,
+    address: &str,
+    disk: u64,
+    place: Option<&FileIdentity>,
+) -> bool {
     let known = disks.disk_of(address);
     if known == Some(disk) || (known.is_none() && !is_member) {
         return false;

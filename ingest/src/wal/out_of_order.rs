@@ -5,7 +5,7 @@
 use super::histograms::{put_histogram_body, read_histogram};
 use crate::{
     codec::{Cursor, Damage, put_varint},
-    head::late::{OooValue, Plain},
+    head::out_of_order::{OooValue, Plain},
 };
 use model::time::Timestamp;
 use std::sync::Arc;
