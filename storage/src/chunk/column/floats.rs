@@ -43,9 +43,9 @@ fn fits(value: f64, power: f64) -> bool {
 /// What must be added to the bits of the decoded value to get those of `value`.
 #[inline(always)]
 fn correction(value: f64, power: f64) -> i64 {
-    value
-        .to_bits()
-        .wrapping_sub((to_float(scale(value, power)) / power).to_bits()) as i64
+    let scaled = to_float(scale(value, power));
+    let decoded = if power == 1.0 { scaled } else { scaled / power };
+    value.to_bits().wrapping_sub(decoded.to_bits()) as i64
 }
 
 /// Appends at least one float to `out`.
@@ -63,17 +63,32 @@ pub(super) fn encode(values: &[f64], out: &mut Vec<u8>) {
         encode_values(values, out);
     };
     let collapsed = |out: &mut Vec<u8>| {
-        let all = values.chunk_by(|a, b| a.to_bits() == b.to_bits());
-        let (mut lengths, values): (Vec<i64>, Vec<f64>) = all.map(|run| (run.len() as i64, run[0])).unzip();
+        let (mut lengths, values) = collapse(values, runs);
         put_uvarint(out, runs as u64);
         integers::encode(&mut lengths[..runs - 1], out);
         encode_values(&values, out);
     };
     match 8 * runs / values.len() {
         0 => collapsed(out),
-        7.. => plain(out),
+        5.. => plain(out),
         _ => shorter(plain, collapsed, out),
     }
+}
+
+/// Returns the length and the value of each of the `runs`, without a branch on each value.
+fn collapse(values: &[f64], runs: usize) -> (Vec<i64>, Vec<f64>) {
+    let (mut starts, mut run) = (vec![0; runs + 1], 1);
+    if runs > 1 {
+        for (index, pair) in values.windows(2).enumerate() {
+            starts[run] = index + 1;
+            run += usize::from(pair[0].to_bits() != pair[1].to_bits());
+        }
+    }
+    starts[runs] = values.len();
+    starts
+        .windows(2)
+        .map(|run| ((run[1] - run[0]) as i64, values[run[0]]))
+        .unzip()
 }
 
 /// Appends the shorter of two encodings.

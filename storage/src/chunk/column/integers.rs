@@ -111,11 +111,11 @@ fn best_order(numbers: &[i64]) -> u8 {
     best.1
 }
 
-/// The median of a few evenly spaced numbers.
+/// Roughly the median of a few evenly spaced numbers.
 fn typical(numbers: &[i64]) -> i64 {
-    let mut sample: [i64; 9] = std::array::from_fn(|index| numbers[(2 * index + 1) * numbers.len() / 18]);
-    sample.sort_unstable();
-    sample[4]
+    let sample: [i64; 9] = std::array::from_fn(|index| numbers[(2 * index + 1) * numbers.len() / 18]);
+    let median = |[a, b, c]: [i64; 3]| a.min(b).max(a.max(b).min(c));
+    median([0, 1, 2].map(|first| median([sample[first], sample[first + 3], sample[first + 6]])))
 }
 
 /// The greatest common divisor; 0 if all numbers are 0.
@@ -148,10 +148,14 @@ fn width(group: &[i64], unsigned: impl Fn(i64) -> u64) -> u32 {
     if width > LOAD_BITS { 64 } else { width }
 }
 
+/// The sum of the widths of a sample of the groups.
 #[inline(always)]
 fn total_width(numbers: &[i64], unsigned: impl Fn(i64) -> u64) -> u32 {
     let mut total = 0;
-    for group in numbers.chunks(GROUP) {
+    for group in numbers
+        .chunks(GROUP)
+        .step_by(1 + numbers.len() / (4 * SAMPLED_GROUPS * GROUP))
+    {
         total += width(group, &unsigned);
     }
     total
@@ -164,12 +168,21 @@ fn pack(group: &[i64], width: usize, window: &mut Window, out: &mut Vec<u8>) {
         64 => out.extend(group.iter().flat_map(|number| number.to_le_bytes())),
         _ => {
             let (mut word, mut bit) = (0u64, 0);
-            for number in group {
-                word |= (*number as u64) << (bit % 8);
+            let mut put = |number: i64, width: usize| {
+                word |= (number as u64) << (bit % 8);
                 window[bit / 8 % 256..][..8].copy_from_slice(&word.to_le_bytes());
                 word >>= (bit % 8 + width) & !7;
                 bit += width;
+            };
+            let (fours, rest) = if 4 * width <= LOAD_BITS as usize {
+                group.as_chunks()
+            } else {
+                (&[][..], group)
+            };
+            for [a, b, c, d] in fours {
+                put((a | b << width) | (c | d << width) << (2 * width), 4 * width);
             }
+            rest.iter().for_each(|number| put(*number, width));
             out.extend_from_slice(&window[..bit.div_ceil(8)]);
         }
     }
@@ -274,6 +287,16 @@ fn unpack(cursor: &mut Cursor<'_>, width: usize, len: usize, group: &mut [i64; G
         }
     };
     let mask = u64::MAX.unbounded_shr(64 - width as u32);
+    if width <= 16 {
+        // One load covers four integers, which are then shifted in parallel.
+        let shifts = [0, 1, 2, 3].map(|lane| lane * width as u64);
+        for (index, four) in group.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+            let bit = 4 * index * width;
+            let word = u64::from_le_bytes(*window[bit / 8..].first_chunk()?) >> (bit % 8);
+            *four = shifts.map(|shift| (word >> shift & mask) as i64);
+        }
+        return Some(());
+    }
     // Eight integers end on a byte boundary, so each eighth one has the same shift.
     for lane in 0..8 {
         let (byte, shift) = (lane * width / 8, lane * width % 8);

@@ -63,10 +63,10 @@ proptest! {
     #[test]
     fn integers_of_every_width_round_trip(
         numbers in vec(prop_oneof![30 => any::<i64>(), 1 => Just(i64::MIN), 1 => Just(0)], 0..700),
-        shift in 0..64,
+        shift in 0..64u32,
         factor in prop::sample::select(vec![1, -1, 1000, i64::MIN]),
     ) {
-        let numbers = Vec::from_iter(numbers.iter().map(|number| (number >> shift).wrapping_mul(factor)));
+        let numbers = Vec::from_iter(numbers.iter().map(|number: &i64| (*number >> shift).wrapping_mul(factor)));
         let (mut bytes, mut decoded) = (Vec::new(), Vec::new());
         integers::encode(&mut numbers.clone(), &mut bytes);
         let mut cursor = Cursor::new(&bytes);
@@ -81,7 +81,7 @@ proptest! {
         prop_assert!(columns.iter().all(|column| column.encoding == ENCODING_COLUMN));
         prop_assert!(windows.iter().all(|column| column.encoding == ENCODING_AGGREGATE_COLUMN));
         let [min, max] = ends.map(|end| samples.timestamps[end % samples.len()]);
-        let [expected, found] = [chunks, columns].map(|chunks| {
+        let [expected, found] = [chunks, columns].map(|chunks: Vec<Chunk>| {
             let mut out = SampleBuffer::default();
             for chunk in chunks {
                 crate::chunk::decode(chunk.encoding, &chunk.data, TimeRange::new(min, max), &mut out).unwrap();
@@ -92,7 +92,7 @@ proptest! {
     }
 
     #[test]
-    fn truncated_columns_are_errors_and_damaged_ones_never_panic(samples in series(), at: usize, flip: u8) {
+    fn truncated_columns_are_errors_and_damaged_ones_never_panic(samples in series(), at in any::<usize>(), flip in any::<u8>()) {
         let chunks = encode_samples(&samples);
         for column in [pack(&chunks), pack(&downsample(&chunks, RESOLUTION_5M).unwrap())].concat() {
             let (mut data, at) = (column.data.to_vec(), at % column.data.len());

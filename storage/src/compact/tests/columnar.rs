@@ -113,7 +113,8 @@ fn repair_keeps_the_shards_that_are_intact() {
         world.put(ulid, name, bytes);
         expected.pop_first();
     }
-    let (found, warnings) = world.query_with_warnings("t");
+    let (mut found, warnings) = world.query_with_warnings("t");
+    assert_eq!(found.remove(r#"{m="b"}"#), Some(Vec::new()));
     assert_eq!((&found, warnings.len()), (&expected, 2), "{warnings:?}");
     let repair = block_on(editor(&world).repair(ulid)).unwrap();
     assert!(matches!(repair, Repair::Salvaged(Outcome::Written(meta)) if meta.format() == Columnar));

@@ -46,7 +46,7 @@ impl World {
             let mut view = input.view(&entries);
             for id in input.series_ids().unwrap() {
                 let (labels, chunks) = view.series(id).unwrap();
-                for chunk in chunks.iter().map(|chunk| view.chunk(chunk).unwrap()) {
+                for chunk in chunks.iter().map(|chunk| view.chunk(id, chunk).unwrap()) {
                     for (column, aggregate) in [Aggregate::Count, Aggregate::Sum].into_iter().enumerate() {
                         let (encoding, data) = aggregate::find(&chunk.data, aggregate).unwrap().unwrap();
                         let mut samples = SampleBuffer::default();
