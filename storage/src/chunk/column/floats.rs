@@ -22,6 +22,9 @@ const ROUNDER: f64 = (3u64 << 51) as f64;
 /// Number of values from which the exponent is chosen.
 const SAMPLED_VALUES: usize = 16;
 
+/// In a long column, this many values are encoded both ways to decide whether to collapse runs.
+const TRIAL_VALUES: usize = 512;
+
 /// Values with this many significant bits on average may be smaller as raw bits.
 const DENSE_BITS: u32 = 48;
 
@@ -71,7 +74,12 @@ pub(super) fn encode(values: &[f64], out: &mut Vec<u8>) {
     match 8 * runs / values.len() {
         0 => collapsed(out),
         5.. => plain(out),
-        _ => shorter(plain, collapsed, out),
+        _ if values.len() <= 4 * TRIAL_VALUES => shorter(plain, collapsed, out),
+        _ => {
+            let mut trial = Vec::new();
+            encode(&values[values.len() / 2..][..TRIAL_VALUES], &mut trial);
+            if trial[0] == 0 { plain(out) } else { collapsed(out) }
+        }
     }
 }
 

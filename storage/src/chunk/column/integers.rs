@@ -195,7 +195,7 @@ pub(super) fn decode(cursor: &mut Cursor<'_>, count: usize, out: &mut Vec<i64>) 
 
 /// Like [`decode`], and converts each integer.
 #[inline(always)]
-pub(super) fn decode_as<T>(
+pub(super) fn decode_as<T: Copy>(
     cursor: &mut Cursor<'_>,
     count: usize,
     out: &mut Vec<T>,
@@ -212,7 +212,7 @@ pub(super) fn decode_as<T>(
     if order > 2 {
         return None;
     }
-    out.reserve(count);
+    out.reserve(count + GROUP);
     let (mut last, mut step) = (0i64, 0);
     for _ in 0..order {
         step = cursor.varint()?;
@@ -232,7 +232,7 @@ pub(super) fn decode_as<T>(
                     widths.get(index).copied().unwrap_or(0),
                 );
                 if width == 0 && order == 1 {
-                    out.extend(ramp[..len].iter().map(|offset| convert(last.wrapping_add(*offset))));
+                    append(out, &ramp, len, |offset| convert(last.wrapping_add(offset)));
                     last = last.wrapping_add(ramp[GROUP - 1]);
                     continue;
                 }
@@ -254,11 +254,22 @@ pub(super) fn decode_as<T>(
                 if order > 0 {
                     accumulate(&mut group, &mut last);
                 }
-                out.extend(group[..len].iter().map(|number| convert(*number)));
+                append(out, &group, len, &convert);
             }
             Some(())
         },
     )
+}
+
+/// Appends the first `len` numbers. Converting and copying the whole group has a fixed length, which vectorises.
+#[inline(always)]
+fn append<T: Copy>(out: &mut Vec<T>, group: &[i64; GROUP], len: usize, convert: impl Fn(i64) -> T) {
+    let (end, mut converted) = (out.len() + len, [convert(0); GROUP]);
+    for (slot, number) in converted.iter_mut().zip(group) {
+        *slot = convert(*number);
+    }
+    out.extend_from_slice(&converted);
+    out.truncate(end);
 }
 
 #[inline(always)]
@@ -293,7 +304,9 @@ fn unpack(cursor: &mut Cursor<'_>, width: usize, len: usize, group: &mut [i64; G
         for (index, four) in group.as_chunks_mut::<4>().0.iter_mut().enumerate() {
             let bit = 4 * index * width;
             let word = u64::from_le_bytes(*window[bit / 8..].first_chunk()?) >> (bit % 8);
-            *four = shifts.map(|shift| (word >> shift & mask) as i64);
+            for (number, shift) in four.iter_mut().zip(&shifts) {
+                *number = (word >> shift & mask) as i64;
+            }
         }
         return Some(());
     }
