@@ -10,6 +10,7 @@ pub mod status;
 mod guards;
 pub mod merge;
 mod downsampled;
+pub mod raw_only;
 pub mod dedup;
 pub mod fanout;
 pub mod narrowed;

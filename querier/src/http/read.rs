@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     limits::{Exceeded, Limits},
+    raw_only,
     service::{Querier, gate::Permit},
 };
 use ::http::{HeaderValue, header};
@@ -65,6 +66,7 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
     let (parts, body) = request.into_parts();
     let api_request = ApiRequest::new(parts, &[])?;
     let read_options = api_request.strict_read_options(&querier.settings)?;
+    let requires_raw = api_request.flag(raw_only::PARAMETER, false)?;
     let timeout = querier.settings.timeout;
     // Read the body first, so that a slow client does not hold a permit.
     let body = querier
@@ -92,12 +94,12 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
     let (requests, permit) = compiled.ok_or_else(timed_out)?.ok_or_else(panicked)?;
     let requests = requests?;
     check_limits(&requests, &api_request.limits)?;
-    let select = querier.select_for(
-        &api_request.tenants,
-        &read_options,
-        &api_request.limits.counting_repeats(),
-    );
-    match form {
+    let limits = api_request.limits.counting_repeats();
+    let select = match requires_raw {
+        true => querier.select_requiring_raw(&api_request.tenants, &read_options, &limits),
+        false => querier.select_for(&api_request.tenants, &read_options, &limits),
+    };
+    let mut response = match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&api_request.tenant);
             let work = samples(querier, &*select, requests, claim);
@@ -107,7 +109,7 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
                 (header::CONTENT_TYPE, SAMPLES_MEDIA_TYPE),
                 (header::CONTENT_ENCODING, "snappy"),
             ];
-            Ok((headers, Bytes::from_owner(body)).into_response())
+            (headers, Bytes::from_owner(body)).into_response()
         }
         ResponseType::StreamedChunks => {
             let mut frames = Frames {
@@ -118,9 +120,15 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
             };
             // Produce the first piece before the response starts, so that an early failure still gets an error status.
             let first = querier.within(timeout, frames.next()).await.ok_or_else(timed_out)??;
-            Ok(streamed(querier, first, frames, permit))
+            streamed(querier, first, frames, permit)
         }
+    };
+    if requires_raw {
+        response
+            .headers_mut()
+            .insert(raw_only::HEADER, HeaderValue::from_static("true"));
     }
+    Ok(response)
 }
 
 fn timed_out() -> ApiError {

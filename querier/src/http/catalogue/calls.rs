@@ -230,7 +230,17 @@ pub(in crate::http) const CALLS: &[Call] = &[
         about: "Remote read: raw series as samples or streamed chunks. The body is a snappy-compressed \
              prometheus.ReadRequest. By default a possibly incomplete response is an error.",
         body: BodyKind::Message("application/x-protobuf"),
-        parameters: &[PARTIAL, DEDUP, REPLICA_LABELS],
+        parameters: &[
+            PARTIAL,
+            DEDUP,
+            REPLICA_LABELS,
+            parameter(
+                crate::raw_only::PARAMETER,
+                Kind::Flag,
+                "Whether to fail if selected samples exist only in downsampled form, instead of omitting them.",
+                "true",
+            ),
+        ],
         response: ResponseKind::Raw("application/x-protobuf"),
     },
     Call {

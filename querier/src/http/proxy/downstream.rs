@@ -37,7 +37,8 @@ const DESCRIPTIVE: [&str; 12] = [
     "x-rule-uid",
 ];
 
-const RESPONSE_HEADERS: [&str; 5] = [
+const RESPONSE_HEADERS: [&str; 6] = [
+    crate::raw_only::HEADER,
     "cache-control",
     "content-encoding",
     "content-type",
