@@ -318,6 +318,13 @@ fn ensure_len(buffer: &mut Vec<u8>, len: usize) {
     }
 }
 
+/// Compresses `body` in the gzip format.
+pub fn gzip(body: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(3));
+    std::io::Write::write_all(&mut encoder, body)?;
+    encoder.finish()
+}
+
 /// Compresses `body` in the snappy block format.
 pub fn snappy(body: &[u8]) -> Vec<u8> {
     let mut out = vec![0; snap::raw::max_compress_len(body.len())];

@@ -82,6 +82,8 @@ enum Tool {
     Backup(Box<tools::backup::Backup>),
     /// Bring back a backup, or one tenant or time range of it
     Restore(Box<tools::restore::Restore>),
+    /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
+    Export(Box<tools::export::Export>),
     #[command(flatten)]
     Manual(tools::manual::Manual),
 }
@@ -169,6 +171,10 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
         Some(Command::Tools(Tool::Restore(tool))) => {
             let runtime = start_tool()?;
             return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+        }
+        Some(Command::Tools(Tool::Export(tool))) => {
+            let runtime = start_tool()?;
+            return runtime.block_on(tool.run(&env::real(runtime.handle().clone()), &arguments.given));
         }
         Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),

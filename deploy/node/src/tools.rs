@@ -14,6 +14,7 @@ mod rewrite;
 mod transfer;
 pub(crate) mod backup;
 pub(crate) mod restore;
+pub(crate) mod export;
 pub(crate) mod maintenance;
 pub(crate) mod owner;
 

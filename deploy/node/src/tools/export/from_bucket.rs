@@ -1,0 +1,99 @@
+//! Reads the selection from a bucket, through a store gateway of its own.
+
+use super::{
+    progress,
+    selection::{Progress, Selected, Selection},
+};
+use anyhow::{Context, bail};
+use model::{
+    env::Env,
+    external::COPY_LABEL,
+    select::{Select, SelectError, SelectRequest, SelectTenants as _, SeriesSet},
+    tenant::Tenant,
+    time::Moment,
+};
+use object_store::ObjectStore;
+use prometheus_client::registry::Registry;
+use querier::raw_only::require_raw;
+use std::{collections::BTreeSet, path::Path, sync::Arc};
+use storage::{
+    gateway::{Gateway, GatewaySettings},
+    merge::{FailAlways, MergedSet},
+};
+
+/// Selects the series. Index headers are cached in `cache_dir`.
+pub(super) async fn select(
+    env: &Env,
+    bucket: Arc<dyn ObjectStore>,
+    default_tenant: Tenant,
+    selection: &Selection,
+    cache_dir: &Path,
+) -> anyhow::Result<Selected> {
+    let tenant = selection.tenant.as_ref().unwrap_or(&default_tenant).clone();
+    let settings = GatewaySettings {
+        default_tenant,
+        // Chunks are read once, so a larger cache would not help.
+        cache_memory_bytes: 16 << 20,
+        cache_disk_bytes: 0,
+        query_series_max: usize::MAX,
+        query_chunks_max: usize::MAX,
+        query_bytes_max: u64::MAX,
+        ..GatewaySettings::new(cache_dir)
+    };
+    let gateway = Gateway::new(env.clone(), bucket, settings, &mut Registry::default());
+    let gateway = gateway.with_ha_labels(vec![COPY_LABEL.to_owned()]);
+    gateway.sync().await.context("list the bucket")?;
+    // The first sync may have read only the manifest.
+    if gateway.may_hold_more() {
+        gateway.sync().await.context("list the bucket")?;
+    }
+    let Some(newest) = gateway.blocks_of(&tenant).iter().map(|meta| meta.range().max).max() else {
+        let others = Vec::from_iter(gateway.tenants().iter().take(20).map(Tenant::to_string));
+        bail!("the bucket has no readable block of the tenant {tenant}; --tenant may be one of {others:?}");
+    };
+    if newest < selection.range.max {
+        tracing::warn!(
+            "the tenant's blocks end at {}; use --server for samples that are not uploaded yet",
+            Moment(newest)
+        );
+    }
+
+    let (mut names, found) = (BTreeSet::new(), progress::counter("listing {human_pos} series"));
+    let mut listed = union(&*gateway.tenant(&tenant), selection, true).await?;
+    while let Some(batch) = listed.next().await {
+        for series in batch? {
+            names.extend(series.labels.iter().map(|(name, _)| name.to_owned()));
+            found.inc(1);
+        }
+    }
+    drop(listed);
+
+    let source = match selection.requires_raw {
+        true => require_raw(|resolution| gateway.tenant_at(&tenant, resolution)),
+        false => gateway.tenant(&tenant),
+    };
+    Ok(Selected {
+        series: union(&*source, selection, false).await?,
+        names,
+        progress: Progress {
+            bar: progress::bar(found.position()),
+            counts_series: true,
+        },
+    })
+}
+
+async fn union(
+    source: &dyn Select,
+    selection: &Selection,
+    labels_only: bool,
+) -> Result<Box<dyn SeriesSet>, SelectError> {
+    let mut sets = Vec::new();
+    for matchers in &selection.selectors {
+        let request = SelectRequest {
+            labels_only,
+            ..SelectRequest::new(matchers.clone(), selection.range)
+        };
+        sets.push(Some(source.select(request).await?));
+    }
+    Ok(Box::new(MergedSet::new(sets, 0, FailAlways)))
+}

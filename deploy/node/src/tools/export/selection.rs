@@ -1,0 +1,28 @@
+//! The request to a source, and its result.
+
+use indicatif::ProgressBar;
+use model::{matcher::Matcher, select::SeriesSet, tenant::Tenant, time::TimeRange};
+use std::collections::BTreeSet;
+
+pub(super) struct Selection {
+    /// A series is exported once if it matches any of these.
+    pub(super) selectors: Vec<Vec<Matcher>>,
+    pub(super) range: TimeRange,
+    pub(super) tenant: Option<Tenant>,
+    /// Whether samples that exist only in downsampled form are an error.
+    pub(super) requires_raw: bool,
+}
+
+pub(super) struct Selected {
+    /// The series, sorted by labels.
+    pub(super) series: Box<dyn SeriesSet>,
+    /// All label names of the series.
+    pub(super) names: BTreeSet<String>,
+    pub(super) progress: Progress,
+}
+
+pub(super) struct Progress {
+    pub(super) bar: ProgressBar,
+    /// Whether the consumer advances the bar for each series. Otherwise the source advances it.
+    pub(super) counts_series: bool,
+}
