@@ -6,5 +6,6 @@ mod deletion;
 mod resolutions;
 pub(crate) mod site;
 mod backup;
+mod export;
 mod model;
 mod cancellation;
