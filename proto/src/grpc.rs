@@ -2,6 +2,7 @@
 //! (`grpc.health.v1.Health`) for load balancers and container platforms.
 
 pub mod network;
+mod lookup;
 pub mod security;
 pub mod trace_context;
 pub mod unary;

@@ -3,7 +3,10 @@
 //! The listener and all clients share one [`Security`]. Its keys can be replaced at any time and apply to new
 //! connections. Without keys, connections are plaintext.
 
-use super::network::{self, Socket};
+use super::{
+    lookup::Lookups,
+    network::{self, Socket},
+};
 use futures::{Stream, StreamExt, future::Either, stream};
 use http::Uri;
 use hyper_util::{
@@ -16,6 +19,7 @@ use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
 use std::{
     convert::Infallible,
     fmt, io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -83,7 +87,7 @@ struct Substitution {
 
 /// The TLS settings for connections between nodes, shared between clones.
 #[derive(Clone, Default)]
-pub struct Security(Arc<RwLock<Keys>>, Option<Arc<Substitution>>);
+pub struct Security(Arc<RwLock<Keys>>, Option<Arc<Substitution>>, Arc<Lookups>);
 
 impl fmt::Debug for Security {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,7 +108,7 @@ impl Security {
     /// tries `tls` first and then plaintext.
     #[must_use]
     pub fn replacing_protocol(self, ports: Vec<u16>, grpc_port: u16, tls: Arc<ClientConfig>) -> Self {
-        Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })))
+        Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })), self.2)
     }
 
     /// Returns a connector that dials the host and port of a URI.
@@ -132,7 +136,8 @@ impl Security {
             }
             return dial(host, port).await.map(Connection::Other);
         }
-        let stream = connect(&host, port).await?;
+        let addresses = self.2.resolve(&host, port).await?;
+        let stream = connect(&addresses).await?;
         let client = self.0.read().client.clone();
         let Some(ClientKeys { config, server_name }) = client else {
             let (Some(substitution), Ok(name)) = (&self.1, ServerName::try_from(host.clone())) else {
@@ -141,7 +146,7 @@ impl Security {
             return Ok(
                 match TlsConnector::from(substitution.tls.clone()).connect(name, stream).await {
                     Ok(stream) => Connection::Tls(Box::new(stream.into())),
-                    Err(_) => Connection::Plain(connect(&host, port).await?),
+                    Err(_) => Connection::Plain(connect(&addresses).await?),
                 },
             );
         };
@@ -175,8 +180,8 @@ impl Security {
     }
 }
 
-async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((host, port)).await?;
+async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(addresses).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
