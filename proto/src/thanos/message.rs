@@ -411,6 +411,8 @@ pub(crate) struct InfoResponse {
     pub(crate) targets: Option<Served>,
     #[prost(message, optional, tag = "7")]
     pub(crate) exemplars: Option<ExemplarsInfo>,
+    #[prost(message, optional, tag = "8")]
+    pub(crate) query: Option<Served>,
     #[prost(message, optional, tag = "10901")]
     pub(crate) narthex: Option<NarthexInfo>,
 }

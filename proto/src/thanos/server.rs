@@ -183,11 +183,20 @@ pub fn routes(service: StoreService) -> Router {
     // `Info` is added after the memory layer so that it is never rejected; a querier would otherwise mark this process
     // as down.
     let router = unary(router, "/thanos.info.Info/Info", &service, info);
+    let router = router.route("/thanos.Query/{method}", post(refuse_query));
     router.route_layer(middleware::map_response(async |mut response: http::Response<Body>| {
         let mark = http::HeaderValue::from_static("1");
         response.headers_mut().insert(super::SERVER_KEY, mark);
         response
     }))
+}
+
+/// Refuses a call of Thanos's Query API. Queriers announce that API nevertheless, because a Thanos querier in
+/// distributed mode silently omits the data of an endpoint that does not.
+async fn refuse_query() -> http::Response<Body> {
+    let advice =
+        "Narthex does not serve the Query API: give a Thanos querier --query.mode=local, and a Thanos ruler --query";
+    Status::unimplemented(advice).into_http()
 }
 
 /// Adds a unary method.
@@ -279,6 +288,7 @@ async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Re
         targets: Some(wire::Served {}),
         metric_metadata: Some(wire::Served {}),
         exemplars: Some(wire::ExemplarsInfo { min_time, max_time }),
+        query: (description.component == "query").then_some(wire::Served {}),
         narthex: Some(wire::NarthexInfo { isolates_tenants: true }),
     })
 }

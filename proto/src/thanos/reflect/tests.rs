@@ -274,6 +274,7 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
             min_time: 1,
             max_time: 2,
         }),
+        query: Some(wire::Served {}),
         narthex: Some(wire::NarthexInfo { isolates_tenants: true }),
     };
     assert_described("thanos.info.InfoResponse", &info.encode_to_vec());
