@@ -1,4 +1,4 @@
-# The Narthex image: the binary, its libraries and root certificates. It has no shell and does not run as root.
+# The Narthex image: the statically linked binary and root certificates. It has no shell and does not run as root.
 #   docker build -t narthex --build-arg NARTHEX_COMMIT=$(git rev-parse --short=10 HEAD) .
 # The build needs 2 GB of memory, and about 20 minutes on two cores.
 FROM node:20-bookworm-slim AS ui
@@ -12,11 +12,13 @@ COPY . .
 COPY --from=ui /ui/dist /ui
 ENV NARTHEX_UI_DIST=/ui
 ARG NARTHEX_COMMIT
-RUN cargo rustc --profile image --locked -p node --bin narthex -- -C link-arg=-Wl,-z,pack-relative-relocs \
+# Static linking omits the unused parts of glibc. Folding identical code needs LLD, which Rust uses only on x86-64.
+RUN cargo rustc --profile image --locked -p node --bin narthex -- \
+        -C target-feature=+crt-static -C link-arg=-Wl,-z,pack-relative-relocs \
+        $([ "$(uname -m)" != x86_64 ] || echo -C link-arg=-Wl,--icf=all,-O2) \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
     && chmod 1777 /image/data /image/tmp \
     && strip -o /image/narthex target/image/narthex \
-    && ldd /image/narthex | grep -o '/[^ ]*' | xargs -I LIB cp --parents -L LIB /image \
     && cp -L /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ \
     && echo 'narthex:x:65532:65532::/data:/narthex' > /image/etc/passwd
 
