@@ -23,7 +23,7 @@ use model::{
 use proto::remote_write::encode::{Points, V1Encoder};
 use serde_json::{Value, json};
 use std::{
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Read as _},
     net::TcpListener,
     path::{Path, PathBuf},
     process::Command,
@@ -329,6 +329,48 @@ fn the_flags_api_shows_no_out_of_order_window_unless_one_is_set() -> Result<()> 
     Ok(())
 }
 
+/// Returns the body of the next HTTP request to `server`.
+fn next_body(server: &TcpListener) -> Result<String> {
+    server.set_nonblocking(true)?;
+    let mut request = None;
+    eventually(|| {
+        request = Some(server.accept()?.0);
+        Ok(())
+    })?;
+    let request = request.expect("a connection was accepted");
+    request.set_read_timeout(Some(TIMEOUT))?;
+    let (mut reader, mut head) = (BufReader::new(request), String::new());
+    while reader.read_line(&mut head)? > 2 {}
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    Ok(std::io::read_to_string(
+        reader.take(length.context("no body")?.parse()?),
+    )?)
+}
+
+#[test]
+fn ruler_sends_only_prometheus_parameters_if_asked() -> Result<()> {
+    let rules = tempfile::NamedTempFile::new()?;
+    std::fs::write(
+        &rules,
+        "groups: [{name: g, interval: 100ms, rules: [{record: one, expr: vector(1)}]}]",
+    )?;
+    let file = format!("--rule-file={}", rules.path().display());
+    for (flag, expected) in [
+        ("--query.only-prometheus-params", "query time"),
+        (
+            "--no-query.only-prometheus-params",
+            "query time partial_response histogram_layout",
+        ),
+    ] {
+        let server = TcpListener::bind("127.0.0.1:0")?;
+        let _ruler = start("rule", &[&file, &format!("--query={}", server.local_addr()?), flag])?;
+        let body = next_body(&server)?;
+        let names = Vec::from_iter(body.split('&').filter_map(|pair| pair.split('=').next()));
+        assert_eq!(names.join(" "), expected);
+    }
+    Ok(())
+}
+
 #[test]
 fn ruler_external_labels_override_alert_labels() -> Result<()> {
     let (source, alertmanager) = (Node::narthex(None)?.start(&[])?, TcpListener::bind("127.0.0.1:0")?);
@@ -345,20 +387,7 @@ fn ruler_external_labels_override_alert_labels() -> Result<()> {
         "--alert.query-template=/x?q={{.Expr}}",
     ];
     let _ruler = start("rule", &[&flags.each_ref().map(String::as_str)[..], &own].concat())?;
-    alertmanager.set_nonblocking(true)?;
-    let mut request = None;
-    eventually(|| {
-        request = Some(alertmanager.accept()?.0);
-        Ok(())
-    })?;
-    let request = request.expect("a connection was accepted");
-    request.set_read_timeout(Some(TIMEOUT))?;
-    let mut reader = BufReader::new(request);
-    while reader.skip_until(b'\n')? > 2 {}
-    let alerts: Value = serde_json::Deserializer::from_reader(reader)
-        .into_iter()
-        .next()
-        .expect("a body")?;
+    let alerts: Value = serde_json::from_str(&next_body(&alertmanager)?)?;
     assert_eq!(
         alerts[0]["labels"],
         json!({"alertname": "Up", "replica": "A", "site": "eu"})

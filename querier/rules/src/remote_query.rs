@@ -31,7 +31,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 use tokio_util::sync::CancellationToken;
@@ -49,6 +49,7 @@ const DECODED_BYTES_PER_OBJECT: usize = 384;
 pub struct RemoteQuery {
     servers: RwLock<Vec<(String, Arc<Client>)>>,
     preferred: AtomicUsize,
+    sends_extensions: AtomicBool,
     partial_results: Counter,
     default_tenant: Tenant,
     quota: Arc<Quota>,
@@ -122,6 +123,7 @@ impl RemoteQuery {
         let source = Arc::new(Self {
             servers,
             preferred: AtomicUsize::new(env.rng.next_u64() as u16 as usize),
+            sends_extensions: AtomicBool::new(true),
             partial_results: Counter::default(),
             default_tenant,
             quota: Quota::new(env.memory(), Consumer::Reads, 0),
@@ -145,12 +147,12 @@ impl RemoteQuery {
         at: Timestamp,
         partial: bool,
     ) -> Attempt {
-        let form = [
-            ("query", expr),
-            ("time", &format!("{:.3}", at as f64 / 1000.0)),
-            ("partial_response", &partial.to_string()),
-            ("histogram_layout", "true"),
-        ];
+        let time = format!("{:.3}", at as f64 / 1000.0);
+        let mut form = vec![("query", expr), ("time", &time)];
+        if self.sends_extensions.load(Ordering::Relaxed) {
+            let partial = if partial { "true" } else { "false" };
+            form.extend([("partial_response", partial), ("histogram_layout", "true")]);
+        }
         let lease = self.quota.lease(tenant);
         let tenant = client.tenant_to_name(tenant, &self.default_tenant, url, &Default::default());
         let unavailable = |error: String| Attempt::Unavailable(format!("{url}: {error}"));
@@ -222,6 +224,12 @@ impl RemoteQuery {
     pub fn with_metrics(self: Arc<Self>, registry: &mut Registry) -> Arc<Self> {
         let help = "Queries to --query whose result a rule used although it may be incomplete";
         registry.register("narthex_rule_partial_results", help, self.partial_results.clone());
+        self
+    }
+
+    /// Sets whether queries carry parameters that Prometheus's API lacks. By default they do.
+    pub fn with_extensions(self: Arc<Self>, is_enabled: bool) -> Arc<Self> {
+        self.sends_extensions.store(is_enabled, Ordering::Relaxed);
         self
     }
 }

@@ -196,6 +196,7 @@ impl Build<'_> {
             true => querier,
             false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone())
                 .await
+                .with_extensions(!settings.thanos.only_prometheus_params)
                 .with_metrics(registry),
         };
         let sink: Arc<dyn Sink> = match destinations {

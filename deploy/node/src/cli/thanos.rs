@@ -233,7 +233,8 @@ fn apply(line: &mut Line, sections: &mut tls::Sections, flag: &Flag, action: Opt
         }
         Some(Action::Tls(native, section, key)) => sections.set((native, section), key, &flag.value)?,
         Some(Action::Unnecessary(reason)) => line.unnecessary(flag, reason),
-        Some(Action::Refuse(harmless, _)) if harmless.contains(&&*flag.value) => {}
+        Some(Action::Warn(harmless, _) | Action::Refuse(harmless, _)) if harmless.contains(&&*flag.value) => {}
+        Some(Action::Warn(_, consequence)) => line.notes.push(format!("--{} is ignored: {consequence}", flag.name)),
         Some(Action::Refuse(_, alternative)) => bail!("{alternative}"),
     }
     Ok(())

@@ -13,7 +13,7 @@ pub(crate) fn is_compat_flag(flag: &str) -> bool {
 pub(crate) fn is_for(command: &str, flag: &str) -> Option<bool> {
     Some(match flag.strip_prefix("compat.")? {
         "thanos" => return None,
-        "alert-template" => command == "rule",
+        "alert-template" | "only-prometheus-params" => command == "rule",
         "lookup-range" => matches!(command, "query" | "query-frontend"),
         _ => command == "query",
     })
@@ -54,4 +54,8 @@ pub struct ThanosSettings {
         default_value = "/graph?g0.expr={{.Expr}}&g0.tab=1"
     )]
     pub alert_template: String,
+
+    /// Send only the parameters of Prometheus's API to --query, for servers that reject others
+    #[arg(long = "compat.only-prometheus-params", env = "NARTHEX_COMPAT_ONLY_PROMETHEUS_PARAMS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub(crate) only_prometheus_params: bool,
 }

@@ -21,6 +21,9 @@ pub(super) enum Action {
     ),
     /// The flag affects neither data nor security, so it is ignored, and this reason is logged.
     Unnecessary(&'static str),
+    /// The flag is ignored, which an operator may notice unless it has one of the listed harmless values. The text is
+    /// the warning, and states the consequence.
+    Warn(&'static [&'static str], &'static str),
     /// The flag is refused unless it has one of the listed harmless values. The text is the start-up error, and names
     /// an alternative.
     Refuse(&'static [&'static str], &'static str),
@@ -50,12 +53,13 @@ pub(super) const ROWS: &[Row] = &[
     Row("tools", "log.level", Custom("The same where the tool has it; the others print only warnings", values::if_supported)),
     Row("*", "http-address", Rename("http.address")),
     Row("*", "http.config", Rename("web.config.file")),
-    Row("*", "http-grace-period grpc-grace-period", Unnecessary("requests get 5 s to finish, and a stop loses nothing")),
+    Row("*", "http-grace-period grpc-grace-period", Warn(&["5s"], "at a stop, requests get 5 s to finish; no acknowledged write is lost")),
     Row("compact sidecar query-frontend tools", "tracing.config[-file]", Unnecessary("this command sends no traces")),
     Row("receive query store rule", "tracing.config-file", Rename("tracing.file")),
     Row("receive query store rule", "tracing.config", Inline("tracing.file")),
-    Row("*", "request.logging-config[-file]", Unnecessary("requests are counted in /metrics, and refusals go to the audit log")),
-    Row("*", "enable-auto-gomemlimit? auto-gomemlimit.ratio debug.name matcher-cache-size grpc-server-max-connection-age", TUNING),
+    Row("*", "request.logging-config[-file]", Warn(&[], "there is no access log; requests are counted in /metrics, and refusals go to the audit log")),
+    Row("*", "enable-auto-gomemlimit? auto-gomemlimit.ratio debug.name matcher-cache-size", TUNING),
+    Row("*", "grpc-server-max-connection-age", Warn(ZERO, "connections stay open, so they are not rebalanced, and a certificate is checked only when its client connects")),
     Row("*", "hash-func shipper.upload-concurrency", Unnecessary("uploads are verified by size, and blocks by their checksums")),
     Row("store compact", "web.disable?", Custom("`--http.data-api=false`", values::disable_web)),
     Row("*", "web.disable? web.prefix-header bucket-web-label", UI),
@@ -107,15 +111,18 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive", "tsdb.max-retention-bytes", Refuse(ZERO, "local blocks are deleted once they are uploaded; limit the bucket with --retention")),
     Row("receive", "tsdb.max-exemplars", Rename("write.exemplars-max")),
     Row("receive", "receive.hashrings-file-refresh-interval receive.limits-config-reload-timer", RELOADS),
-    Row("receive", "receive.forward.async-workers receive.grpc-compression receive.grpc-service-config \
-        receive-forward-timeout receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
+    Row("receive query", "receive.grpc-compression grpc-compression", Warn(&["none"], "gRPC calls are not compressed, so traffic to and from Thanos components may grow")),
+    Row("receive", "receive-forward-timeout", Warn(&["5s"], "a Thanos receiver always gets 5 s to store a copy")),
+    Row("receive", "receive.forward.async-workers receive.grpc-service-config \
+        receive-forward-max-backoff receive.artificial-max-delay receive.lazy-retrieval-max-buffered-responses \
         tsdb.allow-overlapping-blocks? tsdb.out-of-order.cap-max tsdb.write-queue-size tsdb.memory-snapshot-on-shutdown? \
         tsdb.head.expanded-postings-cache-size tsdb.block.expanded-postings-cache-size", TUNING),
     Row("receive rule sidecar", "shipper.skip-corrupted-blocks?", Unnecessary("uploads go on past a damaged block")),
     Row("receive rule", "label", Custom("The same; a quoted value may hold commas and Go's escapes", |line, flag| values::label(line, flag, "label"))),
     Row("receive rule", "tsdb.retention", Custom("`--retention` without a bucket; with one, the bucket is served", values::local_retention)),
-    Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Unnecessary("blocks span two hours")),
-    Row("receive rule", "tsdb.wal-compression? tsdb.no-lockfile? tsdb.enable-native-histograms? shipper.allow-out-of-order-uploads?", TUNING),
+    Row("receive rule", "tsdb.block-duration tsdb.min-block-duration tsdb.max-block-duration", Warn(&["2h"], "blocks span two hours, and samples reach the bucket only with their block")),
+    Row("receive rule", "tsdb.no-lockfile?", Warn(OFF, "Narthex locks its own directory, and cannot detect a Thanos that runs without a lock; stop Thanos first")),
+    Row("receive rule", "tsdb.wal-compression? tsdb.enable-native-histograms? shipper.allow-out-of-order-uploads?", TUNING),
 
     Row("query", "grpc-client-tls-secure?", Rename("endpoint.tls")),
     Row("query", "grpc-client-tls-cert", Rename("endpoint.tls-cert")),
@@ -140,15 +147,16 @@ pub(super) const ROWS: &[Row] = &[
     Row("query", "query.instant.default.max_source_resolution", Refuse(ZERO, "pass max_source_resolution with the query")),
     Row("query", "query.metadata.default-time-range", Rename("compat.lookup-range")),
     Row("query", "selector-label", Custom("`--compat.selector-label`", |line, flag| values::label(line, flag, "compat.selector-label"))),
-    Row("query", "query.active-query-path", Unnecessary("running queries are listed by the API")),
-    Row("query", "query.dynamic-lookback-delta?", Unnecessary("downsampled series are read for as long as they had samples, so the lookback never grows")),
+    Row("query", "query.active-query-path", Warn(&[], "running queries are listed by the API, and not written to this directory")),
+    Row("query", "query.dynamic-lookback-delta?", Warn(OFF, "the lookback never grows; if samples are more than 5m apart, raise --query.lookback-delta")),
     Row("query", "query.default-step", Rename("compat.default-step")),
     Row("query", "alert.query-url", UI),
     Row("query", "endpoint.sd-config-reload-interval store.sd-interval store.sd-dns-interval", RELOADS),
-    Row("query", "query.promql-engine query.mode query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
+    Row("query", "query.mode", Warn(&["local"], "series are read from the other queriers and evaluated here, so --query.replica-label must name their replica labels too")),
+    Row("query", "query.promql-engine query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
         query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
         query.telemetry.request-duration-seconds-quantiles query.telemetry.request-samples-quantiles \
-        query.telemetry.request-series-seconds-quantiles grpc-compression grpc.proxy-strategy store.sd-dns-resolver \
+        query.telemetry.request-series-seconds-quantiles grpc.proxy-strategy store.sd-dns-resolver \
         store.unhealthy-timeout endpoint.info-timeout", TUNING),
 
     Row("store compact downsample", "data-dir", Rename("data.dir")),
@@ -165,7 +173,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("receive query rule sidecar", "store.limits.request-series store.limits.request-samples", Refuse(ZERO, "limit queries with --query.max-samples on the querier")),
     Row("store", "index-cache.config[-file] store.caching-bucket.config[-file]", Unnecessary("caches are local: --store.cache-memory-bytes and --store.cache-disk-bytes")),
     Row("store", "objstore-parquet.config[-file]", Refuse(&[], "Thanos hides the blocks that were converted to Parquet; remove the flag to serve them too, or bound them with --min-time and --max-time")),
-    Row("store", "cache-index-header? chunk-pool-size store.enable-index-header-lazy-reader? store.enable-lazy-expanded-postings? \
+    Row("store", "cache-index-header?", Warn(&["true"], "caches are kept in the data directory if it is writable; bound them with --store.header-disk-bytes and --store.cache-disk-bytes")),
+    Row("store", "chunk-pool-size store.enable-index-header-lazy-reader? store.enable-lazy-expanded-postings? \
         store.posting-group-max-key-series-ratio store.index-header-lazy-download-strategy store.index-header-lazy-reader-idle-timeout \
         store.index-header-posting-offsets-in-mem-sampling debug.series-batch-size debug.estimated-max-series-size \
         debug.estimated-max-chunk-size", TUNING),
@@ -176,7 +185,8 @@ pub(super) const ROWS: &[Row] = &[
     Row("compact", "debug.halt-on-error? debug.accept-malformed-index? compact.skip-block-with-out-of-order-chunks?", Unnecessary("a damaged block is quarantined and kept, and the compactor goes on")),
     Row("compact", "debug.max-compaction-level", Refuse(&["4"], "exclude blocks with `tools bucket mark --marker no-compact`")),
     Row("compact ls replicate", "min-time max-time", Refuse(UNBOUNDED_TIME, "select blocks by their labels or ids instead")),
-    Row("compact", "compact.concurrency compact.block-max-index-size compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
+    Row("compact", "compact.block-max-index-size", Warn(&["64GB"], "blocks are merged while their indexes total at most 48 GiB")),
+    Row("compact", "compact.concurrency compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
         block-viewer.global.sync-block-interval block-viewer.global.sync-block-timeout", TUNING),
 
     Row("rule", "data-dir", Custom("`--import.thanos-dir`, with `--data.dir` below it", values::tsdb_dir)),
@@ -188,10 +198,12 @@ pub(super) const ROWS: &[Row] = &[
     Row("rule", "grpc-query-endpoint", Refuse(&[], "give the HTTP address of the querier to --query")),
     Row("rule", "query.http-method", Refuse(&["POST"], "queries are always sent with POST")),
     Row("rule", "shipper.meta-file-name", Refuse(&["thanos.shipper.json"], "rename the file to thanos.shipper.json and remove the flag")),
-    Row("rule upload-blocks", "shipper.upload-compacted?", Unnecessary("all blocks are uploaded")),
+    Row("rule upload-blocks", "shipper.upload-compacted?", Warn(&["true"], "all blocks are uploaded, compacted ones too")),
     Row("rule", "alert.query-template", Custom("`--compat.alert-template`; actions other than `{{.Expr}}` are refused", values::alert_template)),
     Row("rule", "query.sd-interval query.sd-dns-interval alertmanagers.sd-dns-interval", RELOADS),
-    Row("rule", "rule-concurrent-evaluation query.default-step query.sd-dns-resolver query.only-prometheus-params?", TUNING),
+    Row("rule", "query.only-prometheus-params?", Rename("compat.only-prometheus-params")),
+    Row("rule", "rule-concurrent-evaluation", Warn(&["1"], "the rules of a group run in order; split a slow group, and see --rule.concurrency")),
+    Row("rule", "query.default-step query.sd-dns-resolver", TUNING),
 
     Row("sidecar", "prometheus.http-client", Inline("prometheus.http-client-file")),
     Row("sidecar", "prometheus.ready_timeout prometheus.get_config_timeout", Unnecessary("the sidecar waits until Prometheus responds")),
@@ -214,9 +226,12 @@ pub(super) const ROWS: &[Row] = &[
     Row("query-frontend", "query-range.request-downsampled?", Unnecessary("a Narthex querier falls back to coarser data by itself; replace Thanos's queriers first")),
     Row("query-frontend", "query-range.min-split-interval query-range.max-split-interval \
         query-range.horizontal-shards query.max-retries-per-request cache-compression-type query-frontend.compress-responses? \
-        query-frontend.force-query-stats? query-frontend.vertical-shards query-frontend.slow-query-logs-user-header", TUNING),
+        query-frontend.vertical-shards", TUNING),
+    Row("query-frontend", "query-frontend.force-query-stats?", Warn(OFF, "statistics are returned only for a query with the stats parameter")),
+    Row("query-frontend", "query-frontend.slow-query-logs-user-header", Warn(&[], "the slow query log does not show this header")),
 
-    Row("tools", "timeout tmp.dir", TUNING),
+    Row("tools", "timeout", Warn(&[], "only single bucket requests time out, not the whole listing")),
+    Row("tools", "tmp.dir", Warn(&[], "temporary blocks are written to $TMPDIR, or else /tmp; set TMPDIR instead")),
     Row("ls inspect", "output", Custom("`wide` is `table`; `csv`, `tsv` and templates are refused", values::output)),
     Row("ls inspect", "selector selector.relabel-config[-file] exclude-delete?", Refuse(OFF, "filter the result of `tools bucket ls --output json`")),
     Row("inspect", "sort-by", Unnecessary("rows are sorted by labels")),
@@ -226,7 +241,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("rewrite", "dry-run?", Custom("The same", values::dry_run)),
     Row("rewrite", "delete-blocks?", Refuse(&["true"], "the original blocks are always marked for deletion; copy them first with `tools bucket replicate --id`")),
     Row("rewrite", "prom-blocks?", Refuse(OFF, "upload the blocks with `tools bucket upload-blocks --label` first")),
-    Row("rewrite", "rewrite.add-change-log?", Unnecessary("a dry run prints the changes")),
+    Row("rewrite", "rewrite.add-change-log?", Warn(OFF, "no change.log is written; a dry run prints how much would change")),
     Row("cleanup", "consistency-delay", Custom("Refused above 48h, after which an incomplete upload is deleted", values::cleanup_delay)),
     Row("downsample", "wait-interval", Custom("The same: the tool repeats at this interval", values::read_elsewhere)),
     Row("replicate", "single-run?", Custom("The same: without it, the tool repeats every minute", values::read_elsewhere)),

@@ -217,6 +217,36 @@ fn unsupported_data_or_security_flags_fail_with_a_suggested_alternative() {
 }
 
 #[test]
+fn ignored_flags_with_a_consequence_warn_unless_their_value_is_harmless() {
+    for (line, harmless, consequence) in [
+        (
+            "query --query.mode=distributed",
+            "query --query.mode=local",
+            "--query.replica-label",
+        ),
+        (
+            "store --no-cache-index-header",
+            "store --cache-index-header",
+            "--store.header-disk-bytes",
+        ),
+        (
+            "rule --tsdb.no-lockfile",
+            "rule --no-tsdb.no-lockfile",
+            "stop Thanos first",
+        ),
+        (
+            "tools bucket rewrite --tmp.dir=d",
+            "tools bucket rewrite --tmp.dir=",
+            "TMPDIR",
+        ),
+    ] {
+        let (warned, quiet) = (translated(line).unwrap(), translated(harmless).unwrap());
+        assert!(warned.notes.concat().contains(consequence), "{line}");
+        assert_eq!((quiet.arguments, quiet.notes), (warned.arguments, Vec::new()));
+    }
+}
+
+#[test]
 fn every_translation_row_targets_a_native_flag_that_its_command_uses() {
     let root = arguments::prepared(CommandLine::command());
     for Row(commands, flags, action) in ROWS {
@@ -277,6 +307,10 @@ fn reference() -> String {
             Action::Tls(native, section, key) => format!("`{section}.{key}` of `--{native}`"),
             Action::Custom(text, _) => (*text).to_owned(),
             Action::Unnecessary(reason) => format!("Unnecessary: {reason}"),
+            Action::Warn([], consequence) => format!("**Warning**: {consequence}"),
+            Action::Warn(harmless, consequence) => {
+                format!("**Warning** unless {}: {consequence}", harmless.join(" or "))
+            }
             Action::Refuse([], alternative) => format!("**Refused**: {alternative}"),
             Action::Refuse(harmless, alternative) => {
                 format!("**Refused** unless {}: {alternative}", harmless.join(" or "))
