@@ -516,7 +516,9 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
     let mut settings = ServerSettings::from_arg_matches(matches)?;
     settings.rules.is_separate_role = role == Role::Rule;
     if role.queries() || role == Role::Store {
-        warn(&settings.tracing.load().with_context(|| file.display().to_string())?);
+        let mut warnings = Vec::new();
+        start_tracing(&mut settings, &mut warnings).with_context(|| file.display().to_string())?;
+        warn(&warnings);
     }
     let settings = effective(role, settings, &arguments);
     let env = env::real(tokio::runtime::Handle::current());

@@ -8,7 +8,7 @@ mod frames;
 mod inventory;
 mod memory;
 mod metrics;
-mod places;
+mod admission;
 mod portable;
 mod session;
 
@@ -16,6 +16,7 @@ pub use metrics::QueueTimer;
 pub use portable::EncodeChunks;
 
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
+use admission::SeriesGate;
 use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
 use frames::{Frames, Shard, check_partial_response, counted, panicked, step};
@@ -32,7 +33,6 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use places::SeriesGate;
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status, metadata::MetadataMap};

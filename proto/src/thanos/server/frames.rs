@@ -6,8 +6,8 @@ use super::{
         message::{self as wire, SeriesResult},
         series,
     },
+    admission::Permit,
     limit_of,
-    places::Permit,
     portable::{EncodeChunks, Reader, portable},
 };
 use futures::{FutureExt as _, future::Either};
