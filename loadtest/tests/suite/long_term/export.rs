@@ -39,7 +39,7 @@ const ODD_VALUES: [f64; 8] = [
     STALE_NAN,
 ];
 
-/// Exports all series of `source` with `dir` as the working directory, and returns the messages.
+/// Exports all series from `source` with `dir` as the working directory, and returns the messages.
 fn export(dir: &Path, source: &str, flags: &str) -> Result<String> {
     let mut command = Command::new(narthex_binary()?);
     command.args(["tools", "export", ALL, source]).args(flags.split(' '));
@@ -158,7 +158,7 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
     let (data, out) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let (dir, site) = (out.path(), Site::new(data.path(), "a")?);
     write_stream(&site.bucket, 1, &[("tenant_id", "acme"), ("replica", "a")], 3000..3100)?;
-    write_stream(&site.bucket, 2, &[("tenant_id", "acme"), ("replica", "b")], 4000..4100)?;
+    write_stream(&site.bucket, 2, &[("tenant_id", "acme"), ("replica", "b")], 3300..3400)?;
     write_stream(&site.bucket, 3, &[("tenant_id", "damaged")], 0..0)?;
     for (block, meta) in site.live_blocks()? {
         if meta["thanos"]["labels"]["tenant_id"] == "damaged" {
@@ -166,7 +166,7 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
         }
     }
     // The limit makes the tool divide its requests.
-    let node = site.launch()?.with("--store.chunks-max=100").start()?;
+    let node = site.launch()?.with("--store.chunks-max=20").start()?;
     eventually(|| get(&node, "acme", "labels").map(drop))?;
     // The raw samples begin at 1700179200.
     for source in [site.flag("objstore"), server_flag(&node)] {
@@ -190,9 +190,9 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
             let report = export(
                 data.path(),
                 &source,
-                &format!("--tenant=acme --format=csv -o file {flag}"),
+                &format!("--tenant=acme --format=csv -o file --end=1700222400 {flag}"),
             )?;
-            assert!(report.contains("exported 8640 samples of 3 series"), "{report}");
+            assert!(report.contains("exported 2160 samples of 3 series"), "{report}");
         }
     }
     Ok(())
