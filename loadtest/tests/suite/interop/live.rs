@@ -182,7 +182,7 @@ fn narthex_reads_thanos_sidecar_and_ruler() -> Result<()> {
     ])?;
     let results = Node::narthex(Some("query"))?.start(&[&ruler.endpoint()])?;
     eventually(|| {
-        let end = loadtest::harness::clock::now_ms();
+        let end = now_ms();
         let found = Data { end, ..data }.values(&results, "total")?;
         ensure!(found == [14850.0], "the rule recorded {found:?}");
         Ok(())
