@@ -29,6 +29,7 @@ use crate::{
         download_block, list_block, mark_for_deletion, publish_meta, record_deletions, record_removal, upload_data,
         write_mark,
     },
+    downsample::record_gaps,
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::{
@@ -219,6 +220,15 @@ impl JobRun<'_> {
         })
     }
 
+    /// The limit on the series of a shard. Tools lack the compactor's setting, so they keep that of a split input.
+    fn shard_series(&self) -> usize {
+        let shards = self.inputs()[0].meta.shards();
+        let largest = shards.iter().map(|shard| shard.series as usize).max();
+        largest
+            .filter(|_| self.compactor.is_empty() && shards.len() > 1)
+            .unwrap_or(self.settings.shard_series)
+    }
+
     /// Downloads the inputs.
     async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
         let expanded = |block: &LiveBlock<'_>| {
@@ -240,7 +250,7 @@ impl JobRun<'_> {
         let edges = self.consult_neighbours(&mut meta);
         Ok(Build {
             is_conversion: self.job.kind == Kind::Convert,
-            shard_series: self.settings.shard_series,
+            shard_series: self.shard_series(),
             share: Share::Whole,
             fs: Arc::clone(&self.env.fs),
             dir: scratch.dir.clone(),
@@ -426,6 +436,8 @@ impl JobRun<'_> {
     /// Describes the same samples under a new ID. Pending deletions apply to the new block as they did to the old.
     fn converted_meta(&self, result: Candidate) -> BlockMeta {
         let mut meta = self.inputs()[0].meta.clone();
+        // The gaps may be known only from the parents, which are replaced here.
+        record_gaps(&[self.inputs()[0].meta], &mut meta);
         meta.compaction.parents = vec![BlockParent {
             ulid: meta.ulid,
             min_time: meta.min_time,

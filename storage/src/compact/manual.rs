@@ -9,7 +9,7 @@ use super::{
     input::{Filter, Input, LocalBlock},
     job::{JobRun, Outcome, Scratch, quarantine},
     plan::{Candidate, Job, Kind, Lineage, final_at},
-    reason::PARENTS_RESTORED,
+    reason::{PARENTS_RESTORED, SUPERSEDED, details},
     recovery::unmark,
     series::check_chunk,
     settings::CompactorSettings,
@@ -134,12 +134,29 @@ impl BlockEditor {
             .collect())
     }
 
-    /// Replaces a block with one that has the same samples in `format`. Returns the size of the new block.
+    /// Replaces a block with one that has the same samples in `format`. Returns the size of the new block. A block that
+    /// another already supersedes is only marked for deletion, because a new copy could bring back deleted samples.
     pub async fn convert(&self, ulid: Ulid, format: BlockFormat, dry_run: bool) -> Result<u64, CompactError> {
         let live = self.catalog.live_blocks(&self.settings);
+        let block = find(&live, ulid)?;
+        if live
+            .values()
+            .any(|other| other.candidate.supersedes(&block.candidate) && other.stream(&[]) == block.stream(&[]))
+        {
+            if !dry_run {
+                mark_for_deletion(
+                    &*self.store,
+                    ulid,
+                    &details(SUPERSEDED, &[], false),
+                    self.env.clock.now() / 1000,
+                )
+                .await?;
+            }
+            return Ok(0);
+        }
         let job = Job {
             format,
-            ..Job::new(Kind::Convert, &[&find(&live, ulid)?.candidate])
+            ..Job::new(Kind::Convert, &[&block.candidate])
         };
         let Outcome::Written(meta) = Box::pin(self.job_run(&job, &live, dry_run).run()).await? else {
             return Ok(0);

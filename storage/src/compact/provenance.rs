@@ -55,6 +55,7 @@ impl Provenance {
             .as_ref()
             .is_some_and(|thanos| thanos.source == "bucket.rewrite")
             && meta.unknown.contains_key(KEY)
+            && matches!(Self::of(meta), Self { compactor, converted: false, .. } if compactor.is_empty())
             && !meta.compaction.sources.iter().any(is_revision)
     }
 

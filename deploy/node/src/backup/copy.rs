@@ -61,6 +61,9 @@ pub(crate) async fn copy_block(
         crc32c: crc32c::crc32c(&meta),
     };
     check(&path, checksum, expected(META_FILE))?;
+    if let Ok(meta) = storage::block::BlockMeta::from_json(&meta) {
+        crate::settings::compact::warn_of_thanos_readers(meta.format());
+    }
     let mut checksums = Checksums::from([(META_FILE.to_owned(), checksum)]);
     // Remove any deletion mark first. A compactor would treat a marked block without a `meta.json` as an interrupted
     // deletion, and finish it.

@@ -122,6 +122,14 @@ pub(crate) enum Format {
     Columnar,
 }
 
+/// Warns, once per process, that blocks written in `format` can be missing from Thanos's results.
+pub(crate) fn warn_of_thanos_readers(format: BlockFormat) {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    if format != BlockFormat::Thanos {
+        WARNED.call_once(|| tracing::warn!("writing columnar blocks: stop any Thanos store gateway on this bucket, because a running one omits them without a warning"));
+    }
+}
+
 impl From<Format> for BlockFormat {
     fn from(format: Format) -> Self {
         match format {
@@ -247,6 +255,7 @@ impl ServerSettings {
         settings.selector = super::bucket::selector(&self.store, env)?;
         settings.downsample = !flags.downsampling_disable;
         settings.block_format = flags.compact_block_format.into();
+        warn_of_thanos_readers(settings.block_format);
         if let Some(series) = flags.compact_shard_series {
             ensure!(
                 flags.compact_block_format == Format::Columnar,

@@ -1,7 +1,10 @@
 //! `narthex tools bucket convert`: rewrites blocks in another format, with the same samples.
 
 use super::bucket::{Location, TempDir};
-use crate::{ops::banner::say, settings::compact::Format};
+use crate::{
+    ops::banner::say,
+    settings::compact::{Format, warn_of_thanos_readers},
+};
 use anyhow::ensure;
 use clap::Args;
 use model::env::Env;
@@ -63,6 +66,9 @@ impl Convert {
         let editor = BlockEditor::open(env.clone(), self.bucket.open(env)?, &dir.path).await?;
         let all = editor.conversions(format)?;
         let blocks = self.choose(&all)?;
+        if !self.dry_run {
+            warn_of_thanos_readers(format);
+        }
         let (mut total, mut sampled, mut converted) = (Sizes::default(), BTreeMap::<i64, Sizes>::new(), 0);
         for (number, block) in (1..).zip(&blocks) {
             let sample = sampled.entry(block.resolution).or_default();

@@ -9,7 +9,7 @@ use crate::{
         objects::{self, Kind},
     },
     ops::banner::say,
-    settings::{duration, label},
+    settings::{compact::warn_of_thanos_readers, duration, label},
 };
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
@@ -275,6 +275,9 @@ impl UploadBlocks {
                 true => upload_block(&*store, &*env.fs, &dir, now).await,
                 false => upload_block_with_labels(&*store, &*env.fs, &dir, labels.clone(), now).await,
             };
+            uploaded
+                .iter()
+                .for_each(|done| warn_of_thanos_readers(done.meta.format()));
             let stored = |meta: &BlockMeta| meta.thanos.as_ref().is_some_and(|thanos| thanos.labels == labels);
             let result = match uploaded {
                 Ok(done) if !labels.is_empty() && !stored(&done.meta) => {

@@ -28,6 +28,9 @@ const COLUMN_SAMPLES: usize = 8192;
 /// the time range of a column, and should not find a series while it was absent.
 const GAP_MS: u64 = 60_000;
 
+/// A column ends at a longer gap between chunks, whatever the interval.
+const GAP_MS_MAX: u64 = 15 * 60_000;
+
 const MISMATCH: ChunkError = ChunkError::Malformed("a column differs from the samples that it was made from");
 
 /// Buffers that are reused from series to series.
@@ -79,7 +82,7 @@ impl Packer {
         };
         let interval = last.abs_diff(*first) / (times.len() as u64 - 1).max(1);
         first.div_euclid(SLICE_MS) == chunk.min_time.div_euclid(SLICE_MS)
-            && chunk.min_time.abs_diff(*last) <= GAP_MS.max(interval.saturating_mul(3))
+            && chunk.min_time.abs_diff(*last) <= interval.saturating_mul(3).clamp(GAP_MS, GAP_MS_MAX)
             && times.len() + sample_count(chunk.encoding, &chunk.data).map_or(0, usize::from) <= COLUMN_SAMPLES
     }
 

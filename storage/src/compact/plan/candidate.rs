@@ -138,7 +138,7 @@ impl Candidate {
 
     /// Whether this block holds everything that `other` does, which makes `other` redundant. The order is strict, so
     /// two blocks never supersede each other. Of two equal blocks the older stays, as in Thanos.
-    pub(super) fn supersedes(&self, other: &Self) -> bool {
+    pub(in crate::compact) fn supersedes(&self, other: &Self) -> bool {
         let rank = |block: &Self| (block.sources.len(), block.level, Reverse(block.ulid));
         self.resolution == other.resolution
             && rank(self) > rank(other)

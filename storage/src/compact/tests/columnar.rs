@@ -10,10 +10,11 @@ use crate::{
         BlockFormat::{self, Columnar, Thanos},
         BlockMeta,
     },
-    compact::{Outcome, Repair, Report},
+    compact::{Outcome, Repair, Report, Rewrite},
+    downsample::gaps_of,
 };
 use futures::{FutureExt as _, TryStreamExt as _, executor::block_on};
-use model::{env::memory::MemoryFs, time::TimeRange};
+use model::{env::memory::MemoryFs, matcher::Matcher, time::TimeRange};
 use object_store::{ObjectMeta, ObjectStore as _, ObjectStoreExt as _};
 use std::time::Duration;
 
@@ -87,6 +88,39 @@ fn conversion_there_and_back_restores_the_chunks_and_keeps_pending_deletions() {
 }
 
 #[test]
+fn conversion_keeps_the_gaps_that_only_the_parents_show() {
+    let mut world = World::new();
+    world.settings.downsample = false;
+    world.upload_copy(0, 0);
+    world.upload_copy(4, 0);
+    world.compact();
+    let mut meta = world.blocks().remove(0);
+    meta.unknown.clear();
+    world.put(meta.ulid, "meta.json", meta.to_json());
+    block_on(editor(&world).convert(meta.ulid, Columnar, false)).unwrap();
+    assert_eq!(gaps_of(&world.blocks()[0]), [TimeRange::new(2 * HOUR, 4 * HOUR - 1)]);
+}
+
+#[test]
+fn converting_a_superseded_block_does_not_undo_its_rewrite() {
+    let world = World::new();
+    let original = world.upload_copy(0, 0);
+    let rewrite = Rewrite {
+        deletions: vec![(vec![Matcher::equal("m", "a")], TimeRange::ALL)],
+        ..Rewrite::default()
+    };
+    block_on(editor(&world).rewrite(original, &rewrite)).unwrap();
+    block_on(editor(&world).restore(original)).unwrap();
+    for format in [Columnar, Thanos] {
+        let editor = editor(&world);
+        for block in editor.conversions(format).unwrap() {
+            block_on(editor.convert(block.ulid, format, false)).unwrap();
+        }
+        assert_eq!((formats(&world), world.query("t").len()), (vec![(0, format)], 1));
+    }
+}
+
+#[test]
 fn deletion_and_late_data_apply_across_shards() {
     let world = sharded_world();
     world.compact();
@@ -117,7 +151,7 @@ fn repair_keeps_the_shards_that_are_intact() {
     assert_eq!(found.remove(r#"{m="b"}"#), Some(Vec::new()));
     assert_eq!((&found, warnings.len()), (&expected, 2), "{warnings:?}");
     let repair = block_on(editor(&world).repair(ulid)).unwrap();
-    assert!(matches!(repair, Repair::Salvaged(Outcome::Written(meta)) if meta.format() == Columnar));
+    assert!(matches!(repair, Repair::Salvaged(Outcome::Written(meta)) if meta.shards().len() == 7));
     assert_eq!(world.query("t"), expected);
 }
 

@@ -14,7 +14,7 @@ use model::{
 use std::io::Write as _;
 
 /// The number of chunks that are decoded at a time.
-const SLICE_CHUNKS: usize = 256;
+const SLICE_CHUNKS: usize = 128;
 
 /// The NaN of Prometheus's Go clients. Like Rust's NaN, it carries no information.
 const GO_NAN_BITS: u64 = 0x7ff8_0000_0000_0001;
@@ -71,7 +71,7 @@ pub(super) async fn copy(
 /// Divides `range`, so that a long series is never decoded as a whole.
 fn slices(samples: &dyn Samples, mut range: TimeRange) -> Result<Vec<TimeRange>, SelectError> {
     let (mut slices, mut chunks) = (Vec::new(), 0);
-    samples.for_each_chunk(&mut |chunk| {
+    samples.for_each_stored_chunk(&mut |chunk| {
         chunks += 1;
         if chunks > SLICE_CHUNKS && chunk.min_time > range.min && chunk.min_time <= range.max {
             slices.push(TimeRange::new(range.min, chunk.min_time - 1));
