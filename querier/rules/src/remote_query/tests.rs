@@ -33,6 +33,7 @@ async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> Re
     let client = Arc::new(Client::new(Default::default(), Duration::from_secs(20), &env).unwrap());
     let servers = (0..servers).map(|number| (format!("http://{address}/{number}"), client.clone()));
     RemoteQuery {
+        sends_extensions: true.into(),
         servers: RwLock::new(servers.collect()),
         preferred: 0.into(),
         partial_results: Counter::default(),
