@@ -117,7 +117,8 @@ fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
     server.probe().push(&[twice])?;
     server.terminate(TIMEOUT)?;
     // Add a block that lacks a series that the WAL still has, as after a compaction and `clean_tombstones`.
-    add_block(&source.data, &["kept", "partly", "late"], minute(10))?;
+    // Its timestamp is not one of the head's, because Prometheus chooses between conflicting values at random.
+    add_block(&source.data, &["kept", "partly", "late"], minute(10) + 1000)?;
     let server = source.start()?;
     delete(&server, "erased", minute(0), minute(200))?;
     delete(&server, "partly", minute(5), minute(20))?;
