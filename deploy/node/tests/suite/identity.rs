@@ -170,5 +170,5 @@ fn a_copy_of_a_data_directory_does_not_displace_the_running_original() {
     let copy = launch(dir, "copy", free_address(), &[]);
     until_log_says(dir, "copy", "runs as this ring member");
     assert_eq!((second.is_ready(), copy.is_ready()), (true, false));
-    assert_eq!(count_in_ring(&first, &second_grpc.to_string()), 1);
+    assert_eq!(count_in_ring(&first, &format!("\"{second_grpc}\"")), 1);
 }
