@@ -9,13 +9,23 @@ use model::{
     time::TimeRange,
 };
 use std::path::Path;
-use storage::{block::BlockMeta, bucket::remove_intervals, chunk, compact::verify_local, cursor::put_uvarint};
+use storage::{
+    block::BlockMeta,
+    bucket::remove_intervals,
+    chunk,
+    compact::verify_local,
+    cursor::put_uvarint,
+    downsample::{Overlapping, Projection, Spacing},
+};
 
 /// Separates the parts of a [`shard`] input.
 const SEPARATOR: u8 = b'|';
 
 /// The timestamps 10, 20 and 30, from one chunk.
 const TIMES: &[u8] = &[0, 3, 6, 1, 1, 20, 0, 20, 6];
+
+/// The same timestamps, for a counter with one window.
+const WINDOW_TIMES: &[u8] = &[0, 1, 6, 1, 1, 20, 0, 20, 2];
 
 /// The values 0.1, 0.2 and 0.4.
 const VALUES: &[u8] = &[0, 1, 0, 1, 2, 2, 0b11_01_00, 0, 0];
@@ -24,14 +34,15 @@ pub(crate) fn column_seed() -> Vec<u8> {
     [TIMES, VALUES].concat()
 }
 
+/// One window at the timestamp 20.
+pub(crate) fn aggregates_seed() -> Vec<u8> {
+    [WINDOW_TIMES, &[0, 0, 2, 0, 0].repeat(4), VALUES].concat()
+}
+
 /// The series `{a="b"}` with a column of floats, and with a column of aggregates.
 pub(crate) fn shard_seeds() -> [Vec<u8>; 2] {
-    let windows = [&[0xfd][..], &[0, 0, 2, 0, 0].repeat(4), VALUES].concat();
-    [
-        (TIMES, [&[0xfe], VALUES].concat()),
-        (&[0, 1, 6, 1, 1, 20, 0, 20, 2][..], windows),
-    ]
-    .map(|(times, values)| {
+    let windows = [&[0xfd], &aggregates_seed()[WINDOW_TIMES.len()..]].concat();
+    [(TIMES, [&[0xfe], VALUES].concat()), (WINDOW_TIMES, windows)].map(|(times, values)| {
         let page = |record: &[u8]| [&[1, record.len() as u8], record].concat();
         let (labels, chunks) = ([1, 0, 1, 2, 1, 1, 0, 0], [1, 1, 20, 20, 1, 1, 0, 1, 0]);
         [&b"\x01\x01a\x01b"[..], &labels, &chunks, &page(times), &page(&values)].join(&SEPARATOR)
@@ -56,6 +67,35 @@ pub(crate) fn column(bytes: &[u8]) -> Option<SampleBuffer> {
     let bits = |samples: &SampleBuffer| Vec::from_iter(samples.values.iter().map(|value| value.to_bits()));
     assert!(samples.timestamps == again.timestamps && bits(&samples) == bits(&again));
     Some(samples)
+}
+
+/// Reads each aggregate of a column as queries do.
+pub(crate) fn aggregates(bytes: &[u8]) -> Option<SampleBuffer> {
+    let column = Chunk {
+        min_time: 20,
+        max_time: 1 << 40,
+        encoding: 0xfd,
+        data: bytes.to_vec().into(),
+    };
+    let (mut all, mut out) = (Overlapping::default(), SampleBuffer::default());
+    all.add_chunks(0, &[column]);
+    let resolved = all.resolve(TimeRange::ALL).ok()?;
+    for projection in [
+        Projection::Counter,
+        Projection::Average,
+        Projection::Min,
+        Projection::Max,
+    ] {
+        resolved
+            .read(
+                (projection, Spacing::Stored),
+                &SampleBuffer::default(),
+                TimeRange::ALL,
+                &mut out,
+            )
+            .ok()?;
+    }
+    Some(out)
 }
 
 /// Reads a shard with correct checksums, and returns its numbers of series and samples. The input is the number of

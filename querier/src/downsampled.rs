@@ -15,7 +15,7 @@ use narrow::{NarrowReader, Selector};
 use std::sync::{Arc, OnceLock};
 use storage::{
     chunk::{
-        ChunkError, ChunkSamples, encode_samples,
+        ChunkError, ChunkSamples, encode_samples, stored_chunks,
         windows::{resolution_of, with_neighbours},
     },
     downsample::{Overlapping, Projection, Resolved, Spacing},
@@ -54,7 +54,10 @@ pub(crate) fn project(
 ) -> Result<Box<dyn Samples>, SelectError> {
     let held_bytes = replicas.iter().map(|replica| replica.held_bytes()).sum();
     let resolution = replicas.iter().map(|replica| replica.resolution()).max().unwrap_or(0);
-    let stored = replicas.iter().map(|replica| replica.chunks());
+    let stored = replicas.iter().map(|replica| match join {
+        Replicas::ByWindow(_) => stored_chunks(&**replica),
+        Replicas::ByChunk(_) => replica.chunks(),
+    });
     let stored = stored.collect::<Result<Vec<_>, _>>()?;
     let projection = Projection::of(&hints.function);
     let (source, by_chunk) = match *join {

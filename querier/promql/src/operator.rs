@@ -415,7 +415,17 @@ fn strip_buckets(buffer: &mut SampleBuffer) {
 /// Returns whether any value is NaN. Does not short-circuit, so that the loop vectorises.
 #[inline(always)]
 fn any_nan(values: &[f64]) -> bool {
-    values.iter().fold(false, |any, value| any | value.is_nan())
+    /// Longer series are scanned backwards in blocks: their end is still in the CPU cache, and their start is needed next.
+    const BLOCK: usize = 4096;
+    let (first, blocks) = values.as_rchunks::<BLOCK>();
+    let mut count = 0;
+    for block in blocks.iter().rev() {
+        let (low, high) = block.split_at(BLOCK / 2);
+        for (a, b) in low.iter().zip(high) {
+            count += u64::from(a.is_nan() | b.is_nan());
+        }
+    }
+    first.iter().fold(count > 0, |any, value| any | value.is_nan())
 }
 
 /// Removes stale markers, which range selectors ignore.

@@ -6,6 +6,7 @@
 mod integers;
 mod floats;
 mod packer;
+pub(super) mod aggregates;
 
 pub(crate) use packer::{Packer, SLICE_MS};
 
@@ -23,6 +24,10 @@ pub(crate) const ENCODING_COLUMN: u8 = 0xfe;
 pub(crate) const ENCODING_AGGREGATE_COLUMN: u8 = 0xfd;
 
 const MALFORMED: ChunkError = ChunkError::Malformed("invalid column");
+
+pub(crate) fn is_column(chunk: &Chunk) -> bool {
+    matches!(chunk.encoding, ENCODING_COLUMN | ENCODING_AGGREGATE_COLUMN)
+}
 
 /// The parts of a column.
 struct Column<'a> {
@@ -50,20 +55,16 @@ impl<'a> Column<'a> {
     }
 
     fn of(chunk: &'a Chunk) -> Option<Self> {
-        matches!(chunk.encoding, ENCODING_COLUMN | ENCODING_AGGREGATE_COLUMN).then(|| Self::parse(&chunk.data))?
+        is_column(chunk).then(|| Self::parse(&chunk.data))?
     }
 
     fn read_floats(&mut self, out: &mut SampleBuffer) -> Option<()> {
-        let start = out.timestamps.len();
+        let (start, is_even) = (
+            out.timestamps.len(),
+            integers::is_evenly_ascending(self.times, self.count),
+        );
         integers::decode(&mut self.times, self.count, &mut out.timestamps)?;
-        let times = &out.timestamps[start..];
-        // No early exit, so that the loop is vectorised.
-        let disorder = times.iter().zip(&times[1..]).map(|(a, b)| u64::from(a >= b));
-        (model::cpu::with_cpu_features(
-            #[inline(always)]
-            || disorder.sum::<u64>(),
-        ) == 0)
-            .then_some(())?;
+        (is_even || is_ascending(&out.timestamps[start..])).then_some(())?;
         floats::decode(&mut self.values, self.count, &mut out.values)
     }
 
@@ -103,6 +104,15 @@ impl<'a> Column<'a> {
 
 type Aggregates = (Vec<Timestamp>, [Vec<f64>; 5]);
 
+fn is_ascending(times: &[Timestamp]) -> bool {
+    // No early exit, so that the loop is vectorised.
+    let disorder = times.iter().zip(&times[1..]).map(|(a, b)| u64::from(a >= b));
+    model::cpu::with_cpu_features(
+        #[inline(always)]
+        || disorder.sum::<u64>(),
+    ) == 0
+}
+
 fn encode_xor(times: &[Timestamp], values: &[f64]) -> Vec<u8> {
     let (mut appender, mut data) = (XorAppender::new(), Vec::new());
     for (at, value) in times.iter().zip(values) {
@@ -118,8 +128,17 @@ fn encode_xor(times: &[Timestamp], values: &[f64]) -> Vec<u8> {
 /// Appends the samples in `range` of a column of floats to `out`.
 #[inline(never)]
 pub(super) fn decode(data: &[u8], range: TimeRange, out: &mut SampleBuffer) -> Result<(), ChunkError> {
+    append_within(range, out, |out| Column::parse(data)?.read_floats(out))
+}
+
+/// Keeps those samples that `read` appends which lie in `range`, and none if it fails.
+fn append_within(
+    range: TimeRange,
+    out: &mut SampleBuffer,
+    read: impl FnOnce(&mut SampleBuffer) -> Option<()>,
+) -> Result<(), ChunkError> {
     let start = out.timestamps.len();
-    let read = Column::parse(data).and_then(|mut column| column.read_floats(out));
+    let read = read(out);
     let times = read.map_or(&[][..], |()| &out.timestamps[start..]);
     let end = start + times.partition_point(|at| *at <= range.max);
     let first = end.min(start + times.partition_point(|at| *at < range.min));

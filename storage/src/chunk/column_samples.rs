@@ -2,7 +2,7 @@
 
 use super::{
     ChunkSamples,
-    column::{ENCODING_COLUMN, expand},
+    column::{expand, is_column},
     distinct,
 };
 use model::{
@@ -20,11 +20,25 @@ struct ColumnSamples {
 
 /// Wraps the chunks that blocks of any format have of a series in `range`.
 pub(crate) fn stored_samples(chunks: Vec<Chunk>, range: TimeRange, origin: Arc<str>) -> Box<dyn Samples> {
-    let has_columns = chunks.iter().any(|chunk| chunk.encoding == ENCODING_COLUMN);
+    let has_columns = chunks.iter().any(is_column);
     let stored = ChunkSamples::new(distinct(chunks), origin);
     match has_columns {
         true => Box::new(ColumnSamples { stored, range }),
         false => Box::new(stored),
+    }
+}
+
+/// Returns the chunks of a series without encoding its columns again. They are only for decoding in this process.
+pub fn stored_chunks(samples: &dyn Samples) -> Result<Vec<Chunk>, SelectError> {
+    let mut chunks = Vec::new();
+    samples.for_each_stored_chunk(&mut |chunk| chunks.push(chunk.clone()))?;
+    // Copies are recognised by their bytes, so they must have the same encoding.
+    let may_be_copies =
+        |[a, b]: &[Chunk; 2]| (a.min_time, a.max_time) == (b.min_time, b.max_time) && is_column(a) != is_column(b);
+    if chunks.array_windows().any(may_be_copies) {
+        samples.chunks()
+    } else {
+        Ok(chunks)
     }
 }
 

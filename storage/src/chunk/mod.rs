@@ -25,6 +25,7 @@ pub mod digest;
 
 pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};
 pub(crate) use bits::{put_uvarint, put_varint};
+pub use column_samples::stored_chunks;
 pub(crate) use column_samples::stored_samples;
 pub use histogram_writer::{HISTOGRAM_CHUNK_BYTES, HISTOGRAM_CHUNK_SAMPLES_MIN, HistogramChunk};
 pub use samples::{ChunkSamples, Chunks, decode_run};

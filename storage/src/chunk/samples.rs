@@ -2,7 +2,7 @@
 
 use super::{
     ChunkError, ENCODING_XOR,
-    aggregate::ENCODING_AGGREGATE,
+    aggregate::is_downsampled,
     decode,
     series_decoder::{CHUNKS_MIN, SeriesDecoder},
     windows::resolution_of,
@@ -69,7 +69,7 @@ impl ChunkSamples {
     #[inline(never)]
     fn read_long(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
         let wanted = self.chunks.iter().enumerate().filter(|(_, chunk)| {
-            chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
+            !is_downsampled(chunk) && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
         });
         // Reserve space up front to avoid reallocation. Overlapping chunks are mostly duplicates, so they are not
         // counted.
@@ -98,7 +98,7 @@ impl Samples for ChunkSamples {
             return self.read_long(range, buffer);
         }
         let wanted = |(_, chunk): &(usize, &Chunk)| {
-            chunk.encoding != ENCODING_AGGREGATE && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
+            !is_downsampled(chunk) && range.overlaps(TimeRange::new(chunk.min_time, chunk.max_time))
         };
         let read = |(index, chunk): (usize, &Chunk), out: &mut SampleBuffer| {
             self.chunks

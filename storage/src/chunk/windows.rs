@@ -2,7 +2,8 @@
 
 use super::{
     ChunkError, ENCODING_XOR, HistogramChunk, XOR_APPEND_ROOM, XorAppender, XorReader,
-    aggregate::{self, Aggregate, ENCODING_AGGREGATE, RESOLUTION_1H, RESOLUTION_5M},
+    aggregate::{self, Aggregate, RESOLUTION_1H, RESOLUTION_5M},
+    column::{aggregates, expand_aggregates, is_column},
     decode,
 };
 use model::{
@@ -41,7 +42,7 @@ pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
 /// a window, except the last one and, after a histogram reset, the first. A chunk whose timestamps fit both 5m and 1h
 /// windows counts as 5m.
 pub fn resolution_of(chunk: &Chunk) -> i64 {
-    if chunk.encoding != ENCODING_AGGREGATE {
+    if !aggregate::is_downsampled(chunk) {
         return 0;
     }
     let ends = |at: Timestamp, resolution| window_of(at, resolution).max == at;
@@ -50,8 +51,9 @@ pub fn resolution_of(chunk: &Chunk) -> i64 {
         first_raw_time(chunk).is_some_and(|raw| raw < window_of(first, RESOLUTION_5M).min)
     } else {
         let follows_reset = !ends(first, RESOLUTION_5M) && last.saturating_sub(first) > 2 * RESOLUTION_5M;
-        let inner = times(chunk, Aggregate::Count).skip(1).take_while(|at| *at < last);
-        (follows_reset || ends(first, RESOLUTION_1H)) && inner.take(INSPECTED_WINDOWS).all(|at| ends(at, RESOLUTION_1H))
+        let inner = || times(chunk, Aggregate::Count).skip(1).take_while(|at| *at < last);
+        (follows_reset || ends(first, RESOLUTION_1H))
+            && inner().take(INSPECTED_WINDOWS).all(|at| ends(at, RESOLUTION_1H))
     };
     if is_hourly { RESOLUTION_1H } else { RESOLUTION_5M }
 }
@@ -65,11 +67,15 @@ pub fn first_raw_time(chunk: &Chunk) -> Option<Timestamp> {
 /// Iterates over the timestamps of a float aggregate. Iteration stops at corrupt data, which is reported when the
 /// values are decoded.
 fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp> {
-    let mut reader = match aggregate::find(&chunk.data, aggregate) {
-        Ok(Some((ENCODING_XOR, data))) => XorReader::new(data).ok(),
-        _ => None,
-    };
-    std::iter::from_fn(move || Some(reader.as_mut()?.next().ok()??.0))
+    let (mut column, mut reader) = (Vec::new(), None);
+    if is_column(chunk) {
+        column = aggregates::times(&chunk.data, aggregate).unwrap_or_default();
+    } else if let Ok(Some((ENCODING_XOR, data))) = aggregate::find(&chunk.data, aggregate) {
+        reader = XorReader::new(data).ok();
+    }
+    column
+        .into_iter()
+        .chain(std::iter::from_fn(move || Some(reader.as_mut()?.next().ok()??.0)))
 }
 
 /// The counter of a float chunk, window by window.
@@ -162,7 +168,9 @@ impl Counter {
 /// Returns the raw value of a float counter at the end of the window with timestamp `at`. Requires the min and max
 /// aggregates.
 pub(crate) fn raw_counter_at(chunk: &Chunk, at: Timestamp) -> Result<Option<f64>, ChunkError> {
-    let windows = Counter::of(chunk)?.map(|counter| counter.windows).unwrap_or_default();
+    let windows = Counter::of(&expand_aggregates(chunk.clone())?)?
+        .map(|counter| counter.windows)
+        .unwrap_or_default();
     Ok(windows.iter().find(|window| window.at == at).map(|window| window.raw))
 }
 

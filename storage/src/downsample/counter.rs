@@ -5,12 +5,7 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::part::{AggregateChunk, Piece, Projection, within};
-use crate::chunk::{
-    ChunkError, ENCODING_XOR,
-    aggregate::{Aggregate, decode_counter},
-    decode,
-    windows::window_of,
-};
+use crate::chunk::{ChunkError, aggregate::read_counter, windows::window_of};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
@@ -33,19 +28,7 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn of(chunk: &'a AggregateChunk) -> Result<Self, ChunkError> {
-        let windows = usize::from(crate::chunk::sample_count(
-            ENCODING_XOR,
-            chunk.required(Aggregate::Count)?.1,
-        )?);
-        let mut samples = SampleBuffer::default();
-        let last_raw = match chunk.required(Aggregate::Counter)? {
-            (ENCODING_XOR, data) => {
-                samples.timestamps.reserve(windows + 1);
-                samples.values.reserve(windows + 1);
-                decode_counter(data, &mut samples)?
-            }
-            (encoding, data) => decode(encoding, data, TimeRange::ALL, &mut samples).map(|()| None)?,
-        };
+        let (samples, last_raw) = read_counter(&chunk.chunk)?;
         Ok(Self {
             chunk: Some(chunk),
             samples: Cow::Owned(samples),

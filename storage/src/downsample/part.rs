@@ -2,8 +2,7 @@
 
 use crate::chunk::{
     ChunkError,
-    aggregate::{self, Aggregate, ENCODING_AGGREGATE},
-    decode,
+    aggregate::{self, Aggregate},
     note::Note,
     windows::{first_raw_time, raw_counter_at, resolution_of, window_of},
 };
@@ -169,12 +168,7 @@ pub(super) struct AggregateChunk {
 impl AggregateChunk {
     /// Wraps the aggregate chunks among one HA replica's `chunks`, sorted by time. Raw chunks are left out.
     pub(super) fn all(chunks: &[Chunk], replica: usize, origin: usize) -> Vec<Self> {
-        let mut chunks = Vec::from_iter(
-            chunks
-                .iter()
-                .filter(|chunk| chunk.encoding == ENCODING_AGGREGATE)
-                .cloned(),
-        );
+        let mut chunks = Vec::from_iter(chunks.iter().filter(|chunk| aggregate::is_downsampled(chunk)).cloned());
         chunks.sort_by_key(|chunk| chunk.min_time);
         let mut previous_end = Timestamp::MIN;
         let describe = |chunk: Chunk| {
@@ -198,19 +192,11 @@ impl AggregateChunk {
         chunks.into_iter().map(describe).collect()
     }
 
-    /// Returns the encoding and data of `aggregate`, or an error if the chunk lacks it.
-    pub(super) fn required(&self, aggregate: Aggregate) -> Result<(u8, &[u8]), ChunkError> {
-        aggregate::find(&self.chunk.data, aggregate)?.ok_or(ChunkError::Malformed("an aggregate is missing"))
-    }
-
     /// Decodes all windows.
     pub(super) fn windows(&self) -> Result<Vec<Window>, ChunkError> {
         let column = |aggregate| {
-            let (mut column, part) = (SampleBuffer::default(), aggregate::find(&self.chunk.data, aggregate)?);
-            part.map_or(Ok(()), |(encoding, data)| {
-                decode(encoding, data, TimeRange::ALL, &mut column)
-            })?;
-            Ok::<_, ChunkError>(column)
+            let mut column = SampleBuffer::default();
+            aggregate::read(&self.chunk, aggregate, TimeRange::ALL, &mut column).map(|_| column)
         };
         let (counts, sums) = (column(Aggregate::Count)?, column(Aggregate::Sum)?);
         let (minima, maxima) = (column(Aggregate::Min)?.values, column(Aggregate::Max)?.values);
@@ -248,18 +234,19 @@ impl AggregateChunk {
         range: TimeRange,
         out: &mut SampleBuffer,
     ) -> Result<(), ChunkError> {
-        let part = match projection {
-            Projection::Sum => Some(self.required(Aggregate::Sum)?),
-            Projection::Count => Some(self.required(Aggregate::Count)?),
-            // Chunks of native histograms have no min or max aggregate.
-            Projection::Min => aggregate::find(&self.chunk.data, Aggregate::Min)?,
-            Projection::Max => aggregate::find(&self.chunk.data, Aggregate::Max)?,
-            Projection::Average | Projection::Counter => None,
+        let aggregate = match projection {
+            _ if range.is_empty() => return Ok(()),
+            Projection::Sum => Aggregate::Sum,
+            Projection::Count => Aggregate::Count,
+            Projection::Min => Aggregate::Min,
+            Projection::Max => Aggregate::Max,
+            Projection::Average | Projection::Counter => return self.read_averages(range, out),
         };
-        match part {
-            _ if range.is_empty() => Ok(()),
-            Some((encoding, data)) => decode(encoding, data, range, out),
-            None => self.read_averages(range, out),
+        match (aggregate::read(&self.chunk, aggregate, range, out)?, aggregate) {
+            (true, _) => Ok(()),
+            // Chunks of native histograms have no min or max aggregate.
+            (false, Aggregate::Min | Aggregate::Max) => self.read_averages(range, out),
+            (false, _) => Err(aggregate::MISSING),
         }
     }
 

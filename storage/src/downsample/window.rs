@@ -31,7 +31,7 @@ pub(super) fn read_column(chunk: &Chunk, aggregate: Aggregate) -> Result<SampleB
     Ok(column)
 }
 
-pub(super) const MISSING: ChunkError = ChunkError::Malformed("an aggregate is missing");
+pub(super) use aggregate::MISSING;
 pub(super) const MISALIGNED: ChunkError = ChunkError::Malformed("the aggregates have different windows");
 
 /// An XOR chunk that is being written.

@@ -8,7 +8,6 @@ use super::{
 };
 use crate::{
     bucket::block_object,
-    chunk::column::expand_aggregates,
     columnar::{COLUMNS_DIR, Directory, Records, join, records_of, shard_file},
     index::ChunkRef,
     warnings::{A_CHUNK, Gaps},
@@ -19,7 +18,7 @@ use model::{
     quota::Hold,
     select::{Chunk, SelectError},
 };
-use std::ops::Range;
+use std::{io, ops::Range};
 
 /// Maximum length of a request. Its pages are in memory together, although few of their records may be wanted.
 const FETCH_BYTES_MAX: u64 = 8 << 20;
@@ -34,31 +33,91 @@ pub(super) struct RemoteShard<'a> {
     pub(super) directory: &'a Directory,
 }
 
-/// The wanted records, copied out of their pages.
-struct Gathered {
-    /// The numbers of the records, ascending, each with its place in `bytes` once it has been read.
-    records: Vec<(u32, Option<Range<usize>>)>,
-    bytes: Vec<u8>,
+/// Builds the wanted chunks from their pages, which may arrive in any order.
+struct Assembler<'a> {
+    /// Sorted by their value records.
+    wants: Vec<&'a ChunkWant>,
+    /// The wanted timestamp records, ascending, each with its place in `copies` once it has been read.
+    times: Vec<(u32, Option<Range<usize>>)>,
+    /// The value records that arrived before their timestamps, each with its place in `copies`.
+    early: Vec<(&'a ChunkWant, Range<usize>)>,
+    copies: Vec<u8>,
+    chunks: Vec<(usize, io::Result<Chunk>)>,
+    /// Covers `copies`, and what chunks take beyond their estimates.
     hold: Hold,
 }
 
-impl Gathered {
-    fn add(&mut self, numbers: &Range<u32>, page: &Records) -> Result<(), SelectError> {
-        let first = self.records.partition_point(|(record, _)| *record < numbers.start);
-        for (record, place) in self.records[first..]
-            .iter_mut()
-            .take_while(|(record, _)| *record < numbers.end)
-        {
-            let start = self.bytes.len();
-            self.bytes.extend_from_slice(page.get(*record));
-            *place = Some(start..self.bytes.len());
+impl<'a> Assembler<'a> {
+    fn new(wants: &'a [ChunkWant]) -> Self {
+        let mut wants = Vec::from_iter(wants);
+        wants.sort_unstable_by_key(|want| records_of(&want.chunk)[1]);
+        let mut times = Vec::from_iter(wants.iter().map(|want| (records_of(&want.chunk)[0], None)));
+        times.sort_unstable_by_key(|(record, _)| *record);
+        times.dedup();
+        Self {
+            chunks: Vec::with_capacity(wants.len()),
+            wants,
+            times,
+            early: Vec::new(),
+            copies: Vec::new(),
+            hold: Hold::current(),
         }
-        Ok(self.hold.set(self.bytes.len())?)
     }
 
-    fn get(&self, record: u32) -> Option<&[u8]> {
-        let index = self.records.binary_search_by_key(&record, |(record, _)| *record).ok()?;
-        self.bytes.get(self.records[index].1.clone()?)
+    fn records(&self) -> impl Iterator<Item = u32> {
+        let values = self.wants.iter().map(|want| records_of(&want.chunk)[1]);
+        self.times.iter().map(|(record, _)| *record).chain(values)
+    }
+
+    fn add(&mut self, numbers: &Range<u32>, page: &Records) -> Result<(), SelectError> {
+        let ends = [numbers.start, numbers.end];
+        let [first, end] = ends.map(|end| self.times.partition_point(|(record, _)| *record < end));
+        for index in first..end {
+            self.times[index].1 = Some(self.copy(page.get(self.times[index].0))?);
+        }
+        let [first, end] = ends.map(|end| self.wants.partition_point(|want| records_of(&want.chunk)[1] < end));
+        for index in first..end {
+            let want = self.wants[index];
+            let values = page.get(records_of(&want.chunk)[1]);
+            if let Some(chunk) = self.join(want, values) {
+                self.push(want, chunk)?;
+            } else {
+                let place = self.copy(values)?;
+                self.early.push((want, place));
+            }
+        }
+        Ok(())
+    }
+
+    fn copy(&mut self, record: &[u8]) -> Result<Range<usize>, SelectError> {
+        self.hold.grow(record.len())?;
+        self.copies.extend_from_slice(record);
+        Ok(self.copies.len() - record.len()..self.copies.len())
+    }
+
+    /// Returns `None` if the chunk's timestamps have not been read.
+    fn join(&self, want: &ChunkWant, values: &[u8]) -> Option<io::Result<Chunk>> {
+        let index = self
+            .times
+            .binary_search_by_key(&records_of(&want.chunk)[0], |(record, _)| *record)
+            .ok()?;
+        Some(join(&want.chunk, &self.copies[self.times[index].1.clone()?], values))
+    }
+
+    fn push(&mut self, want: &ChunkWant, chunk: io::Result<Chunk>) -> Result<(), SelectError> {
+        let len = chunk.as_ref().map_or(0, |chunk| chunk.data.len());
+        self.chunks.push((want.series, chunk));
+        Ok(self.hold.grow(len.saturating_sub(want.bytes() as usize))?)
+    }
+
+    /// Returns the chunks of which both pages were added, each with its series index.
+    fn finish(mut self) -> Result<Vec<(usize, io::Result<Chunk>)>, SelectError> {
+        for (want, place) in std::mem::take(&mut self.early) {
+            if let Some(chunk) = self.join(want, &self.copies[place]) {
+                self.push(want, chunk)?;
+            }
+        }
+        Ok(self.chunks)
     }
 }
 
@@ -91,21 +150,8 @@ impl RemoteShard<'_> {
         caching: Caching,
         gaps: &Gaps,
     ) -> Result<Vec<(usize, Chunk)>, SelectError> {
-        let mut records = Vec::from_iter(
-            wants
-                .iter()
-                .flat_map(|want| records_of(&want.chunk))
-                .map(|record| (record, None)),
-        );
-        records.sort_unstable_by_key(|(record, _)| *record);
-        records.dedup();
-        let bytes = Vec::with_capacity(wants.iter().map(|want| want.bytes() as usize).sum());
-        let mut gathered = Gathered {
-            records,
-            bytes,
-            hold: Hold::current(),
-        };
-        let missing = self.read_cached(shared, &mut gathered, gaps)?;
+        let mut assembler = Assembler::new(wants);
+        let missing = self.read_cached(shared, &mut assembler, gaps)?;
 
         let file = shard_file(COLUMNS_DIR, self.number);
         let (object, mut bounds) = (
@@ -134,7 +180,7 @@ impl RemoteShard<'_> {
                 let Some(records) = gaps.tolerate("a part of a block", opened)? else {
                     continue;
                 };
-                gathered.add(&page.records, &records)?;
+                assembler.add(&page.records, &records)?;
                 if caching == Caching::On {
                     shared
                         .cache
@@ -143,31 +189,30 @@ impl RemoteShard<'_> {
             }
         }
 
-        let (mut chunks, mut excess) = (Vec::with_capacity(wants.len()), Hold::current());
-        for want in wants {
-            // A record is absent only if its page has been reported.
-            let [Some(times), Some(values)] = records_of(&want.chunk).map(|record| gathered.get(record)) else {
-                continue;
-            };
-            let chunk = join(&want.chunk, times, values).map_err(|error| self.damaged(error));
-            let chunk = chunk.and_then(|chunk| expand_aggregates(chunk).map_err(|error| self.damaged(error)));
-            if let Some(chunk) = gaps.tolerate(A_CHUNK, chunk)? {
-                excess.grow(chunk.data.len().saturating_sub(want.bytes() as usize))?;
-                chunks.push((want.series, chunk));
-            }
+        // A chunk is absent only if one of its pages has been reported.
+        let mut chunks = Vec::with_capacity(wants.len());
+        for (series, chunk) in assembler.finish()? {
+            let chunk = gaps.tolerate(A_CHUNK, chunk.map_err(|error| self.damaged(error)))?;
+            chunks.extend(chunk.map(|chunk| (series, chunk)));
         }
         Ok(chunks)
     }
 
     /// Takes records from cached pages, and returns the pages that must be fetched.
-    fn read_cached(&self, shared: &Shared, gathered: &mut Gathered, gaps: &Gaps) -> Result<Vec<Want>, SelectError> {
+    fn read_cached(
+        &self,
+        shared: &Shared,
+        assembler: &mut Assembler<'_>,
+        gaps: &Gaps,
+    ) -> Result<Vec<Want>, SelectError> {
         let (mut numbers, mut missing) = (Vec::new(), Vec::new());
-        for (record, _) in &gathered.records {
+        for record in assembler.records() {
             numbers.extend(gaps.tolerate(
                 A_CHUNK,
-                self.directory.find(*record).map_err(|error| self.damaged(error)),
+                self.directory.find(record).map_err(|error| self.damaged(error)),
             )?);
         }
+        numbers.sort_unstable();
         numbers.dedup();
         let size = self.block.known.files.get(&shard_file(COLUMNS_DIR, self.number));
         for number in numbers {
@@ -178,7 +223,7 @@ impl RemoteShard<'_> {
             {
                 Some((_, records)) => {
                     shared.metrics.cache_hits.inc();
-                    gathered.add(&page.records, &records)?;
+                    assembler.add(&page.records, &records)?;
                 }
                 None if size < Some(&page.bytes.end) => {
                     gaps.note("a part of a block", &self.damaged("the file is missing or truncated"))

@@ -44,6 +44,21 @@ impl VotedSamples {
         self.bucket.as_deref().into_iter().chain(local)
     }
 
+    /// Returns the chunks of all parts. Conflicting ones are repeated once per vote.
+    fn voted_chunks(
+        &self,
+        chunks_of: fn(&dyn Samples) -> Result<Vec<Chunk>, SelectError>,
+    ) -> Result<Vec<Chunk>, SelectError> {
+        let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
+        let bucket_votes = self.gateways.saturating_sub(holders).max(1);
+        let local = self.local.iter().map(|(samples, votes)| (samples, *votes));
+        let mut chunks = Vec::new();
+        for (samples, votes) in local.chain(self.bucket.iter().map(|samples| (samples, bucket_votes))) {
+            chunks.extend(std::iter::repeat_n(chunks_of(&**samples)?, votes).flatten());
+        }
+        Ok(distinct(chunks))
+    }
+
     /// Returns one buffer per voting process, with the samples that it would have returned from its local data and the
     /// bucket.
     fn ballots(&self, range: TimeRange) -> Result<Vec<SampleBuffer>, SelectError> {
@@ -74,14 +89,12 @@ impl Samples for VotedSamples {
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        let holders: usize = self.local.iter().map(|(_, votes)| votes).sum();
-        let bucket_votes = self.gateways.saturating_sub(holders).max(1);
-        let local = self.local.iter().map(|(samples, votes)| (samples, *votes));
-        let mut chunks = Vec::new();
-        for (samples, votes) in local.chain(self.bucket.iter().map(|samples| (samples, bucket_votes))) {
-            chunks.extend(std::iter::repeat_n(samples.chunks()?, votes).flatten());
-        }
-        Ok(distinct(chunks))
+        self.voted_chunks(|samples| samples.chunks())
+    }
+
+    fn for_each_stored_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
+        self.voted_chunks(crate::chunk::stored_chunks)
+            .map(|chunks| chunks.iter().for_each(visit))
     }
 
     fn resolution(&self) -> i64 {

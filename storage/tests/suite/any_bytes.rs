@@ -113,7 +113,15 @@ fn columnar_files_written_from_the_format_description_are_read_and_never_panic_w
         shards.each_ref().map(|shard| columnar::shard(shard)),
         [Some((1, 3)), Some((1, 1))]
     );
+    let windows = columnar::aggregates_seed();
+    assert!(
+        columnar::aggregates(&windows)
+            .unwrap()
+            .values
+            .starts_with(&[0.1, 0.2, 0.4, 1.0])
+    );
     for round in 0..2000 {
+        columnar::aggregates(&rng.mutate(&windows));
         columnar::column(&rng.mutate(&column));
         columnar::shard(&rng.mutate(&shards[round % 2]));
     }

@@ -504,7 +504,7 @@ fn resets(values: &[f64]) -> Vec<usize> {
     while first < values.len() {
         let end = values.len().min(first + BLOCK);
         let pairs = values[first - 1..end - 1].iter().zip(&values[first..end]);
-        if pairs.fold(false, |any, (before, value)| any | (value < before)) {
+        if pairs.fold(0, |count, (before, value)| count + u64::from(value < before)) > 0 {
             resets.extend((first..end).filter(|&index| values[index] < values[index - 1]));
         }
         first = end;

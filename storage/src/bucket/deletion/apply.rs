@@ -8,7 +8,7 @@ use crate::{
     chunk::{
         ChunkError,
         aggregate::ENCODING_AGGREGATE,
-        column::{ENCODING_COLUMN, expand_all},
+        column::{expand_all, is_column},
         decode, encode_samples,
         note::Note,
         windows::{retain_windows, window_of},
@@ -90,7 +90,7 @@ pub fn remove_intervals(chunk: Chunk, intervals: &[TimeRange], out: &mut Vec<Chu
         out.push(chunk);
         return Ok(());
     }
-    if chunk.encoding == ENCODING_COLUMN {
+    if is_column(&chunk) {
         let mut chunks = expand_all(&[chunk], span)?.into_iter();
         return chunks.try_for_each(|chunk| remove_intervals(chunk, intervals, out));
     }

@@ -223,6 +223,24 @@ pub(super) fn decode(cursor: &mut Cursor<'_>, count: usize, out: &mut Vec<f64>) 
     Some(())
 }
 
+/// Moves the cursor past `count` floats.
+pub(super) fn skip(cursor: &mut Cursor<'_>, mut count: usize) -> Option<()> {
+    if let runs @ 1.. = cursor.count(count)? {
+        integers::skip(cursor, runs - 1)?;
+        count = runs;
+    }
+    let patch_lists = if cursor.array()? == [RAW] { 0 } else { 2 };
+    integers::skip(cursor, count)?;
+    for _ in 0..patch_lists {
+        let patches = cursor.count(count)?;
+        if patches < count {
+            integers::skip(cursor, patches)?;
+        }
+        integers::skip(cursor, patches)?;
+    }
+    Some(())
+}
+
 fn decode_values(cursor: &mut Cursor<'_>, count: usize, out: &mut Vec<f64>) -> Option<()> {
     let start = out.len();
     match cursor.array()? {

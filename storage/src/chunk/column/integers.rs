@@ -2,6 +2,9 @@
 //!
 //! All arithmetic wraps, so every list can be encoded and no input makes the decoder panic.
 
+#[cfg(target_arch = "x86_64")]
+mod avx2;
+
 use crate::cursor::{Cursor, put_uvarint, put_varint, zigzag};
 use model::cpu::with_cpu_features;
 
@@ -188,9 +191,106 @@ fn pack(group: &[i64], width: usize, window: &mut Window, out: &mut Vec<u8>) {
     }
 }
 
+/// The header of a list of at least two integers, and the state of decoding it.
+#[derive(Debug, Clone, PartialEq)]
+struct Decoder {
+    /// How often differences were taken.
+    order: usize,
+    is_signed: bool,
+    divisor: i64,
+    base: i64,
+    /// The last difference and the last integer.
+    sums: [i64; 2],
+}
+
+impl Decoder {
+    /// Reads the header. Also returns the width of each group, or none if all are 0.
+    #[inline(always)]
+    fn parse<'a>(cursor: &mut Cursor<'a>, count: usize) -> Option<(Self, &'a [u8])> {
+        let [header] = cursor.array()?;
+        let order = Some(usize::from(header & !SIGNED)).filter(|order| *order <= 2)?;
+        let mut sums = [0i64; 2];
+        for _ in 0..order {
+            let step = cursor.varint()?;
+            sums = [step, sums[1].wrapping_add(step)];
+        }
+        let (divisor, base) = (cursor.uvarint()? as i64, cursor.varint()?);
+        let widths = cursor.take(if divisor == 0 {
+            0
+        } else {
+            (count - order).div_ceil(GROUP)
+        })?;
+        Some((
+            Self {
+                order,
+                is_signed: header & SIGNED != 0,
+                divisor,
+                base,
+                sums,
+            },
+            widths,
+        ))
+    }
+
+    /// Decodes the next group, whose integers have `width` bits.
+    #[inline(never)]
+    fn decode(&mut self, window: &Window, width: usize, group: &mut [i64; GROUP]) {
+        let mask = u64::MAX.unbounded_shr(64 - width as u32);
+        for (index, number) in group.iter_mut().enumerate() {
+            let bit = index * width;
+            let packed = u64::from_le_bytes(window[bit / 8 % 256..].as_chunks().0[0]) >> (bit % 8) & mask;
+            let unpacked = if self.is_signed {
+                (packed >> 1) as i64 ^ -(packed as i64 & 1)
+            } else {
+                packed as i64
+            };
+            *number = unpacked.wrapping_mul(self.divisor).wrapping_add(self.base);
+        }
+        for sum in &mut self.sums[2 - self.order..] {
+            for number in &mut *group {
+                *sum = sum.wrapping_add(*number);
+                *number = *sum;
+            }
+        }
+    }
+}
+
+/// Whether the header alone shows that `count` integers ascend, because they are evenly spaced.
+pub(super) fn is_evenly_ascending(mut cursor: Cursor<'_>, count: usize) -> bool {
+    count >= 2
+        && Decoder::parse(&mut cursor, count).is_some_and(
+            |(
+                Decoder {
+                    order,
+                    divisor,
+                    base,
+                    sums,
+                    ..
+                },
+                _,
+            )| {
+                let end = base
+                    .checked_mul(count as i64)
+                    .and_then(|span| sums[1].checked_add(span));
+                (order, divisor) == (1, 0) && base > 0 && end.is_some()
+            },
+        )
+}
+
 /// Reads `count` integers and appends them to `out`. Returns `None` if the bytes are invalid.
 pub(super) fn decode(cursor: &mut Cursor<'_>, count: usize, out: &mut Vec<i64>) -> Option<()> {
     decode_as(cursor, count, out, |number| number)
+}
+
+/// Moves the cursor past `count` integers.
+pub(super) fn skip(cursor: &mut Cursor<'_>, count: usize) -> Option<()> {
+    if count < 2 {
+        return (0..count).try_for_each(|_| cursor.varint().map(drop));
+    }
+    let (decoder, widths) = Decoder::parse(cursor, count)?;
+    let count = count - decoder.order;
+    let bytes = |(index, width): (usize, &u8)| (GROUP.min(count - index * GROUP) * usize::from(*width)).div_ceil(8);
+    cursor.take(widths.iter().enumerate().map(bytes).sum()).map(drop)
 }
 
 /// Like [`decode`], and converts each integer.
@@ -207,53 +307,36 @@ pub(super) fn decode_as<T: Copy>(
         }
         return Some(());
     }
-    let [header] = cursor.array()?;
-    let order = usize::from(header & !SIGNED);
-    if order > 2 {
-        return None;
-    }
+    let (mut decoder, widths) = Decoder::parse(cursor, count)?;
     out.reserve(count + GROUP);
-    let (mut last, mut step) = (0i64, 0);
-    for _ in 0..order {
-        step = cursor.varint()?;
-        last = last.wrapping_add(step);
-        out.push(convert(last));
-    }
-    let (divisor, base, count) = (cursor.uvarint()? as i64, cursor.varint()?, count - order);
-    let widths = cursor.take(if divisor == 0 { 0 } else { count.div_ceil(GROUP) })?;
+    let ([step, last], count) = (decoder.sums, count - decoder.order);
+    out.extend(
+        [last.wrapping_sub(step), last][2 - decoder.order..]
+            .iter()
+            .copied()
+            .map(&convert),
+    );
     with_cpu_features(
         #[inline(always)]
         move || {
-            let ramp: [i64; GROUP] = std::array::from_fn(|index| base.wrapping_mul(index as i64 + 1));
-            let mut group = [0; GROUP];
+            let ramp: [i64; GROUP] = std::array::from_fn(|index| decoder.base.wrapping_mul(index as i64 + 1));
+            let (mut group, mut padded) = ([0; GROUP], [0; _]);
             for index in 0..count.div_ceil(GROUP) {
-                let (len, width) = (
-                    GROUP.min(count - index * GROUP),
-                    widths.get(index).copied().unwrap_or(0),
-                );
-                if width == 0 && order == 1 {
+                let len = GROUP.min(count - index * GROUP);
+                let width = widths.get(index).copied().unwrap_or(0).into();
+                if width == 0 && decoder.order == 1 {
+                    let last = &mut decoder.sums[1];
                     append(out, &ramp, len, |offset| convert(last.wrapping_add(offset)));
-                    last = last.wrapping_add(ramp[GROUP - 1]);
+                    *last = last.wrapping_add(ramp[GROUP - 1]);
                     continue;
                 }
-                unpack(cursor, width.into(), len, &mut group)?;
-                if header & SIGNED != 0 {
-                    group
-                        .iter_mut()
-                        .for_each(|number| *number = (*number as u64 >> 1) as i64 ^ -(*number & 1));
+                let window = take_window(cursor, width, len, &mut padded)?;
+                #[cfg(target_arch = "x86_64")]
+                if avx2::decode(&mut decoder, window, width, &mut group) {
+                    append(out, &group, len, &convert);
+                    continue;
                 }
-                if divisor > 1 {
-                    group
-                        .iter_mut()
-                        .for_each(|number| *number = number.wrapping_mul(divisor));
-                }
-                group.iter_mut().for_each(|number| *number = number.wrapping_add(base));
-                if order == 2 {
-                    accumulate(&mut group, &mut step);
-                }
-                if order > 0 {
-                    accumulate(&mut group, &mut last);
-                }
+                decoder.decode(window, width, &mut group);
                 append(out, &group, len, &convert);
             }
             Some(())
@@ -272,51 +355,52 @@ fn append<T: Copy>(out: &mut Vec<T>, group: &[i64; GROUP], len: usize, convert: 
     out.truncate(end);
 }
 
+/// Consumes `len` integers of `width` bits. Returns their bytes, followed by arbitrary ones.
 #[inline(always)]
-fn accumulate(group: &mut [i64; GROUP], sum: &mut i64) {
-    for number in group {
-        *sum = sum.wrapping_add(*number);
-        *number = *sum;
-    }
-}
-
-/// Reads `len` integers of `width` bits. The rest of `group` gets arbitrary values.
-#[inline(always)]
-fn unpack(cursor: &mut Cursor<'_>, width: usize, len: usize, group: &mut [i64; GROUP]) -> Option<()> {
+fn take_window<'a, 'b: 'a>(
+    cursor: &mut Cursor<'b>,
+    width: usize,
+    len: usize,
+    padded: &'a mut Window,
+) -> Option<&'a Window> {
     if width > LOAD_BITS as usize && width != 64 {
         return None;
     }
     let mut ahead = *cursor;
     let bytes = cursor.take((len * width).div_ceil(8))?;
-    let mut padded: Window;
-    let window: &Window = match ahead.take(size_of::<Window>()).and_then(<[u8]>::first_chunk) {
-        Some(window) => window,
-        None => {
-            padded = [0; _];
-            padded[..bytes.len()].copy_from_slice(bytes);
-            &padded
-        }
-    };
-    let mask = u64::MAX.unbounded_shr(64 - width as u32);
-    if width <= 16 {
-        // One load covers four integers, which are then shifted in parallel.
-        let shifts = [0, 1, 2, 3].map(|lane| lane * width as u64);
-        for (index, four) in group.as_chunks_mut::<4>().0.iter_mut().enumerate() {
-            let bit = 4 * index * width;
-            let word = u64::from_le_bytes(*window[bit / 8..].first_chunk()?) >> (bit % 8);
-            for (number, shift) in four.iter_mut().zip(&shifts) {
-                *number = (word >> shift & mask) as i64;
+    if let Some(window) = ahead.take(size_of::<Window>()) {
+        return window.first_chunk();
+    }
+    padded[..bytes.len()].copy_from_slice(bytes);
+    Some(padded)
+}
+
+#[cfg(all(test, target_arch = "x86_64"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_vector_decoder_equals_the_portable_one() {
+        let window: Window = std::array::from_fn(|index| (index * index * 167 + index / 3) as u8);
+        for (width, order) in (0..=28).flat_map(|width| (0..3).map(move |order| (width, order))) {
+            for (is_signed, divisor) in [(false, 1), (true, 1), (false, i32::MAX.into()), (true, 1000)] {
+                let mut portable = (
+                    Decoder {
+                        order,
+                        is_signed,
+                        divisor,
+                        base: i64::MAX / 7,
+                        sums: [-5, 1 << 50],
+                    },
+                    [0; GROUP],
+                );
+                let mut vector = portable.clone();
+                portable.0.decode(&window, width, &mut portable.1);
+                match avx2::decode(&mut vector.0, &window, width, &mut vector.1) {
+                    true => assert_eq!(vector, portable, "{width} bits"),
+                    false => assert!(!std::is_x86_feature_detected!("avx2")),
+                }
             }
         }
-        return Some(());
     }
-    // Eight integers end on a byte boundary, so each eighth one has the same shift.
-    for lane in 0..8 {
-        let (byte, shift) = (lane * width / 8, lane * width % 8);
-        for row in 0..GROUP / 8 {
-            let word = u64::from_le_bytes(*window[(byte + row * width) % 256..].first_chunk()?);
-            group[8 * row + lane] = (word >> shift & mask) as i64;
-        }
-    }
-    Some(())
 }

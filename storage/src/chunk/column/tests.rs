@@ -1,6 +1,11 @@
 use super::*;
 use crate::{
-    chunk::{aggregate::RESOLUTION_5M, encode_floats, encode_samples, note::Note},
+    chunk::{
+        aggregate::{Aggregate, RESOLUTION_1H, RESOLUTION_5M},
+        encode_floats, encode_samples,
+        note::Note,
+        windows::{first_raw_time, resolution_of},
+    },
     downsample::downsample,
 };
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
@@ -89,6 +94,23 @@ proptest! {
             Vec::from_iter(out.timestamps.into_iter().zip(out.values.into_iter().map(f64::to_bits)))
         });
         prop_assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn each_aggregate_decodes_from_its_column_as_from_its_chunk(samples in series(), ends in any::<[usize; 2]>(), is_hourly: bool) {
+        let chunks = downsample(&encode_samples(&samples), if is_hourly { RESOLUTION_1H } else { RESOLUTION_5M }).unwrap();
+        let [min, max] = ends.map(|end| samples.timestamps[end % samples.len()]);
+        let read = |chunk: &Chunk| {
+            let (mut out, last_raw) = aggregate::read_counter(chunk).unwrap();
+            for part in &Aggregate::ALL[..4] {
+                assert!(aggregate::read(chunk, *part, TimeRange::new(min, max), &mut out).unwrap());
+            }
+            let bits = Vec::from_iter(out.values.into_iter().chain(last_raw).map(f64::to_bits));
+            (out.timestamps, bits, resolution_of(chunk), first_raw_time(chunk))
+        };
+        for (column, chunk) in pack(&chunks).iter().zip(&chunks) {
+            prop_assert_eq!(read(column), read(chunk));
+        }
     }
 
     #[test]
