@@ -55,7 +55,7 @@ pub trait StatusProvider: Send + Sync {
     }
 
     /// Reports the rules and scrape targets of the processes that this one queries.
-    fn inventory(&self) -> Option<Arc<dyn proto::thanos::inventory::Inventory>> {
+    fn inventory(&self) -> Option<Arc<dyn proto::thanos::inventory::RulesAndTargets>> {
         None
     }
 

@@ -11,7 +11,7 @@ use super::{
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
 use model::select::{
-    Account, IdentifiedBatch, IdentifiedSet, Inventory, Listing, Select as _, SelectError, SelectRequest, Series,
+    Account, IdentifiedBatch, IdentifiedSet, Listing, Select as _, SelectError, SelectRequest, Series, SeriesListing,
     SeriesSet,
 };
 use std::sync::Arc;
@@ -177,7 +177,7 @@ impl IdentifiedSet for IdentityJoin {
         coming.saturating_add(self.table.len()).min(self.left)
     }
 
-    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
         if !self.is_whole {
             return Vec::new();
         }

@@ -13,7 +13,7 @@ use model::{
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
-    select::{Contents, Inventory, Listing, SelectRequest, SelectTenants as _, Summary},
+    select::{Contents, Listing, SelectRequest, SelectTenants as _, SeriesListing, Summary},
     tenant::Tenant,
     time::{TimeRange, Timestamp, block_start},
 };
@@ -37,7 +37,7 @@ fn listing() -> Listing {
     }
 }
 
-type Listed = Vec<(Box<dyn Inventory>, Vec<Summary>)>;
+type Listed = Vec<(Box<dyn SeriesListing>, Vec<Summary>)>;
 
 async fn list(ingester: &Ingester, range: TimeRange, newest_only: bool) -> Listed {
     let mut request = SelectRequest::new(vec![Matcher::not_equal("__name__", "")], range);
@@ -46,7 +46,7 @@ async fn list(ingester: &Ingester, range: TimeRange, newest_only: bool) -> Liste
     let mut set = select.select_identified(&request, KEY).unwrap().await.unwrap();
     let inventories = set.inventories(&listing());
     assert!(set.next().await.is_none(), "a series would be read twice");
-    let list = |mut inventory: Box<dyn Inventory>| {
+    let list = |mut inventory: Box<dyn SeriesListing>| {
         let mut summaries = Vec::new();
         while inventory.list(&mut summaries).unwrap() {}
         (inventory, summaries)

@@ -46,6 +46,15 @@ pub trait Clock: Send + Sync {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 }
 
+/// Returns the output of `work`, or `None` if it takes longer than `limit`. Work that is ready at once starts no timer.
+pub async fn within<T>(clock: &dyn Clock, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        () = async { clock.sleep(limit).await } => None,
+    }
+}
+
 /// A source of random numbers.
 pub trait Rng: Send + Sync {
     /// 64 random bits.

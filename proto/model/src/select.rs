@@ -12,7 +12,9 @@ pub use distributed::{
     LabelQuery, Lineage, Offered, Origin, PushDown, Session,
 };
 pub use first::FirstTexts;
-pub use inventory::{Contents, Inventory, Listing, Summary};
+#[doc(hidden)]
+pub use inventory::SeriesListing as Inventory;
+pub use inventory::{Contents, Listing, SeriesListing, Summary};
 pub use regroup::Regroup;
 pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
@@ -233,7 +235,7 @@ pub trait IdentifiedSet: Send {
     /// Takes all series out of this set as inventories, which list series first and load them on demand. Must be called
     /// before the first batch. If the result is empty, the series come from [`Self::next`] as usual. A series may
     /// appear in several inventories; where their samples conflict, the earlier inventory wins.
-    fn inventories(&mut self, _listing: &Listing) -> Vec<Box<dyn Inventory>> {
+    fn inventories(&mut self, _listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
         Vec::new()
     }
 

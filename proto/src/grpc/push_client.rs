@@ -20,6 +20,7 @@ use futures::{
     future::BoxFuture,
 };
 use latency::Latency;
+use model::env::within;
 use model::{
     env::{Clock, Env},
     push::{Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
@@ -28,7 +29,7 @@ use model::{
 };
 use parking_lot::Mutex;
 use queue::{Queue, Waiting};
-use session::{keep_open, within};
+use session::keep_open;
 use std::{
     sync::{
         Arc,

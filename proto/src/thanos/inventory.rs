@@ -13,7 +13,7 @@ use model::{
 use std::time::Duration;
 
 /// Reports rule groups and scrape targets.
-pub trait Inventory: Send + Sync {
+pub trait RulesAndTargets: Send + Sync {
     /// The rule groups of one tenant.
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>>;
 
@@ -26,6 +26,9 @@ pub trait Inventory: Send + Sync {
         Box::pin(async { Ok(Listed::default()) })
     }
 }
+
+#[doc(hidden)]
+pub use RulesAndTargets as Inventory;
 
 /// Which targets to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -72,7 +72,7 @@ pub struct StoreService {
     /// Whether callers other than Narthex read the data of all tenants; see [`Self::with_thanos_tenancy`].
     is_thanos: bool,
     sessions: Option<session::OpenSession>,
-    inventory: Option<Arc<dyn super::inventory::Inventory>>,
+    inventory: Option<Arc<dyn super::inventory::RulesAndTargets>>,
     memory: Option<(Arc<Quota>, Env)>,
 }
 

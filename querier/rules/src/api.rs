@@ -1,7 +1,6 @@
 //! The rules API, with the paths and YAML bodies of Mimir, and `/-/reload`.
 
 use crate::{
-    client,
     ruler::Ruler,
     spec,
     store::{self, GROUP_BYTES_MAX, INTERVAL_MIN_MS, RuleStore, TENANT_GROUPS_MAX, in_time},
@@ -228,7 +227,7 @@ async fn set(
             "parsing the group exceeds the time limit of {PARSE_TIME_MAX:?}"
         ))
     };
-    let group = client::within(clock, PARSE_TIME_MAX, parse).await;
+    let group = model::env::within(clock, PARSE_TIME_MAX, parse).await;
     let group = group.ok_or_else(late)?.map_err(invalid)?;
     let (store, tenant) = open(&ruler, &headers, &[&namespace, &group.name])?;
     if group.interval_ms.is_some_and(|interval| interval < INTERVAL_MIN_MS) || text.len() > GROUP_BYTES_MAX {

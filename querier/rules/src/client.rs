@@ -469,16 +469,3 @@ pub(crate) fn spawn(
         Box::pin(async move { stop.run_until_cancelled(task).await.unwrap_or_default() }),
     );
 }
-
-/// Awaits `work` and returns its output, or `None` if it takes longer than `limit`.
-pub(crate) async fn within<T>(
-    clock: &dyn model::env::Clock,
-    limit: Duration,
-    work: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        biased;
-        output = work => Some(output),
-        () = async { clock.sleep(limit).await } => None,
-    }
-}

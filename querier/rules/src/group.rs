@@ -15,7 +15,6 @@ pub use crate::alerts::Notification;
 use crate::{
     alerts::is_watchdog,
     backend::{self, Failure, Sink, Source, float},
-    client,
     reads::Reads,
     spec::{GroupSpec, RuleSpec},
     template::Expander,
@@ -395,7 +394,7 @@ impl Inputs {
     }
 
     async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        client::within(&*self.context.clock, limit, work).await
+        model::env::within(&*self.context.clock, limit, work).await
     }
 
     fn interval_ms(&self) -> i64 {

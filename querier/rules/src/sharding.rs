@@ -87,7 +87,7 @@ pub(crate) async fn broadcast(
 ) -> Vec<Option<Bytes>> {
     let request = Bytes::from([REQUEST_PREFIX, tenant.as_bytes()].concat());
     let send = |address: String| async {
-        tokio::select! { response = peers.send(address, request.clone()) => response, () = clock.sleep(POLL_TIMEOUT) => None }
+        model::env::within(clock, POLL_TIMEOUT, peers.send(address, request.clone())).await?
     };
     join_all(members.iter().cloned().map(send)).await
 }

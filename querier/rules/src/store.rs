@@ -10,10 +10,7 @@ pub(crate) use local::LocalCopy;
 pub(crate) use usage::Usage;
 pub(crate) use version::Version;
 
-use crate::{
-    client,
-    spec::{self, GroupSpec},
-};
+use crate::spec::{self, GroupSpec};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use config::Node;
 use futures::TryStreamExt as _;
@@ -47,7 +44,9 @@ pub(crate) async fn in_time<T>(clock: &dyn Clock, operation: impl Future<Output 
         store: "rule",
         source: format!("no response within {TIMEOUT:?}").into(),
     };
-    client::within(clock, TIMEOUT, operation).await.ok_or_else(timed_out)?
+    model::env::within(clock, TIMEOUT, operation)
+        .await
+        .ok_or_else(timed_out)?
 }
 
 /// Returns the message shown to a tenant while its groups are missing from the bucket without having been deleted.

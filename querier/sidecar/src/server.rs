@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use proto::thanos::{
     Description,
-    inventory::{Inventory, Target, TargetState, add_external_labels},
+    inventory::{RulesAndTargets, Target, TargetState, add_external_labels},
 };
 use std::{sync::Arc, time::Duration};
 use storage::{external::WithExternalLabels, gateway::TimeBound};
@@ -221,7 +221,7 @@ impl SelectTenants for Sidecar {
     }
 }
 
-impl Inventory for Sidecar {
+impl RulesAndTargets for Sidecar {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
         Box::pin(async move {
             let Some(external) = self.external(tenant)? else {

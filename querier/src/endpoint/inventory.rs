@@ -7,7 +7,7 @@ use model::{
     select::{Listed, SelectError},
     tenant::Tenant,
 };
-use proto::thanos::inventory::{Inventory, Target, TargetState};
+use proto::thanos::inventory::{RulesAndTargets, Target, TargetState};
 use std::sync::Arc;
 
 /// The maximum number of endpoints that are called concurrently.
@@ -40,7 +40,7 @@ impl FleetInventory {
     }
 }
 
-impl Inventory for FleetInventory {
+impl RulesAndTargets for FleetInventory {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
         Box::pin(self.gather(move |endpoint| async move { endpoint.rules(endpoint.unlabelled_for(tenant)).await }))
     }

@@ -4,8 +4,8 @@ use super::TenantFanout;
 use crate::merge::OnFailure as _;
 use futures::future::BoxFuture;
 use model::select::{
-    BucketView, Catalog, DistributedSource, IdentifiedBatch, IdentifiedSet, Inventory, Listing, Offered, SelectError,
-    SelectRequest,
+    BucketView, Catalog, DistributedSource, IdentifiedBatch, IdentifiedSet, Listing, Offered, SelectError,
+    SelectRequest, SeriesListing,
 };
 use storage::merge::select_identified;
 
@@ -93,7 +93,7 @@ impl IdentifiedSet for Chained {
             .fold(0, usize::saturating_add)
     }
 
-    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
         self.sets.iter_mut().flat_map(|set| set.inventories(listing)).collect()
     }
 

@@ -256,7 +256,7 @@ async fn exemplars_and_metadata_are_served_over_grpc() {
 
 #[tokio::test]
 async fn rules_and_targets_fail_after_another_program_takes_over_a_narthex_address() {
-    use proto::thanos::inventory::{Inventory as _, TargetState};
+    use proto::thanos::inventory::{RulesAndTargets as _, TargetState};
     let replaced = Arc::new(AtomicUsize::new(0));
     let is_replaced = replaced.clone();
     // Once `replaced` is set, the server responds like a Thanos component with nothing to list: successfully, and

@@ -20,13 +20,14 @@ use crate::{
     document::{Command, Document, DocumentError, Newcomer},
     member::{MemberError, MemberId, check_address},
     metrics::Metrics,
-    network::{Network, within},
+    network::Network,
     peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
     store::{self, TypeConfig},
 };
 use bytes::Bytes;
 use consensus::{Consensus, DISK_FULL};
 use futures::future::BoxFuture;
+use model::env::within;
 use model::{
     backoff::Backoff,
     env::{Clock, Rng, Spawn},

@@ -8,7 +8,7 @@ use crate::{
     peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
     store::TypeConfig,
 };
-use futures::future::{Either, select};
+use model::env::within;
 use model::{backoff::Backoff, env::Clock};
 use openraft::{
     AnyError, BasicNode, RaftNetwork, RaftNetworkFactory,
@@ -22,7 +22,6 @@ use openraft::{
 use parking_lot::RwLock;
 use std::{
     collections::BTreeMap,
-    future::Future,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -54,14 +53,6 @@ pub(crate) struct PeerClient {
     id: MemberId,
     /// The member's address when it was added to Raft, used if the document does not list it.
     address: String,
-}
-
-/// Awaits `future`. Returns `None` if it takes longer than `limit`.
-pub(crate) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    match select(std::pin::pin!(future), clock.sleep(limit)).await {
-        Either::Left((value, _)) => Some(value),
-        Either::Right(_) => None,
-    }
 }
 
 impl Network {

@@ -149,11 +149,7 @@ fn unavailable(reason: String) -> PushError {
 
 impl Members {
     async fn within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            result = future => Some(result),
-            () = self.env.clock.sleep(timeout) => None,
-        }
+        model::env::within(&*self.env.clock, timeout, future).await
     }
 
     /// Reserves memory for handling a peer's request, and returns the reservation. Fails if memory is short or this

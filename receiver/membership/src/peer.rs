@@ -24,9 +24,7 @@ pub(crate) async fn with_timeout<T>(
     timeout: Duration,
     response: impl Future<Output = T>,
 ) -> Result<T, String> {
-    tokio::select! {
-        biased;
-        response = response => Ok(response),
-        () = clock.sleep(timeout) => Err(format!("no response within {timeout:?}")),
-    }
+    model::env::within(clock, timeout, response)
+        .await
+        .ok_or_else(|| format!("no response within {timeout:?}"))
 }

@@ -16,8 +16,8 @@ use model::{
     quota::Hold,
     sample::SampleBuffer,
     select::{
-        Chunk, IdentifiedBatch, IdentifiedSet, Inventory, LabelList, Listing, Samples, Select, SelectError,
-        SelectRequest, Series, SeriesSet,
+        Chunk, IdentifiedBatch, IdentifiedSet, LabelList, Listing, Samples, Select, SelectError, SelectRequest, Series,
+        SeriesListing, SeriesSet,
     },
     time::TimeRange,
 };
@@ -293,7 +293,7 @@ impl IdentifiedSet for BlockSet {
         self.scan.as_ref().map_or(0, Scan::series_max)
     }
 
-    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
         let scan = self.scan.take_if(|_| !self.labels_only && self.left == usize::MAX);
         Vec::from_iter(scan.map(|scan| Box::new(BlockInventory::new(self, scan, listing)) as _))
     }

@@ -5,7 +5,7 @@ use model::{
     identity::{Description, Identity},
     label::Labels,
     select::{
-        IdentifiedBatch, IdentifiedSet, Inventory, Listing, Select, SelectError, SelectRequest, Series, SeriesSet,
+        IdentifiedBatch, IdentifiedSet, Listing, Select, SelectError, SelectRequest, Series, SeriesListing, SeriesSet,
         Summary,
     },
 };
@@ -109,15 +109,15 @@ impl Added {
     }
 }
 
-/// Wraps a lazily loaded list of series (an `Inventory`), and adds the same labels as [`WithLabels`] to the summaries
+/// Wraps a lazily loaded list of series (a `SeriesListing`), and adds the same labels as [`WithLabels`] to the summaries
 /// that it lists and the series that it loads.
 struct InventoryWithLabels {
-    inventory: Box<dyn Inventory>,
+    inventory: Box<dyn SeriesListing>,
     added: Added,
     description: Description,
 }
 
-impl Inventory for InventoryWithLabels {
+impl SeriesListing for InventoryWithLabels {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
         let (start, goes_on) = (out.len(), self.inventory.list(out)?);
         for summary in &mut out[start..] {
@@ -147,8 +147,8 @@ impl IdentifiedSet for WithLabels {
         self.set.series_max()
     }
 
-    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn Inventory>> {
-        let wrap = |inventory| -> Box<dyn Inventory> {
+    fn inventories(&mut self, listing: &Listing) -> Vec<Box<dyn SeriesListing>> {
+        let wrap = |inventory| -> Box<dyn SeriesListing> {
             Box::new(InventoryWithLabels {
                 inventory,
                 added: self.added.clone(),

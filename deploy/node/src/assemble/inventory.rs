@@ -10,7 +10,7 @@ use model::{
     select::{Listed, SelectError},
     tenant::Tenant,
 };
-use proto::thanos::inventory::{Inventory, add_external_labels};
+use proto::thanos::inventory::{RulesAndTargets, add_external_labels};
 use querier::endpoint::FleetInventory;
 use rules::ruler::Ruler;
 use std::sync::{Arc, Weak};
@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 impl Build<'_> {
     /// Returns the source of the rules and targets that the HTTP API lists: the endpoints and, in the `query` role, the
     /// ring members. On a ring member, the ruler itself reports the rules of the ring.
-    pub(super) fn fleet(&self, reading: &ReadPath) -> Arc<dyn Inventory> {
+    pub(super) fn fleet(&self, reading: &ReadPath) -> Arc<dyn RulesAndTargets> {
         let ring = (self.role == Role::Query).then(|| reading.members.clone());
         Arc::new(FleetInventory(
             ring.into_iter().chain([reading.endpoints.clone()]).collect(),
@@ -32,7 +32,7 @@ impl Build<'_> {
         local: &Local,
         reading: &ReadPath,
         ruler: Option<&Arc<Ruler>>,
-    ) -> Arc<dyn Inventory> {
+    ) -> Arc<dyn RulesAndTargets> {
         match ruler {
             Some(ruler) => Arc::new(OwnRules {
                 ruler: ruler.clone(),
@@ -53,7 +53,7 @@ struct OwnRules {
     head: Weak<Ingester>,
 }
 
-impl Inventory for OwnRules {
+impl RulesAndTargets for OwnRules {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
         if let Some(head) = self.head.upgrade().filter(|_| tenant.is_all()) {
             let mut all = Listed::default();

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use ingest::{Cardinality, Ingester};
 use model::{admin::Administer, env::Env, rules::RuleSource, select::SelectError, tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
-use proto::thanos::inventory::Inventory;
+use proto::thanos::inventory::RulesAndTargets;
 use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;
 use storage::block::BlockMeta;
@@ -16,7 +16,7 @@ use storage::block::BlockMeta;
 /// The status of this process: its flags, start time and head.
 pub struct Status {
     rules: RuleSlot,
-    inventory: Option<Arc<dyn Inventory>>,
+    inventory: Option<Arc<dyn RulesAndTargets>>,
     flags: Vec<(String, String)>,
     started: Timestamp,
     env: Env,
@@ -35,7 +35,7 @@ impl Status {
         Self { rules, ..self }
     }
 
-    pub(crate) fn with_inventory(mut self, inventory: Arc<dyn Inventory>) -> Self {
+    pub(crate) fn with_inventory(mut self, inventory: Arc<dyn RulesAndTargets>) -> Self {
         self.inventory = Some(inventory);
         self
     }
@@ -91,7 +91,7 @@ impl StatusProvider for Status {
         self.rules.get()?.upgrade()
     }
 
-    fn inventory(&self) -> Option<Arc<dyn Inventory>> {
+    fn inventory(&self) -> Option<Arc<dyn RulesAndTargets>> {
         self.inventory.clone()
     }
 

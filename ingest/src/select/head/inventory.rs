@@ -9,7 +9,7 @@ use crate::{
     },
     select::BATCH_SERIES,
 };
-use model::select::{Contents, Inventory, Listing, SelectError, Series, Summary};
+use model::select::{Contents, Listing, SelectError, Series, SeriesListing, Summary};
 use std::{collections::VecDeque, convert::Infallible, mem::take, sync::Arc};
 use storage::{chunk::digest, index::Describer};
 
@@ -96,7 +96,7 @@ impl HeadInventory {
     }
 }
 
-impl Inventory for HeadInventory {
+impl SeriesListing for HeadInventory {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
         let found = self.series.scan.next(4 * BATCH_SERIES);
         let mut sampled = Vec::with_capacity(found.len());

@@ -8,7 +8,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Parameters for summarising and loading the series of an `Inventory`.
+/// Parameters for summarising and loading the series of a `SeriesListing`.
 #[derive(Debug, Clone)]
 pub struct Listing {
     /// The hash key for series identities and chunk digests.
@@ -73,7 +73,7 @@ pub struct Summary {
 }
 
 /// The series of one head or block. They are numbered from 0 in the order in which they are listed.
-pub trait Inventory: Send {
+pub trait SeriesListing: Send {
     /// Appends the next summaries, about a thousand at most and possibly none. Returns whether more may follow.
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError>;
 

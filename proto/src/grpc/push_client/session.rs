@@ -17,22 +17,14 @@ use futures::{
     future::{Either, select},
 };
 use http::uri::PathAndQuery;
+use model::env::within;
 use model::{backoff::Backoff, env::Clock};
 use std::{
     future::Future,
-    pin::pin,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 use tonic::{Code, Request, Status, Streaming, client::Grpc};
-
-/// Returns the output of `future`, or `None` after the timeout `limit`.
-pub(super) async fn within<T>(clock: &dyn Clock, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    match select(pin!(future), clock.sleep(limit)).await {
-        Either::Left((value, _)) => Some(value),
-        Either::Right(_) => None,
-    }
-}
 
 /// Keeps a session open until the client is dropped.
 pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {

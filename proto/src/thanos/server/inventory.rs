@@ -4,7 +4,7 @@ use super::{ResponseStream, StoreService, frames::check_partial_response, stream
 use crate::thanos::{
     convert::status_of,
     inventory::{
-        Inventory, TargetState,
+        RulesAndTargets, TargetState,
         wire::{InventoryRequest, RulesResponse, TargetsResponse},
     },
 };
@@ -19,7 +19,7 @@ const BATCH_TARGETS: usize = 256;
 
 impl StoreService {
     /// Sets the source of rule groups and scrape targets. Without one, both lists are empty.
-    pub fn with_inventory(mut self, inventory: Arc<dyn Inventory>) -> Self {
+    pub fn with_inventory(mut self, inventory: Arc<dyn RulesAndTargets>) -> Self {
         self.inventory = Some(inventory);
         self
     }

@@ -7,7 +7,7 @@ use model::{
     select::{Listed, SelectError},
     tenant::Tenant,
 };
-use proto::thanos::inventory::{Inventory, Target, TargetState};
+use proto::thanos::inventory::{RulesAndTargets, Target, TargetState};
 
 impl Endpoint {
     async fn list<T>(
@@ -32,7 +32,7 @@ impl Endpoint {
     }
 }
 
-impl Inventory for Endpoint {
+impl RulesAndTargets for Endpoint {
     fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
         Box::pin(self.list(tenant, self.shared.client.rules(tenant)))
     }

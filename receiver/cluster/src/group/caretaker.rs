@@ -6,10 +6,10 @@
 use super::{Inner, consensus::GroupMetrics, stable_voters};
 use crate::{
     member::{MemberId, State},
-    network::within,
     voters::{self, Step, next_step},
 };
 use futures::{FutureExt, select_biased};
+use model::env::within;
 use model::env::{Rng, Spawn};
 use openraft::{BasicNode, ChangeMembers};
 use std::{

@@ -15,7 +15,7 @@ use crate::{
 };
 use model::{
     cpu::prefetch::prefetch,
-    select::{Contents, Inventory, Listing, Samples as _, SelectError, Series, Summary},
+    select::{Contents, Listing, Samples as _, SelectError, Series, SeriesListing, Summary},
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl BlockInventory {
     }
 }
 
-impl Inventory for BlockInventory {
+impl SeriesListing for BlockInventory {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
         let room = self.scan.series_max().min(BATCH_SERIES);
         let (mut found, mut chunks) = (Vec::with_capacity(room), Vec::with_capacity(2 * room));

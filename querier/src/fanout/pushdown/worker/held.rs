@@ -1,12 +1,12 @@
 //! The state that a source keeps between the requests of a push-down: a summary of each series, and for each head or
-//! block an `Inventory` from which the series can be loaded.
+//! block a `SeriesListing` from which the series can be loaded.
 
 use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
     select::{
-        Account, Contents, IdentifiedSet, Inventory, Listing, Origin, Select, SelectError, SelectRequest, Series,
+        Account, Contents, IdentifiedSet, Listing, Origin, Select, SelectError, SelectRequest, Series, SeriesListing,
         Summary,
     },
 };
@@ -57,7 +57,7 @@ struct Part {
 pub(in crate::fanout) struct HeldScan {
     /// The inventory of each head or block, from which its series parts are loaded, paired with the exclusive end of
     /// its range of part numbers.
-    inventories: Vec<(Box<dyn Inventory>, u32)>,
+    inventories: Vec<(Box<dyn SeriesListing>, u32)>,
     parts: Vec<Part>,
     /// The indices into `parts`, sorted by each part's key and then by index.
     order: Vec<u32>,
@@ -124,7 +124,7 @@ impl HeldScan {
         Ok(scan)
     }
 
-    async fn list(&mut self, mut inventory: Box<dyn Inventory>) -> Result<(), SelectError> {
+    async fn list(&mut self, mut inventory: Box<dyn SeriesListing>) -> Result<(), SelectError> {
         let mut batch = Vec::new();
         loop {
             let goes_on = inventory.list(&mut batch)?;
@@ -274,7 +274,7 @@ impl HeldScan {
     }
 }
 
-/// A fallback for a source that cannot load series on demand through an `Inventory` of its own. It holds all selected
+/// A fallback for a source that cannot load series on demand through a `SeriesListing` of its own. It holds all selected
 /// series in memory.
 struct HeldSeries {
     summaries: std::vec::IntoIter<Summary>,
@@ -320,7 +320,7 @@ impl HeldSeries {
     }
 }
 
-impl Inventory for HeldSeries {
+impl SeriesListing for HeldSeries {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
         out.extend(self.summaries.by_ref().take(LOAD_PARTS));
         if self.summaries.len() == 0 {
