@@ -482,8 +482,15 @@ impl Attempt<'_> {
     ) -> Result<Part, CompactError> {
         let mut chunks = Vec::with_capacity(entry.chunks.len());
         *bytes += ENTRY_BYTES;
+        // Downsampling reads columns of aggregates, but merging does not.
+        let only_downsamples = self.inputs.len() == 1 && self.meta.resolution() > self.inputs[0].meta.resolution();
+        let read = if only_downsamples {
+            View::stored_chunk
+        } else {
+            View::chunk
+        };
         for reference in &entry.chunks {
-            let chunk = view.chunk(entry.id, reference).and_then(|chunk| match self.salvage {
+            let chunk = read(view, entry.id, reference).and_then(|chunk| match self.salvage {
                 true => check_chunk(&chunk)
                     .map(|()| chunk)
                     .map_err(|reason| view.input.damaged(reason)),

@@ -242,14 +242,18 @@ impl View<'_> {
 
     /// Reads a chunk of the series `id` and verifies its checksum.
     pub(super) fn chunk(&mut self, id: u32, reference: &ChunkRef) -> Result<Chunk, CompactError> {
+        expand_aggregates(self.stored_chunk(id, reference)?).map_err(|error| self.input.damaged(error))
+    }
+
+    /// Like [`Self::chunk`], but returns a column of aggregates as it is.
+    pub(super) fn stored_chunk(&mut self, id: u32, reference: &ChunkRef) -> Result<Chunk, CompactError> {
         let (input, number) = (self.input, reference.segment());
         let meta = &input.block.meta;
         if reference.min_time < meta.min_time || reference.max_time >= meta.max_time {
             return Err(input.damaged("a chunk lies outside the time range of the block"));
         }
         if let Source::Columns(reader) = &self.source {
-            let chunk = reader.chunk(id, reference).map_err(|error| input.failed(error))?;
-            return expand_aggregates(chunk).map_err(|error| input.damaged(error));
+            return reader.chunk(id, reference).map_err(|error| input.failed(error));
         }
         if let Entry::Vacant(slot) = self.segments.entry(number) {
             let name = segment_name(number);

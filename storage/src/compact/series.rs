@@ -183,6 +183,9 @@ pub(super) fn check_chunk(chunk: &Chunk) -> Result<(), String> {
         ENCODING_AGGREGATE => aggregate::find(&chunk.data, Aggregate::Counter)
             .and_then(|_| downsample(std::slice::from_ref(chunk), aggregate::RESOLUTION_1H))
             .map(drop),
+        _ if aggregate::is_downsampled(chunk) => {
+            downsample(std::slice::from_ref(chunk), aggregate::RESOLUTION_1H).map(drop)
+        }
         encoding => decode(encoding, &chunk.data, TimeRange::ALL, &mut samples),
     });
     decoded.map_err(|error| error.to_string())?;

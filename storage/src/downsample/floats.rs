@@ -2,7 +2,7 @@
 
 use super::window::{Column, MISALIGNED, MISSING, ends_chunk, read_column, window_end};
 use crate::chunk::{
-    ChunkError, ENCODING_XOR,
+    ChunkError,
     aggregate::{self, Aggregate},
 };
 use model::{
@@ -135,11 +135,9 @@ impl FloatWindows {
         let Some(&first_window) = count.timestamps.first() else {
             return Ok(());
         };
-        let Some((ENCODING_XOR, data)) = aggregate::find(&chunk.data, Aggregate::Counter)? else {
+        let (counter, Some(last_raw)) = aggregate::read_counter(chunk)? else {
             return Err(MISSING);
         };
-        let mut counter = SampleBuffer::default();
-        let last_raw = aggregate::decode_counter(data, &mut counter)?.ok_or(MISSING)?;
         let first_raw = (counter.timestamps[0].min(first_window), counter.values[0]);
         let mut totals = counter.timestamps.iter().zip(&counter.values).peekable();
         self.end_full_chunk(first_window, out);

@@ -39,9 +39,10 @@ pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, Chunk
     let (mut floats, mut histograms) = (FloatWindows::new(resolution), HistogramWindows::new(resolution));
     let mut samples = SampleBuffer::default();
     for chunk in chunks {
-        if chunk.encoding == ENCODING_AGGREGATE {
-            let sum = aggregate::find(&chunk.data, Aggregate::Sum)?;
-            if sum.is_some_and(|(encoding, _)| is_histogram(encoding)) {
+        if aggregate::is_downsampled(chunk) {
+            if chunk.encoding == ENCODING_AGGREGATE
+                && aggregate::find(&chunk.data, Aggregate::Sum)?.is_some_and(|(encoding, _)| is_histogram(encoding))
+            {
                 floats.finish_chunk(&mut out);
                 histograms.add_aggregates(chunk, &mut out)?;
             } else {

@@ -3,7 +3,6 @@
 use crate::chunk::{
     CHUNK_SAMPLES, ChunkError, ENCODING_XOR, XorAppender,
     aggregate::{self, Aggregate, RESOLUTION_1H},
-    decode,
 };
 use model::{
     sample::SampleBuffer,
@@ -25,10 +24,10 @@ pub(super) fn ends_chunk(windows: u16, last: Timestamp, next: Timestamp) -> bool
 
 /// Decodes one aggregate, which must be present.
 pub(super) fn read_column(chunk: &Chunk, aggregate: Aggregate) -> Result<SampleBuffer, ChunkError> {
-    let (encoding, data) = aggregate::find(&chunk.data, aggregate)?.ok_or(MISSING)?;
     let mut column = SampleBuffer::default();
-    decode(encoding, data, TimeRange::ALL, &mut column)?;
-    Ok(column)
+    aggregate::read(chunk, aggregate, TimeRange::ALL, &mut column)?
+        .then_some(column)
+        .ok_or(MISSING)
 }
 
 pub(super) use aggregate::MISSING;

@@ -20,7 +20,6 @@ use http::uri::PathAndQuery;
 use model::env::within;
 use model::{backoff::Backoff, env::Clock};
 use std::{
-    future::Future,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };

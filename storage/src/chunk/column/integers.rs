@@ -53,7 +53,8 @@ fn encode_many(mut numbers: &mut [i64], out: &mut Vec<u8>) {
         return put_varint(out, base);
     }
     if divisor > 1 {
-        numbers.iter_mut().for_each(|number| *number /= divisor);
+        let exact = ExactDivisor::new(divisor as u64);
+        numbers.iter_mut().for_each(|number| *number = exact.divide(*number));
     }
     let least = numbers.iter().fold(0, |least, number| least.min(*number));
     if total_width(numbers, zigzag) < total_width(numbers, |number| number.wrapping_sub(least) as u64) {
@@ -121,22 +122,57 @@ fn typical(numbers: &[i64]) -> i64 {
     median([0, 1, 2].map(|first| median([sample[first], sample[first + 3], sample[first + 6]])))
 }
 
+/// Divides multiples of a number by a multiplication, which is many times faster than the division instruction.
+struct ExactDivisor {
+    shift: u32,
+    /// The inverse of the odd factor, modulo 2^64.
+    inverse: u64,
+    quotient_max: u64,
+}
+
+impl ExactDivisor {
+    fn new(divisor: u64) -> Self {
+        let shift = divisor.trailing_zeros();
+        let odd = divisor >> shift;
+        // An odd number is its own inverse in three bits, and each Newton step doubles that.
+        let inverse = (0..5).fold(odd, |inverse, _| {
+            inverse.wrapping_mul(2u64.wrapping_sub(odd.wrapping_mul(inverse)))
+        });
+        Self {
+            shift,
+            inverse,
+            quotient_max: u64::MAX / divisor,
+        }
+    }
+
+    #[inline(always)]
+    fn divides(&self, number: u64) -> bool {
+        number.wrapping_mul(self.inverse).rotate_right(self.shift) <= self.quotient_max
+    }
+
+    #[inline(always)]
+    fn divide(&self, multiple: i64) -> i64 {
+        (multiple >> self.shift).wrapping_mul(self.inverse as i64)
+    }
+}
+
 /// The greatest common divisor; 0 if all numbers are 0.
 #[inline(always)]
 fn common_divisor(numbers: &[i64]) -> i64 {
     if numbers.iter().fold(0, |bits, number| bits | number) == 0 {
         return 0;
     }
-    let mut divisor = 0;
-    for number in numbers.iter().filter(|number| **number != 0) {
-        let mut larger = number.unsigned_abs();
+    let mut rest = numbers.iter().map(|number| number.unsigned_abs());
+    let mut divisor = rest.find(|number| *number != 0).unwrap_or(1);
+    while divisor > 1 {
+        let exact = ExactDivisor::new(divisor);
+        let Some(mut larger) = rest.find(|number| !exact.divides(*number)) else {
+            break;
+        };
         while divisor != 0 {
             (larger, divisor) = (divisor, larger % divisor);
         }
         divisor = larger;
-        if divisor == 1 {
-            break;
-        }
     }
     i64::try_from(divisor).unwrap_or(1)
 }

@@ -106,7 +106,8 @@ proptest! {
                 assert!(aggregate::read(chunk, *part, TimeRange::new(min, max), &mut out).unwrap());
             }
             let bits = Vec::from_iter(out.values.into_iter().chain(last_raw).map(f64::to_bits));
-            (out.timestamps, bits, resolution_of(chunk), first_raw_time(chunk))
+            let hourly = downsample(std::slice::from_ref(chunk), RESOLUTION_1H);
+            (out.timestamps, bits, resolution_of(chunk), first_raw_time(chunk), hourly)
         };
         for (column, chunk) in pack(&chunks).iter().zip(&chunks) {
             prop_assert_eq!(read(column), read(chunk));
