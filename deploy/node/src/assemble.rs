@@ -34,6 +34,7 @@ use crate::{
         metrics::{self, Component, MetricsHandle, grpc::GrpcMetrics},
         traces::trace_requests,
         ui::{self, Serves},
+        views::alertmanagers,
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
     settings::{ServerSettings, Settings, bucket::Bucket},
@@ -219,6 +220,7 @@ async fn assemble_role(
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())
                 .await?;
+            alertmanagers::serve(&reading.cluster, &started);
             router = router.merge(::rules::api::routes(ruler.insert(started).clone()));
         }
     }
@@ -308,6 +310,7 @@ impl Build<'_> {
             views: self.role.queries(),
             ring: membership.is_some(),
             bucket: local.bucket.is_some(),
+            deletions: local.admin.get().is_some(),
         };
         let router = match has_data_api {
             true => ui::attach(router, serves, self.default_tenant),

@@ -193,7 +193,7 @@ impl Build<'_> {
         );
         let status = Arc::new(
             status
-                .with_rules(self.rule_source.clone())
+                .with_rules(self.rule_source.clone(), self.settings.rules.rule_enable_api)
                 .with_inventory(self.fleet(reading))
                 .with_flags(translate::shown(self.settings, &self.env)),
         );
