@@ -12,6 +12,7 @@ mod layers;
 mod params;
 mod exposition;
 mod status;
+mod cardinality;
 mod lookup;
 mod result;
 mod evaluation;
@@ -97,6 +98,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/status/runtimeinfo", status::runtimeinfo);
     calls.add("/api/v1/status/flags", status::flags);
     calls.add("/api/v1/status/config", status::config);
+    calls.add("/api/v1/status/cardinality", cardinality::breakdown);
     calls.add("/api/v1/status/tsdb", status::tsdb);
     calls.add("/api/v1/status/tsdb/blocks", status::blocks);
     calls.add("/api/v1/status/self_metrics", status::self_metrics);

@@ -50,6 +50,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             ("query", queries),
             ("senders", views),
             ("tenants", views),
+            ("usage", queries),
             ("cluster", views),
             ("blocks", reads_cluster && (serves.bucket || serves.views)),
             ("rules", queries),

@@ -215,6 +215,7 @@ fn requests(route: &str) -> Vec<Request> {
             ("sort_by", "score"),
         ])],
         "/api/v1/read" => vec![remote_read(0), remote_read(1)],
+        "/api/v1/status/cardinality" => vec![get(&[("match[]", ALL), ("label", "path")])],
         "/api/v1/status/tsdb" => vec![get(&[("limit", "10000")])],
         "/api/v1/status/locate" => vec![get(&[("match[]", ALL)])],
         "/config/v1/rules/{namespace}" => {

@@ -269,6 +269,12 @@ const HEAD: Shape = Shape::Object(&[
     always("maxTime", Shape::Integer),
 ]);
 
+pub(super) const CARDINALITY: Shape = Shape::Object(&[
+    always("series", Shape::Integer),
+    always("valueCountByLabelName", COUNTS),
+    always("seriesCountByLabelValue", COUNTS),
+]);
+
 pub(super) const TSDB: Shape = Shape::Object(&[
     always("headStats", HEAD),
     always("seriesCountByMetricName", COUNTS),

@@ -122,6 +122,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/notifications/live",
             "/api/v1/senders",
             "/api/v1/status/alertmanagers",
+            "/api/v1/status/cardinality",
             "/api/v1/status/locate",
             "/api/v1/status/queries",
             "/api/v1/status/usage",
