@@ -311,6 +311,7 @@ impl Build<'_> {
             ring: membership.is_some(),
             bucket: local.bucket.is_some(),
             deletions: local.admin.get().is_some(),
+            only_rules: self.role == Role::Rule,
         };
         let router = match has_data_api {
             true => ui::attach(router, serves, self.default_tenant),

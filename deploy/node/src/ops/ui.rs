@@ -36,6 +36,8 @@ pub(crate) struct Serves {
     pub(crate) bucket: bool,
     /// Whether the process deletes series on request.
     pub(crate) deletions: bool,
+    /// Whether the process is a separate ruler, which expects no senders.
+    pub(crate) only_rules: bool,
 }
 
 /// Adds the UI to a router that already has the route `/`. Clients other than browsers keep getting that route's
@@ -61,6 +63,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             "version": env!("CARGO_PKG_VERSION"),
             "pages": Vec::from_iter(pages.iter().filter(|(_, is_shown)| *is_shown).map(|(name, _)| name)),
             "hasRing": serves.ring,
+            "isRuler": serves.only_rules,
             "hasViews": serves.views,
             "hasBucket": serves.bucket,
             "hasAdminApi": serves.deletions,
