@@ -35,7 +35,8 @@ export async function audit(page: Page, name: string) {
     expect(serious.map(({ id, nodes }) => `${id}: ${nodes[0]?.html}`)).toEqual([]);
     await screenshot(theme);
   }
-  await expect(page.locator("main img")).toHaveCount(0);
+  // An empty editor has a spacer image without a source.
+  await expect(page.locator("main img:not(.cm-widgetBuffer), main img[src]")).toHaveCount(0);
   await expect(page.locator("main")).not.toContainText(/`|undefined|\[object/);
   await page.setViewportSize({ width: 390, height: 800 });
   await expect.poll(() => page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(390);

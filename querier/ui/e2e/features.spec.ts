@@ -334,9 +334,14 @@ test("a purge of a time range needs the tenant's name", { tag: "@full" }, async 
   expect(await (await cluster.call("t/purged/api/v1/query?query=visits")).text()).toContain(',"1"]');
 });
 
-test("a reader cannot open the deletions", async ({ page }) => {
+test("a reader cannot open the deletions, and a phone has a menu", async ({ page }) => {
   await visit(page, `${urls.ring}/#/deletions`, READER);
   await expect(page.locator("main")).toContainText("your credential lacks the role");
+  await page.setViewportSize({ width: 390, height: 800 });
+  await button(page, "Menu").click();
+  await page.getByRole("link", { name: "Senders" }).click();
+  await expect(page).toHaveTitle("Senders · Narthex");
+  await expect(page.getByRole("navigation")).toBeHidden();
 });
 
 test("a credential with a selector sees only its series, and no denied route is called", async ({ page }) => {

@@ -164,7 +164,7 @@ export function Table<T>(props: {
             <tbody key={index}>
               <tr>
                 {columns.map((column) => (
-                  <td key={column.title} class={kind(column)}>
+                  <td key={column.title} class={kind(column)} data-title={column.title}>
                     {column.cell(row)}
                   </td>
                 ))}

@@ -13,7 +13,7 @@ import { Rules } from "./pages/rules";
 import { SendersPage } from "./pages/senders";
 import { Tenants } from "./pages/tenants";
 import { Usage } from "./pages/usage";
-import { link, setParams, useRoute } from "./route";
+import { link, type Route, setParams, useRoute } from "./route";
 import { isLocal, setLocal } from "./time";
 import "./style.css";
 
@@ -143,6 +143,8 @@ function App() {
   // Store gateways, compactors and query frontends open on their main page.
   const home = (!session?.hasViews && pages.find((page) => page !== "overview")) || pages[0];
   const name = route.page || home || "";
+  // The menu of narrow screens closes when the route changes.
+  const [menuAt, setMenuAt] = useState<Route>();
   const [local, showLocal] = useState(isLocal);
   const toggleZone = () => {
     setLocal(!local);
@@ -161,6 +163,18 @@ function App() {
         <a class="brand" href={link("")} title={session && `Narthex ${session.version}`}>
           <img src={logo} alt="" width={24} height={24} /> Narthex
         </a>
+        <span class="place muted">
+          {View && title}
+          {chosenTenant() && ` · ${chosenTenant()}`}
+        </span>
+        <button
+          type="button"
+          class="menu"
+          aria-expanded={menuAt === route}
+          onClick={() => setMenuAt(menuAt === route ? undefined : route)}
+        >
+          Menu
+        </button>
         <nav aria-label="Pages">
           {pages.map((page) => (
             <a key={page} href={link(page)} aria-current={page === name ? "page" : undefined}>

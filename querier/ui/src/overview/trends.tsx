@@ -116,7 +116,9 @@ export function Trends({ hasQueries }: { hasQueries: boolean }) {
               points={points}
               value={(point) => point.querySecondsP99}
               format={seconds}
-              note={({ querySecondsP50: median }) => (median === null ? "no queries" : `median ${seconds(median)}`)}
+              note={({ querySecondsP50: median }) =>
+                median === null ? "no queries in this minute" : `median ${seconds(median)}`
+              }
             />
           )}
           <Trend

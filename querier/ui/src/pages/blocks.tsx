@@ -229,7 +229,9 @@ function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
                 { title: "Series", cell: (request) => <code>{request.selectors.join(" or ")}</code> },
                 {
                   title: `From, to (${zoneName()})`,
-                  cell: (request) => <code class="lines">{`${time(request.minTime)}\n${time(request.maxTime)}`}</code>,
+                  cell: (request) => (
+                    <code class="lines">{`${request.minTime > 0 ? time(request.minTime) : "the first sample"}\n${time(request.maxTime)}`}</code>
+                  ),
                 },
               ]}
             />

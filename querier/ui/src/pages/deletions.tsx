@@ -150,7 +150,9 @@ function Requests({ tenant, onDone }: Props) {
               { title: "Series", cell: (row) => <code title={row.id}>{row.selectors.join(" or ")}</code> },
               {
                 title: "From, to",
-                cell: (row) => <code class="lines">{`${time(row.start * 1000)}\n${time(row.end * 1000)}`}</code>,
+                cell: (row) => (
+                  <code class="lines">{`${row.start > 0 ? time(row.start * 1000) : "the first sample"}\n${time(row.end * 1000)}`}</code>
+                ),
               },
               { title: "Requested", numeric: true, cell: (row) => time(row.created * 1000) },
               { title: "Pending blocks", numeric: true, cell: (row) => count(row.pendingBlocks) },

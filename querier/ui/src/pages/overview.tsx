@@ -89,7 +89,7 @@ function Figures({ session, facts }: Props) {
       {hasEndpoints(facts) && (
         <Stat label="Sources" value={`${stores.filter((store) => !store.lastError).length} of ${stores.length} up`} />
       )}
-      {blocks.data && (
+      {!!blocks.data?.length && (
         <Stat
           label="Blocks"
           value={count(blocks.data.length)}

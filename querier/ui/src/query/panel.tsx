@@ -89,9 +89,9 @@ function Options({ settings, onChange }: Props) {
     <Check label={label} isOn={settings[name] === on} onToggle={(isOn) => onChange({ [name]: isOn ? on : "" })} />
   );
   return (
-    <div class="controls spread small">
+    <div class="controls spread small options">
       <div class="controls">
-        {settings.tab === "explain" ? check("As a graph's query", "explain", "range") : choice("Unit", "unit", UNITS)}
+        {settings.tab === "explain" ? check("Range query", "explain", "range") : choice("Unit", "unit", UNITS)}
         {settings.tab === "graph" && check("Stacked", "stacked")}
         {settings.tab === "graph" && check("Show exemplars", "show_exemplars")}
         {settings.tenant && check(`As tenant ${settings.tenant}`, "tenant", settings.tenant)}

@@ -5,7 +5,7 @@ import { type Labels, useApi } from "../api";
 import { Async, Card, Chips, Empty, Table } from "../components";
 import { count, duration, exactDuration, selector } from "../format";
 import { link } from "../route";
-import { Annotations, type Filter, State, since, stateFilter } from "./parts";
+import { Annotations, type Filter, State, since, stateFilter, TONES } from "./parts";
 
 interface Alert {
   labels: Labels;
@@ -96,7 +96,11 @@ function RuleEntry({ rule, startsOpen }: { rule: Rule; startsOpen: boolean }) {
   const [toggled, setToggled] = useState<boolean>();
   const [isOpen, state] = [toggled ?? startsOpen, stateOf(rule)];
   return (
-    <details class="entry rule" open={isOpen} onToggle={(event) => setToggled(event.currentTarget.open)}>
+    <details
+      class={`entry rule ${TONES[state] ?? ""}`}
+      open={isOpen}
+      onToggle={(event) => setToggled(event.currentTarget.open)}
+    >
       <summary class="controls">
         <strong>{rule.name}</strong>
         {!!rule.duration && <span class="muted">for {exactDuration(rule.duration * 1000)}</span>}

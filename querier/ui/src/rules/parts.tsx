@@ -9,7 +9,7 @@ import { Linked } from "../text";
 
 export type Filter = { matches: (text: string) => boolean };
 
-const TONES: Record<string, Tone> = {
+export const TONES: Record<string, Tone> = {
   firing: "bad",
   error: "bad",
   down: "bad",
