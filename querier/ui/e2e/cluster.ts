@@ -85,6 +85,8 @@ export class Cluster {
   async startRing(...more: string[]) {
     mkdirSync(join(this.dir, "bucket"));
     for (const [name, text] of Object.entries(FILES)) writeFileSync(join(this.dir, name), `${text}\n`);
+    // An evaluation can fail while the ring forms, and the overview would report that for minutes.
+    writeFileSync(join(this.dir, "rules.yml"), "groups: []");
     const addresses = [await freeAddress(), await freeAddress(), await freeAddress()];
     for (const [number, address] of addresses.entries()) {
       const flags = [
@@ -102,6 +104,8 @@ export class Cluster {
     }
     await Promise.all(this.ring.map((node) => this.ready(node)));
     await expect.poll(async () => (await (await this.call("ring")).text()).match(/ACTIVE.*true\n/g)?.length).toBe(3);
+    writeFileSync(join(this.dir, "rules.yml"), FILES["rules.yml"]);
+    for (const node of this.ring.keys()) expect((await this.call("-/reload", "", {}, node)).ok).toBe(true);
   }
 
   setLimitsValid(isValid: boolean) {
