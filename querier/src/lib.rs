@@ -20,6 +20,7 @@ pub mod limits;
 
 pub mod cluster;
 mod activity;
+pub mod usage;
 pub mod frontend;
 pub mod service;
 pub mod http;

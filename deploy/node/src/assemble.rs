@@ -10,6 +10,7 @@ mod local;
 mod receive;
 mod query;
 mod views;
+mod usage;
 mod store;
 mod compact;
 mod frontend;
@@ -49,6 +50,7 @@ use proto::{
     grpc::{Routes, security::Security, thanos_write::WriteableStore},
     thanos::StoreService,
 };
+use querier::{cluster::Cluster, usage::Tracker};
 use receiver::Receiver;
 use std::{net::SocketAddr, sync::Arc};
 use store::services_of;
@@ -70,6 +72,7 @@ pub struct Assembly {
     ready: watch::Receiver<bool>,
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
+    usage: Option<(Arc<Tracker>, Arc<Cluster>)>,
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
     /// The handlers, TLS and credentials of the separate write listener (`--remote-write.address`), if there is one.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
@@ -95,6 +98,9 @@ impl Assembly {
     /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
     /// nothing is uploaded; killing the process instead loses no acknowledged sample.
     pub async fn shutdown(&self) {
+        if let Some((tracker, cluster)) = &self.usage {
+            tracker.close(cluster).await;
+        }
         if let Some(membership) = &self.membership {
             membership.shutdown().await;
         }
@@ -198,6 +204,7 @@ async fn assemble_role(
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
     build.serve_views(&local, &reading);
+    build.start_usage(&local, &reading, membership.as_ref(), ready.clone());
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
@@ -230,6 +237,8 @@ async fn assemble_role(
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
     let views = reading.cluster.clone().routes(role == Role::Query);
     let services = assembly.services.into_axum_router().merge(views).merge(deltas);
+    let services = usage::notice_older_readers(services, reading.usage.clone());
+    assembly.usage = Some((reading.usage, reading.cluster));
     assembly.services = match membership {
         Some(membership) => membership.identify(services).into(),
         None => services.into(),
@@ -341,6 +350,7 @@ impl Build<'_> {
             ready,
             ingester: local.ingester,
             membership,
+            usage: None,
             ruler: None,
             write_front,
             write_handler,

@@ -84,6 +84,8 @@ enum Tool {
     Restore(Box<tools::restore::Restore>),
     /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
     Export(Box<tools::export::Export>),
+    /// Rank what unused metrics and labels cost, and print the configuration that saves it; changes nothing
+    Usage(Box<tools::usage::Usage>),
     #[command(flatten)]
     Manual(tools::manual::Manual),
 }
@@ -176,6 +178,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             let runtime = start_tool()?;
             return runtime.block_on(tool.run(&env::real(runtime.handle().clone()), &arguments.given));
         }
+        Some(Command::Tools(Tool::Usage(tool))) => return start_tool()?.block_on(tool.run()),
         Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),

@@ -9,6 +9,7 @@ pub(crate) mod compact;
 mod otlp;
 mod pushgateway;
 mod traces;
+mod usage;
 pub(crate) mod frontend;
 mod unused;
 pub(crate) mod rules;

@@ -156,7 +156,12 @@ impl RemoteQuery {
         let lease = self.quota.lease(tenant);
         let tenant = client.tenant_to_name(tenant, &self.default_tenant, url, &Default::default());
         let unavailable = |error: String| Attempt::Unavailable(format!("{url}: {error}"));
-        let response = match client.post(url, tenant, |request| request.form(&form)).await {
+        let response = match client
+            .post(url, tenant, |request| {
+                request.header(querier::usage::RULE_HEADER, "true").form(&form)
+            })
+            .await
+        {
             Ok(response) if response.status() == 200 => response,
             Ok(response) => {
                 return match (response.status().as_u16(), client::refusal(response).await) {

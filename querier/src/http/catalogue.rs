@@ -7,6 +7,7 @@ mod parameters;
 mod shapes;
 mod search;
 mod cluster;
+mod usage;
 mod calls;
 
 pub(super) use calls::CALLS;

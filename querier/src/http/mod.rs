@@ -19,6 +19,7 @@ mod merged;
 mod explain;
 mod query;
 mod views;
+mod usage;
 mod syntax;
 mod federate;
 mod time;
@@ -117,6 +118,8 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/status/queries", views::tenant_queries);
     calls.add("/api/v1/cluster/queries", views::all_queries);
     calls.add("/api/v1/admin/queries/cancel", views::cancel_query);
+    calls.add("/api/v1/usage/metrics", usage::of_tenant);
+    calls.add("/api/v1/cluster/usage", usage::of_all);
     calls.router
 }
 

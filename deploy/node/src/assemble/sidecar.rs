@@ -127,6 +127,7 @@ pub(crate) fn assemble_sidecar(
     let nodes = Nodes::alone(Role::Sidecar.component(), addresses.grpc, &shown, env, stop);
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let assembly = Assembly {
+        usage: None,
         front: Front {
             router: tenancy::guard(router, &settings.tenancy, &web, env)?,
             writes: None,

@@ -196,6 +196,7 @@ fn requests(route: &str) -> Vec<Request> {
             )),
             long_query(),
         ],
+        "/api/v1/usage/metrics" | "/api/v1/cluster/usage" => vec![get(&[("window", "1h"), ("by", "path")])],
         "/api/v1/query_range" => vec![range(ALL), range(r#"count_values("value", rate(dense[5m]))"#)],
         "/api/v1/query_versions" | "/api/v1/query_range_explain" => vec![range(ALL)],
         "/api/v1/query_explain" => vec![instant(ALL), long_query()],

@@ -11,6 +11,7 @@ use super::{
     },
     search,
     shapes::{self, Shape},
+    usage,
 };
 
 /// Every call, in the order of the OpenAPI document.
@@ -462,6 +463,8 @@ pub(in crate::http) const CALLS: &[Call] = &[
     cluster::TENANT_QUERIES,
     cluster::ALL_QUERIES,
     cluster::CANCEL_QUERY,
+    usage::OF_TENANT,
+    usage::OF_ALL,
     Call {
         path: "/api/v1/admin/tsdb/delete_series",
         verbs: &[Post, Put],

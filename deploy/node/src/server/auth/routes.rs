@@ -115,6 +115,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/status/tsdb",
             "/api/v1/status/tsdb/blocks",
             "/api/v1/status/walreplay",
+            "/api/v1/usage/metrics",
         ],
     ),
     (
@@ -138,6 +139,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/cluster/queries",
             "/api/v1/cluster/senders",
             "/api/v1/cluster/tenants",
+            "/api/v1/cluster/usage",
             "/api/v1/stores",
             "/api/v1/status/self_metrics",
             "/api/v1/status/flags",
