@@ -129,6 +129,7 @@ pub(crate) fn assemble_sidecar(
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let router = ui::attach(router, Serves::default(), settings.tenancy.default_tenant()?);
     let assembly = Assembly {
+        usage: None,
         front: Front {
             router: tenancy::guard(router, &settings.tenancy, &web, env)?,
             writes: None,
