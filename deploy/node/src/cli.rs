@@ -73,7 +73,7 @@ enum Command {
 enum Tool {
     #[command(flatten)]
     Released(tools::Tool),
-    /// Test rules
+    /// Test or backfill rules
     #[command(subcommand)]
     Rules(tools::rules::RulesTool),
     /// Validate rule files, with the flags of `thanos tools rules-check`
@@ -162,7 +162,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return runtime()?.block_on(sidecar::run(*settings));
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
-        Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Tools(Tool::Rules(tool))) => return start_tool()?.block_on(tool.run()),
         Some(Command::Tools(Tool::RulesCheck(tool))) => return Ok(start_tool()?.block_on(tool.check())),
         Some(Command::Tools(Tool::Backup(tool))) => {
             let runtime = start_tool()?;

@@ -7,6 +7,8 @@ mod listing;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use schedule::next_time;
+
 use crate::{
     alerts::is_watchdog,
     client,
