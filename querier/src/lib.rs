@@ -14,6 +14,7 @@ pub mod raw_only;
 pub mod dedup;
 pub mod fanout;
 pub mod narrowed;
+pub mod access;
 pub mod endpoint;
 pub mod tenants;
 pub mod limits;

@@ -203,7 +203,7 @@ async fn assemble_role(
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let (mut receiver, mut deltas) = (None, Router::new());
     if let Some(membership) = &membership {
-        let taking = build.receiver(membership)?;
+        let taking = build.receiver(&local, membership)?;
         router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
         router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));
         router = router.merge(membership::member::http::routes(membership.clone()));

@@ -195,13 +195,14 @@ impl<'a> Evaluation<'a> {
         let expr = promql::parse::parse(&self.query.text, self.querier.parser).ok()?;
         let reach = Reach::of(&expr, self.step_ms, self.lookback_ms)?;
         let options = settings.engine_options();
-        let semantics = format!(
+        let mut semantics = format!(
             "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {} {:?}",
             self.querier.status.version(),
             self.resolution,
             self.lookback_ms,
             self.api_request.tenants.stored_labels()
         );
+        semantics.extend(self.api_request.tenants.selector().map(ToString::to_string));
         let query = RangeQuery {
             identity: format!("{} {semantics} {}", self.api_request.tenants, self.query.text).into_bytes(),
             start,

@@ -40,8 +40,13 @@ pub(crate) struct Serves {
 pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> Router {
     let session = async move |caller: Option<Extension<Caller>>| {
         let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
-        let (reads, reads_cluster) = (caller.may(Permission::Read), caller.may(Permission::ReadCluster));
-        let (queries, views) = (reads && serves.queries, reads && serves.views);
+        let selector = caller.selector().map(|selector| selector.to_string());
+        let may_unfiltered = |permission| caller.may(permission) && selector.is_none();
+        let (reads, reads_cluster) = (
+            may_unfiltered(Permission::Read),
+            may_unfiltered(Permission::ReadCluster),
+        );
+        let (queries, views) = (caller.may(Permission::Read) && serves.queries, reads && serves.views);
         let pages = [
             ("overview", views),
             ("query", queries),
@@ -49,7 +54,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             ("tenants", views),
             ("cluster", views),
             ("blocks", reads_cluster && serves.bucket),
-            ("rules", queries),
+            ("rules", reads && queries),
         ];
         let tenants = caller.tenants();
         let data = json!({
@@ -59,7 +64,9 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             "defaultTenant": tenants.as_ref().map_or(Some(default_tenant.as_str()), |own| own.first().copied()),
             "tenants": tenants,
             "mayReadCluster": reads_cluster,
-            "mayAdminister": caller.may(Permission::AdminTenant),
+            "mayAdminister": may_unfiltered(Permission::AdminTenant),
+            "roles": caller.roles(),
+            "selector": selector,
         });
         Json(json!({"status": "success", "data": data}))
     };

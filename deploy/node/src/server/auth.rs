@@ -5,6 +5,7 @@
 
 mod routes;
 mod denial;
+mod selector;
 mod grant;
 mod users;
 mod credentials;

@@ -34,15 +34,20 @@ impl Permission {
 
     /// The permission of the route that a request was matched to.
     pub(crate) fn of(request: &Request) -> Option<Self> {
-        let route = request.extensions().get::<MatchedPath>()?.as_str();
+        let route = route_of(request)?;
         // The files of the UI hold no data, and a browser needs them to ask for a token.
         if route == "/" && is_browser(request) {
             return Some(Self::Public);
         }
-        let route = route.strip_prefix("/prometheus").unwrap_or(route);
         let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route));
         row.map(|(permission, _)| *permission)
     }
+}
+
+/// The route that a request was matched to, as [`ROUTES`] names it.
+pub(super) fn route_of(request: &Request) -> Option<&str> {
+    let route = request.extensions().get::<MatchedPath>()?.as_str();
+    Some(route.strip_prefix("/prometheus").unwrap_or(route))
 }
 
 /// Returns whether the request is a browser's `GET` for an HTML page.
