@@ -17,7 +17,8 @@ export const LIMITED = "limited-token-for-tests";
 const FILES = {
   "web.yml": `bearer_tokens:
   - {name: operator, token: ${OPERATOR}, roles: [read, write, admin], tenants: ["*"]}
-  - {name: reader, token: ${READER}, roles: [read], tenants: [acme]}`,
+  - {name: reader, token: ${READER}, roles: [read], tenants: [acme]}
+  - {name: limited, token: ${LIMITED}, roles: [read], tenants: [default-tenant], selector: '{owner="db"}'}`,
   "limits.yml":
     "tenants: {acme: {active_series_max: 5000, samples_per_second_max: 100000}, growing: {active_series_max: 500}}",
   "rules.yml": `groups:

@@ -45,8 +45,13 @@ pub(crate) struct Serves {
 pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> Router {
     let session = async move |caller: Option<Extension<Caller>>| {
         let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
-        let (reads, reads_cluster) = (caller.may(Permission::Read), caller.may(Permission::ReadCluster));
-        let (queries, views) = (reads && serves.queries, reads && serves.views);
+        let selector = caller.selector().map(|selector| selector.to_string());
+        let may_unfiltered = |permission| caller.may(permission) && selector.is_none();
+        let (reads, reads_cluster) = (
+            may_unfiltered(Permission::Read),
+            may_unfiltered(Permission::ReadCluster),
+        );
+        let (queries, views) = (caller.may(Permission::Read) && serves.queries, reads && serves.views);
         let pages = [
             ("overview", views || reads_cluster && !serves.views),
             ("query", queries),
@@ -55,8 +60,8 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             ("usage", queries),
             ("cluster", views),
             ("blocks", reads_cluster && (serves.bucket || serves.views)),
-            ("rules", queries),
-            ("deletions", serves.ring && caller.may(Permission::AdminTenant)),
+            ("rules", reads && queries),
+            ("deletions", serves.ring && may_unfiltered(Permission::AdminTenant)),
         ];
         let tenants = caller.tenants();
         let data = json!({
@@ -70,7 +75,9 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             "defaultTenant": tenants.as_ref().map_or(Some(default_tenant.as_str()), |own| own.first().copied()),
             "tenants": tenants,
             "mayReadCluster": reads_cluster,
-            "mayAdminister": caller.may(Permission::AdminTenant),
+            "mayAdminister": may_unfiltered(Permission::AdminTenant),
+            "roles": caller.roles(),
+            "selector": selector,
         });
         Json(json!({"status": "success", "data": data}))
     };
