@@ -86,7 +86,6 @@ export class Cluster {
   async startRing(...more: string[]) {
     mkdirSync(join(this.dir, "bucket"));
     for (const [name, text] of Object.entries(FILES)) writeFileSync(join(this.dir, name), `${text}\n`);
-    // An evaluation can fail while the ring forms, and the overview would report that for minutes.
     writeFileSync(join(this.dir, "rules.yml"), "groups: []");
     const addresses = [await freeAddress(), await freeAddress(), await freeAddress()];
     for (const [number, address] of addresses.entries()) {
@@ -105,6 +104,10 @@ export class Cluster {
     }
     await Promise.all(this.ring.map((node) => this.ready(node)));
     await expect.poll(async () => (await (await this.call("ring")).text()).match(/ACTIVE.*true\n/g)?.length).toBe(3);
+  }
+
+  /** On a busy machine evaluations can be late, which the overview reports. So tests of health run before this. */
+  async loadRules() {
     writeFileSync(join(this.dir, "rules.yml"), FILES["rules.yml"]);
     for (const node of this.ring.keys()) expect((await this.call("-/reload", "", {}, node)).ok).toBe(true);
   }

@@ -13,6 +13,7 @@ const urls = { ring: "", sidecars: "" };
 test.beforeAll(async () => {
   cluster = new Cluster();
   await cluster.startRing("--rule.enable-api", ...(await cluster.startAlertmanagers()));
+  await cluster.loadRules();
   await cluster.startPrometheus(["a", "b"]);
   urls.ring = `${cluster.ring[0]?.url}`;
   urls.sidecars = `${(await cluster.startQuerier()).url}/monitoring`;

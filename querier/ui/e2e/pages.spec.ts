@@ -133,6 +133,7 @@ test("tenants show usage against limits, and cardinality", async ({ page }) => {
 });
 
 test("rules and alerts render as text; targets work behind a prefix", async ({ page }) => {
+  await cluster.loadRules();
   await open(page, "#/rules");
   await expect(region(page, "Alerts of NodeExporterSeen")).toContainText(MARKUP);
   await audit(page, "alerts");

@@ -109,7 +109,7 @@ export function Tenants({ session }: { session: Session }) {
         {(data) =>
           !data.headStats.numSeries ? (
             <Notice tone="plain">
-              No receiver holds series of this tenant. <a href={link("usage")}>The Usage page</a> also covers sidecars.
+              No receiver has samples of this tenant in memory. <a href={link("usage")}>The Usage page</a> also covers blocks and sidecars.
             </Notice>
           ) : (
             <div class="columns">
