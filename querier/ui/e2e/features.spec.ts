@@ -69,7 +69,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(page.getByRole("alert")).toContainText("is not a time");
     });
 
-    test("auto-refresh moves the range, and panels keep their unsent text", async ({ page }) => {
+    test("auto-refresh moves the range, and panels keep their unsent text", { tag: "@full" }, async ({ page }) => {
       const first = await sent(page, () => open(page, `query?${panels({ expr: "up", tab: "graph", refresh: "1s" })}`));
       expect((await sent(page, async () => {})).end).toBeGreaterThan(Number(first.end));
       await page.getByLabel("Refresh").selectOption("off");
@@ -122,7 +122,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(page.locator(".legend td:nth-child(2)")).toHaveText(cases.map(([, last]) => last));
     });
 
-    test("stacked graphs, exemplars, native histograms and the plan", async ({ page }) => {
+    test("stacked graphs, exemplars, native histograms and the plan", { tag: "@full" }, async ({ page }) => {
       const graph = { tab: "graph", range_input: "1m" };
       const all = panels(
         { ...graph, expr: "disk_used_bytes", display_mode: "stacked" },
@@ -153,7 +153,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await audit(page, `${setup}-query`);
     });
 
-    test("a heatmap has room for long bucket bounds", async ({ page }) => {
+    test("a heatmap has room for long bucket bounds", { tag: "@full" }, async ({ page }) => {
       const expr = 'label_replace(vector(1), "le", "0.00000123", "", "")';
       await open(page, `query?${panels({ expr, tab: "graph", display_mode: "heatmap" })}`);
       const hasInk = (width: number) =>
@@ -253,7 +253,9 @@ test("links name tenants, and /query still serves Influx clients", async ({ page
   expect((await fetch(`${urls.ring}/${path}`, { headers })).status).toBe(401);
 });
 
-test("Alertmanagers show their errors to the tenant, and Grafana can detect the rules API", async ({ page }) => {
+test("Alertmanagers show their errors to the tenant, and Grafana can detect the rules API", { tag: "@full" }, async ({
+  page,
+}) => {
   await visit(page, `${urls.ring}/alerts`);
   await page.getByRole("link", { name: "See the errors" }).click();
   await expect(row(page, `500 Internal Server Error: ${MARKUP}`).first()).toContainText(/^error/);
@@ -268,7 +270,7 @@ test("Alertmanagers show their errors to the tenant, and Grafana can detect the 
   expect(await (await cluster.call("config/v1/rules/test/test")).text()).toContain("no rule groups found");
 });
 
-test("a contained explosion leads to its label and its growth", async ({ page }) => {
+test("a contained explosion leads to its label and its growth", { tag: "@full" }, async ({ page }) => {
   const push = (length: number, line: (id: number) => string) =>
     cluster.push(
       "growing",

@@ -109,7 +109,8 @@ export function Tenants({ session }: { session: Session }) {
         {(data) =>
           !data.headStats.numSeries ? (
             <Notice tone="plain">
-              No receiver has samples of this tenant in memory. <a href={link("usage")}>The Usage page</a> also covers blocks and sidecars.
+              No receiver has samples of this tenant in memory. <a href={link("usage")}>The Usage page</a> also covers
+              blocks and sidecars.
             </Notice>
           ) : (
             <div class="columns">
