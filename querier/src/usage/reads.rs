@@ -19,6 +19,9 @@ use promql::{
 /// The longest key of the record. Matchers that do not fit are left out, so the key selects more.
 const KEY_BYTES_MAX: usize = 8 << 10;
 
+/// A selector that lists more names is recorded under one key.
+const NAMES_MAX: usize = 2000;
+
 /// Who reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
@@ -57,6 +60,7 @@ pub(super) fn for_each_key(matchers: &[Matcher], added: &[String], mut visit: im
         .filter(|matcher| is_on_name(matcher))
         .find_map(Matcher::literals);
     if let Some(names) = listed
+        && names.len() <= NAMES_MAX
         && names
             .iter()
             .all(|name| !is_pattern(name) && name.len() <= KEY_BYTES_MAX)

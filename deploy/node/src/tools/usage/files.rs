@@ -22,7 +22,6 @@ pub(super) fn selectors(rules: &[PathBuf], dashboards: &[PathBuf]) -> anyhow::Re
             for file in files {
                 let shown = file.display();
                 let parsed = config::read(&Disk, &file)
-                    .map_err(anyhow::Error::from)
                     .and_then(|text| parse(&text));
                 let (selectors, warnings) = parsed.with_context(|| shown.to_string())?.selectors();
                 warnings
