@@ -173,9 +173,10 @@ async fn filtered_routes(server: &Server, prefix: &str) -> BTreeSet<&'static str
 
 async fn check_routes(server: &Server, prefix: &str) {
     let filtered = filtered_routes(server, prefix).await;
+    let is_one_tenant = !prefix.contains("%7C");
     let expected = "query query_range query_exemplars labels {name}/values series metadata metric_names label_names \
                     label_values read federate";
-    for name in expected.split(' ').chain(prefix.is_empty().then_some("status/tsdb")) {
+    for name in expected.split(' ').chain(is_one_tenant.then_some("status/tsdb")) {
         assert!(
             filtered.iter().any(|route| route.ends_with(name)),
             "{name} in {filtered:?}"
@@ -241,8 +242,8 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     let passing = node(dir, "passing", &["query-frontend", &downstream(&first)]).await;
 
     check_routes(&first, "").await;
-    check_routes(&first, "/t/default-tenant%7Cother/prometheus").await;
-    check_routes(&checking, "").await;
+    check_routes(&first, "/t/default-tenant%7Cother").await;
+    check_routes(&checking, "/prometheus").await;
 
     let pushed = data(
         &first,
