@@ -21,8 +21,7 @@ pub(super) fn selectors(rules: &[PathBuf], dashboards: &[PathBuf]) -> anyhow::Re
             ensure!(!files.is_empty(), "{}: no file matches", pattern.display());
             for file in files {
                 let shown = file.display();
-                let parsed = config::read(&Disk, &file)
-                    .and_then(|text| parse(&text));
+                let parsed = config::read(&Disk, &file).and_then(|text| parse(&text));
                 let (selectors, warnings) = parsed.with_context(|| shown.to_string())?.selectors();
                 warnings
                     .iter()
