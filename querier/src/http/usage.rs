@@ -72,7 +72,10 @@ pub(super) async fn of_all(State(querier): State<Arc<Querier>>, request: ApiRequ
 async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: bool) -> Result<ApiResponse, ApiError> {
     let mut options = options(&request, is_cluster_wide).await?;
     let mut tenants = vec![request.tenants.clone().showing(None)];
-    if is_cluster_wide {
+    if request.tenants.selector().is_some() {
+        let reason = "advice affects whole metrics, so it needs a credential without a selector";
+        options.withheld.push(reason.to_owned());
+    } else if is_cluster_wide {
         let (replies, failures) = querier.cluster().view(&Tenants).await;
         options.withheld.extend(failures);
         let mut ids = BTreeSet::from_iter(replies.into_iter().flat_map(|(_, ids)| ids));
@@ -90,10 +93,11 @@ async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: boo
 
 async fn subject(querier: &Querier, tenants: &TenantSet) -> Subject {
     let (tenant, mut lists) = (tenants.as_slice()[0].clone(), Vec::new());
-    if let Some(own) = querier.status.rules() {
+    let is_advised = tenants.selector().is_none();
+    if let Some(own) = querier.status.rules().filter(|_| is_advised) {
         lists.push(own.groups(&tenant).await);
     }
-    if let Some(others) = querier.status.inventory() {
+    if let Some(others) = querier.status.inventory().filter(|_| is_advised) {
         lists.push(others.rules(&tenant).await);
     }
     let mut rules = Listed::default();

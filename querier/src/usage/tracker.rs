@@ -1,7 +1,7 @@
 //! The record of one process, and how reads get into it.
 
 use super::{
-    reads::{Reader, Walk, for_each_key},
+    reads::{Reader, Walk, for_each_key, is_on_name},
     record::{LabelSet, Record, Run, Use},
 };
 use crate::tenants::TenantSet;
@@ -143,7 +143,16 @@ impl Observer {
         let mut walk = Walk {
             reader: self.reader,
             now: self.tracker.env.clock.now(),
-            visit: &mut |matchers, used| self.tracker.add(&tenants, matchers, &used),
+            visit: &mut |matchers, mut used| {
+                // The caller could not see an aggregate that lacks the labels of its selector.
+                if let Some(selector) = self.tenants.selector() {
+                    used.labels = used
+                        .labels
+                        .with(selector.matchers().iter().map(|matcher| &matcher.name));
+                    used.forms = used.forms.filter(|_| !selector.matchers().iter().any(is_on_name));
+                }
+                self.tracker.add(&tenants, matchers, &used);
+            },
         };
         walk.expr(
             expr,

@@ -173,9 +173,13 @@ async fn filtered_routes(server: &Server, prefix: &str) -> BTreeSet<&'static str
 
 async fn check_routes(server: &Server, prefix: &str) {
     let filtered = filtered_routes(server, prefix).await;
+    let is_one_tenant = !prefix.contains("%7C");
     let expected = "query query_range query_exemplars labels {name}/values series metadata metric_names label_names \
                     label_values read federate";
-    for name in expected.split(' ').chain(prefix.is_empty().then_some("status/tsdb")) {
+    for name in expected
+        .split(' ')
+        .chain(["status/tsdb", "usage/metrics"].into_iter().filter(|_| is_one_tenant))
+    {
         assert!(
             filtered.iter().any(|route| route.ends_with(name)),
             "{name} in {filtered:?}"
@@ -241,8 +245,8 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     let passing = node(dir, "passing", &["query-frontend", &downstream(&first)]).await;
 
     check_routes(&first, "").await;
-    check_routes(&first, "/t/default-tenant%7Cother/prometheus").await;
-    check_routes(&checking, "").await;
+    check_routes(&first, "/t/default-tenant%7Cother").await;
+    check_routes(&checking, "/prometheus").await;
 
     let pushed = data(
         &first,
@@ -254,6 +258,12 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     assert_eq!(pushed["stats"]["selectors"][0]["plan"], "push-down");
     assert_eq!(value(&first, "a", "absent(shared{team='hidden-b'})").await, "1");
     assert_eq!(data(&first, "us", "/api/v1/labels").await, json!([]));
+    let usage = data(&first, "a", "/api/v1/usage/metrics?by=team&min_observed=0s").await;
+    assert!(
+        usage["total"]["series"] == 2 && usage["teams"][0]["team"] == "a" && usage["teams"][1].is_null(),
+        "{usage}"
+    );
+    assert!(usage["adviceWithheld"].to_string().contains("selector"), "{usage}");
     let session = data(&first, "a", "/api/v1/status/session").await;
     assert_eq!(
         (&session["selector"], &session["mayReadCluster"]),
