@@ -50,10 +50,10 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "TENANT", value_parser = Tenant::new)]
     tenant: Option<Tenant>,
     /// Evaluation interval of groups that state none
-    #[arg(long, env = "NARTHEX_EVAL_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
     eval_interval: Duration,
     /// Query offset of groups that state none
-    #[arg(long, env = "NARTHEX_RULE_QUERY_OFFSET", value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
     rule_query_offset: Duration,
     /// Queries that run at the same time
     #[arg(long, value_name = "COUNT", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=60))]

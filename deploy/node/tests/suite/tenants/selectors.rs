@@ -199,6 +199,7 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
         let fixed = [
             "--web.enable-admin-api",
             "--rule.enable-api",
+            "--store.sync-interval=1s",
             "--enable-feature=search-api",
             "--label=site=eu",
         ];
@@ -267,6 +268,23 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     let (_, text) = send(widened.header("x-narthex-selector", "{team=~\".+\"}")).await;
     assert!(text.contains("visible_") && !text.contains("hidden_"), "{text}");
 
+    // This querier drops matchers on `team`, so its sources return both teams' series.
+    let labelled = node(
+        dir,
+        "labelled",
+        &["query", &join, &web, "--compat.selector-label=team=a"],
+    )
+    .await;
+    let sum = "sum(shared{team='a'})";
+    eventually("both members are read", || async {
+        value(&labelled, "all", sum).await == "101"
+    })
+    .await;
+    assert_eq!(value(&labelled, "a", sum).await, "1");
+    assert_eq!(data(&labelled, "a", "/api/v1/label/team/values").await, json!(["a"]));
+    let exemplars = data(&labelled, "a", "/api/v1/query_exemplars?query=shared").await;
+    assert_eq!(exemplars.as_array().unwrap().len(), 1, "{exemplars}");
+
     // Cached results stay with their selector, also when that of a credential changes.
     let range = format!(
         "/api/v1/query_range?query=sum(shared)&step=60&start={}&end={}",
@@ -303,7 +321,11 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     assert_eq!(status(delete(&checking, "")).await, 403);
     assert!(send(delete(&first, "&dry_run=true")).await.1.contains("\"series\":1,"));
     assert_eq!(status(delete(&first, "")).await, 204);
-    assert_eq!(value(&first, "all", "sum(sum_over_time(shared[3h]))").await, "12000");
+    // The other member applies the deletion to the bucket at its next sync.
+    eventually("only the other team's samples remain", || async {
+        value(&first, "all", "sum(sum_over_time(shared[3h]))").await == "12000"
+    })
+    .await;
 }
 
 #[tokio::test]
