@@ -185,6 +185,12 @@ for (const setup of ["ring", "sidecars"] as const) {
       await button(page, "unread").click();
       await expect(row(page, /^up\d/)).toHaveCount(0);
       await page.getByLabel("Filter by name").fill("forgotten");
+      if (setup === "sidecars") {
+        // A Prometheus can also be queried directly, so nothing is known to be unread.
+        await expect(page.getByText(/reads through node .* are unknown/)).toHaveCount(2);
+        await expect(stat(page, "Unread series")).toContainText("Unknown");
+        return;
+      }
       await expect(row(page, "forgotten")).toContainText("unread");
       await button(page, "advice").click();
       await page.getByLabel("After observing for").selectOption("any time");

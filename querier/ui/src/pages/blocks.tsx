@@ -114,7 +114,7 @@ function Chart(props: {
     for (const { title, top, placed } of rows) {
       context.fillStyle = colors.text ?? "";
       context.textAlign = "left";
-      context.fillText(title, 0, top + TITLE / 2 + 2);
+      context.fillText(title, 0, top + TITLE / 2 + 2, surface.width);
       for (const { block, top } of placed) {
         context.fillStyle = colors[block.id === chosen ? "text" : color(block)] ?? "";
         context.fillRect(x(block.minTime), top, right(block) - x(block.minTime), LANE - 2);

@@ -210,7 +210,11 @@ export function Report() {
           <Stat label="Stored per day" value={bytes(data.total.bytesPerDay)} note="estimated" />
           <Stat
             label="Unread series"
-            value={count(data.unused.series)}
+            value={
+              !data.unused.series && data.metrics.some(({ state }) => state === "unknown")
+                ? "Unknown"
+                : count(data.unused.series)
+            }
             note={`since ${time(data.since).slice(0, 16)} ${zoneName()}`}
           />
         </div>
