@@ -206,7 +206,7 @@ fn query_cpu_with_and_without_tracking() -> Result<()> {
             cpu_time(nodes[0].pid())? - before[0],
             cpu_time(nodes[1].pid())? - before[1],
         );
-        println!("CPU of 2,000 queries: {on:.0?} with tracking, {off:.0?} without");
+        println!("CPU of 2,000 queries: {on:.2?} with tracking, {off:.2?} without");
         ratios.push(on.div_duration_f64(off));
     }
     ratios.sort_by(f64::total_cmp);
