@@ -539,7 +539,6 @@ impl TenantFanout {
             failed: Vec::new(),
             unqueried: 0,
             gaps,
-            trace: self.trace.clone(),
         })
     }
 }

@@ -16,7 +16,6 @@ mod transfer;
 pub(crate) mod backup;
 pub(crate) mod restore;
 pub(crate) mod export;
-pub(crate) mod usage;
 pub(crate) mod maintenance;
 pub(crate) mod owner;
 

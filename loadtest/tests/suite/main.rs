@@ -30,4 +30,3 @@ mod rules_differential;
 mod sidecar;
 mod split;
 mod thanos_lines;
-mod usage;

@@ -22,7 +22,6 @@ mod status;
 pub mod sharding;
 pub mod ruler;
 pub mod api;
-pub mod backfill;
 pub mod unit_test;
 #[cfg(test)]
 mod testing;

@@ -1,12 +1,5 @@
 import { Notice } from "./components";
-import { Prose } from "./text";
-import type { NodeProblem, NodeStatus, Sender } from "./types";
-
-/** After this long a rejection is history, and a sender is silent. */
-export const RECENT_MS = 5 * 60_000;
-
-export const recentRejections = (sender: Sender, now: number) =>
-  sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
+import type { NodeProblem, NodeStatus } from "./types";
 
 /** The problems of all nodes, critical ones first. One that several nodes have is listed once. */
 export function nodeProblems(nodes: NodeStatus[]): NodeProblem[] {
@@ -31,7 +24,7 @@ export function NodeNotices({ nodes }: { nodes: NodeStatus[] }) {
     <>
       {nodeProblems(nodes).map(({ text, fix }) => (
         <Notice key={text} tone="warn">
-          {text} <Prose text={fix} />
+          {text} {fix}
         </Notice>
       ))}
     </>

@@ -2,19 +2,16 @@
 
 import { type ComponentType, render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
+import { adopt, chosenTenant, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
 import { Async, Card, Field, Notice } from "./components";
 import logo from "./logo.svg";
 import { Blocks } from "./pages/blocks";
 import { Cluster } from "./pages/cluster";
-import { Deletions } from "./pages/deletions";
 import { Overview } from "./pages/overview";
 import { Rules } from "./pages/rules";
 import { SendersPage } from "./pages/senders";
 import { Tenants } from "./pages/tenants";
-import { Usage } from "./pages/usage";
-import { link, type Route, setParams, useRoute } from "./route";
-import { isLocal, setLocal } from "./time";
+import { link, setParams, useRoute } from "./route";
 import "./style.css";
 
 type Page = ComponentType<{ session: Session }>;
@@ -34,11 +31,9 @@ const PAGES: Record<string, [title: string, view: Page]> = {
   query: ["Query", LazyQuery],
   senders: ["Senders", SendersPage],
   tenants: ["Tenants", Tenants],
-  usage: ["Usage", Usage],
   cluster: ["Cluster", Cluster],
   blocks: ["Blocks", Blocks],
   rules: ["Rules", Rules],
-  deletions: ["Deletions", Deletions],
 };
 
 const THEME_KEY = "narthex.theme";
@@ -55,11 +50,8 @@ function ThemeButton() {
     setTheme(other);
   };
   return (
-    <button type="button" onClick={toggle} title="Theme" aria-label={`Switch to the ${other} theme`}>
-      <svg class="icon" viewBox="0 0 16 16" aria-hidden="true">
-        <circle cx="8" cy="8" r="7" fill="none" />
-        <path d="M8 1a7 7 0 0 1 0 14z" />
-      </svg>
+    <button type="button" onClick={toggle} aria-label={`Switch to the ${other} theme`}>
+      {other === "dark" ? "Dark" : "Light"}
     </button>
   );
 }
@@ -68,11 +60,6 @@ function signIn(token: string) {
   if (token) sessionStorage.setItem(TOKEN_KEY, token);
   else sessionStorage.removeItem(TOKEN_KEY);
   location.reload();
-}
-
-function signOut() {
-  localStorage.removeItem(HISTORY_KEY);
-  signIn("");
 }
 
 /** The browser asks for the password and remembers it. */
@@ -109,13 +96,12 @@ function SignIn() {
 
 function TenantField({ session }: { session: Session }) {
   const fixed = pathTenant ?? (session.tenants?.length === 1 ? session.tenants[0] : undefined);
-  // A link may name another tenant, which the user must be able to see and change.
-  if (fixed && [fixed, ""].includes(chosenTenant())) return <span class="muted">Tenant {fixed}</span>;
+  if (fixed) return <span class="muted">Tenant {fixed}</span>;
   return (
     <>
       <Field
         label="Tenant"
-        size={12}
+        size={14}
         list="tenants"
         value={chosenTenant()}
         placeholder={session.defaultTenant}
@@ -140,16 +126,7 @@ function App() {
     setSession(loaded.data);
   }, [loaded.data]);
   const pages = session?.pages.filter((page) => page in PAGES) ?? [];
-  // Store gateways, compactors and query frontends open on their main page.
-  const home = (!session?.hasViews && pages.find((page) => page !== "overview")) || pages[0];
-  const name = route.page || home || "";
-  // The menu of narrow screens closes when the route changes.
-  const [menuAt, setMenuAt] = useState<Route>();
-  const [local, showLocal] = useState(isLocal);
-  const toggleZone = () => {
-    setLocal(!local);
-    showLocal(!local);
-  };
+  const name = route.page || pages[0] || "";
   const [title, View] = (pages.includes(name) && PAGES[name]) || ["Narthex"];
   useEffect(() => {
     document.title = View ? `${title} · Narthex` : title;
@@ -163,18 +140,6 @@ function App() {
         <a class="brand" href={link("")} title={session && `Narthex ${session.version}`}>
           <img src={logo} alt="" width={24} height={24} /> Narthex
         </a>
-        <span class="place muted">
-          {View && title}
-          {chosenTenant() && ` · ${chosenTenant()}`}
-        </span>
-        <button
-          type="button"
-          class="menu"
-          aria-expanded={menuAt === route}
-          onClick={() => setMenuAt(menuAt === route ? undefined : route)}
-        >
-          Menu
-        </button>
         <nav aria-label="Pages">
           {pages.map((page) => (
             <a key={page} href={link(page)} aria-current={page === name ? "page" : undefined}>
@@ -184,13 +149,9 @@ function App() {
         </nav>
         <div class="controls">
           {session && pages.includes("query") && <TenantField session={session} />}
-          {session?.selector && <code title="Your credential reads only these series">{session.selector}</code>}
-          <button type="button" onClick={toggleZone} title={`Switch to ${local ? "UTC" : "local time"}`}>
-            {local ? "Local" : "UTC"}
-          </button>
           <ThemeButton />
           {session && sessionStorage.getItem(TOKEN_KEY) && (
-            <button type="button" onClick={signOut}>
+            <button type="button" onClick={() => signIn("")}>
               Sign out
             </button>
           )}

@@ -14,7 +14,6 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "write.",
         "otlp.",
         "pushgateway.",
-        "usage.cost-interval",
         "ring.",
         "cluster.",
         "limits.",
@@ -31,7 +30,6 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "cluster.join",
         "cluster.zone",
         "limits.file",
-        "usage.cost-label",
     ]);
     match name {
         // These flags also affect the StoreAPI, which every role serves.

@@ -6,8 +6,6 @@
 )]
 
 mod access;
-mod backfill;
-mod selectors;
 
 use model::sample::FloatSample;
 use proto::{

@@ -1,9 +1,10 @@
 import { chosenTenant, type Labels, type Session, useApi } from "../api";
 import { Async, Badge, Card, Table, useFilter } from "../components";
 import { agentName, ago, count, duration, rate } from "../format";
-import { RECENT_MS, recentRejections } from "../health";
-import { Prose } from "../text";
 import type { Sender, Senders } from "../types";
+
+/** After this long a rejection is history, and a sender is silent. */
+const RECENT_MS = 5 * 60_000;
 
 const PROTOCOLS: Labels = {
   "1.0": "Remote write 1.0",
@@ -12,6 +13,9 @@ const PROTOCOLS: Labels = {
   text: "Prometheus text",
   influx: "Influx",
 };
+
+export const recentRejections = (sender: Sender, now: number) =>
+  sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
 
 function State({ sender, now }: { sender: Sender; now: number }) {
   const reasons = recentRejections(sender, now).map((rejection) => rejection.reason);
@@ -35,7 +39,7 @@ function Rejections({ sender, now }: { sender: Sender; now: number }) {
           </span>
           <code>{example}</code>
           <span>
-            <strong>Fix:</strong> <Prose text={fix} />
+            <strong>Fix:</strong> {fix}
           </span>
         </li>
       ))}
@@ -57,9 +61,7 @@ export function SendersPage({ session }: { session: Session }) {
             empty={
               senders.length
                 ? "No sender matches the filter."
-                : !session.hasRing
-                  ? "No receiver behind this querier has had a write. For a Prometheus with a sidecar, see its targets on the Rules page."
-                  : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
+                : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
             }
             columns={[
               { title: "State", cell: (sender) => <State sender={sender} now={now} /> },
