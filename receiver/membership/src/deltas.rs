@@ -148,8 +148,8 @@ fn unavailable(reason: String) -> PushError {
 }
 
 impl Members {
-    async fn within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
-        model::env::within(&*self.env.clock, timeout, future).await
+    fn within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+        model::env::within(&*self.env.clock, timeout, future)
     }
 
     /// Reserves memory for handling a peer's request, and returns the reservation. Fails if memory is short or this

@@ -19,12 +19,11 @@ pub(crate) async fn request(
 }
 
 /// Waits up to `timeout` for `response`. On a timeout, returns an error message that states the duration.
-pub(crate) async fn with_timeout<T>(
+pub(crate) fn with_timeout<T>(
     clock: &dyn Clock,
     timeout: Duration,
     response: impl Future<Output = T>,
-) -> Result<T, String> {
-    model::env::within(clock, timeout, response)
-        .await
-        .ok_or_else(|| format!("no response within {timeout:?}"))
+) -> impl Future<Output = Result<T, String>> {
+    let describe = move |response: Option<T>| response.ok_or_else(|| format!("no response within {timeout:?}"));
+    futures::FutureExt::map(model::env::within(clock, timeout, response), describe)
 }
