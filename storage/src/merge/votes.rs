@@ -93,8 +93,12 @@ impl Samples for VotedSamples {
     }
 
     fn for_each_stored_chunk(&self, visit: &mut dyn FnMut(&Chunk)) -> Result<(), SelectError> {
-        self.voted_chunks(crate::chunk::stored_chunks)
-            .map(|chunks| chunks.iter().for_each(visit))
+        let stored = |samples: &dyn Samples| {
+            let mut chunks = Vec::new();
+            samples.for_each_stored_chunk(&mut |chunk| chunks.push(chunk.clone()))?;
+            Ok(chunks)
+        };
+        self.voted_chunks(stored).map(|chunks| chunks.iter().for_each(visit))
     }
 
     fn resolution(&self) -> i64 {
