@@ -19,7 +19,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # Compiles most tests without optimisation. Cargo keeps the workspace's crates of such a build apart from the others.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify checked deny api fix build e2e cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test peers verify checked deny api fix build e2e ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -68,6 +68,10 @@ package: build ## a tarball and a Debian package in target/package, with the web
 e2e: peers build ## only the tests that start the binary
 	$(CARGO) test --release -p loadtest -- --nocapture
 
+ui: export NARTHEX_UI := required
+ui: peers build ## all browser tests of the web UI, also over sidecars and on every role (needs npm and Chromium; minutes)
+	cd querier/ui && npm ci && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
+
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --nocapture --test-threads 1
 
@@ -97,6 +101,9 @@ protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMet
 
 dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache, relative to its first load (two minutes)
 	$(CARGO) run --release -p loadtest --example dashboard
+
+usage: build ## what the advice on unused metrics saves, and what tracking costs (DASHBOARD is the absolute path of Grafana's Node Exporter Full; five minutes)
+	$(CARGO) test --release -p loadtest --test suite usage:: -- --ignored --nocapture --test-threads 1
 
 panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics (ten minutes)
 	$(CARGO) run --release -p loadtest -- compare --dashboards --snappy patched --jitter 33 --churn 0.1

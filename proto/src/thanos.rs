@@ -31,6 +31,9 @@ const TENANT_KEY: &str = "thanos-tenant";
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
 
+/// The value of [`NATIVE_KEY`]. Releases that do not record their own reads send `1`.
+const NATIVE_VALUE: &str = "2";
+
 /// Response metadata key under which a ring member lists the members that it knows.
 pub const ROSTER_KEY: &str = "narthex-roster";
 
@@ -54,3 +57,16 @@ const PLACEHOLDER_LABEL: (&str, &str) = ("__store__", "narthex");
 /// Maximum size of a received message. Thanos's store gateway puts all chunks of a series into one message, which can
 /// be large; Narthex's messages are about a megabyte.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// Whether a call with this path and these headers reads samples for a Narthex release that does not record its reads.
+pub fn is_read_by_older_release(path: &str, headers: &http::HeaderMap) -> bool {
+    let is_first_release = || {
+        headers
+            .get("user-agent")
+            .is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))
+    };
+    matches!(path, "/thanos.Store/Series" | SESSION_PATH)
+        && headers
+            .get(NATIVE_KEY)
+            .map_or_else(is_first_release, |value| value == "1")
+}

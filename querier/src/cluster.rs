@@ -146,6 +146,11 @@ impl Cluster {
         &self.address
     }
 
+    /// A random ID of this process, by which a request to all processes can single it out.
+    pub fn process(&self) -> u64 {
+        self.process
+    }
+
     /// The state of the endpoints and ring members.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.sets.iter().flat_map(|set| set.statuses()).collect()

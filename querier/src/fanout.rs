@@ -539,6 +539,7 @@ impl TenantFanout {
             failed: Vec::new(),
             unqueried: 0,
             gaps,
+            trace: self.trace.clone(),
         })
     }
 }

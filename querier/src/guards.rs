@@ -1,8 +1,10 @@
-//! Guards that give back a request's memory and stop its evaluation when they are dropped.
+//! Ends a request's work: guards that give back its memory and stop its evaluation, and a race against a deadline.
 
+use futures::future::{Either, select};
 use model::select::{Account, SelectError};
 use parking_lot::Mutex;
 use promql::engine::{Cancel, Claim};
+use std::pin::pin;
 
 /// A memory account that reserves its bytes from a query memory pool. The fields are the reservation and the bytes
 /// currently charged.
@@ -36,5 +38,13 @@ pub(crate) struct CancelOnDrop(pub(crate) Cancel);
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.cancel();
+    }
+}
+
+/// Returns the output of `work`, or `None` if `end` completes first.
+pub(crate) async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
+    match select(pin!(work), pin!(end)).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
     }
 }

@@ -14,12 +14,14 @@ pub mod raw_only;
 pub mod dedup;
 pub mod fanout;
 pub mod narrowed;
+pub mod access;
 pub mod endpoint;
 pub mod tenants;
 pub mod limits;
 
 pub mod cluster;
 mod activity;
+pub mod usage;
 pub mod frontend;
 pub mod service;
 pub mod http;

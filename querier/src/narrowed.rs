@@ -167,6 +167,15 @@ impl Select for Narrowed {
             let Some(matchers) = self.rewrite(request.matchers.clone())?.filter(|_| !self.hides_tenant()) else {
                 return Ok(None);
             };
+            // A dropped matcher may be part of an access selector, which can then be checked only on whole series.
+            if let Change::Selector(labels) = &self.change
+                && request
+                    .matchers
+                    .iter()
+                    .any(|matcher| labels.get(&matcher.name).is_some())
+            {
+                return Ok(None);
+            }
             let request = SelectRequest {
                 matchers,
                 ..request.clone()

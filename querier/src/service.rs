@@ -4,6 +4,8 @@ pub mod gate;
 pub(crate) mod evaluate;
 mod finest;
 
+pub(crate) use crate::guards::unless;
+
 use crate::{
     activity::Activity,
     cluster::Cluster,
@@ -14,12 +16,10 @@ use crate::{
     settings::QuerierSettings,
     status::StatusProvider,
     tenants::TenantSet,
+    usage::{Tracker, UsageSettings},
 };
 use evaluate::Evaluator;
-use futures::{
-    executor::block_on,
-    future::{Either, select},
-};
+use futures::executor::block_on;
 use gate::{Bounds, Full, Gate, Permit};
 use model::{
     env::Env,
@@ -37,7 +37,6 @@ use promql::{
 };
 use std::{
     future::Future,
-    pin::pin,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -63,6 +62,7 @@ pub struct Querier {
     pub(crate) activity: Arc<Activity>,
     cluster: OnceLock<Arc<Cluster>>,
     limits: OnceLock<ReadLimits>,
+    usage: OnceLock<Arc<Tracker>>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
     pub(crate) auto_downsampling: AtomicBool,
     pub(crate) has_thanos_source: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -145,6 +145,7 @@ impl Querier {
             versions_retry_at: Mutex::default(),
             cluster: OnceLock::new(),
             limits: OnceLock::new(),
+            usage: OnceLock::new(),
             env,
             settings,
             status,
@@ -184,6 +185,19 @@ impl Querier {
     /// Sets the memory quota and the tenants' limits. Call it once, before [`crate::http::routes`].
     pub fn set_limits(&self, limits: ReadLimits) {
         self.limits.get_or_init(|| limits);
+    }
+
+    /// Sets where reads are recorded. Call it once, before serving.
+    pub fn set_usage(&self, tracker: Arc<Tracker>) {
+        self.usage.get_or_init(|| tracker);
+    }
+
+    pub(crate) fn usage(&self) -> &Arc<Tracker> {
+        self.usage.get_or_init(|| {
+            let tracker = Tracker::open(self.env.clone(), UsageSettings::default());
+            tracker.serve(self.cluster());
+            tracker
+        })
     }
 
     pub(crate) fn limits(&self) -> &ReadLimits {
@@ -290,14 +304,6 @@ impl Querier {
     /// Returns the output of `work`, or `None` if it takes longer than `duration`.
     pub(crate) async fn within<T>(&self, duration: Duration, work: impl Future<Output = T> + Send) -> Option<T> {
         unless(work, self.env.clock.sleep(duration)).await
-    }
-}
-
-/// Returns the output of `work`, or `None` if `end` completes first.
-pub(crate) async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
-    match select(pin!(work), pin!(end)).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
     }
 }
 

@@ -54,6 +54,11 @@ pub trait StatusProvider: Send + Sync {
         None
     }
 
+    /// Returns whether this process serves the API that changes rules.
+    fn has_rules_api(&self) -> bool {
+        false
+    }
+
     /// Reports the rules and scrape targets of the processes that this one queries.
     fn inventory(&self) -> Option<Arc<dyn proto::thanos::inventory::RulesAndTargets>> {
         None

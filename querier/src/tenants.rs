@@ -1,7 +1,8 @@
 //! Reads over several tenants at once. A label tells their series apart.
 
-use crate::{fanout::Fanout, narrowed::Narrowed};
+use crate::{access::restrict, fanout::Fanout, narrowed::Narrowed};
 use model::{
+    access::Selector,
     label::Labels,
     select::{Resolution, Select, SelectTenants},
     tenant::{Tenant, TenantError},
@@ -15,9 +16,10 @@ pub const TENANT_ID: &str = "__tenant_id__";
 /// The maximum number of tenants in one request.
 const TENANTS_MAX: usize = 100;
 
-/// The tenants of a read request: at least one, sorted and distinct.
+/// The tenants of a read request: at least one, sorted and distinct. It also carries the caller's selector, so that
+/// every source made from it is restricted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TenantSet(Arc<[Tenant]>, Option<StoredLabels>);
+pub struct TenantSet(Arc<[Tenant]>, Option<StoredLabels>, Option<Selector>);
 
 /// A request extension that makes series keep their stored labels, including the tenant label, as in Thanos.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,7 +65,7 @@ impl TenantSet {
         }
         tenants.sort();
         tenants.dedup();
-        Ok(Self(tenants.into(), None))
+        Ok(Self(tenants.into(), None, None))
     }
 
     /// The tenants.
@@ -74,18 +76,31 @@ impl TenantSet {
     /// Returns a source over the series of these tenants. If there are several and stored labels are not kept, each
     /// series gets the label [`TENANT_ID`].
     pub(crate) fn select(&self, source: &dyn SelectTenants, resolution: Resolution) -> Arc<dyn Select> {
-        match (&*self.0, &self.1) {
+        let source = match (&*self.0, &self.1) {
             (_, Some(StoredLabels::AllTenants)) => source.tenant_at(&Tenant::all(), resolution),
             (tenants, Some(StoredLabels::Named(unlabelled))) => {
                 Arc::new(Narrowed::within(source, (tenants, unlabelled.as_ref()), resolution))
             }
             ([tenant], None) => source.tenant_at(tenant, resolution),
             (tenants, None) => labelled(source, tenants, TENANT_ID, resolution),
+        };
+        match &self.2 {
+            Some(selector) => restrict(source, selector),
+            None => source,
         }
     }
 
+    pub(crate) fn restricted(self, selector: Option<Selector>) -> Self {
+        Self(self.0, self.1, selector)
+    }
+
+    /// The selector that limits the caller to some of the tenants' series.
+    pub(crate) fn selector(&self) -> Option<&Selector> {
+        self.2.as_ref()
+    }
+
     pub(crate) fn showing(self, stored: Option<StoredLabels>) -> Self {
-        Self(self.0, stored)
+        Self(self.0, stored, self.2)
     }
 
     pub(crate) fn stored_labels(&self) -> Option<&StoredLabels> {
@@ -112,7 +127,7 @@ impl TenantSet {
 
 impl From<Tenant> for TenantSet {
     fn from(tenant: Tenant) -> Self {
-        Self([tenant].into(), None)
+        Self([tenant].into(), None, None)
     }
 }
 

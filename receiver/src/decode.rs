@@ -16,6 +16,7 @@ pub(crate) use work::Work;
 use crate::{
     rejections::Rejections,
     series::{
+        access::WriteFilter,
         cache::{CacheReader, Found, Key, KeyHasher},
         rewrite::{RewriteRules, Rewritten},
         validate::{Refusal, show},
@@ -100,6 +101,8 @@ pub(crate) struct Request<'a> {
     pub(crate) rules: Option<&'a RewriteRules>,
     /// Whether the tenant was set by credentials and so cannot be overridden.
     pub(crate) bound: bool,
+    /// The filter of the credential's selector, if it has one. `hasher` is then the filter's.
+    pub(crate) filter: Option<&'a WriteFilter>,
 }
 
 impl<'a> Request<'a> {
@@ -139,7 +142,10 @@ impl<'a> Request<'a> {
             Some(rules) => rules.rewrite(labels, tenant, self.bound),
             None => Rewritten::Kept(labels),
         };
-        Ok((rewritten, metadata))
+        match self.filter {
+            Some(filter) => Ok((filter.check(rewritten), metadata)),
+            None => Ok((rewritten, metadata)),
+        }
     }
 
     /// Returns the size of a series' labels, even if they are invalid.

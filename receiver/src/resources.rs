@@ -53,6 +53,9 @@ impl State {
     }
 }
 
+pub(crate) const MERGED_WARNING: &str = "distinct resources write the same series, so their values are mixed; set \
+    service.instance.id, or use --otlp.host-name-as-instance or --otlp.promote-resource-attributes";
+
 impl Resources {
     /// Records that the OTLP resource `resource` has begun to write the series with id `series`.
     pub(crate) fn note(
@@ -108,11 +111,7 @@ impl Resources {
             };
             state.insert((tenant.clone(), overlap.other), reverse);
         }
-        let warning = format!(
-            "distinct resources write the same series, so their values are mixed; set service.instance.id, or use \
-             --otlp.host-name-as-instance or --otlp.promote-resource-attributes; example: {}",
-            shared?
-        );
+        let warning = format!("{MERGED_WARNING}; example: {}", shared?);
         if now.abs_diff(state.logged_at) >= LOG_INTERVAL_MS as u64 {
             state.logged_at = now;
             tracing::warn!(%tenant, warning, "OTLP resources share series");

@@ -4,3 +4,4 @@ pub(crate) mod validate;
 pub mod relabel;
 pub mod rewrite;
 pub(crate) mod cache;
+pub(crate) mod access;

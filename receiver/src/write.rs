@@ -25,6 +25,7 @@ use crate::{
     resources::{MERGED_RESOURCES, Resources},
     senders::{Failure, Observation, REFUSED, Senders, UNAVAILABLE},
     series::{
+        access::WriteFilters,
         cache::{SeriesCache, TenantCache},
         rewrite::RewriteRules,
     },
@@ -35,7 +36,9 @@ use bytes::Bytes;
 use formats::otlp::Options;
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
+use model::access::Selector;
 use model::env::Env;
+use model::label::Labels;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
@@ -76,6 +79,7 @@ pub struct Receiver {
     push: Arc<dyn Push>,
     limits: Arc<TenantLimits>,
     rules: RwLock<Option<Arc<RewriteRules>>>,
+    filters: WriteFilters,
     otlp: RwLock<Arc<Options>>,
     created: RwLock<formats::text::prometheus::Created>,
     totals: Arc<Totals>,
@@ -166,6 +170,7 @@ impl Receiver {
             totals: Arc::new(Totals::new(env.clone(), push.clone())),
             push,
             limits,
+            filters: WriteFilters::default(),
             rules: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
@@ -193,6 +198,7 @@ impl Receiver {
             totals: Arc::new(Totals::new(self.env.clone(), push.clone())),
             push,
             limits: Arc::default(),
+            filters: WriteFilters::default(),
             rules: RwLock::default(),
             otlp: RwLock::default(),
             created: RwLock::default(),
@@ -230,6 +236,12 @@ impl Receiver {
         self.series_cache.forget();
     }
 
+    /// Sets how to find the visible external labels of a tenant, which the selectors of credentials also match. Only the
+    /// first call has an effect.
+    pub fn set_visible_labels(&self, of: impl Fn(&Tenant) -> Labels + Send + Sync + 'static) {
+        self.filters.visible.get_or_init(|| Box::new(of));
+    }
+
     /// Sets the options for translating subsequent OTLP requests, and clears the series cache.
     pub fn translate_otlp_by(&self, options: Options) {
         *self.otlp.write() = Arc::new(options);
@@ -260,12 +272,13 @@ impl Receiver {
     /// Handles one write request of any protocol: resolves its tenant, applies limits and relabelling, and responds
     /// once the samples are durable.
     pub async fn ingest(&self, protocol: Protocol<'_>, request: &WriteRequest) -> Ingested {
-        self.ingest_from(None, protocol, request).await
+        self.ingest_from(None, None, protocol, request).await
     }
 
     pub(crate) async fn ingest_from(
         &self,
         peer: Option<IpAddr>,
+        selector: Option<&Selector>,
         protocol: Protocol<'_>,
         request: &WriteRequest,
     ) -> Ingested {
@@ -277,7 +290,7 @@ impl Receiver {
                 let (name, bytes) = (protocol.name(*version), request.body.len() as i64);
                 let span =
                     trace_span!(target: "spans", "write", protocol = name, bytes, tenant = Empty, samples = Empty);
-                let processed = self.process(protocol, *version, request, &mut tally, &span);
+                let processed = self.process(protocol, *version, request, selector, &mut tally, &span);
                 let result = AssertUnwindSafe(processed.instrument(span.clone()))
                     .catch_unwind()
                     .await;
@@ -351,6 +364,7 @@ impl Receiver {
         protocol: Protocol<'_>,
         version: Version,
         request: &WriteRequest,
+        selector: Option<&Selector>,
         tally: &mut Tally,
         span: &Span,
     ) -> Result<(), Stop> {
@@ -375,11 +389,15 @@ impl Receiver {
         };
         let body = self.decompress(encoding, &request.body, decompressor, &mut reservation);
         let body = body.map_err(|stop| explain(stop, &request.body))?;
+        let filter = selector.map(|selector| self.filters.get(selector, &tenant, &*self.env.rng));
+        let hasher = filter
+            .as_ref()
+            .map_or(self.series_cache.hasher(), |filter| &filter.hasher);
         symbols.clear();
         if version == Version::V2 {
             let series_cache = &self.series_cache;
             let is_repeated = |table| series_cache.is_repeated_table(table);
-            symbols.read(body, series_cache.hasher(), self.settings.symbols_max, is_repeated)?;
+            symbols.read(body, hasher, self.settings.symbols_max, is_repeated)?;
             self.reserve(&mut reservation, body.len() + symbols.bytes())?;
         }
         // Get the cache before the rules. A rule change sets the rules and then clears the cache, so a request that
@@ -411,13 +429,14 @@ impl Receiver {
             document,
             body,
             symbols,
-            hasher: self.series_cache.hasher(),
+            hasher,
             limits: &allowance.labels,
             samples_max: allowance.samples_max,
             series_max: allowance.series_max,
             type_and_unit_labels: self.settings.type_and_unit_labels,
             rules: rules.as_deref(),
-            bound: request.bound,
+            bound: request.bound || filter.is_some(),
+            filter: filter.as_deref(),
         };
         slice.batch.tenant = tenant.clone();
         let stored = self
@@ -429,7 +448,10 @@ impl Receiver {
         if matches!(stored, Err(Stop::Unavailable(..))) || tally.rejections.has(Reason::SeriesLimit) {
             self.throttle.note_refusal(&tenant, received);
         }
-        tally.rejections.explain(&*self.push);
+        // The explanation names the tenant's fastest-growing metric, which may be outside the selector.
+        if filter.is_none() {
+            tally.rejections.explain(&*self.push);
+        }
         self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
         (tally.tenant, tally.received) = (Some(tenant), received);
         stored.map_err(|stop| explain(stop, body))?;

@@ -10,6 +10,7 @@ mod local;
 mod receive;
 mod query;
 mod views;
+mod usage;
 mod store;
 mod compact;
 mod frontend;
@@ -34,6 +35,7 @@ use crate::{
         metrics::{self, Component, MetricsHandle, grpc::GrpcMetrics},
         traces::trace_requests,
         ui::{self, Serves},
+        views::alertmanagers,
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
     settings::{ServerSettings, Settings, bucket::Bucket},
@@ -49,6 +51,7 @@ use proto::{
     grpc::{Routes, security::Security, thanos_write::WriteableStore},
     thanos::StoreService,
 };
+use querier::{cluster::Cluster, usage::Tracker};
 use receiver::Receiver;
 use std::{net::SocketAddr, sync::Arc};
 use store::services_of;
@@ -70,6 +73,7 @@ pub struct Assembly {
     ready: watch::Receiver<bool>,
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
+    usage: Option<(Arc<Tracker>, Arc<Cluster>)>,
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
     /// The handlers, TLS and credentials of the separate write listener (`--remote-write.address`), if there is one.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
@@ -95,6 +99,9 @@ impl Assembly {
     /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
     /// nothing is uploaded; killing the process instead loses no acknowledged sample.
     pub async fn shutdown(&self) {
+        if let Some((tracker, cluster)) = &self.usage {
+            tracker.close(cluster).await;
+        }
         if let Some(membership) = &self.membership {
             membership.shutdown().await;
         }
@@ -198,12 +205,13 @@ async fn assemble_role(
     let is_ready = background::readiness(local.ingester.clone(), membership.clone(), parts);
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
     build.serve_views(&local, &reading);
+    build.start_usage(&local, &reading, membership.as_ref(), ready.clone());
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let (mut receiver, mut deltas) = (None, Router::new());
     if let Some(membership) = &membership {
-        let taking = build.receiver(membership)?;
+        let taking = build.receiver(&local, membership)?;
         router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
         router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));
         router = router.merge(membership::member::http::routes(membership.clone()));
@@ -219,6 +227,7 @@ async fn assemble_role(
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())
                 .await?;
+            alertmanagers::serve(&reading.cluster, &started);
             router = router.merge(::rules::api::routes(ruler.insert(started).clone()));
         }
     }
@@ -230,6 +239,8 @@ async fn assemble_role(
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
     let views = reading.cluster.clone().routes(role == Role::Query);
     let services = assembly.services.into_axum_router().merge(views).merge(deltas);
+    let services = usage::notice_older_readers(services, reading.usage.clone());
+    assembly.usage = Some((reading.usage, reading.cluster));
     assembly.services = match membership {
         Some(membership) => membership.identify(services).into(),
         None => services.into(),
@@ -308,6 +319,8 @@ impl Build<'_> {
             views: self.role.queries(),
             ring: membership.is_some(),
             bucket: local.bucket.is_some(),
+            deletions: local.admin.get().is_some(),
+            only_rules: self.role == Role::Rule,
         };
         let router = match has_data_api {
             true => ui::attach(router, serves, self.default_tenant),
@@ -341,6 +354,7 @@ impl Build<'_> {
             ready,
             ingester: local.ingester,
             membership,
+            usage: None,
             ruler: None,
             write_front,
             write_handler,

@@ -73,7 +73,7 @@ enum Command {
 enum Tool {
     #[command(flatten)]
     Released(tools::Tool),
-    /// Test rules
+    /// Test or backfill rules
     #[command(subcommand)]
     Rules(tools::rules::RulesTool),
     /// Validate rule files, with the flags of `thanos tools rules-check`
@@ -84,6 +84,8 @@ enum Tool {
     Restore(Box<tools::restore::Restore>),
     /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
     Export(Box<tools::export::Export>),
+    /// Rank what unused metrics and labels cost, and print the configuration that saves it; changes nothing
+    Usage(Box<tools::usage::Usage>),
     #[command(flatten)]
     Manual(tools::manual::Manual),
 }
@@ -162,7 +164,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             return runtime()?.block_on(sidecar::run(*settings));
         }
         Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
-        Some(Command::Tools(Tool::Rules(tool))) => return Ok(start_tool()?.block_on(tool.run())),
+        Some(Command::Tools(Tool::Rules(tool))) => return start_tool()?.block_on(tool.run()),
         Some(Command::Tools(Tool::RulesCheck(tool))) => return Ok(start_tool()?.block_on(tool.check())),
         Some(Command::Tools(Tool::Backup(tool))) => {
             let runtime = start_tool()?;
@@ -176,6 +178,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
             let runtime = start_tool()?;
             return runtime.block_on(tool.run(&env::real(runtime.handle().clone()), &arguments.given));
         }
+        Some(Command::Tools(Tool::Usage(tool))) => return start_tool()?.block_on(tool.run()),
         Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),

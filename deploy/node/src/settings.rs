@@ -9,6 +9,7 @@ pub(crate) mod compact;
 mod otlp;
 mod pushgateway;
 mod traces;
+mod usage;
 pub(crate) mod frontend;
 mod unused;
 pub(crate) mod rules;
@@ -43,8 +44,8 @@ pub(crate) use values::verbatim_label;
 
 use clap::Args;
 use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
-pub(crate) use values::{duration, label, time_bound};
-use values::{one_of, origin, positive, positive_duration};
+pub(crate) use values::{duration, label, positive_duration, time_bound};
+use values::{one_of, origin, positive};
 
 /// The values of [`Settings::enable_feature`]. They include features that Prometheus has enabled permanently but still
 /// accepts, so that its command lines work unchanged.

@@ -16,6 +16,7 @@ mod transfer;
 pub(crate) mod backup;
 pub(crate) mod restore;
 pub(crate) mod export;
+pub(crate) mod usage;
 pub(crate) mod maintenance;
 pub(crate) mod owner;
 

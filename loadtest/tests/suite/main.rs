@@ -30,3 +30,4 @@ mod rules_differential;
 mod sidecar;
 mod split;
 mod thanos_lines;
+mod usage;

@@ -42,6 +42,7 @@ fn the_metric_reference_is_current() -> anyhow::Result<()> {
     )?;
     let remote = file("remote.yml", format!("remote_write: [{{url: 'http://{dead}/'}}]"))?;
     let mut member = Launch::narthex(first.path())?
+        .with("--usage.cost-label=team")
         .with(&format!("--limits.file={limits}"))
         .with(&format!("--endpoint={dead}"));
     member.arguments.insert(0, "receive".to_owned());

@@ -21,6 +21,7 @@ pub mod histogram;
 pub mod sample;
 pub mod metadata;
 pub mod matcher;
+pub mod access;
 pub mod glob;
 pub mod relabel;
 pub mod external;

@@ -9,7 +9,8 @@ mod session;
 pub use session::SessionStream;
 
 use super::{
-    MESSAGE_BYTES_MAX, NATIVE_KEY, PLACEHOLDER_LABEL, ROSTER_KEY, SERVER_KEY, TENANT_KEY, aggregate, convert,
+    MESSAGE_BYTES_MAX, NATIVE_KEY, NATIVE_VALUE, PLACEHOLDER_LABEL, ROSTER_KEY, SERVER_KEY, TENANT_KEY, aggregate,
+    convert,
     message::{self as wire, SeriesResult},
     metered::metered,
     series::{self, WireSeries},
@@ -615,7 +616,7 @@ fn tenant_request<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectEr
     crate::grpc::trace_context::inject(request.metadata_mut());
     request
         .metadata_mut()
-        .insert(NATIVE_KEY, MetadataValue::from_static("1"));
+        .insert(NATIVE_KEY, MetadataValue::from_static(NATIVE_VALUE));
     Ok(request)
 }
 

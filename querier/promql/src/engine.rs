@@ -92,7 +92,11 @@ impl Engine {
 
     /// Parses, checks and plans a query.
     pub fn prepare(&self, query: &Query) -> Result<Prepared, QueryError> {
-        let expr = self.parse(&query.text)?;
+        self.prepare_parsed(query, self.parse(&query.text)?)
+    }
+
+    /// Like [`Self::prepare`], with the tree that [`Self::parse`] has returned for the query's text.
+    pub fn prepare_parsed(&self, query: &Query, expr: Expr) -> Result<Prepared, QueryError> {
         let (grid, step_ms, end) = match query.times {
             Times::Instant(at) => (Grid::instant(at), 0, at),
             Times::Range { step_ms, .. } if step_ms <= 0 => {

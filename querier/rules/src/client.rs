@@ -39,6 +39,26 @@ pub struct HttpConfig {
     tls_config: TlsConfig,
 }
 
+impl HttpConfig {
+    /// Returns settings with the user and password of `url`.
+    fn of_url(url: &Url) -> Self {
+        let decode = |text: &str| {
+            percent_encoding::percent_decode_str(text)
+                .decode_utf8_lossy()
+                .into_owned()
+        };
+        let basic_auth = BasicAuth {
+            username: decode(url.username()),
+            password: decode(url.password().unwrap_or_default()).into(),
+            ..BasicAuth::default()
+        };
+        Self {
+            basic_auth,
+            ..Self::default()
+        }
+    }
+}
+
 pub(crate) const HTTP_KEYS: [&str; 12] = [
     "basic_auth",
     "authorization",
@@ -146,6 +166,23 @@ impl Client {
         };
         client.authenticate(client.http.post("http://localhost")).map(drop)?;
         Ok(client)
+    }
+
+    /// Wraps `http` in a client that sends the user and password of `url`. Also returns the URL without them.
+    pub(crate) fn for_url(http: reqwest::Client, url: &str, env: &Env) -> anyhow::Result<(String, Arc<Self>)> {
+        let url = Url::parse(url).context("invalid URL")?;
+        ensure!(
+            url.query().or(url.fragment()).is_none(),
+            "the URL must have no query or fragment"
+        );
+        let client = Self {
+            http,
+            config: HttpConfig::of_url(&url),
+            tenant_headers: TENANT_HEADERS.map(HeaderName::from_static).into(),
+            env: env.clone(),
+        };
+        let base = url.origin().ascii_serialization() + url.path().trim_end_matches('/');
+        Ok((base, Arc::new(client)))
     }
 
     pub(crate) fn add_tenant_headers(&mut self, names: &[String]) -> anyhow::Result<()> {
@@ -355,21 +392,8 @@ impl EndpointsBuilder {
             url.port_or_known_default()
         };
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        let decode = |text: &str| {
-            percent_encoding::percent_decode_str(text)
-                .decode_utf8_lossy()
-                .into_owned()
-        };
-        let basic_auth = BasicAuth {
-            username: decode(url.username()),
-            password: decode(url.password().unwrap_or_default()).into(),
-            ..BasicAuth::default()
-        };
         self.build(EndpointsConfig {
-            http_config: HttpConfig {
-                basic_auth,
-                ..HttpConfig::default()
-            },
+            http_config: HttpConfig::of_url(&url),
             static_configs: vec![format!("{lookup}{}{port}", url.host_str().unwrap_or_default())],
             scheme: url.scheme().to_owned(),
             path_prefix: url.path().to_owned(),

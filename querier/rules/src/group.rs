@@ -280,6 +280,12 @@ impl Group {
         counts
     }
 
+    /// Returns the output of one of the group's recording rules at `at`, without storing it or changing any state.
+    pub(crate) async fn record(&self, rule: &RuleSpec, at: Timestamp) -> Result<Vec<VectorSample>, Failure> {
+        let mut memory = memory::RuleMemory::new(self.inputs.lease());
+        Ok(rule::record(&self.inputs, rule, at, &mut memory).await?.0)
+    }
+
     /// Returns a future that periodically resends the firing alerts, except watchdogs, until it is dropped. This stops
     /// Alertmanager from expiring them during a slow evaluation.
     pub(crate) fn keep_alerts_alive(&self) -> impl Future<Output = ()> + Send + use<> {

@@ -22,6 +22,7 @@ mod status;
 pub mod sharding;
 pub mod ruler;
 pub mod api;
+pub mod backfill;
 pub mod unit_test;
 #[cfg(test)]
 mod testing;

@@ -83,11 +83,27 @@ struct Metrics {
     discovered: Gauge,
 }
 
+/// How one tenant's alerts reach one Alertmanager.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Delivery {
+    /// The URL that alerts are sent to.
+    pub url: String,
+    /// The number of alerts that wait to be sent.
+    pub queued: usize,
+    /// When the last request ended; `None` if there was none.
+    pub last_attempt: Option<Timestamp>,
+    /// Why the last request failed; `None` if it succeeded.
+    pub error: Option<String>,
+}
+
 struct Target {
     url: String,
     client: Arc<Client>,
     /// The queue of each tenant. Each has a sender task, which removes the queue once it is empty.
     queues: Mutex<HashMap<Tenant, Queue>>,
+    /// The outcome of each tenant's last request. An error can quote alerts, so tenants must not share it.
+    attempts: Mutex<HashMap<Tenant, (Timestamp, Option<String>)>>,
     slots: Gate,
     /// Whether the last request to this Alertmanager failed and will be retried.
     is_failing: AtomicBool,
@@ -260,6 +276,7 @@ impl Notifier {
                     url,
                     client,
                     queues: Mutex::default(),
+                    attempts: Mutex::default(),
                     slots: Gate::new("alert", REQUESTS, |_, _| {}),
                     is_failing: AtomicBool::new(false),
                     stop: stop.child_token(),
@@ -290,6 +307,19 @@ impl Notifier {
     /// The URLs that alerts are sent to.
     pub fn urls(&self) -> Vec<String> {
         self.targets.lock().keys().cloned().collect()
+    }
+
+    pub(crate) fn deliveries(&self, tenant: &Tenant) -> Vec<Delivery> {
+        let delivery = |target: &Arc<Target>| {
+            let (last_attempt, error) = target.attempts.lock().get(tenant).cloned().unzip();
+            Delivery {
+                url: target.url.clone(),
+                queued: target.queues.lock().get(tenant).map_or(0, |queue| queue.order.len()),
+                last_attempt,
+                error: error.flatten(),
+            }
+        };
+        self.targets.lock().values().map(delivery).collect()
     }
 
     /// Queues alerts for every Alertmanager.
@@ -355,9 +385,7 @@ impl Notifier {
                     None => return drop(queues.remove(&tenant)),
                 }
             };
-            let is_finished = self
-                .post(&target.url, &target.client, &tenant, &batch, failures == 0)
-                .await;
+            let is_finished = self.post(&target, &tenant, &batch, failures == 0).await;
             drop(slot);
             target.is_failing.store(!is_finished, Relaxed);
             if !is_finished && self.targets.lock().values().all(|other| other.is_failing.load(Relaxed)) {
@@ -375,19 +403,18 @@ impl Notifier {
 
     /// Sends a batch of alerts to one Alertmanager. Returns `true` if the batch needs no retry, because it was accepted
     /// or rejected as invalid.
-    async fn post(
-        &self,
-        url: &str,
-        client: &Client,
-        tenant: &Tenant,
-        batch: &[(Labels, Arc<Value>)],
-        log: bool,
-    ) -> bool {
+    async fn post(&self, target: &Target, tenant: &Tenant, batch: &[(Labels, Arc<Value>)], log: bool) -> bool {
+        let (url, client) = (&*target.url, &target.client);
+        let record = |error| {
+            let attempt = (self.env.clock.now(), error);
+            target.attempts.lock().insert(tenant.clone(), attempt);
+        };
         let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &**alert).collect();
         let named = Some(tenant).filter(|tenant| **tenant != self.settings.default_tenant);
         let (is_invalid, error) = match client.post(url, named, |request| request.json(&alerts)).await {
             Ok(response) if response.status().is_success() => {
                 self.metrics.sent.inc_by(batch.len() as u64);
+                record(None);
                 return true;
             }
             Ok(response) => (
@@ -403,6 +430,7 @@ impl Notifier {
         if log {
             tracing::error!(url, %tenant, ?error, retrying = !is_invalid, "cannot send alerts");
         }
+        record(Some(error));
         is_invalid
     }
 }

@@ -119,15 +119,7 @@ impl RemoteQuery {
         env: &Env,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let servers = RwLock::new(client::discover(&mut endpoints, PATH).await);
-        let source = Arc::new(Self {
-            servers,
-            preferred: AtomicUsize::new(env.rng.next_u64() as u16 as usize),
-            sends_extensions: AtomicBool::new(true),
-            partial_results: Counter::default(),
-            default_tenant,
-            quota: Quota::new(env.memory(), Consumer::Reads, 0),
-        });
+        let source = Self::new(client::discover(&mut endpoints, PATH).await, default_tenant, env);
         let (this, clock) = (source.clone(), env.clock.clone());
         client::spawn(env, "query-discovery", stop, async move {
             loop {
@@ -137,6 +129,27 @@ impl RemoteQuery {
             }
         });
         source
+    }
+
+    /// Creates a source for the server at a base URL. Requests name the default tenant only if `names_default` is set.
+    pub(crate) fn of_one((base, client): (String, Arc<Client>), names_default: bool, env: &Env) -> Arc<Self> {
+        let unnamed = if names_default {
+            Tenant::all()
+        } else {
+            Tenant::default()
+        };
+        Self::new(vec![(base + PATH, client)], unnamed, env)
+    }
+
+    fn new(servers: Vec<(String, Arc<Client>)>, default_tenant: Tenant, env: &Env) -> Arc<Self> {
+        Arc::new(Self {
+            servers: RwLock::new(servers),
+            preferred: AtomicUsize::new(env.rng.next_u64() as u16 as usize),
+            sends_extensions: AtomicBool::new(true),
+            partial_results: Counter::default(),
+            default_tenant,
+            quota: Quota::new(env.memory(), Consumer::Reads, 0),
+        })
     }
 
     async fn query_one(
@@ -156,7 +169,12 @@ impl RemoteQuery {
         let lease = self.quota.lease(tenant);
         let tenant = client.tenant_to_name(tenant, &self.default_tenant, url, &Default::default());
         let unavailable = |error: String| Attempt::Unavailable(format!("{url}: {error}"));
-        let response = match client.post(url, tenant, |request| request.form(&form)).await {
+        let response = match client
+            .post(url, tenant, |request| {
+                request.header(querier::usage::RULE_HEADER, "true").form(&form)
+            })
+            .await
+        {
             Ok(response) if response.status() == 200 => response,
             Ok(response) => {
                 return match (response.status().as_u16(), client::refusal(response).await) {

@@ -7,12 +7,14 @@ mod listing;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use schedule::next_time;
+
 use crate::{
     alerts::is_watchdog,
     client,
     files::{Groups, Loaded, RuleFiles, Sources},
     group::{Context, Group, Services},
-    notifier::Notifier,
+    notifier::{Delivery, Notifier},
     sharding::{Members, Peers, group_id},
     spec::GroupSpec,
     store::{Cache, Known, LocalCopy, RuleStore},
@@ -169,6 +171,11 @@ fn catch_up_concurrency(concurrency: usize) -> usize {
 }
 
 impl Ruler {
+    /// Reports how this process delivers the alerts of `tenant` to each Alertmanager.
+    pub fn deliveries(&self, tenant: &Tenant) -> Vec<Delivery> {
+        self.notifier.deliveries(tenant)
+    }
+
     /// Loads the rule files and starts the ruler, which runs until `stop` is cancelled. Fails if a rule file outside
     /// the tenants' directories is invalid.
     pub fn start(

@@ -109,6 +109,20 @@ impl GroupSpec {
     pub fn rule_count(&self) -> usize {
         self.rules.len()
     }
+
+    /// The expression of each rule.
+    pub fn expressions(&self) -> impl Iterator<Item = &str> {
+        self.rules.iter().map(|rule| &*rule.expr)
+    }
+
+    /// The templates in the labels and annotations of the alerting rules.
+    pub fn templates(&self) -> impl Iterator<Item = &str> {
+        let alerts = self
+            .rules
+            .iter()
+            .filter_map(|rule| Some([&rule.labels, &rule.alerting.as_ref()?.annotations]));
+        alerts.flatten().flat_map(Pairs::values).map(String::as_str)
+    }
 }
 
 /// Parses and validates the groups of a rule file. An error names the line and the cause.

@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use model::{
     label::METRIC_NAME,
     matcher::Matcher,
-    select::{Account, BLOCK_ID, Select, SelectError, SelectRequest},
+    select::{Account, BLOCK_ID, Select, SelectError, SelectRequest, SeriesSet},
     time::TimeRange,
 };
 use std::sync::Arc;
@@ -37,19 +37,7 @@ pub(crate) async fn count(
         )
     };
     let mut set = source.select(request).await?;
-    let (mut series, mut labels) = (0u64, HashMap::<String, HashMap<String, u64>>::new());
-    while let Some(batch) = set.next().await {
-        let mut bytes = 0;
-        for one in batch? {
-            series += 1;
-            for (name, value) in one.labels.iter() {
-                let count = labels.entry_ref(name).or_default().entry_ref(value).or_default();
-                bytes += if *count == 0 { PAIR_BYTES + value.len() } else { 0 };
-                *count += 1;
-            }
-        }
-        account.hold(bytes)?;
-    }
+    let (series, labels) = count_pairs(&mut *set, &*account).await?;
     let pairs = || {
         let of_name = labels.iter();
         of_name.flat_map(|(name, values)| values.iter().map(move |(value, count)| ((name, value), *count)))
@@ -86,8 +74,33 @@ pub(crate) async fn count(
     Ok((stats, set.warnings()))
 }
 
+/// The number of series by label name and value.
+type Pairs = HashMap<String, HashMap<String, u64>>;
+
+/// Counts the series of `set`, in all and by label pair.
+pub(crate) async fn count_pairs(set: &mut dyn SeriesSet, account: &dyn Account) -> Result<(u64, Pairs), SelectError> {
+    let (mut series, mut labels) = (0u64, Pairs::new());
+    while let Some(batch) = set.next().await {
+        let mut bytes = 0;
+        for one in batch? {
+            series += 1;
+            for (name, value) in one.labels.iter() {
+                let count = labels.entry_ref(name).or_default().entry_ref(value).or_default();
+                bytes += if *count == 0 { PAIR_BYTES + value.len() } else { 0 };
+                *count += 1;
+            }
+        }
+        account.hold(bytes)?;
+    }
+    Ok((series, labels))
+}
+
 /// Returns the `limit` largest counts, breaking ties by key.
-fn top<K: Ord>(counts: impl Iterator<Item = (K, u64)>, limit: usize, name: impl Fn(K) -> String) -> Vec<(String, u64)> {
+pub(crate) fn top<K: Ord>(
+    counts: impl Iterator<Item = (K, u64)>,
+    limit: usize,
+    name: impl Fn(K) -> String,
+) -> Vec<(String, u64)> {
     let mut counts = Vec::from_iter(counts);
     let order = |a: &(K, u64), b: &(K, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
     if counts.len() > limit {

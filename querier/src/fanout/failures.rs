@@ -4,6 +4,7 @@
 use super::{
     Options, Policy, Source,
     completeness::{Member, Read, Report, Verdict},
+    observed::Trace,
 };
 use crate::merge::OnFailure;
 use futures::future::BoxFuture;
@@ -40,6 +41,7 @@ pub(super) struct Failures {
     /// Warnings that sources returned before sending any series: with their lists of blocks, or at the start of a
     /// push-down.
     pub(super) reported: Vec<String>,
+    pub(super) trace: Trace,
 }
 
 /// The state of one source's bucket during a read.
@@ -198,6 +200,7 @@ impl Failures {
 impl OnFailure for Failures {
     fn failed(&mut self, index: usize, error: SelectError) -> Result<(), SelectError> {
         let source = &self.sources[index];
+        self.trace.source(index).update(|cost| cost.has_failed = true);
         if let Some(metrics) = &self.options.metrics {
             metrics.failed(&source.name);
         }

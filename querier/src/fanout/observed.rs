@@ -33,6 +33,8 @@ pub(crate) struct Cost {
     pub(crate) resolution_ms: i64,
     pub(crate) bucket_requests: u64,
     pub(crate) bucket_bytes: u64,
+    /// Whether the source failed or was given up on, so that `time` says nothing about its speed.
+    pub(crate) has_failed: bool,
 }
 
 /// The report of one read of a selector. A selector whose read was repeated has several reports.

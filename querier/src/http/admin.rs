@@ -50,7 +50,12 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     if range.is_empty() {
         return Err(ApiError::parameter("end", "it must not be before start"));
     }
-    let selectors = selectors(&querier, &api_request).await?;
+    let mut selectors = selectors(&querier, &api_request).await?;
+    if let Some(permitted) = api_request.tenants.selector() {
+        for matchers in &mut selectors {
+            matchers.extend_from_slice(permitted.matchers());
+        }
+    }
     if is_dry_run {
         return Ok(count(&querier, &api_request, selectors, range).await?.into_response());
     }
@@ -169,7 +174,7 @@ async fn count(
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
 ) -> Result<ApiResponse, ApiError> {
-    let select = querier.select_finest(&api_request.tenant, &as_stored(querier));
+    let select = querier.select_finest(&api_request.tenants, &as_stored(querier));
     let account = querier.evaluator.account(&api_request.tenant);
     let counting = async move { Affected::count(&*select, selectors, range, account).await };
     let affected = querier.lookup(&api_request.tenant, counting).await??;

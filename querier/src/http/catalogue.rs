@@ -7,6 +7,7 @@ mod parameters;
 mod shapes;
 mod search;
 mod cluster;
+mod usage;
 mod calls;
 
 pub(super) use calls::CALLS;
@@ -115,6 +116,7 @@ impl Call {
             "/series",
             "/metadata",
             "/search/",
+            "/status/cardinality",
             "/read",
             "/federate",
         ];
@@ -123,9 +125,9 @@ impl Call {
             || route.contains("/queries")
     }
 
-    /// Whether it lists label names, label values or series.
+    /// Whether it lists or counts label names, label values or series.
     pub(super) fn is_label_lookup(&self) -> bool {
-        self.path.starts_with("/api/v1/label") || self.path == "/api/v1/series"
+        self.path.starts_with("/api/v1/label") || ["/api/v1/series", "/api/v1/status/cardinality"].contains(&self.path)
     }
 
     /// Returns whether the call declares `parameter`.

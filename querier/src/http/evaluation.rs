@@ -16,6 +16,7 @@ use crate::{
         evaluate::{EvaluateError, Evaluated, hold_syntax},
     },
     settings::Dedup,
+    usage::Observer,
 };
 use model::{
     cpu::yield_if_due,
@@ -61,6 +62,7 @@ pub(super) struct Evaluation<'a> {
     lookback_ms: i64,
     pub(super) timeout: Duration,
     started: Duration,
+    observer: Option<Observer>,
     /// The numbers of samples and series read so far by all parts of the query.
     read: (AtomicU64, AtomicUsize),
 }
@@ -95,6 +97,7 @@ impl<'a> Evaluation<'a> {
             resolution: api_request.resolution(auto_step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
+            observer: api_request.observer(querier),
             read: Default::default(),
             stores: api_request.store_selectors()?,
             querier,
@@ -125,9 +128,13 @@ impl<'a> Evaluation<'a> {
                 times,
                 ..self.query.clone()
             };
-            querier
-                .evaluator
-                .run(tenant, &*source, query, (self.timeout.saturating_sub(elapsed), limits))
+            querier.evaluator.run(
+                tenant,
+                &*source,
+                query,
+                (self.timeout.saturating_sub(elapsed), limits),
+                self.observer.as_ref(),
+            )
         };
         let mut evaluated = run().await;
         if lost_a_block(&evaluated) {
@@ -194,14 +201,19 @@ impl<'a> Evaluation<'a> {
         }
         let expr = promql::parse::parse(&self.query.text, self.querier.parser).ok()?;
         let reach = Reach::of(&expr, self.step_ms, self.lookback_ms)?;
+        // A cache, here or in a separate frontend, may answer without any evaluation.
+        if let Some(observer) = &self.observer {
+            observer.query(&self.query, &expr);
+        }
         let options = settings.engine_options();
-        let semantics = format!(
+        let mut semantics = format!(
             "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {} {:?}",
             self.querier.status.version(),
             self.resolution,
             self.lookback_ms,
             self.api_request.tenants.stored_labels()
         );
+        semantics.extend(self.api_request.tenants.selector().map(ToString::to_string));
         let query = RangeQuery {
             identity: format!("{} {semantics} {}", self.api_request.tenants, self.query.text).into_bytes(),
             start,

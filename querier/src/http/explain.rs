@@ -32,7 +32,14 @@ fn with_cost(mut object: Value, cost: &Cost) -> Value {
     if let (Some(object), Value::Object(members)) = (object.as_object_mut(), members) {
         object.extend(members);
     }
-    object
+    with_failure(object, cost.has_failed)
+}
+
+fn with_failure(mut source: Value, has_failed: bool) -> Value {
+    if has_failed {
+        source["failed"] = true.into();
+    }
+    source
 }
 
 /// Builds the `selectors` member of the query statistics.
@@ -57,11 +64,15 @@ pub(super) fn selectors(reads: &[ReadReport]) -> Value {
 
 /// Builds the `sources` member of the query statistics: the time spent on each source, summed over all selectors.
 pub(super) fn source_times(reads: &[ReadReport]) -> Value {
-    let mut times = BTreeMap::<&str, Duration>::new();
+    let mut times = BTreeMap::<&str, (Duration, bool)>::new();
     for (name, cost) in reads.iter().flat_map(|read| &read.sources) {
-        *times.entry(name).or_default() += cost.time;
+        let (time, has_failed) = times.entry(name).or_default();
+        *time += cost.time;
+        *has_failed |= cost.has_failed;
     }
-    let source = |(name, time): (&str, Duration)| json!({ "name": name, "seconds": time.as_secs_f64() });
+    let source = |(name, (time, has_failed)): (&str, (Duration, bool))| {
+        with_failure(json!({ "name": name, "seconds": time.as_secs_f64() }), has_failed)
+    };
     times.into_iter().map(source).collect()
 }
 

@@ -41,6 +41,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
     let read_options = request.strict_read_options(&querier.settings).map_err(plain)?;
     let select = querier.select_for(&request.tenants, &read_options, &request.limits);
+    request.record_read(&querier, &sets);
     let items_max = querier.settings.items_max;
     let account = querier.evaluator.account(&request.tenant);
     let work = async move {

@@ -423,6 +423,7 @@ pub(super) async fn exemplars(
     let parsed = parsed(&querier, &request).await?;
     let expr = parsed.map_err(|error| ApiError::bad_data(error.to_string()))?;
     let selectors = expr.selectors();
+    request.record_read(&querier, &selectors);
     let Listed { items, warnings } = if selectors.is_empty() {
         Listed::default()
     } else {

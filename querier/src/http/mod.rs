@@ -12,6 +12,7 @@ mod layers;
 mod params;
 mod exposition;
 mod status;
+mod cardinality;
 mod lookup;
 mod result;
 mod evaluation;
@@ -19,6 +20,7 @@ mod merged;
 mod explain;
 mod query;
 mod views;
+mod usage;
 mod syntax;
 mod federate;
 mod time;
@@ -97,6 +99,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/status/runtimeinfo", status::runtimeinfo);
     calls.add("/api/v1/status/flags", status::flags);
     calls.add("/api/v1/status/config", status::config);
+    calls.add("/api/v1/status/cardinality", cardinality::breakdown);
     calls.add("/api/v1/status/tsdb", status::tsdb);
     calls.add("/api/v1/status/tsdb/blocks", status::blocks);
     calls.add("/api/v1/status/self_metrics", status::self_metrics);
@@ -117,6 +120,8 @@ fn calls(querier: &Arc<Querier>) -> Router {
     calls.add("/api/v1/status/queries", views::tenant_queries);
     calls.add("/api/v1/cluster/queries", views::all_queries);
     calls.add("/api/v1/admin/queries/cancel", views::cancel_query);
+    calls.add("/api/v1/usage/metrics", usage::of_tenant);
+    calls.add("/api/v1/cluster/usage", usage::of_all);
     calls.router
 }
 

@@ -154,7 +154,8 @@ impl ApiRequest {
     /// Parses a request with the URL-encoded body `form`, which may be empty.
     pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
         let call = parts.extensions.get::<&'static Call>().copied();
-        let tenants = tenants_of(&parts.headers)?.showing(parts.extensions.get().cloned());
+        let restricted = |tenants: TenantSet| tenants.restricted(parts.extensions.get().cloned());
+        let tenants = restricted(tenants_of(&parts.headers)?.showing(parts.extensions.get().cloned()));
         let takes_several = tenants.stored_labels().is_some() || call.is_some_and(Call::takes_several_tenants);
         if tenants.as_slice().len() > 1 && !takes_several {
             return Err(ApiError::bad_data("this route takes only one tenant"));
@@ -169,7 +170,7 @@ impl ApiRequest {
             pairs,
             tenant: tenants.as_slice()[0].clone(),
             tenants,
-            if_unnamed: parts.extensions.get().cloned(),
+            if_unnamed: (parts.extensions.get().cloned()).map(|IfUnnamed(wider)| IfUnnamed(restricted(wider))),
             limits: parts.extensions.get().cloned().unwrap_or_default(),
             default_step: parts.extensions.get().copied(),
             default_range: (parts.extensions.get::<DefaultRange>())

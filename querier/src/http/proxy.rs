@@ -19,6 +19,7 @@ use super::{
     stream::{self, Aborted},
 };
 use crate::{
+    access::SELECTOR_HEADER,
     activity::Activity,
     frontend::Frontend,
     limits::ReadLimits,
@@ -31,13 +32,13 @@ use crate::{
     },
     settings::QuerierSettings,
 };
-use ::http::{HeaderName, Method};
+use ::http::{HeaderName, Method, StatusCode};
 use axum::{
     Router,
     body::Body,
     extract::{Request, State},
     middleware,
-    response::Response,
+    response::{IntoResponse as _, Response},
     routing::any,
 };
 use callers::Recent;
@@ -226,6 +227,11 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
         outgoing = Outgoing::form(Method::POST, &path, query.to_string(), outgoing.headers);
     }
     let is_admin = call.is_some_and(|call| call.tag == "admin");
+    // Only its response tells whether the downstream enforces selectors, which is too late for a deletion.
+    if is_admin && parts.headers.contains_key(SELECTOR_HEADER) {
+        let text = "a credential with a selector cannot delete through a query frontend; call a receiver";
+        return Ok((StatusCode::FORBIDDEN, ApiError::bad_data(text)).into_response());
+    }
     if call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some() {
         for bound in ApiRequest::with_body(parts.clone(), body.clone())
             .await?

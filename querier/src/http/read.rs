@@ -94,6 +94,7 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
     let (requests, permit) = compiled.ok_or_else(timed_out)?.ok_or_else(panicked)?;
     let requests = requests?;
     check_limits(&requests, &api_request.limits)?;
+    api_request.record_read(querier, requests.iter().map(|request| &request.matchers));
     let limits = api_request.limits.counting_repeats();
     let select = match requires_raw {
         true => querier.select_requiring_raw(&api_request.tenants, &read_options, &limits),

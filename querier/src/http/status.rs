@@ -12,9 +12,10 @@ use crate::{
     limits::Limits,
     service::Querier,
     status::{HeadStats, PROMETHEUS_VERSION},
+    tenants::TenantSet,
 };
 use axum::extract::State;
-use model::{select::SelectError, tenant::Tenant};
+use model::select::SelectError;
 use promql::ast::Function;
 use std::sync::Arc;
 
@@ -23,13 +24,16 @@ const STATS_ENTRIES: i64 = 10;
 const STATS_ENTRIES_MAX: i64 = 10_000;
 
 /// Handles `status/buildinfo`. Clients detect features by `version`, so it is the Prometheus version that the API
-/// follows. `features` is omitted, or Grafana would treat the server as Mimir.
+/// follows. `features` makes Grafana treat the server as Mimir, so it is present only with the rules API.
 pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut response = ApiResponse::new();
     let json = response.json.raw("{").text_member("version", PROMETHEUS_VERSION);
     json.text_member("revision", &querier.status.revision());
     for key in ["branch", "buildUser", "buildDate", "goVersion"] {
         json.text_member(key, "");
+    }
+    if querier.status.has_rules_api() {
+        json.key("features").raw(r#"{"ruler_config_api":"true"}"#);
     }
     json.text_member("application", "Narthex")
         .text_member("narthexVersion", &querier.status.version())
@@ -95,7 +99,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
     if limit > STATS_ENTRIES_MAX {
         return Err(ApiError::bad_data(format!("limit must not exceed {STATS_ENTRIES_MAX}")));
     }
-    let (stats, warnings) = head_stats(&querier, &request.tenant, limit as usize).await?;
+    let (stats, warnings) = head_stats(&querier, &request, limit as usize).await?;
     let mut response = ApiResponse::new().warned(warnings);
     let json = response
         .json
@@ -130,9 +134,13 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
 }
 
 /// Returns the statistics of the tenant's heads across all nodes, together with any warnings.
-async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<(HeadStats, Vec<String>), ApiError> {
-    let cluster = querier.cluster();
-    let (heads, failures) = match cluster.statuses().is_empty() {
+async fn head_stats(
+    querier: &Querier,
+    request: &ApiRequest,
+    limit: usize,
+) -> Result<(HeadStats, Vec<String>), ApiError> {
+    let (cluster, tenant, selector) = (querier.cluster(), &request.tenant, request.tenants.selector());
+    let (heads, failures) = match selector.is_none() && cluster.statuses().is_empty() {
         true => Default::default(),
         false => {
             cluster
@@ -142,7 +150,7 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
                 .await
         }
     };
-    if failures.is_empty() && heads.iter().all(|(node, _)| node == cluster.address()) {
+    if selector.is_none() && failures.is_empty() && heads.iter().all(|(node, _)| node == cluster.address()) {
         let (status, own) = (Arc::clone(&querier.status), tenant.clone());
         let stats = async move { Ok::<_, SelectError>((status.head_stats(&own, limit).await?, Vec::new())) };
         return Ok(querier.lookup(tenant, stats).await??);
@@ -153,13 +161,19 @@ async fn head_stats(querier: &Querier, tenant: &Tenant, limit: usize) -> Result<
         replica_labels: [].into(),
         dedup: querier.settings.dedup,
     };
+    let tenants = TenantSet::from(tenant.clone()).restricted(selector.cloned());
     let (source, account) = (
-        querier.select_of(tenant, &read_options, &Limits::default()),
+        querier.select_for(&tenants, &read_options, &Limits::default()),
         querier.evaluator.account(tenant),
     );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
     let stats = async move { cardinality::count(&*source, &heads, limit, account).await };
-    Ok(querier.lookup(tenant, stats).await??)
+    let (mut stats, warnings) = querier.lookup(tenant, stats).await??;
+    if selector.is_some() {
+        // These are known only for whole heads.
+        (stats.chunks, stats.min_time, stats.max_time) = (0, 0, 0);
+    }
+    Ok((stats, warnings))
 }
 
 /// Lists the tenant's local blocks, oldest first.

@@ -12,6 +12,7 @@ use crate::{
     guards::{CancelOnDrop, ClaimAccount},
     limits::{Exceeded, Limits},
     settings::QuerierSettings,
+    usage::{Observer, Reader},
 };
 use futures::future::{Either, select};
 use hashbrown::HashMap;
@@ -183,6 +184,7 @@ impl Evaluator {
         source: &dyn Select,
         query: Query,
         (timeout, limits): (Duration, &Limits),
+        observer: Option<&Observer>,
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
         let span = trace_span!(
@@ -196,7 +198,7 @@ impl Evaluator {
         loop {
             let spent = self.env.clock.monotonic().saturating_sub(started);
             let left = timeout.saturating_sub(spent);
-            let attempt = self.run_once(tenant, source, query.clone(), (left, limits));
+            let attempt = self.run_once(tenant, source, query.clone(), (left, limits), observer);
             match attempt.instrument(span.clone()).await {
                 Err(EvaluateError::Query(QueryError::Select(SelectError::Corrupt(text))))
                     if known.len() < TRIES_MAX && !known.contains(&text) =>
@@ -214,15 +216,18 @@ impl Evaluator {
         source: &dyn Select,
         query: Query,
         (timeout, limits): (Duration, &Limits),
+        observer: Option<&Observer>,
     ) -> Result<Evaluated, EvaluateError> {
         let started = self.env.clock.monotonic();
         let deadline = started + timeout;
         let (prepared, early_permit) = match compiles_quickly(&query.text) {
             // Parse before queueing, so that a syntax error is reported at once.
-            true => (self.engine.prepare(&query)?, None),
+            true => (prepare(&self.engine, &query, observer)?, None),
             false => {
                 let early_permit = self.enter(tenant, deadline).await?;
-                let (prepared, early_permit) = self.prepare_blocking(query, early_permit, deadline).await?;
+                let (prepared, early_permit) = self
+                    .prepare_blocking(query, observer.cloned(), early_permit, deadline)
+                    .await?;
                 (prepared, Some(early_permit))
             }
         };
@@ -285,11 +290,14 @@ impl Evaluator {
     async fn prepare_blocking(
         &self,
         query: Query,
+        observer: Option<Observer>,
         permit: Permit,
         deadline: Duration,
     ) -> Result<(Prepared, Permit), EvaluateError> {
         let engine = self.engine.clone();
-        let work = quota::offload(&*self.env.spawn, "parse", move || (engine.prepare(&query), permit));
+        let work = quota::offload(&*self.env.spawn, "parse", move || {
+            (prepare(&engine, &query, observer.as_ref()), permit)
+        });
         match self.until(deadline, work).await {
             Some(Some((prepared, permit))) => Ok((prepared?, permit)),
             Some(None) => Err(QueryError::Internal("reading the query panicked".into()).into()),
@@ -317,7 +325,8 @@ impl Querier {
             self.env.clock.now(),
         );
         limits.check_text(&query.text).map_err(exceeded)?;
-        self.evaluate_within(tenant, query, partial, limits).await
+        let observer = self.usage().observer(&tenant.clone().into(), Reader::Rule);
+        self.evaluate_within(tenant, query, partial, limits, observer).await
     }
 
     /// Like [`Self::evaluate`], without the tenant's query limits, for a query that the tenant did not write.
@@ -327,7 +336,8 @@ impl Querier {
         query: Query,
         partial: bool,
     ) -> Result<QueryResult, QueryError> {
-        self.evaluate_within(tenant, query, partial, Limits::default()).await
+        self.evaluate_within(tenant, query, partial, Limits::default(), None)
+            .await
     }
 
     async fn evaluate_within(
@@ -336,6 +346,7 @@ impl Querier {
         query: Query,
         partial: bool,
         limits: Limits,
+        observer: Option<Observer>,
     ) -> Result<QueryResult, QueryError> {
         let read_options = ReadOptions {
             partial,
@@ -343,9 +354,13 @@ impl Querier {
             dedup: self.settings.dedup,
         };
         let source = self.select_of(tenant, &read_options, &limits);
-        let run = self
-            .evaluator
-            .run(tenant, &*source, query, (self.settings.timeout, &limits));
+        let run = self.evaluator.run(
+            tenant,
+            &*source,
+            query,
+            (self.settings.timeout, &limits),
+            observer.as_ref(),
+        );
         let run = self.limits().quota.lease(tenant).scope(run);
         let evaluated = match limits.values.timeout {
             Some(timeout) => (self.within(timeout, run).await).ok_or_else(|| exceeded(limits.timed_out()))?,
@@ -364,6 +379,15 @@ impl QuerierSettings {
     pub fn engine_options(&self) -> promql::engine::EngineOptions {
         super::engine_options(self)
     }
+}
+
+/// Parses and plans a query, and records what it reads.
+fn prepare(engine: &Engine, query: &Query, observer: Option<&Observer>) -> Result<Prepared, QueryError> {
+    let expr = engine.parse(&query.text)?;
+    if let Some(observer) = observer {
+        observer.query(query, &expr);
+    }
+    engine.prepare_parsed(query, expr)
 }
 
 fn exceeded(exceeded: Exceeded) -> QueryError {

@@ -1,25 +1,26 @@
-// A ring of three, Prometheus with node_exporter and a sidecar, and a querier, all on loopback.
+// A ring of three, Prometheus with node_exporter and sidecars, and other roles, all on loopback.
 
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdirSync, mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, mkdtempSync, openSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { expect } from "@playwright/test";
+import { createApplication, MARKUP } from "./application";
 
 const NARTHEX = process.env.NARTHEX_BIN ?? "../../target/release/narthex";
 
 export const [OPERATOR, READER] = ["operator-token-for-tests", "reader-token-for-tests"];
-
-/** Text that would run or load something if it were ever parsed as HTML. */
-export const MARKUP = "<img src=x onerror=alert(1)>";
+export const LIMITED = "limited-token-for-tests";
 
 const FILES = {
   "web.yml": `bearer_tokens:
   - {name: operator, token: ${OPERATOR}, roles: [read, write, admin], tenants: ["*"]}
-  - {name: reader, token: ${READER}, roles: [read], tenants: [acme]}`,
-  "limits.yml": "tenants: {acme: {active_series_max: 5000, samples_per_second_max: 100000}}",
+  - {name: reader, token: ${READER}, roles: [read], tenants: [acme]}
+  - {name: limited, token: ${LIMITED}, roles: [read], tenants: [default-tenant], selector: '{owner="db"}'}`,
+  "limits.yml":
+    "tenants: {acme: {active_series_max: 5000, samples_per_second_max: 100000}, growing: {active_series_max: 500}}",
   "rules.yml": `groups:
   - name: node
     interval: 2s
@@ -27,7 +28,13 @@ const FILES = {
       - alert: NodeExporterSeen
         expr: up{job="node"} == 1
         labels: {severity: page}
-        annotations: {summary: "${MARKUP}"}
+        annotations:
+          summary: "${MARKUP}"
+          runbook_url: https://runbooks.invalid/node
+          dashboard_url: "javascript:alert(1)//https://runbooks.invalid/"
+          notes_url: "data:text/html,hello"
+      - {alert: SlowToFire, expr: 'up{job="node"}', for: 1h30m}
+      - {alert: NeverFires, expr: up < 0}
       - record: job:up:sum
         expr: sum by (job) (up)`,
 };
@@ -49,9 +56,11 @@ export interface Node {
 export class Cluster {
   private readonly dir = mkdtempSync(join(tmpdir(), "narthex-ui-"));
   private readonly processes: ChildProcess[] = [];
-  private readonly bucket = `--objstore.config={type: FILESYSTEM, config: {directory: ${this.dir}/bucket}}`;
+  readonly bucket = `--objstore.config={type: FILESYSTEM, config: {directory: ${this.dir}/bucket}}`;
   readonly ring: Node[] = [];
-  private prometheus = "";
+  readonly replicas: { url: string; process: ChildProcess }[] = [];
+  readonly sidecars: Node[] = [];
+  private readonly application = createApplication().listen(0, "127.0.0.1").unref();
 
   private run(program: string, ...flags: string[]): ChildProcess {
     const log = openSync(join(this.dir, "log"), "a");
@@ -74,9 +83,10 @@ export class Cluster {
     return node;
   }
 
-  async startRing() {
+  async startRing(...more: string[]) {
     mkdirSync(join(this.dir, "bucket"));
     for (const [name, text] of Object.entries(FILES)) writeFileSync(join(this.dir, name), `${text}\n`);
+    writeFileSync(join(this.dir, "rules.yml"), "groups: []");
     const addresses = [await freeAddress(), await freeAddress(), await freeAddress()];
     for (const [number, address] of addresses.entries()) {
       const flags = [
@@ -88,6 +98,7 @@ export class Cluster {
         `--limits.file=${this.dir}/limits.yml`,
         `--rule-file=${this.dir}/rules.yml`,
         "--web.enable-admin-api",
+        ...more,
       ];
       this.ring.push(await this.narthex(["receive"], flags, address));
     }
@@ -95,12 +106,32 @@ export class Cluster {
     await expect.poll(async () => (await (await this.call("ring")).text()).match(/ACTIVE.*true\n/g)?.length).toBe(3);
   }
 
+  /** On a busy machine evaluations can be late, which the overview reports. So tests of health run before this. */
+  async loadRules() {
+    writeFileSync(join(this.dir, "rules.yml"), FILES["rules.yml"]);
+    for (const node of this.ring.keys()) expect((await this.call("-/reload", "", {}, node)).ok).toBe(true);
+  }
+
   setLimitsValid(isValid: boolean) {
     writeFileSync(join(this.dir, "limits.yml"), isValid ? FILES["limits.yml"] : "tenants: [");
   }
 
-  async startPrometheus() {
-    const [exporter, own] = [await freeAddress(), await freeAddress()];
+  private get applicationAddress() {
+    return `127.0.0.1:${(this.application.address() as AddressInfo).port}`;
+  }
+
+  /** Returns the flags for a real Alertmanager and one that fails. */
+  async startAlertmanagers(): Promise<string[]> {
+    const [address, file] = [await freeAddress(), join(this.dir, "alertmanager.yml")];
+    writeFileSync(file, "{route: {receiver: none}, receivers: [{name: none}]}");
+    const files = [`--config.file=${file}`, `--storage.path=${this.dir}/alertmanager`];
+    this.run("prometheus-alertmanager", ...files, `--web.listen-address=${address}`, "--cluster.listen-address=");
+    return [address, this.applicationAddress].map((address) => `--alertmanagers.url=http://${address}`);
+  }
+
+  /** The replicas scrape the same targets, and the first writes to the ring. The others evaluate rules. */
+  async startPrometheus(replicas = ["a"]) {
+    const exporter = await freeAddress();
     const collectors = ["cpu", "loadavg", "meminfo"].map((name) => `--collector.${name}`);
     this.run(
       "prometheus-node-exporter",
@@ -108,24 +139,45 @@ export class Cluster {
       "--collector.disable-defaults",
       ...collectors,
     );
-    const configuration = `global: {scrape_interval: 1s, external_labels: {cluster: test}}
-scrape_configs:
-  - {job_name: node, static_configs: [{targets: ["${exporter}"]}]}
-remote_write:
+    const writing = `remote_write:
   - url: ${this.ring[0]?.url}/api/v1/write
     authorization: {credentials: ${OPERATOR}}
+    send_exemplars: true
+    send_native_histograms: true
+    metadata_config: {send_interval: 2s}
     queue_config: {batch_send_deadline: 1s}`;
-    writeFileSync(join(this.dir, "prometheus.yml"), configuration);
-    const files = [`--config.file=${this.dir}/prometheus.yml`, `--storage.tsdb.path=${this.dir}/prometheus`];
-    this.run("prometheus", ...files, `--web.listen-address=${own}`);
-    this.prometheus = `http://${own}`;
+    for (const replica of replicas) {
+      const [address, path] = [await freeAddress(), join(this.dir, `prometheus-${replica}`)];
+      const configuration = `global: {scrape_interval: 1s, external_labels: {cluster: test, replica: ${replica}}}
+scrape_configs:
+  - {job_name: node, static_configs: [{targets: ["${exporter}"]}]}
+  - {job_name: text, metrics_path: /text, static_configs: [{targets: ["${this.applicationAddress}"]}]}
+  - {job_name: native, metrics_path: /native, static_configs: [{targets: ["${this.applicationAddress}"]}]}
+${this.replicas.length ? "rule_files: [rules.yml]" : writing}`;
+      writeFileSync(`${path}.yml`, configuration);
+      const flags = [`--config.file=${path}.yml`, `--storage.tsdb.path=${path}`, `--web.listen-address=${address}`];
+      const process = this.run("prometheus", ...flags, "--enable-feature=exemplar-storage,native-histograms");
+      this.replicas.push({ url: `http://${address}`, process });
+    }
   }
 
-  /** A querier over the sidecar, below the prefix `/monitoring`. */
+  async start(role: string, ...flags: string[]): Promise<Node> {
+    return this.ready(await this.narthex([role], flags));
+  }
+
+  /** A querier over a sidecar for each Prometheus, below the prefix `/monitoring`. */
   async startQuerier(): Promise<Node> {
-    const sidecar = await this.narthex(["sidecar"], [`--prometheus.url=${this.prometheus}`]);
-    await this.ready(sidecar);
-    return this.ready(await this.narthex(["query"], [`--endpoint=${sidecar.grpc}`, "--web.route-prefix=/monitoring"]));
+    for (const { url } of this.replicas) this.sidecars.push(await this.start("sidecar", `--prometheus.url=${url}`));
+    const endpoints = this.sidecars.map(({ grpc }) => `--endpoint=${grpc}`);
+    return this.start("query", ...endpoints, "--query.replica-label=replica", "--web.route-prefix=/monitoring");
+  }
+
+  /** Marks a block as a compactor would, and returns its id. */
+  markBlockForDeletion(): string {
+    const id = readdirSync(join(this.dir, "bucket")).find((name) => /^[0-9A-Z]{26}$/.test(name)) ?? "";
+    const mark = { id, version: 1, deletion_time: Math.floor(Date.now() / 1000) };
+    writeFileSync(join(this.dir, "bucket", id, "deletion-mark.json"), JSON.stringify(mark));
+    return id;
   }
 
   async startBucketViewer(): Promise<Node> {
@@ -149,6 +201,7 @@ remote_write:
   async stop() {
     const running = this.processes.filter((child) => child.exitCode === null && child.signalCode === null);
     await Promise.all(running.map((child) => child.kill("SIGKILL") && once(child, "exit")));
+    this.application.close();
     rmSync(this.dir, { recursive: true, force: true });
   }
 }

@@ -1,68 +1,23 @@
-// One story on one cluster: the tests run in order. NARTHEX_SCREENSHOTS=DIR saves each page in both themes.
+// One story on one cluster: the tests run in order.
 
-import AxeBuilder from "@axe-core/playwright";
-import { test as base, expect, type Page } from "@playwright/test";
-import { Cluster, MARKUP, OPERATOR, READER } from "./cluster";
+import { expect, type Page } from "@playwright/test";
+import { MARKUP } from "./application";
+import { audit, drag, region, row, stat, test } from "./browser";
+import { Cluster, OPERATOR, READER } from "./cluster";
 
-const cluster = new Cluster();
-
-/** Fails a test on any console error, dialog or request to another host, unless `expectedErrors` matches it. */
-const test = base.extend<{ expectedErrors: RegExp[] }>({
-  expectedErrors: [
-    async ({ page }, use) => {
-      const [errors, expected]: [string[], RegExp[]] = [[], []];
-      page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
-      page.on("pageerror", (error) => errors.push(String(error)));
-      page.on("dialog", (dialog) => errors.push(`dialog: ${dialog.message()}`));
-      page.on("request", (request) => new URL(request.url()).hostname !== "127.0.0.1" && errors.push(request.url()));
-      await use(expected);
-      expect(errors.filter((error) => !expected.some((pattern) => pattern.test(error)))).toEqual([]);
-    },
-    { auto: true },
-  ],
-});
+let cluster: Cluster;
 
 test.describe.configure({ mode: "serial" });
-test.beforeAll(() => cluster.startRing());
+test.beforeAll(() => {
+  cluster = new Cluster();
+  return cluster.startRing();
+});
 test.afterAll(() => cluster.stop());
 
 async function open(page: Page, path: string, token = OPERATOR) {
   await page.addInitScript((token) => sessionStorage.setItem("narthex.token", token), token);
   await page.goto(`${cluster.ring[0]?.url}/${path}`);
 }
-
-/** Checks the loaded page in both themes, and on a phone. */
-async function audit(page: Page, name: string) {
-  await expect(page.locator(".loading:visible")).toHaveCount(0);
-  const screenshot = async (suffix: string) => {
-    const dir = process.env.NARTHEX_SCREENSHOTS;
-    if (dir) await page.screenshot({ path: `${dir}/${name}-${suffix}.png`, fullPage: suffix !== "dark" });
-  };
-  for (const theme of ["dark", "light"]) {
-    await page.getByRole("button", { name: `Switch to the ${theme} theme` }).click();
-    const axe = new AxeBuilder({ page }).setLegacyMode();
-    const { violations } = await (theme === "dark" ? axe.withRules("color-contrast") : axe).analyze();
-    const serious = violations.filter(({ impact }) => impact === "serious" || impact === "critical");
-    expect(serious.map(({ id, nodes }) => `${id}: ${nodes[0]?.html}`)).toEqual([]);
-    await screenshot(theme);
-  }
-  await expect(page.locator("main img")).toHaveCount(0);
-  await page.setViewportSize({ width: 390, height: 800 });
-  await expect.poll(() => page.evaluate(() => document.documentElement.scrollWidth)).toBeLessThanOrEqual(390);
-  await screenshot("phone");
-  await page.setViewportSize({ width: 1280, height: 800 });
-}
-
-async function drag(page: Page, selector: string) {
-  const box = await page.locator(selector).boundingBox();
-  if (!box) throw new Error(`${selector} is not visible`);
-  await page.mouse.move(box.x + box.width * 0.5, box.y + 50);
-  await page.mouse.down();
-  await page.mouse.move(box.x + box.width * 0.75, box.y + 50, { steps: 3 });
-  await page.mouse.up();
-}
-
-const row = (page: Page, text: string | RegExp) => page.locator("tbody").filter({ hasText: text });
 
 test("browsers get the UI and a sign-in form, other clients what they always got", async ({ page, expectedErrors }) => {
   expect(await (await cluster.call("")).text()).toContain("remote_write:");
@@ -143,7 +98,7 @@ test("Prometheus's links open, and graphs of a thousand series zoom", async ({ p
   await page.goto(`${cluster.ring[0]?.url}/#/query?tenant=acme&g0.expr=queue_length&g0.tab=graph`);
   await expect(page.getByRole("img", { name: "Graph of 1,000 series" })).toBeVisible();
   await page.locator(".u-over").hover();
-  await expect(page.locator(".readout")).toContainText("queue_length{id=");
+  await expect(page.locator(".tooltip")).toContainText("queue_length{id=");
   await drag(page, ".u-over");
   await expect(page.getByLabel("Range")).toHaveValue(/^[89]\d\ds$/);
   await page.getByLabel("Filter series").fill('id="99');
@@ -178,11 +133,12 @@ test("tenants show usage against limits, and cardinality", async ({ page }) => {
 });
 
 test("rules and alerts render as text; targets work behind a prefix", async ({ page }) => {
+  await cluster.loadRules();
   await open(page, "#/rules");
-  await expect(row(page, "NodeExporterSeen")).toContainText(MARKUP);
+  await expect(region(page, "Alerts of NodeExporterSeen")).toContainText(MARKUP);
   await audit(page, "alerts");
   await page.getByRole("button", { name: "rules", exact: true }).click();
-  await expect(row(page, "job:up:sum")).toContainText("sum by (job) (up)");
+  await expect(page.locator(".rule", { hasText: "job:up:sum" })).toContainText("sum by (job) (up)");
   await audit(page, "rules");
   await page.goto(`${(await cluster.startQuerier()).url}/monitoring/#/rules?tab=targets`);
   await expect(row(page, "/metrics")).toContainText(/^upnode/);
@@ -194,9 +150,13 @@ test("blocks show on a timeline with deletions, also ten thousand of them", asyn
   expect((await cluster.call("api/v1/admin/tsdb/delete_series?match[]=odd", "", { "X-Scope-OrgID": "acme" })).ok).toBe(
     true,
   );
+  const marked = cluster.markBlockForDeletion();
   await page.goto((await cluster.startBucketViewer()).url);
   await expect(page.getByRole("region", { name: "Deletion requests" })).toContainText('{__name__="odd"}');
   await expect(page.getByRole("region", { name: "Blocks" })).toContainText('tenant_id="acme"');
+  await expect(region(page, "Blocks")).not.toContainText(marked);
+  await page.getByLabel("Show 1 marked for deletion").check();
+  await expect(region(page, "Blocks").locator("tbody", { hasText: marked })).toContainText("deletion");
   await audit(page, "blocks");
 
   const blocks = Array.from({ length: 10_000 }, (_, number) => {
@@ -227,9 +187,21 @@ test("blocks show on a timeline with deletions, also ten thousand of them", asyn
   await expect(row(page, "team-0")).toBeVisible();
 });
 
+test("a querier shows the ring and the blocks that it reads", async ({ page }) => {
+  const { url } = await cluster.start("query", ...cluster.ring.map((node) => `--endpoint=${node.grpc}`));
+  await page.goto(url);
+  await expect(region(page, "Ring members").locator("tbody")).toHaveText(Array(3).fill(/^active.*zone-.*%/));
+  await expect(stat(page, "on Narthex sources")).toContainText(/^Blocks[1-9]/);
+  await expect(region(page, "Ingestion")).toContainText(/peak [1-9]/);
+  await expect(region(page, "Rejections")).toContainText(/peak 0\.\d/);
+  await audit(page, "overview-querier");
+  await page.goto(`${url}/blocks`);
+  await expect(region(page, "Blocks")).toContainText('tenant_id="acme"');
+});
+
 test("a reader sees only its tenant and no actions", async ({ page }) => {
   await open(page, "", READER);
-  const names = ["Overview", "Query", "Senders", "Tenants", "Cluster", "Rules"];
+  const names = ["Overview", "Query", "Senders", "Tenants", "Usage", "Cluster", "Rules"];
   await expect(page.getByRole("navigation").getByRole("link")).toHaveText(names);
   for (const name of names) {
     await page.getByRole("navigation").getByRole("link", { name }).press("Enter");
@@ -263,5 +235,9 @@ test("the cluster page finds a series and shows a dead node and under-replicatio
   await expect(page.getByRole("link", { name: "Some samples are under-replicated." })).toBeVisible();
   await expect(page.getByText("2 of 3 nodes up")).toBeVisible();
   await expect(page.locator(".stat").filter({ hasText: "Last upload" })).toContainText(" ago");
+  await expect(page.locator(".problems code").first()).toHaveText("narthex tools ring wait");
   await audit(page, "overview");
+  await open(page, "#/query?g0.expr=up&g1.expr=sum(up)&g1.tab=explain");
+  await expect(page.getByText(/^Time per source/)).toContainText(`Time per source · ${dead?.grpc}: failed`);
+  await expect(row(page, `${dead?.grpc}`).first()).toContainText("failed after");
 });

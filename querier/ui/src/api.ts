@@ -10,6 +10,13 @@ export interface Session {
   version: string;
   pages: string[];
   hasRing: boolean;
+  /** Whether the process serves the cluster-wide views, as receivers, rulers and queriers do. */
+  hasViews: boolean;
+  hasBucket: boolean;
+  hasAdminApi: boolean;
+  isRuler: boolean;
+  /** The series that the caller is limited to. */
+  selector: string | null;
   defaultTenant: string;
   /** `null` if the caller is not limited to some. */
   tenants: string[] | null;
@@ -33,6 +40,7 @@ export class ApiError extends Error {
 }
 
 export const TOKEN_KEY = "narthex.token";
+export const HISTORY_KEY = "narthex.history";
 
 /** The tenant of an address below `/t/TENANT/`. */
 export const pathTenant = /\/t\/([^/]+)\/$/.exec(location.pathname)?.[1];
@@ -49,6 +57,8 @@ export function chosenTenant(): string {
   return pathTenant ? "" : currentRoute().params.get("tenant") || fallbackTenant;
 }
 
+export const shownTenant = (session: Session) => pathTenant || chosenTenant() || session.defaultTenant;
+
 export function authorizedFetch(address: RequestInfo, init: RequestInit = {}, tenant = chosenTenant()) {
   const headers = new Headers(init.headers);
   const token = sessionStorage.getItem(TOKEN_KEY);
@@ -61,19 +71,23 @@ export function authorizedFetch(address: RequestInfo, init: RequestInit = {}, te
   return fetch(typeof address === "string" ? new URL(address, base) : address, { ...init, headers });
 }
 
-export async function call<T>(path: string, init: RequestInit = {}, tenant?: string): Promise<Reply<T>> {
+async function call<T>(path: string, init: RequestInit = {}, tenant?: string): Promise<Reply<T>> {
   let response: Response;
   try {
     response = await authorizedFetch(`api/v1/${path}`, init, tenant);
   } catch (error) {
     throw new ApiError(0, `The server cannot be reached (${(error as Error).message}).`);
   }
-  const text = await response.text();
+  const text = response.status === 204 ? "{}" : await response.text();
   const body = text.startsWith("{") ? JSON.parse(text) : undefined;
   if (!response.ok || !body) {
     throw new ApiError(response.status, body?.error ?? (text.trim().slice(0, 500) || `Status ${response.status}`));
   }
   return { data: body.data ?? body, warnings: body.warnings ?? [], infos: body.infos ?? [] };
+}
+
+export function post<T>(path: string, form: Labels | URLSearchParams, tenant?: string, signal?: AbortSignal) {
+  return call<T>(path, { method: "POST", body: new URLSearchParams(form), signal }, tenant);
 }
 
 export interface Loaded<T> {
@@ -83,8 +97,7 @@ export interface Loaded<T> {
 }
 
 /** Loads `path`, if given, and again every `seconds` while the tab is visible. An error keeps the last data. */
-export function useApi<T>(path: string | false, seconds = 0): Loaded<T> {
-  const tenant = chosenTenant();
+export function useApi<T>(path: string | false, seconds = 0, tenant = chosenTenant()): Loaded<T> {
   const key = `${tenant} ${path}`;
   const [state, setState] = useState<Loaded<T> & { key?: string }>({});
   useEffect(() => {

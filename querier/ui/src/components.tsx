@@ -1,9 +1,9 @@
 // Building blocks of all pages. Text from the server is only ever rendered as text nodes.
 
 import type { ComponentChildren, RefObject } from "preact";
-import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { useCallback, useLayoutEffect, useState } from "preact/hooks";
 import type { Labels, Loaded } from "./api";
-import { count } from "./format";
+import { count, selector } from "./format";
 
 export type Tone = "good" | "warn" | "bad" | "plain";
 type Children = { children?: ComponentChildren };
@@ -77,6 +77,12 @@ export function Chips({ labels }: { labels: Labels }) {
   );
 }
 
+/** A series as a selector, with its label values set off. */
+export function SeriesName({ labels }: { labels: Labels }) {
+  const parts = selector(labels).split(/("(?:[^"\\]|\\.)*")/);
+  return <code class="series">{parts.map((part, index) => (index % 2 ? <span key={index}>{part}</span> : part))}</code>;
+}
+
 /** `isLimit` colours the bar as it fills. */
 export function Bar({ share, isLimit }: { share: number; isLimit?: boolean }) {
   const tone = isLimit && share >= 0.8 ? (share >= 1 ? "bad" : "warn") : "";
@@ -91,6 +97,22 @@ export interface Column<T> {
   title: string;
   cell: (row: T) => ComponentChildren;
   numeric?: boolean;
+  /** Lets the user sort by this key. */
+  sort?: (row: T) => number | string;
+}
+
+const collator = new Intl.Collator("en", { numeric: true });
+
+/** NaN comes last in both directions. */
+function sorted<T>(rows: T[], key: (row: T) => number | string, sign: number): T[] {
+  const compare = (a: number | string, b: number | string) =>
+    typeof a === "number" && typeof b === "number"
+      ? Number(Number.isNaN(a)) - Number(Number.isNaN(b)) || sign * (a - b)
+      : sign * collator.compare(String(a), String(b));
+  return rows
+    .map((row) => ({ row, key: key(row) }))
+    .sort((a, b) => compare(a.key, b.key))
+    .map(({ row }) => row);
 }
 
 const PAGE_ROWS = 100;
@@ -103,7 +125,12 @@ export function Table<T>(props: {
   empty: string;
   detail?: (row: T) => ComponentChildren;
 }) {
-  const { rows, columns } = props;
+  const { columns } = props;
+  const [order, setOrder] = useState({ title: "", sign: 1 });
+  const key = columns.find(({ title }) => title === order.title)?.sort;
+  const rows = key ? sorted(props.rows, key, order.sign) : props.rows;
+  const sortBy = ({ title, numeric }: Column<T>) =>
+    setOrder({ title, sign: title === order.title ? -order.sign : numeric ? -1 : 1 });
   const [shown, setShown] = useState(PAGE_ROWS);
   if (!rows.length) return <Empty>{props.empty}</Empty>;
   const kind = (column: Column<T>) => (column.numeric ? "numeric" : undefined);
@@ -114,8 +141,19 @@ export function Table<T>(props: {
         <thead>
           <tr>
             {columns.map((column) => (
-              <th key={column.title} class={kind(column)} scope="col">
-                {column.title}
+              <th
+                key={column.title}
+                class={kind(column)}
+                scope="col"
+                aria-sort={column.title !== order.title ? undefined : order.sign > 0 ? "ascending" : "descending"}
+              >
+                {column.sort ? (
+                  <button type="button" class="link" onClick={() => sortBy(column)}>
+                    {column.title}
+                  </button>
+                ) : (
+                  column.title
+                )}
               </th>
             ))}
           </tr>
@@ -126,7 +164,7 @@ export function Table<T>(props: {
             <tbody key={index}>
               <tr>
                 {columns.map((column) => (
-                  <td key={column.title} class={kind(column)}>
+                  <td key={column.title} class={kind(column)} data-title={column.title}>
                     {column.cell(row)}
                   </td>
                 ))}
@@ -162,9 +200,17 @@ export function Tabs(props: { label: string; tabs: string[]; chosen: string; onC
 }
 
 /** A search box, and a test for rows by their text. */
-export function useFilter(label: string): [ComponentChildren, (text: string) => boolean] {
-  const [filter, setFilter] = useState("");
-  const words = filter.toLowerCase().split(/\s+/);
+export function useFilter(label: string, initial = ""): [ComponentChildren, (text: string) => boolean] {
+  const [filter, setFilter] = useState(initial);
+  const matches = useCallback(
+    (text: string) =>
+      !filter ||
+      filter
+        .toLowerCase()
+        .split(/\s+/)
+        .every((word) => text.toLowerCase().includes(word)),
+    [filter],
+  );
   return [
     <input
       key="filter"
@@ -174,7 +220,7 @@ export function useFilter(label: string): [ComponentChildren, (text: string) => 
       value={filter}
       onInput={(event) => setFilter(event.currentTarget.value)}
     />,
-    (text) => !filter || words.every((word) => text.toLowerCase().includes(word)),
+    matches,
   ];
 }
 
@@ -188,7 +234,7 @@ export function Field(props: {
   onCommit: (value: string) => void;
 }) {
   const [draft, setDraft] = useState(props.value);
-  useEffect(() => setDraft(props.value), [props.value]);
+  useLayoutEffect(() => setDraft(props.value), [props.value]);
   return (
     <label>
       {props.label}
@@ -205,17 +251,45 @@ export function Field(props: {
   );
 }
 
-/** The width of an element and the current theme: what a canvas must be redrawn for. */
-export function useSurface(element: RefObject<HTMLElement | null>): { width: number; theme: string } {
-  const [surface, setSurface] = useState({ width: 0, theme: "" });
+/** A list of `options`, from text to value. A value that only a link has is listed too. */
+export function Choice(props: { label: string; options: Labels; value?: string; onChoose: (value: string) => void }) {
+  const { options, value = "" } = props;
+  return (
+    <label>
+      {props.label}
+      <select value={value} onChange={(event) => props.onChoose(event.currentTarget.value)}>
+        {Object.entries(options).map(([text, value]) => (
+          <option key={value} value={value}>
+            {text}
+          </option>
+        ))}
+        {!Object.values(options).includes(value) && <option>{value}</option>}
+      </select>
+    </label>
+  );
+}
+
+export function Check(props: { label: string; isOn: boolean; onToggle: (isOn: boolean) => void }) {
+  return (
+    <label>
+      <input type="checkbox" checked={props.isOn} onChange={(event) => props.onToggle(event.currentTarget.checked)} />
+      {props.label}
+    </label>
+  );
+}
+
+/** The width of an element, the theme and the time zone: what a canvas must be redrawn for. */
+export function useSurface(element: RefObject<HTMLElement | null>) {
+  const [surface, setSurface] = useState({ width: 0, theme: "", zone: "" });
   useLayoutEffect(() => {
     const update = () => {
-      const next = { width: element.current?.clientWidth ?? 0, theme: document.documentElement.dataset.theme ?? "" };
-      setSurface((old) => (old.width === next.width && old.theme === next.theme ? old : next));
+      const { theme = "", zone = "" } = document.documentElement.dataset;
+      const next = { width: element.current?.clientWidth ?? 0, theme, zone };
+      setSurface((old) => (old.width === next.width && old.theme === theme && old.zone === zone ? old : next));
     };
     const [resized, themed] = [new ResizeObserver(update), new MutationObserver(update)];
     if (element.current) resized.observe(element.current);
-    themed.observe(document.documentElement, { attributeFilter: ["data-theme"] });
+    themed.observe(document.documentElement, { attributeFilter: ["data-theme", "data-zone"] });
     return () => {
       resized.disconnect();
       themed.disconnect();

@@ -1,17 +1,31 @@
 import type { Labels } from "./api";
 
-const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const grouped = new Intl.NumberFormat("en");
 
 export const count = (value: number) => grouped.format(Math.round(value));
-export const short = (value: number) => compact.format(value);
 export const rate = (value: number) => (value >= 100 ? count(value) : String(Number(value.toPrecision(2))));
 export const plural = (value: number, one: string, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
 
-export function bytes(value: number): string {
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, value)) / 10));
-  return `${Number((value / 1024 ** power).toPrecision(3))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+/** Formats a value in the largest of the ascending `units` that it reaches. */
+function scaled(units: [size: number, suffix: string][]) {
+  return (value: number, digits = 3): string => {
+    if (!Number.isFinite(value)) return Number.isNaN(value) ? "NaN" : value > 0 ? "+Inf" : "-Inf";
+    const [size, suffix] = units.findLast(([size]) => Math.abs(value || 1) >= size) ?? units[0] ?? [1, ""];
+    return `${Number((value / size).toPrecision(digits))}${suffix}`;
+  };
 }
+
+export const short = scaled(["", ..."kMGTPE"].map((prefix, power) => [1000 ** power, prefix]));
+export const bytes = scaled(["B", "KiB", "MiB", "GiB", "TiB", "PiB"].map((unit, power) => [1024 ** power, ` ${unit}`]));
+export const seconds = scaled([
+  [1e-9, " ns"],
+  [1e-6, " µs"],
+  [1e-3, " ms"],
+  [1, " s"],
+  [60, " min"],
+  [3600, " h"],
+  [86_400, " d"],
+]);
 
 const UNITS = { y: 31_536e6, w: 6048e5, d: 864e5, h: 36e5, m: 6e4, s: 1e3, ms: 1 };
 
@@ -20,6 +34,16 @@ export function duration(ms: number): string {
   const fits = ([unit, size]: [string, number]) => unit !== "w" && Math.abs(ms) >= size;
   const [unit, size] = Object.entries(UNITS).find(fits) ?? ["ms", 1];
   return `${Number((ms / size).toFixed(Math.abs(ms) < 10 * size ? 1 : 0))} ${unit === "m" ? "min" : unit}`;
+}
+
+/** A duration as a rule file has it, such as `1h30m`. */
+export function exactDuration(ms: number): string {
+  let [rest, text] = [Math.round(ms), ""];
+  for (const [unit, size] of Object.entries(UNITS)) {
+    if (rest >= size) text += Math.floor(rest / size) + unit;
+    rest %= size;
+  }
+  return text || "0s";
 }
 
 /** Parses a Prometheus duration or a number of seconds. */
@@ -31,11 +55,6 @@ export function parseDuration(text: string): number | undefined {
 }
 
 export const ago = (at: number, now = Date.now()) => (now - at < 1000 ? "just now" : `${duration(now - at)} ago`);
-
-/** A time in UTC, as `2024-03-01 12:00:00`. */
-export function time(at: number): string {
-  return Math.abs(at) < 2.5e14 ? new Date(at).toISOString().slice(0, 19).replace("T", " ") : "unbounded";
-}
 
 /** A series as a PromQL selector. */
 export function selector({ __name__: name, ...labels }: Labels): string {

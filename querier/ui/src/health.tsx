@@ -1,5 +1,12 @@
 import { Notice } from "./components";
-import type { NodeProblem, NodeStatus } from "./types";
+import { Prose } from "./text";
+import type { NodeProblem, NodeStatus, Sender } from "./types";
+
+/** After this long a rejection is history, and a sender is silent. */
+export const RECENT_MS = 5 * 60_000;
+
+export const recentRejections = (sender: Sender, now: number) =>
+  sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
 
 /** The problems of all nodes, critical ones first. One that several nodes have is listed once. */
 export function nodeProblems(nodes: NodeStatus[]): NodeProblem[] {
@@ -24,7 +31,7 @@ export function NodeNotices({ nodes }: { nodes: NodeStatus[] }) {
     <>
       {nodeProblems(nodes).map(({ text, fix }) => (
         <Notice key={text} tone="warn">
-          {text} {fix}
+          {text} <Prose text={fix} />
         </Notice>
       ))}
     </>

@@ -2,16 +2,19 @@
 
 import { type ComponentType, render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { adopt, chosenTenant, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
+import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
 import { Async, Card, Field, Notice } from "./components";
 import logo from "./logo.svg";
 import { Blocks } from "./pages/blocks";
 import { Cluster } from "./pages/cluster";
+import { Deletions } from "./pages/deletions";
 import { Overview } from "./pages/overview";
 import { Rules } from "./pages/rules";
 import { SendersPage } from "./pages/senders";
 import { Tenants } from "./pages/tenants";
-import { link, setParams, useRoute } from "./route";
+import { Usage } from "./pages/usage";
+import { link, type Route, setParams, useRoute } from "./route";
+import { isLocal, setLocal } from "./time";
 import "./style.css";
 
 type Page = ComponentType<{ session: Session }>;
@@ -31,9 +34,11 @@ const PAGES: Record<string, [title: string, view: Page]> = {
   query: ["Query", LazyQuery],
   senders: ["Senders", SendersPage],
   tenants: ["Tenants", Tenants],
+  usage: ["Usage", Usage],
   cluster: ["Cluster", Cluster],
   blocks: ["Blocks", Blocks],
   rules: ["Rules", Rules],
+  deletions: ["Deletions", Deletions],
 };
 
 const THEME_KEY = "narthex.theme";
@@ -50,8 +55,11 @@ function ThemeButton() {
     setTheme(other);
   };
   return (
-    <button type="button" onClick={toggle} aria-label={`Switch to the ${other} theme`}>
-      {other === "dark" ? "Dark" : "Light"}
+    <button type="button" onClick={toggle} title="Theme" aria-label={`Switch to the ${other} theme`}>
+      <svg class="icon" viewBox="0 0 16 16" aria-hidden="true">
+        <circle cx="8" cy="8" r="7" fill="none" />
+        <path d="M8 1a7 7 0 0 1 0 14z" />
+      </svg>
     </button>
   );
 }
@@ -60,6 +68,11 @@ function signIn(token: string) {
   if (token) sessionStorage.setItem(TOKEN_KEY, token);
   else sessionStorage.removeItem(TOKEN_KEY);
   location.reload();
+}
+
+function signOut() {
+  localStorage.removeItem(HISTORY_KEY);
+  signIn("");
 }
 
 /** The browser asks for the password and remembers it. */
@@ -96,12 +109,13 @@ function SignIn() {
 
 function TenantField({ session }: { session: Session }) {
   const fixed = pathTenant ?? (session.tenants?.length === 1 ? session.tenants[0] : undefined);
-  if (fixed) return <span class="muted">Tenant {fixed}</span>;
+  // A link may name another tenant, which the user must be able to see and change.
+  if (fixed && [fixed, ""].includes(chosenTenant())) return <span class="muted">Tenant {fixed}</span>;
   return (
     <>
       <Field
         label="Tenant"
-        size={14}
+        size={12}
         list="tenants"
         value={chosenTenant()}
         placeholder={session.defaultTenant}
@@ -126,7 +140,16 @@ function App() {
     setSession(loaded.data);
   }, [loaded.data]);
   const pages = session?.pages.filter((page) => page in PAGES) ?? [];
-  const name = route.page || pages[0] || "";
+  // Store gateways, compactors and query frontends open on their main page.
+  const home = (!session?.hasViews && pages.find((page) => page !== "overview")) || pages[0];
+  const name = route.page || home || "";
+  // The menu of narrow screens closes when the route changes.
+  const [menuAt, setMenuAt] = useState<Route>();
+  const [local, showLocal] = useState(isLocal);
+  const toggleZone = () => {
+    setLocal(!local);
+    showLocal(!local);
+  };
   const [title, View] = (pages.includes(name) && PAGES[name]) || ["Narthex"];
   useEffect(() => {
     document.title = View ? `${title} · Narthex` : title;
@@ -140,6 +163,18 @@ function App() {
         <a class="brand" href={link("")} title={session && `Narthex ${session.version}`}>
           <img src={logo} alt="" width={24} height={24} /> Narthex
         </a>
+        <span class="place muted">
+          {View && title}
+          {chosenTenant() && ` · ${chosenTenant()}`}
+        </span>
+        <button
+          type="button"
+          class="menu"
+          aria-expanded={menuAt === route}
+          onClick={() => setMenuAt(menuAt === route ? undefined : route)}
+        >
+          Menu
+        </button>
         <nav aria-label="Pages">
           {pages.map((page) => (
             <a key={page} href={link(page)} aria-current={page === name ? "page" : undefined}>
@@ -149,9 +184,13 @@ function App() {
         </nav>
         <div class="controls">
           {session && pages.includes("query") && <TenantField session={session} />}
+          {session?.selector && <code title="Your credential reads only these series">{session.selector}</code>}
+          <button type="button" onClick={toggleZone} title={`Switch to ${local ? "UTC" : "local time"}`}>
+            {local ? "Local" : "UTC"}
+          </button>
           <ThemeButton />
           {session && sessionStorage.getItem(TOKEN_KEY) && (
-            <button type="button" onClick={() => signIn("")}>
+            <button type="button" onClick={signOut}>
               Sign out
             </button>
           )}

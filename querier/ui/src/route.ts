@@ -7,10 +7,33 @@ export interface Route {
   params: URLSearchParams;
 }
 
-// Alerts link to Prometheus's `/graph?g0.expr=`.
-if (location.pathname.endsWith("/graph")) {
-  history.replaceState(null, "", `./#/query${location.search}`);
+/** The pages of Prometheus and Thanos, and the page and tab that replace each. */
+const OLD_PAGES = new Map([
+  ["graph", ["query"]],
+  ["query", ["query"]],
+  ["stores", ["cluster"]],
+  ["blocks", ["blocks"]],
+  ["alerts", ["rules", "alerts"]],
+  ["rules", ["rules", "rules"]],
+  ["targets", ["rules", "targets"]],
+]);
+
+function followOldLink(): void {
+  const [page, tab] = OLD_PAGES.get(location.pathname.split("/").at(-1) ?? "") ?? [];
+  if (!page) return;
+  const params = new URLSearchParams(location.search);
+  if (tab) params.set("tab", tab);
+  // Thanos has a tenant for each panel. One that all panels share becomes the tenant of the page.
+  const keys = [...params.keys()].flatMap((key) => /^g\d+\./.exec(key)?.[0].concat("tenant") ?? []);
+  const [tenant, ...others] = new Set(keys.map((key) => params.get(key)));
+  if (tenant && !others.length && !/\/t\/[^/]+\/\w+$/.test(location.pathname)) {
+    for (const key of keys) params.delete(key);
+    params.set("tenant", tenant);
+  }
+  history.replaceState(null, "", `./#/${page}${params.size ? `?${params}` : ""}`);
 }
+
+followOldLink();
 
 export function currentRoute(): Route {
   const [, page = "", query = ""] = /^#\/([^?]*)\??(.*)$/s.exec(location.hash) ?? [];

@@ -1,5 +1,7 @@
 // Responses that several pages use. Times are milliseconds since the epoch.
 
+import type { Labels } from "./api";
+
 export interface Rejection {
   reason: string;
   count: number;
@@ -49,6 +51,8 @@ export interface Ring {
   replication_factor: number;
   incomplete: boolean;
   under_replicated: string[];
+  /** The address by which a querier reaches the member `this`. */
+  node?: string;
   this: number | string;
   leader?: number | null;
   members: {
@@ -68,4 +72,28 @@ export interface TenantUsage {
   newSeries: number;
   newSeriesSeconds: number;
   limits: Record<string, number>;
+}
+
+export interface Store {
+  name: string;
+  lastCheck: string;
+  lastError: string | null;
+  labelSets: Labels[];
+  minTime: number;
+  maxTime: number;
+}
+
+export interface Block {
+  id: string;
+  minTime: number;
+  maxTime: number;
+  resolution: number;
+  level: number;
+  labels: Labels;
+  series: number;
+  samples: number;
+  bytes: number;
+  /** Known only to a process that has the bucket. */
+  marks?: string[];
+  quarantine?: string;
 }

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 use http_body_util::BodyExt;
+use model::access::Selector;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,13 +92,14 @@ fn help() -> MethodRouter<Arc<Receiver>> {
 
 async fn respond(receiver: Arc<Receiver>, tenant: Option<String>, peer: Option<IpAddr>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
+    let selector = parts.extensions.get::<Selector>().cloned();
     // Keep the memory reservation until the response is ready, since the body stays in memory until then.
     let mut reservation = receiver.reserve_body(&parts.headers, tenant.as_deref());
     let protocol = Protocol::RemoteWrite;
     let reply = match receive(&receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
             receiver
-                .ingest_from(peer, protocol, &WriteRequest { tenant, ..request })
+                .ingest_from(peer, selector.as_ref(), protocol, &WriteRequest { tenant, ..request })
                 .await
                 .answer
         }

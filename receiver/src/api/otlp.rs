@@ -20,6 +20,7 @@ use bytes::Bytes;
 use formats::otlp::response;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use model::access::Selector;
 use std::{fmt::Write, sync::Arc};
 
 /// Where OTLP/HTTP is accepted: the standard path and those of Prometheus, Thanos and Mimir.
@@ -123,6 +124,7 @@ async fn export(
 ) -> Result<(u64, String), WriteResponse> {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
+    let selector = parts.extensions.get::<Selector>().cloned();
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     let mut request = receive(receiver, peer, protocol, parts, body, &mut reservation).await?;
     if let Err((status, text)) = prepare(&mut request) {
@@ -133,7 +135,7 @@ async fn export(
         rejected_points,
         is_all_rejected,
         warning,
-    } = receiver.ingest_from(peer, protocol, &request).await;
+    } = receiver.ingest_from(peer, selector.as_ref(), protocol, &request).await;
     reply.body.extend(warning);
     match reply.status.is_success() || (reply.is_partial && !is_all_rejected) {
         true => Ok((rejected_points, reply.body.trim_end().to_owned())),

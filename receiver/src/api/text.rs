@@ -12,6 +12,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use model::access::Selector;
 use std::sync::Arc;
 
 /// The path that accepts Prometheus and OpenMetrics text.
@@ -70,9 +71,15 @@ async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Resp
 async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -> WriteResponse {
     let peer = super::http::peer_of(&request);
     let (parts, body) = request.into_parts();
+    let selector = parts.extensions.get::<Selector>().cloned();
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
-        Ok(request) => receiver.ingest_from(peer, protocol, &request).await.answer,
+        Ok(request) => {
+            receiver
+                .ingest_from(peer, selector.as_ref(), protocol, &request)
+                .await
+                .answer
+        }
         Err(reply) => reply,
     }
 }

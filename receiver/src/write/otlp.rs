@@ -4,6 +4,7 @@ use super::{Receiver, Stop, outcome::Tally};
 use crate::{
     decode::{Request, Slice},
     deltas::Totals,
+    resources::MERGED_WARNING,
 };
 use formats::{Document, otlp};
 use futures::future::BoxFuture;
@@ -69,6 +70,10 @@ impl Receiver {
         if let Some((document, tenant)) = document(request).zip(tally.tenant.as_ref()) {
             tally.points = document.points_read();
             tally.warning = self.resources.check(tenant, document.resources(), tally.received);
+            // The example in the warning may be a series outside the selector.
+            if request.filter.is_some() && tally.warning.is_some() {
+                tally.warning = Some(MERGED_WARNING.to_owned());
+            }
         }
     }
 }

@@ -23,6 +23,7 @@ use querier::{
     frontend::{Frontend, FrontendSettings},
     limits::ReadLimits,
     narrowed::with_selector_labels,
+    usage::Tracker,
 };
 use receiver::replicate::transport::GrpcPeers;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub(super) struct ReadPath {
     pub(super) members: Arc<EndpointSet>,
     /// Sends requests to this process, `endpoints` and `members`, for cluster-wide status pages.
     pub(super) cluster: Arc<Cluster>,
+    pub(super) usage: Arc<Tracker>,
     frontend: FrontendSettings,
 }
 
@@ -92,6 +94,7 @@ impl Build<'_> {
         let selector = Labels::new(selector.cloned()).context("--compat.selector-label")?;
         Ok(ReadPath {
             selected: with_selector_labels(fanout.clone(), selector.clone()),
+            usage: self.open_usage(&selector),
             selector,
             policy,
             cluster: Cluster::new(self.env.clone(), self.addresses.grpc.to_string(), sets),
@@ -193,7 +196,7 @@ impl Build<'_> {
         );
         let status = Arc::new(
             status
-                .with_rules(self.rule_source.clone())
+                .with_rules(self.rule_source.clone(), self.settings.rules.rule_enable_api)
                 .with_inventory(self.fleet(reading))
                 .with_flags(translate::shown(self.settings, &self.env)),
         );
@@ -208,6 +211,7 @@ impl Build<'_> {
             self.book.clone(),
             &mut self.registry,
         ));
+        querier.set_usage(reading.usage.clone());
         querier.set_cluster(reading.cluster.clone());
         let frontend = reading.frontend.clone();
         querier.set_frontend(Frontend::new(env.clone(), frontend, &mut self.registry));

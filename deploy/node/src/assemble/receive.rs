@@ -159,7 +159,7 @@ impl Build<'_> {
     }
 
     /// Builds the receiver.
-    pub(super) fn receiver(&mut self, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
+    pub(super) fn receiver(&mut self, local: &Local, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
         let sink = membership.replicator.clone();
         let settings = translate::receiver(self.settings, &self.env);
         let receiver = Receiver::new(self.env.clone(), settings, sink, &mut self.registry);
@@ -168,6 +168,9 @@ impl Build<'_> {
         receiver.translate_otlp_by(options);
         if let Some(keeps_series) = translate::created_series(self.settings) {
             receiver.read_created_as_starts(keeps_series);
+        }
+        if let Some(ingester) = local.ingester.clone() {
+            receiver.set_visible_labels(move |tenant| ingester.visible_labels(tenant));
         }
         receiver.set_limit_source(self.book.clone());
         tenancy::install_rewrite_rules(&receiver, &self.settings.tenancy, &self.files)?;

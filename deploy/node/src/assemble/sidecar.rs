@@ -4,6 +4,7 @@ use super::{Addresses, Assembly, store::services_of, translate, warn_if_exposed}
 use crate::{
     ops::{
         metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
+        ui::{self, Serves},
         views::nodes::Nodes,
     },
     server::{Front, grpc_tls, tenancy},
@@ -126,7 +127,9 @@ pub(crate) fn assemble_sidecar(
     let shown = MetricsHandle::of(registry, settings);
     let nodes = Nodes::alone(Role::Sidecar.component(), addresses.grpc, &shown, env, stop);
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
+    let router = ui::attach(router, Serves::default(), settings.tenancy.default_tenant()?);
     let assembly = Assembly {
+        usage: None,
         front: Front {
             router: tenancy::guard(router, &settings.tenancy, &web, env)?,
             writes: None,

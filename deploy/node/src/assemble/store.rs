@@ -81,11 +81,12 @@ impl Build<'_> {
             }
             Some(description)
         };
+        let sees_all = view.sees_all.clone();
         let scans = reading.scans.clone();
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
             .with_sessions(move |data, tenant| scans.session(data, tenant))
             .with_quota(reading.quota.clone(), self.env.clone())
-            .with_thanos_view(Arc::new(view))
+            .with_thanos_view(reading.usage.clone().recording(Arc::new(view), sees_all))
             .with_thanos_tenancy(is_thanos)
             .with_all_tenants_in_thanos_view(self.settings.store_all_tenants)
             .with_default_tenant(self.default_tenant.clone())

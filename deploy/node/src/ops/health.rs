@@ -5,6 +5,7 @@
 mod condition;
 pub(super) mod conditions;
 mod history;
+pub(super) mod trends;
 #[cfg(test)]
 pub(super) mod reference;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use model::{env::Env, time::Timestamp};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
+use trends::{Minute, Readings};
 
 /// The time between two samples of the history.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -35,6 +37,8 @@ pub(super) struct Status {
     pub(super) series: Option<u64>,
     /// The samples that [`cluster_problems`] needs, in the text exposition format; `None` during `WARM_UP`.
     pub(super) shared: Option<String>,
+    /// The minutes of the last hour in which the process ran, newest first.
+    pub(super) minutes: Vec<Minute>,
 }
 
 /// Samples the metrics of this process periodically, and evaluates the health conditions on them.
@@ -44,6 +48,7 @@ pub(super) struct Monitor {
     /// When the monitor started, by the monotonic clock.
     started: Duration,
     history: Mutex<History>,
+    readings: Mutex<Readings>,
     last: Mutex<Option<(Duration, Arc<Status>)>>,
 }
 
@@ -55,6 +60,7 @@ impl Monitor {
             env: env.clone(),
             started: env.clock.monotonic(),
             history: History::new(env.clock.now()).into(),
+            readings: Readings::new(env.clock.monotonic()).into(),
             last: Mutex::default(),
         });
         let (this, stop) = (monitor.clone(), stop.clone());
@@ -62,6 +68,7 @@ impl Monitor {
             while stop.run_until_cancelled(this.env.clock.sleep(INTERVAL)).await.is_some() {
                 if let Ok(text) = this.metrics.native_text() {
                     this.history.lock().await.record(this.env.clock.now(), &text);
+                    this.readings.lock().await.record(this.env.clock.monotonic(), &text);
                 }
             }
         };
@@ -82,7 +89,9 @@ impl Monitor {
             .iter()
             .map(|(labels, value)| exposition::line(labels.metric_name(), labels, *value));
         let series = exposition::parse(&text, |name| name == "narthex_ingest_series");
+        let minutes = self.readings.lock().await.minutes(clock.monotonic(), &text);
         let status = Arc::new(Status {
+            minutes,
             problems: problems(history, clock.now(), &text).await?,
             series: series.first().map(|(_, count)| *count as u64),
             shared: (clock.monotonic() >= self.started + WARM_UP).then(|| shared.collect()),

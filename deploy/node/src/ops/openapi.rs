@@ -93,7 +93,7 @@ const ALWAYS: &[OtherCall] = &[
 ];
 
 /// The path and description of each route that the web UI reads.
-const VIEWS: [(&str, &str); 8] = [
+const VIEWS: &[(&str, &str)] = &[
     (
         "/api/v1/senders",
         "The tenant's senders on all nodes, with rates, lag and recent rejections.",
@@ -107,6 +107,19 @@ const VIEWS: [(&str, &str); 8] = [
     (
         "/api/v1/cluster/nodes",
         "The version, series, last upload and problems of each node.",
+    ),
+    (
+        "/api/v1/cluster/trends",
+        "Ingestion, rejections, query latency and memory in each minute of the last hour.",
+    ),
+    ("/api/v1/cluster/rings", "The rings that this process reads from."),
+    (
+        "/api/v1/cluster/blocks",
+        "The blocks that this process and its sources serve from buckets.",
+    ),
+    (
+        "/api/v1/status/alertmanagers",
+        "The queue and the last error of the tenant's alerts, by ruler and Alertmanager.",
     ),
     (
         "/api/v1/status/locate",
@@ -325,7 +338,7 @@ const RELOAD: OtherCall = OtherCall {
 /// Returns the descriptions of all these routes; write, ring and rule routes only if `takes_samples`.
 pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
     let mut calls = ALWAYS.to_vec();
-    calls.extend(VIEWS.map(|(path, about)| OtherCall {
+    calls.extend(VIEWS.iter().map(|&(path, about)| OtherCall {
         path,
         methods: &["get"],
         tag: "status",

@@ -16,6 +16,7 @@ use storage::block::BlockMeta;
 /// The status of this process: its flags, start time and head.
 pub struct Status {
     rules: RuleSlot,
+    has_rules_api: bool,
     inventory: Option<Arc<dyn RulesAndTargets>>,
     flags: Vec<(String, String)>,
     started: Timestamp,
@@ -31,8 +32,12 @@ pub struct Status {
 pub(crate) type RuleSlot = Arc<std::sync::OnceLock<std::sync::Weak<dyn RuleSource>>>;
 
 impl Status {
-    pub(crate) fn with_rules(self, rules: RuleSlot) -> Self {
-        Self { rules, ..self }
+    pub(crate) fn with_rules(self, rules: RuleSlot, has_rules_api: bool) -> Self {
+        Self {
+            rules,
+            has_rules_api,
+            ..self
+        }
     }
 
     pub(crate) fn with_inventory(mut self, inventory: Arc<dyn RulesAndTargets>) -> Self {
@@ -56,6 +61,7 @@ impl Status {
         Self {
             flags: settings.shown(),
             rules: RuleSlot::default(),
+            has_rules_api: false,
             inventory: None,
             started: env.clock.now(),
             env: env.clone(),
@@ -89,6 +95,10 @@ impl StatusProvider for Status {
 
     fn rules(&self) -> Option<Arc<dyn RuleSource>> {
         self.rules.get()?.upgrade()
+    }
+
+    fn has_rules_api(&self) -> bool {
+        self.has_rules_api && self.ingester.is_some()
     }
 
     fn inventory(&self) -> Option<Arc<dyn RulesAndTargets>> {

@@ -1,15 +1,16 @@
 //! Serves the web UI, which `build.rs` embeds, and tells it what the caller may see.
 
-use crate::server::auth::{Caller, Permission, is_browser};
+use crate::server::auth::{Caller, PAGE_PATHS, Permission, wants_page};
 use axum::{
     Extension, Json, Router,
     extract::{Path, Request},
     http::{HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::get,
+    routing::{any, get},
 };
 use model::tenant::Tenant;
+use receiver::api::text::INFLUX_QUERY_PATH;
 use serde_json::json;
 use tower_http::compression::CompressionLayer;
 
@@ -33,6 +34,10 @@ pub(crate) struct Serves {
     pub(crate) views: bool,
     pub(crate) ring: bool,
     pub(crate) bucket: bool,
+    /// Whether the process deletes series on request.
+    pub(crate) deletions: bool,
+    /// Whether the process is a separate ruler, which expects no senders.
+    pub(crate) only_rules: bool,
 }
 
 /// Adds the UI to a router that already has the route `/`. Clients other than browsers keep getting that route's
@@ -40,42 +45,61 @@ pub(crate) struct Serves {
 pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> Router {
     let session = async move |caller: Option<Extension<Caller>>| {
         let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
-        let (reads, reads_cluster) = (caller.may(Permission::Read), caller.may(Permission::ReadCluster));
-        let (queries, views) = (reads && serves.queries, reads && serves.views);
+        let selector = caller.selector().map(|selector| selector.to_string());
+        let may_unfiltered = |permission| caller.may(permission) && selector.is_none();
+        let (reads, reads_cluster) = (
+            may_unfiltered(Permission::Read),
+            may_unfiltered(Permission::ReadCluster),
+        );
+        let (queries, views) = (caller.may(Permission::Read) && serves.queries, reads && serves.views);
         let pages = [
-            ("overview", views),
+            ("overview", views || reads_cluster && !serves.views),
             ("query", queries),
             ("senders", views),
             ("tenants", views),
+            ("usage", queries),
             ("cluster", views),
-            ("blocks", reads_cluster && serves.bucket),
-            ("rules", queries),
+            ("blocks", reads_cluster && (serves.bucket || serves.views)),
+            ("rules", reads && queries),
+            ("deletions", serves.ring && may_unfiltered(Permission::AdminTenant)),
         ];
         let tenants = caller.tenants();
         let data = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "pages": Vec::from_iter(pages.iter().filter(|(_, is_shown)| *is_shown).map(|(name, _)| name)),
             "hasRing": serves.ring,
+            "isRuler": serves.only_rules,
+            "hasViews": serves.views,
+            "hasBucket": serves.bucket,
+            "hasAdminApi": serves.deletions,
             "defaultTenant": tenants.as_ref().map_or(Some(default_tenant.as_str()), |own| own.first().copied()),
             "tenants": tenants,
             "mayReadCluster": reads_cluster,
-            "mayAdminister": caller.may(Permission::AdminTenant),
+            "mayAdminister": may_unfiltered(Permission::AdminTenant),
+            "roles": caller.roles(),
+            "selector": selector,
         });
         Json(json!({"status": "success", "data": data}))
     };
-    let files = Router::new()
-        .route("/graph", get(async || page()))
-        .route("/ui/{file}", get(asset))
-        .layer(CompressionLayer::new());
+    let mut files = Router::new().route("/ui/{file}", get(asset));
+    for path in PAGE_PATHS {
+        files = files.route(path, get(async || page()));
+    }
+    // A receiver has this route for Influx clients. `shared_page` answers browsers on every role.
+    if !serves.ring {
+        files = files.route(INFLUX_QUERY_PATH, any(StatusCode::NOT_FOUND));
+    }
+    let files = files.layer(CompressionLayer::new());
     let router = router.route("/api/v1/status/session", get(session));
-    router.merge(files).route_layer(middleware::from_fn(first_page))
+    router.merge(files).route_layer(middleware::from_fn(shared_page))
 }
 
-async fn first_page(request: Request, next: Next) -> Response {
-    if request.uri().path() != "/" {
+/// Gives browsers the UI at the paths that serve other clients too.
+async fn shared_page(request: Request, next: Next) -> Response {
+    if !["/", INFLUX_QUERY_PATH].contains(&request.uri().path()) {
         return next.run(request).await;
     }
-    let mut response = match is_browser(&request) {
+    let mut response = match wants_page(request.uri().path(), &request) {
         true => page(),
         false => next.run(request).await,
     };

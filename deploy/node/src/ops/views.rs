@@ -7,6 +7,9 @@ mod senders;
 mod tenants;
 pub(crate) mod nodes;
 mod locate;
+mod rings;
+mod blocks;
+pub(crate) mod alertmanagers;
 pub(crate) mod flush;
 
 use super::{admin::error, metrics::MetricsHandle};
@@ -57,6 +60,8 @@ impl Views {
         let nodes = nodes::Nodes::of_server(&self, stop).http_routes();
         locate::serve(&self);
         flush::serve(&self);
+        rings::serve(&self);
+        blocks::serve(&self);
         if !self.role.queries() {
             return nodes;
         }
@@ -66,6 +71,9 @@ impl Views {
             .route("/api/v1/status/usage", get(tenants::of_tenant))
             .route("/api/v1/cluster/tenants", get(tenants::of_all))
             .route("/api/v1/status/locate", get(locate::find))
+            .route("/api/v1/status/alertmanagers", get(alertmanagers::list))
+            .route("/api/v1/cluster/rings", get(rings::list))
+            .route("/api/v1/cluster/blocks", blocks::route())
             .route("/api/v1/admin/flush", post(flush::flush))
             .layer(CompressionLayer::new())
             .with_state(Arc::new(self))

@@ -5,6 +5,7 @@
 
 mod routes;
 mod denial;
+mod selector;
 mod grant;
 mod users;
 mod credentials;
@@ -23,7 +24,11 @@ pub use guard::Guard;
 pub use routes::{Permission, ROUTES};
 pub use tenant::Tenancy;
 pub(crate) use {
-    cross_site::is_cross_site, grant::Caller, routes::is_browser, tenant::strip_path_tenant, thanos::ThanosReads,
+    cross_site::is_cross_site,
+    grant::Caller,
+    routes::{PAGE_PATHS, wants_page},
+    tenant::strip_path_tenant,
+    thanos::ThanosReads,
 };
 
 /// The verified client certificate, in DER. Attached to the connection's requests as an extension.

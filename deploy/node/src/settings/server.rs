@@ -83,6 +83,10 @@ pub struct ServerSettings {
     #[command(flatten)]
     pub pushgateway: super::PushgatewaySettings,
 
+    /// The tracking of reads and costs.
+    #[command(flatten)]
+    pub(crate) usage: super::usage::UsageFlags,
+
     /// The export of traces.
     #[command(flatten)]
     pub tracing: super::TracingSettings,

@@ -14,6 +14,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "write.",
         "otlp.",
         "pushgateway.",
+        "usage.cost-interval",
         "ring.",
         "cluster.",
         "limits.",
@@ -30,6 +31,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
         "cluster.join",
         "cluster.zone",
         "limits.file",
+        "usage.cost-label",
     ]);
     match name {
         // These flags also affect the StoreAPI, which every role serves.

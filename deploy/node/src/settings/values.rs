@@ -91,7 +91,7 @@ pub(super) fn positive(text: &str) -> Result<usize, String> {
 }
 
 /// Parses a duration, rejecting 0.
-pub(super) fn positive_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         Duration::ZERO => Err("must be longer than 0s; omit the setting to use the default".to_owned()),
         duration => Ok(duration),

@@ -212,7 +212,7 @@ impl Export {
 }
 
 /// Parses `--start` and `--end`. A plain number is a Unix time, as in the HTTP API.
-fn time(text: &str) -> Result<TimeBound, String> {
+pub(super) fn time(text: &str) -> Result<TimeBound, String> {
     match text.parse::<f64>() {
         Ok(seconds) if seconds.abs() < 1e11 => Ok(TimeBound::At((seconds * 1000.0).round() as Timestamp)),
         Ok(_) => Err("a Unix time must be in seconds".to_owned()),
@@ -220,7 +220,7 @@ fn time(text: &str) -> Result<TimeBound, String> {
     }
 }
 
-async fn stop_signal() -> anyhow::Result<()> {
+pub(super) async fn stop_signal() -> anyhow::Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     tokio::select! {
         _ = interrupt.recv() => Ok(()),

@@ -1,4 +1,6 @@
-//! `narthex check rules`, `narthex tools rules-check` and `narthex tools rules test`.
+//! `narthex check rules`, `narthex tools rules-check` and `narthex tools rules`.
+
+mod backfill;
 
 use crate::{env, ops::banner::say};
 use clap::{Args, Subcommand};
@@ -44,6 +46,8 @@ pub(crate) enum RulesTool {
         #[arg(long, value_name = "REGEX")]
         run: Vec<regex::Regex>,
     },
+    /// Compute recording rules over history, and store the samples that are missing
+    Backfill(Box<backfill::Flags>),
 }
 
 impl Files {
@@ -111,15 +115,18 @@ impl Patterns {
 }
 
 impl RulesTool {
-    pub(crate) async fn run(self) -> ExitCode {
-        let Self::Test { files, run } = self;
+    pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let env = env::real(tokio::runtime::Handle::current());
+        let (files, run) = match self {
+            Self::Test { files, run } => (files, run),
+            Self::Backfill(flags) => return flags.run(&env).await.map(|()| ExitCode::SUCCESS),
+        };
         let selected = |name: &str| run.is_empty() || run.iter().any(|pattern| pattern.is_match(name));
         let test = async |path: &PathBuf| {
             let failures = rules::unit_test::run(path, &selected, &files.options(), &env).await?;
             anyhow::ensure!(failures.is_empty(), "FAILED\n{}", failures.join("\n"));
             Ok("ok".to_owned())
         };
-        files.each(test).await
+        Ok(files.each(test).await)
     }
 }

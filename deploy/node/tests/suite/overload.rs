@@ -196,6 +196,7 @@ fn requests(route: &str) -> Vec<Request> {
             )),
             long_query(),
         ],
+        "/api/v1/usage/metrics" | "/api/v1/cluster/usage" => vec![get(&[("window", "1h"), ("by", "path")])],
         "/api/v1/query_range" => vec![range(ALL), range(r#"count_values("value", rate(dense[5m]))"#)],
         "/api/v1/query_versions" | "/api/v1/query_range_explain" => vec![range(ALL)],
         "/api/v1/query_explain" => vec![instant(ALL), long_query()],
@@ -215,6 +216,7 @@ fn requests(route: &str) -> Vec<Request> {
             ("sort_by", "score"),
         ])],
         "/api/v1/read" => vec![remote_read(0), remote_read(1)],
+        "/api/v1/status/cardinality" => vec![get(&[("match[]", ALL), ("label", "path")])],
         "/api/v1/status/tsdb" => vec![get(&[("limit", "10000")])],
         "/api/v1/status/locate" => vec![get(&[("match[]", ALL)])],
         "/config/v1/rules/{namespace}" => {
@@ -240,6 +242,11 @@ fn requests(route: &str) -> Vec<Request> {
         // These routes have no parameter that would make a request more expensive.
         "/"
         | "/graph"
+        | "/stores"
+        | "/alerts"
+        | "/rules"
+        | "/targets"
+        | "/blocks"
         | "/ui/{file}"
         | "/ring"
         | "/ping"
@@ -267,6 +274,10 @@ fn requests(route: &str) -> Vec<Request> {
         | "/api/v1/blocks/timeline"
         | "/api/v1/admin/tsdb/deletions"
         | "/api/v1/cluster/ring"
+        | "/api/v1/status/alertmanagers"
+        | "/api/v1/cluster/blocks"
+        | "/api/v1/cluster/rings"
+        | "/api/v1/cluster/trends"
         | "/api/v1/cluster/nodes"
         | "/api/v1/cluster/queries"
         | "/api/v1/cluster/senders"

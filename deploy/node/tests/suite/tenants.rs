@@ -6,6 +6,8 @@
 )]
 
 mod access;
+mod backfill;
+mod selectors;
 
 use model::sample::FloatSample;
 use proto::{

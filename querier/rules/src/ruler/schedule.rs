@@ -16,7 +16,7 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
 /// `ALERTS_FOR_STATE` is exact.
-pub(super) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
+pub(crate) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
     let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
     after - (after - offset).rem_euclid(interval_ms) + interval_ms
 }

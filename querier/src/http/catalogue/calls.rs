@@ -11,6 +11,7 @@ use super::{
     },
     search,
     shapes::{self, Shape},
+    usage,
 };
 
 /// Every call, in the order of the OpenAPI document.
@@ -381,6 +382,25 @@ pub(in crate::http) const CALLS: &[Call] = &[
         response: ResponseKind::Data(shapes::CONFIG),
     },
     Call {
+        path: "/api/v1/status/cardinality",
+        verbs: &[Get, Post],
+        tag: "status",
+        about: "The number of matching series, of each label's values, and of the series with each value of one label.",
+        body: BodyKind::Form,
+        parameters: &[
+            required(MATCH),
+            parameter("label", Kind::Text, "The label whose values are listed.", "job"),
+            START,
+            END,
+            LIMIT,
+            PARTIAL,
+            DEDUP,
+            REPLICA_LABELS,
+            STORE_MATCH,
+        ],
+        response: ResponseKind::Data(shapes::CARDINALITY),
+    },
+    Call {
         path: "/api/v1/status/tsdb",
         verbs: &[Get],
         tag: "status",
@@ -462,6 +482,8 @@ pub(in crate::http) const CALLS: &[Call] = &[
     cluster::TENANT_QUERIES,
     cluster::ALL_QUERIES,
     cluster::CANCEL_QUERY,
+    usage::OF_TENANT,
+    usage::OF_ALL,
     Call {
         path: "/api/v1/admin/tsdb/delete_series",
         verbs: &[Post, Put],

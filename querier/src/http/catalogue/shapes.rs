@@ -121,6 +121,7 @@ const SAMPLE_COUNTS: Shape = Shape::Object(&[
 const SOURCE_TIMES: Shape = Shape::List(&Shape::Object(&[
     always("name", Shape::Text),
     always("seconds", Shape::Number),
+    sometimes("failed", Shape::Flag),
 ]));
 
 /// An object with these members and the cost of a read.
@@ -136,6 +137,7 @@ macro_rules! with_cost {
             always("resolution", Shape::Words(&["raw", "5m", "1h"])),
             always("bucketRequests", Shape::Integer),
             always("bucketBytes", Shape::Integer),
+            sometimes("failed", Shape::Flag),
         ])
     };
 }
@@ -231,6 +233,7 @@ pub(super) const BUILD: Shape = Shape::Object(&[
     always("goVersion", Shape::Text),
     always("application", Shape::Text),
     always("narthexVersion", Shape::Text),
+    sometimes("features", Shape::Object(&[always("ruler_config_api", Shape::Text)])),
 ]);
 
 pub(super) const FLAGS: Shape = Shape::Map(&Shape::Text);
@@ -264,6 +267,12 @@ const HEAD: Shape = Shape::Object(&[
     always("chunkCount", Shape::Integer),
     always("minTime", Shape::Integer),
     always("maxTime", Shape::Integer),
+]);
+
+pub(super) const CARDINALITY: Shape = Shape::Object(&[
+    always("series", Shape::Integer),
+    always("valueCountByLabelName", COUNTS),
+    always("seriesCountByLabelValue", COUNTS),
 ]);
 
 pub(super) const TSDB: Shape = Shape::Object(&[

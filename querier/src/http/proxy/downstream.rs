@@ -2,11 +2,15 @@
 
 use super::Proxy;
 use crate::{
+    access::{ENFORCED_HEADER, SELECTOR_HEADER},
     http::answer::{ApiError, ErrorKind},
     limits::LIMITS_HEADER,
 };
 use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, response::Parts};
-use axum::{body::Body, response::Response};
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use model::{backoff::Backoff, quota::Hold, tenant::TENANT_HEADERS};
@@ -16,7 +20,13 @@ use std::{sync::Arc, time::Duration};
 pub type Transport = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Result<Response, String>> + Send + Sync>;
 
 /// Request headers that identify the caller.
-const IDENTIFYING: [&str; 4] = ["authorization", TENANT_HEADERS[0], TENANT_HEADERS[1], LIMITS_HEADER];
+const IDENTIFYING: [&str; 5] = [
+    "authorization",
+    TENANT_HEADERS[0],
+    TENANT_HEADERS[1],
+    LIMITS_HEADER,
+    SELECTOR_HEADER,
+];
 
 /// Headers that differ for each request, so they cannot be in a cache key.
 const TRACING: [&str; 2] = ["traceparent", "tracestate"];
@@ -158,7 +168,11 @@ impl Proxy {
         let request = Request::builder().method(&outgoing.method).uri(&outgoing.target);
         let mut request = request.body(outgoing.body.clone()).map_err(|error| error.to_string())?;
         request.headers_mut().clone_from(&outgoing.headers);
-        let (mut parts, body) = (self.downstream.transport)(request).await?.into_parts();
+        let mut response = (self.downstream.transport)(request).await?;
+        if outgoing.headers.contains_key(SELECTOR_HEADER) && !response.headers().contains_key(ENFORCED_HEADER) {
+            response = unenforced(response.status());
+        }
+        let (mut parts, body) = response.into_parts();
         parts.headers = only(&parts.headers, |name| RESPONSE_HEADERS.contains(&name));
         let limit = match parts.status {
             StatusCode::OK => buffer_bytes,
@@ -181,6 +195,21 @@ impl Proxy {
         let body = Body::from_stream(stream::iter([Ok(Bytes::from_owner(buffer))]).chain(chunks).fuse());
         Ok(Incoming::Streaming(Response::from_parts(parts, body)))
     }
+}
+
+/// Replaces a response that may show series outside the caller's selector. Errors can name series too.
+fn unenforced(status: StatusCode) -> Response {
+    let text = format!(
+        "the downstream server answered {status} without confirming the credential's selector; it must be a version \
+         of Narthex that enforces selectors"
+    );
+    // A server error may come from a load balancer, so keep it retryable.
+    let status = if status.is_server_error() {
+        status
+    } else {
+        StatusCode::FORBIDDEN
+    };
+    (status, ApiError::new(ErrorKind::Disabled, text)).into_response()
 }
 
 /// Bytes of a response, charged to the current read.

@@ -1,9 +1,10 @@
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { type Labels, type Session, useApi } from "../api";
+import { type Session, useApi } from "../api";
 import {
   Async,
   Badge,
   Card,
+  Check,
   Chips,
   Empty,
   Notice,
@@ -14,24 +15,11 @@ import {
   useFilter,
   useSurface,
 } from "../components";
-import { bytes, count, duration, selector, short, time } from "../format";
+import { bytes, count, duration, selector, short } from "../format";
 import { NodeNotices } from "../health";
+import { time, zoneName } from "../time";
 import { drawTimeAxis, type Span, useDrag } from "../timeaxis";
-import type { NodeStatus } from "../types";
-
-interface Block {
-  id: string;
-  minTime: number;
-  maxTime: number;
-  resolution: number;
-  level: number;
-  labels: Labels;
-  series: number;
-  samples: number;
-  bytes: number;
-  marks: string[];
-  quarantine?: string;
-}
+import type { Block, NodeStatus } from "../types";
 
 interface Timeline {
   blocks: Block[];
@@ -72,10 +60,12 @@ const LEGEND = {
 const resolution = (block: Block) => (block.resolution ? duration(block.resolution) : "raw");
 const stream = (block: Block) => `${selector(block.labels)} · ${resolution(block)}`;
 
+const isDeleted = (block: Block) => block.marks?.includes("deletion");
+
 function color(block: Block): string {
   if (block.quarantine) return "bad";
-  if (block.marks.includes("deletion")) return "border";
-  return block.marks.length ? "warn" : `level-${Math.max(1, Math.min(4, block.level))}`;
+  if (isDeleted(block)) return "border";
+  return block.marks?.length ? "warn" : `level-${Math.max(1, Math.min(4, block.level))}`;
 }
 
 function layout(blocks: Block[]): { rows: Row[]; height: number; omitted: number } {
@@ -124,7 +114,7 @@ function Chart(props: {
     for (const { title, top, placed } of rows) {
       context.fillStyle = colors.text ?? "";
       context.textAlign = "left";
-      context.fillText(title, 0, top + TITLE / 2 + 2);
+      context.fillText(title, 0, top + TITLE / 2 + 2, surface.width);
       for (const { block, top } of placed) {
         context.fillStyle = colors[block.id === chosen ? "text" : color(block)] ?? "";
         context.fillRect(x(block.minTime), top, right(block) - x(block.minTime), LANE - 2);
@@ -151,16 +141,18 @@ function Chart(props: {
   );
 }
 
-function Inventory({ timeline }: { timeline: Timeline }) {
+/** `timeline` is missing on a querier that reads blocks only through other processes. */
+function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
+  const [showsDeleted, showDeleted] = useState(false);
+  const deleted = all.filter(isDeleted).length;
   const [filter, matches] = useFilter("Filter by label, id or mark");
   const [zoom, setZoom] = useState<Span>();
   const [chosen, setChosen] = useState<string>();
-  const texts = useMemo(
-    () => timeline.blocks.map((block) => `${stream(block)} ${block.id} ${block.marks}`),
-    [timeline],
-  );
+  const texts = useMemo(() => all.map((block) => `${stream(block)} ${block.id} ${block.marks ?? ""}`), [all]);
   const inZoom = (block: Block) => !zoom || (block.maxTime > zoom[0] && block.minTime < zoom[1]);
-  const blocks = timeline.blocks.filter((block, index) => inZoom(block) && matches(texts[index] ?? ""));
+  const blocks = all.filter(
+    (block, index) => (showsDeleted || !isDeleted(block)) && inZoom(block) && matches(texts[index] ?? ""),
+  );
   const whole = blocks.reduce<Span>(
     (span, b) => [Math.min(span[0], b.minTime), Math.max(span[1], b.maxTime)],
     [Infinity, -Infinity],
@@ -175,7 +167,17 @@ function Inventory({ timeline }: { timeline: Timeline }) {
         <Stat label="Samples, with copies" value={short(total("samples"))} />
         <Stat label="Time span" value={blocks.length ? duration(whole[1] - whole[0]) : "–"} />
       </div>
-      <Card title="Timeline (UTC)" actions={filter}>
+      <Card
+        title={`Timeline (${zoneName()})`}
+        actions={
+          <div class="controls">
+            {deleted > 0 && (
+              <Check label={`Show ${count(deleted)} marked for deletion`} isOn={showsDeleted} onToggle={showDeleted} />
+            )}
+            {filter}
+          </div>
+        }
+      >
         <div class="controls muted">
           {Object.entries(LEGEND).map(([name, text]) => (
             <span key={name}>
@@ -193,46 +195,52 @@ function Inventory({ timeline }: { timeline: Timeline }) {
           <Chart blocks={blocks} span={zoom ?? whole} chosen={chosen} onChoose={setChosen} onZoom={setZoom} />
         ) : (
           <Empty>
-            {timeline.blocks.length
+            {all.length
               ? "No block matches."
-              : "The bucket has no blocks yet. Receivers upload one every two hours."}
+              : !timeline
+                ? "No Narthex source of this querier serves blocks from a bucket."
+                : "The bucket has no blocks yet. Receivers upload one every two hours."}
           </Empty>
         )}
       </Card>
-      <div class="columns">
-        <Card title="Compaction plan">
-          <Table
-            label="Compaction plan"
-            rows={timeline.plan}
-            empty="Nothing is due."
-            columns={[{ title: "Next steps, by this process's settings", cell: (step) => <code>{step}</code> }]}
-          />
-        </Card>
-        <Card title="Deletion requests">
-          <Table
-            label="Deletion requests"
-            rows={timeline.deletions}
-            empty="There are no deletion requests."
-            columns={[
-              {
-                title: "State",
-                cell: ({ pendingBlocks: n }) => (
-                  <Badge tone={n ? "warn" : "good"}>{n ? `pending in ${n}` : "applied"}</Badge>
-                ),
-              },
-              { title: "Tenant", cell: (request) => request.tenant },
-              { title: "Series", cell: (request) => <code>{request.selectors.join(" or ")}</code> },
-              {
-                title: "From, to (UTC)",
-                cell: (request) => <code class="lines">{`${time(request.minTime)}\n${time(request.maxTime)}`}</code>,
-              },
-            ]}
-          />
-        </Card>
-      </div>
+      {timeline && (
+        <div class="columns">
+          <Card title="Compaction plan">
+            <Table
+              label="Compaction plan"
+              rows={timeline.plan}
+              empty="Nothing is due."
+              columns={[{ title: "Next steps, by this process's settings", cell: (step) => <code>{step}</code> }]}
+            />
+          </Card>
+          <Card title="Deletion requests">
+            <Table
+              label="Deletion requests"
+              rows={timeline.deletions}
+              empty="There are no deletion requests."
+              columns={[
+                {
+                  title: "State",
+                  cell: ({ pendingBlocks: n }) => (
+                    <Badge tone={n ? "warn" : "good"}>{n ? `pending in ${n}` : "applied"}</Badge>
+                  ),
+                },
+                { title: "Tenant", cell: (request) => request.tenant },
+                { title: "Series", cell: (request) => <code>{request.selectors.join(" or ")}</code> },
+                {
+                  title: `From, to (${zoneName()})`,
+                  cell: (request) => (
+                    <code class="lines">{`${request.minTime > 0 ? time(request.minTime) : "the first sample"}\n${time(request.maxTime)}`}</code>
+                  ),
+                },
+              ]}
+            />
+          </Card>
+        </div>
+      )}
       {blocks.length > 0 && (
         <Card
-          title={selected.length ? "Selected block" : "Blocks, newest first"}
+          title={selected.length ? "Selected block" : "Blocks"}
           actions={
             selected.length > 0 && (
               <button type="button" onClick={() => setChosen(undefined)}>
@@ -248,16 +256,16 @@ function Inventory({ timeline }: { timeline: Timeline }) {
             columns={[
               { title: "Block", cell: (block) => <code class="whole">{block.id}</code> },
               { title: "Labels", cell: (block) => <Chips labels={block.labels} /> },
-              { title: "Start", numeric: true, cell: (block) => time(block.minTime) },
+              { title: "Start", numeric: true, sort: (block) => block.minTime, cell: (block) => time(block.minTime) },
               { title: "Length", numeric: true, cell: (block) => duration(block.maxTime - block.minTime) },
               { title: "Resolution", numeric: true, cell: resolution },
               { title: "Level", numeric: true, cell: (block) => block.level },
-              { title: "Series", numeric: true, cell: (block) => count(block.series) },
-              { title: "Size", numeric: true, cell: (block) => bytes(block.bytes) },
+              { title: "Series", numeric: true, sort: (block) => block.series, cell: (block) => count(block.series) },
+              { title: "Size", numeric: true, sort: (block) => block.bytes, cell: (block) => bytes(block.bytes) },
               {
                 title: "Marks",
                 cell: (block) =>
-                  block.marks.map((mark) => (
+                  block.marks?.map((mark) => (
                     <Badge key={mark} tone="warn">
                       {mark}
                     </Badge>
@@ -273,19 +281,16 @@ function Inventory({ timeline }: { timeline: Timeline }) {
 }
 
 export function Blocks({ session }: { session: Session }) {
-  // A compactor and a store gateway have no other page for their problems.
-  const nodes = useApi<NodeStatus[]>(!session.pages.includes("overview") && "cluster/nodes", 5).data ?? [];
+  // A compactor and a store gateway open on this page.
+  const nodes = useApi<NodeStatus[]>(!session.hasViews && "cluster/nodes", 5).data ?? [];
+  const own = useApi<Timeline>(session.hasBucket && "blocks/timeline", 60);
+  const served = useApi<Block[]>(!session.hasBucket && "cluster/blocks", 60);
+  if (!session.hasBucket) return <Async of={served}>{(blocks) => <Inventory all={blocks} />}</Async>;
   return (
     <>
       <NodeNotices nodes={nodes} />
-      <Async of={useApi<Timeline>("blocks/timeline", 60)}>
-        {(timeline) => (
-          <>
-            {timeline.error && <Notice tone="warn">Part of the bucket cannot be read: {timeline.error}</Notice>}
-            <Inventory timeline={timeline} />
-          </>
-        )}
-      </Async>
+      {own.data?.error && <Notice tone="warn">Part of the bucket cannot be read: {own.data.error}</Notice>}
+      <Async of={own}>{(timeline) => <Inventory all={timeline.blocks} timeline={timeline} />}</Async>
     </>
   );
 }

@@ -1,10 +1,9 @@
 import { chosenTenant, type Labels, type Session, useApi } from "../api";
 import { Async, Badge, Card, Table, useFilter } from "../components";
 import { agentName, ago, count, duration, rate } from "../format";
+import { RECENT_MS, recentRejections } from "../health";
+import { Prose } from "../text";
 import type { Sender, Senders } from "../types";
-
-/** After this long a rejection is history, and a sender is silent. */
-const RECENT_MS = 5 * 60_000;
 
 const PROTOCOLS: Labels = {
   "1.0": "Remote write 1.0",
@@ -13,9 +12,6 @@ const PROTOCOLS: Labels = {
   text: "Prometheus text",
   influx: "Influx",
 };
-
-export const recentRejections = (sender: Sender, now: number) =>
-  sender.rejections.filter((rejection) => now - rejection.lastAt < RECENT_MS);
 
 function State({ sender, now }: { sender: Sender; now: number }) {
   const reasons = recentRejections(sender, now).map((rejection) => rejection.reason);
@@ -39,7 +35,7 @@ function Rejections({ sender, now }: { sender: Sender; now: number }) {
           </span>
           <code>{example}</code>
           <span>
-            <strong>Fix:</strong> {fix}
+            <strong>Fix:</strong> <Prose text={fix} />
           </span>
         </li>
       ))}
@@ -61,7 +57,9 @@ export function SendersPage({ session }: { session: Session }) {
             empty={
               senders.length
                 ? "No sender matches the filter."
-                : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
+                : !session.hasRing
+                  ? "No receiver behind this querier has had a write. For a Prometheus with a sidecar, see its targets on the Rules page."
+                  : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
             }
             columns={[
               { title: "State", cell: (sender) => <State sender={sender} now={now} /> },

@@ -1,6 +1,6 @@
-import { chosenTenant, pathTenant, type Session, useApi } from "../api";
-import { Async, Bar, Card, Table, useFilter } from "../components";
-import { bytes, count, duration, rate, selector } from "../format";
+import { type Session, shownTenant, useApi } from "../api";
+import { Async, Bar, Card, Notice, Table, useFilter } from "../components";
+import { bytes, count, duration, rate } from "../format";
 import { link } from "../route";
 import type { TenantUsage } from "../types";
 
@@ -23,10 +23,15 @@ function Usage({ used, limit, show }: { used: number; limit?: number; show: (val
   );
 }
 
-function Top(props: { title: string; of: [string, string]; entries: Entry[]; show?: typeof count; query?: boolean }) {
+function Top(props: {
+  title: string;
+  of: [string, string];
+  entries: Entry[];
+  show?: typeof count;
+  place: (name: string) => Record<string, string>;
+}) {
   const { entries, show = count } = props;
-  const name = ({ name }: Entry) =>
-    props.query ? <a href={link("query", { "g0.expr": selector({ __name__: name }) })}>{name}</a> : name;
+  const name = ({ name }: Entry) => <a href={link("usage", props.place(name))}>{name}</a>;
   return (
     <Card title={props.title}>
       <Table
@@ -51,6 +56,11 @@ function Top(props: { title: string; of: [string, string]; entries: Entry[]; sho
   );
 }
 
+function placeOfPair(pair: string): Record<string, string> {
+  const [label = "", value = ""] = pair.split(/=(.*)/s);
+  return label === "__name__" ? { metric: value } : { label, value };
+}
+
 export function Tenants({ session }: { session: Session }) {
   const usage = useApi<TenantUsage[]>(session.mayReadCluster ? "cluster/tenants" : "status/usage", 10);
   const stats = useApi<HeadStats>("status/tsdb?limit=10");
@@ -65,7 +75,7 @@ export function Tenants({ session }: { session: Session }) {
             <Table
               label="Tenants"
               rows={tenants.filter(({ tenant }) => matches(tenant))}
-              empty={tenants.length ? "No tenant matches the filter." : "No tenant has series in memory."}
+              empty={tenants.length ? "No tenant matches the filter." : "No receiver has series in memory."}
               columns={[
                 { title: "Tenant", cell: ({ tenant }) => <a href={link("tenants", { tenant })}>{tenant}</a> },
                 {
@@ -81,24 +91,57 @@ export function Tenants({ session }: { session: Session }) {
                   ),
                 },
                 { title: "Churn (new series)", numeric: true, cell: churn },
+                {
+                  title: "Details",
+                  numeric: true,
+                  cell: ({ tenant }) => <a href={link("usage", { tenant })}>Metrics</a>,
+                },
               ]}
             />
           )}
         </Async>
       </Card>
       <h2 class="section">
-        Cardinality of {pathTenant || chosenTenant() || session.defaultTenant}
+        Cardinality of {shownTenant(session)}
         {stats.data && <span class="muted"> · {count(stats.data.headStats.numSeries)} series</span>}
       </h2>
       <Async of={stats}>
-        {(data) => (
-          <div class="columns">
-            <Top title="Largest metrics" of={["Metric", "Series"]} entries={data.seriesCountByMetricName} query />
-            <Top title="Labels with most values" of={["Label", "Values"]} entries={data.labelValueCountByLabelName} />
-            <Top title="Most common label pairs" of={["Pair", "Series"]} entries={data.seriesCountByLabelValuePair} />
-            <Top title="Labels by size" of={["Label", "Size"]} entries={data.memoryInBytesByLabelName} show={bytes} />
-          </div>
-        )}
+        {(data) =>
+          !data.headStats.numSeries ? (
+            <Notice tone="plain">
+              No receiver has samples of this tenant in memory. <a href={link("usage")}>The Usage page</a> also covers
+              blocks and sidecars.
+            </Notice>
+          ) : (
+            <div class="columns">
+              <Top
+                title="Largest metrics"
+                of={["Metric", "Series"]}
+                entries={data.seriesCountByMetricName}
+                place={(metric) => ({ metric })}
+              />
+              <Top
+                title="Labels with most values"
+                of={["Label", "Values"]}
+                entries={data.labelValueCountByLabelName}
+                place={(label) => ({ label })}
+              />
+              <Top
+                title="Most common label pairs"
+                of={["Pair", "Series"]}
+                entries={data.seriesCountByLabelValuePair}
+                place={placeOfPair}
+              />
+              <Top
+                title="Labels by size"
+                of={["Label", "Size"]}
+                entries={data.memoryInBytesByLabelName}
+                show={bytes}
+                place={(label) => ({ label })}
+              />
+            </div>
+          )
+        }
       </Async>
     </>
   );

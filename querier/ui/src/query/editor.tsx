@@ -4,6 +4,7 @@ import { bracketMatching, HighlightStyle, syntaxHighlighting } from "@codemirror
 import { EditorView, keymap, placeholder } from "@codemirror/view";
 import { tags } from "@lezer/highlight";
 import { PromQLExtension } from "@prometheus-io/codemirror-promql";
+import type { RefObject } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 import { authorizedFetch } from "../api";
 
@@ -29,26 +30,50 @@ const theme = EditorView.theme({
   ".cm-completionDetail": { fontStyle: "normal", opacity: 0.85 },
 });
 
+export interface EditorHandle {
+  text: () => string;
+  replace: (text: string) => void;
+  /** Inserts at the cursor. */
+  insert: (text: string) => void;
+}
+
+function handleOf(view: EditorView): EditorHandle {
+  const text = () => view.state.doc.toString();
+  return {
+    text,
+    replace: (insert) => {
+      if (insert !== text().trim()) view.dispatch({ changes: { from: 0, to: view.state.doc.length, insert } });
+    },
+    insert: (insert) => {
+      view.dispatch(view.state.replaceSelection(insert));
+      // A dialog keeps the focus until it has closed.
+      requestAnimationFrame(() => view.focus());
+    },
+  };
+}
+
 interface Props {
   /** Replaces the text whenever it changes. */
   value: string;
-  onChange: (text: string) => void;
+  tenant: string;
+  handle: RefObject<EditorHandle | null>;
   onRun: () => void;
 }
 
 /** A PromQL editor with completion and errors in place. Completions are cached, so use one per tenant. */
 export function Editor(props: Props) {
-  const [host, view, latest] = [useRef<HTMLDivElement>(null), useRef<EditorView | null>(null), useRef(props)];
+  const [host, latest] = [useRef<HTMLDivElement>(null), useRef(props)];
   latest.current = props;
   useEffect(() => {
     // In a shadow root CodeMirror uses constructed style sheets, which the content security policy allows.
     const root = (host.current as HTMLElement).attachShadow({ mode: "open" });
-    const remote = { url: ".", fetchFn: authorizedFetch, lookbackInterval: 3 * 3_600_000 };
+    const fetchFn = (address: RequestInfo, init?: RequestInit) => authorizedFetch(address, init, latest.current.tenant);
+    const remote = { url: ".", fetchFn, lookbackInterval: 3 * 3_600_000 };
     const run = () => {
       latest.current.onRun();
       return true;
     };
-    view.current = new EditorView({
+    const view = new EditorView({
       root,
       parent: root,
       doc: latest.current.value,
@@ -61,18 +86,12 @@ export function Editor(props: Props) {
         placeholder("PromQL. Enter runs it, Shift+Enter adds a line."),
         EditorView.lineWrapping,
         EditorView.contentAttributes.of({ "aria-label": "PromQL expression", tabindex: "0" }),
-        EditorView.updateListener.of(
-          (update) => update.docChanged && latest.current.onChange(update.state.doc.toString()),
-        ),
       ],
     });
-    return () => view.current?.destroy();
+    view.dispatch({ selection: { anchor: view.state.doc.length } });
+    latest.current.handle.current = handleOf(view);
+    return () => view.destroy();
   }, []);
-  useEffect(() => {
-    const doc = view.current?.state.doc;
-    if (doc && doc.toString() !== props.value) {
-      view.current?.dispatch({ changes: { from: 0, to: doc.length, insert: props.value } });
-    }
-  }, [props.value, view]);
+  useEffect(() => props.handle.current?.replace(props.value), [props.value, props.handle]);
   return <div class="editor" ref={host} />;
 }

@@ -1,117 +1,145 @@
+// The Graph tab: the chart, its legend and its exemplars.
+
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import uPlot from "uplot";
-import "uplot/dist/uPlot.min.css";
-import { Notice, themeColor, useFilter, useSurface } from "../components";
-import { count, selector, short, time } from "../format";
+import { Chips, Notice, SeriesName, Table, useFilter, useSurface } from "../components";
+import { count, plural, selector, short } from "../format";
+import { time, zoneName } from "../time";
 import type { Span } from "../timeaxis";
-import { parseValue, type Series, type Steps, stepCount, stepIndex } from "./result";
+import { type Column, color, draw, type Hover } from "./plot";
+import { type Exemplar, parseValue, points, type Series, type Steps, stepCount, stepIndex } from "./result";
+import type { Format } from "./units";
 
 /** More lines say nothing more, and make the page slow. */
 const LINES_MAX = 2000;
-const LEGEND_MAX = 100;
 
-/** The golden angle keeps neighbouring colours apart. */
-const color = (index: number, theme: string) =>
-  `hsl(${(222 + index * 137.5) % 360} 68% ${theme === "dark" ? 64 : 44}%)`;
+interface Props {
+  series: Series[];
+  steps: Steps;
+  formats: { value: Format; bound: Format };
+  isStacked: boolean;
+  exemplars?: Exemplar[];
+  onZoom: (span: Span) => void;
+}
 
 /** A native histogram is drawn as its count. */
-function column(series: Series, steps: Steps): (number | null)[] {
-  const values = new Array<number | null>(stepCount(steps)).fill(null);
-  const counts = series.histograms?.map(([at, histogram]) => [at, histogram.count] as const) ?? [];
-  for (const [at, text] of [...(series.values ?? []), ...counts]) {
-    const value = parseValue(text);
-    values[stepIndex(steps, at)] = Number.isFinite(value) ? value : null;
+function lineOf(series: Series, index: number, steps: Steps) {
+  const values: Column = new Array(stepCount(steps)).fill(null);
+  let [last, min, max] = [NaN, NaN, NaN];
+  for (const [at, value] of points(series)) {
+    last = parseValue(typeof value === "string" ? value : value.count);
+    values[stepIndex(steps, at)] = Number.isFinite(last) ? last : null;
+    if (last < min || Number.isNaN(min)) min = last;
+    if (last > max || Number.isNaN(max)) max = last;
   }
-  return values;
+  return { index, labels: series.metric, name: selector(series.metric), values, last, min, max };
 }
 
-/** Precise enough to tell neighbouring ticks apart. */
-function tickLabels(ticks: number[]): string[] {
-  const labels = ticks.map(short);
-  return new Set(labels).size === ticks.length ? labels : ticks.map((tick) => String(Number(tick.toPrecision(12))));
-}
+type Line = ReturnType<typeof lineOf>;
 
-export function Graph({ series, steps, onZoom }: { series: Series[]; steps: Steps; onZoom: (span: Span) => void }) {
-  const [frame, zoom] = [useRef<HTMLDivElement>(null), useRef(onZoom)];
-  zoom.current = onZoom;
-  const { width, theme } = useSurface(frame);
-  const [filter, matches] = useFilter("Filter series");
-  const [only, setOnly] = useState<string>();
-  const [hover, setHover] = useState({ name: "", text: "" });
-  const all = useMemo(
-    () => series.map((one, index) => ({ index, name: selector(one.metric), values: column(one, steps) })),
-    [series, steps],
-  );
-  const listed = all.filter((line) => matches(line.name));
-  const isolated = listed.filter((line) => line.name === only);
-  const drawn = (isolated.length ? isolated : listed.slice(0, LINES_MAX)).map((line) => line.index).join();
+const Swatch = ({ index, theme }: { index: number; theme: string }) => (
+  <span class="swatch" style={{ background: color(index, theme) }} />
+);
+
+/** Keeps the state of the pointer to itself, so that a move does not render the legend again. */
+function Chart(props: Props & { lines: Line[]; surface: ReturnType<typeof useSurface> }) {
+  const { lines, steps, exemplars, isStacked, surface, formats } = props;
+  const [frame, zoom] = [useRef<HTMLDivElement>(null), useRef(props.onZoom)];
+  zoom.current = props.onZoom;
+  const [hover, onHover] = useState<Hover>();
   useEffect(() => {
-    if (!frame.current || !width) return;
-    const lines = drawn.split(",").flatMap((index) => (index && all[Number(index)]) || []);
-    const times = Array.from({ length: stepCount(steps) }, (_, index) => steps.start + index * steps.step);
-    const axis = {
-      stroke: themeColor("muted"),
-      grid: { stroke: themeColor("grid"), width: 1 },
-      ticks: { show: false },
-    };
-    // uPlot's own focus redraws every line on each move, which is too slow for a thousand.
-    const point = (plot: uPlot) => {
-      const { idx, top = -1 } = plot.cursor;
-      if (idx == null || top < 0) return setHover({ name: "", text: "" });
-      const distance = (line: (typeof lines)[number]) =>
-        Math.abs((line.values[idx] ?? Infinity) - plot.posToVal(top, "y"));
-      const near = lines.reduce((best, line) => (best && distance(best) <= distance(line) ? best : line), lines[0]);
-      setHover({
-        name: near?.name ?? "",
-        text: `${time((times[idx] ?? 0) * 1000)} UTC: ${near?.values[idx] ?? "no value"}`,
-      });
-    };
-    const select = (plot: uPlot) => {
-      const { left, width } = plot.select;
-      if (width > 5) zoom.current([plot.posToVal(left, "x") * 1000, plot.posToVal(left + width, "x") * 1000]);
-    };
-    // A value between two gaps has no line, so it gets a dot.
-    const lonePoints = (values: (number | null)[]) =>
-      values.flatMap((value, index) =>
-        value !== null && values[index - 1] == null && values[index + 1] == null ? index : [],
-      );
-    const options: uPlot.Options = {
-      width,
-      height: 360,
-      tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), "Etc/UTC"),
-      legend: { show: false },
-      cursor: { drag: { setScale: false }, points: { show: false }, y: false },
-      hooks: { setCursor: [point], setSelect: [select] },
-      axes: [
-        {
-          ...axis,
-          space: 100,
-          values: (_, ticks, __, ___, gap) =>
-            ticks.map((at) =>
-              time(at * 1000).slice(...(gap >= 86_400 ? [0, 10] : gap < 60 ? [11, 19] : [gap > 7200 ? 5 : 11, 16])),
-            ),
-        },
-        {
-          ...axis,
-          values: (_, ticks) => tickLabels(ticks),
-          size: (_, labels) => 20 + 7 * Math.max(3, ...(labels ?? []).map((label) => label.length)),
-        },
-      ],
-      series: [
-        {},
-        ...lines.map(({ index, values }) => {
-          const stroke = color(index, theme);
-          return {
-            stroke,
-            width: lines.length > 100 ? 1 : 1.5,
-            points: { show: false, fill: stroke, filter: lonePoints(values) },
-          };
-        }),
-      ],
-    };
-    const plot = new uPlot(options, [times, ...lines.map((line) => line.values)], frame.current);
+    if (!frame.current || !surface.width) return;
+    const onZoom = (span: Span) => zoom.current(span);
+    const plot = draw(frame.current, {
+      lines,
+      steps,
+      exemplars: exemplars ?? [],
+      isStacked,
+      format: formats.value,
+      ...surface,
+      onHover,
+      onZoom,
+    });
     return () => plot.destroy();
-  }, [all, drawn, steps, width, theme, frame, zoom]);
+  }, [lines, steps, exemplars, isStacked, formats.value, surface, frame, zoom]);
+  const side = (left: number) =>
+    left > surface.width / 2 ? { right: `${surface.width - left + 12}px` } : { left: `${left + 12}px` };
+  return (
+    <>
+      <div
+        class="chart"
+        ref={frame}
+        role="img"
+        aria-label={`${isStacked ? "Stacked graph" : "Graph"} of ${count(lines.length)} series`}
+      />
+      {hover && (
+        <div class="tooltip" style={{ ...side(hover.left), top: `${hover.top + 12}px` }}>
+          <span class="muted">
+            {time(hover.at * 1000)} {zoneName()}
+          </span>
+          <span>
+            {hover.index === undefined ? "Exemplar" : <Swatch index={hover.index} theme={surface.theme} />}{" "}
+            <strong>{(hover.index === undefined ? formats.bound : formats.value)(hover.value, 4)}</strong>{" "}
+            <span class="muted">({hover.value})</span>
+          </span>
+          <SeriesName labels={hover.labels} />
+        </div>
+      )}
+    </>
+  );
+}
+
+function Exemplars({ exemplars, format }: { exemplars: Exemplar[]; format: Format }) {
+  const value = (exemplar: Exemplar) => parseValue(exemplar.value);
+  return (
+    <>
+      <h2>{plural(exemplars.length, "exemplar")}</h2>
+      <div class="legend">
+        <Table
+          label="Exemplars"
+          rows={exemplars.toSorted((a, b) => value(b) - value(a))}
+          empty="The series of this query have no exemplars in this range."
+          columns={[
+            { title: "Labels", cell: ({ labels }) => <Chips labels={labels} /> },
+            { title: "Series", cell: ({ seriesLabels }) => <SeriesName labels={seriesLabels} /> },
+            { title: "Time", numeric: true, sort: (one) => one.timestamp, cell: (one) => time(one.timestamp * 1000) },
+            { title: "Value", numeric: true, sort: value, cell: (one) => format(value(one), 4) },
+          ]}
+        />
+      </div>
+    </>
+  );
+}
+
+export function Graph(props: Props) {
+  const { series, steps, exemplars } = props;
+  const frame = useRef<HTMLDivElement>(null);
+  const surface = useSurface(frame);
+  const [filter, matches] = useFilter("Filter series");
+  const [chosen, setChosen] = useState<string[]>([]);
+  const all = useMemo(() => series.map((one, index) => lineOf(one, index, steps)), [series, steps]);
+  const listed = useMemo(() => all.filter((line) => matches(line.name)), [all, matches]);
+  const lines = useMemo(() => {
+    const isolated = listed.filter((line) => chosen.includes(line.name));
+    return isolated.length ? isolated : listed.slice(0, LINES_MAX);
+  }, [listed, chosen]);
+  const hasHistograms = series.some((one) => one.histograms);
+  const formats = hasHistograms ? { ...props.formats, value: short } : props.formats;
+  const choose = (name: string, event: MouseEvent) => {
+    const others = event.ctrlKey || event.metaKey ? chosen.filter((other) => other !== name) : [];
+    setChosen(chosen.includes(name) ? others : [...others, name]);
+  };
+  const name = ({ name, index, labels }: Line) => (
+    <button type="button" class="link" aria-pressed={chosen.includes(name)} onClick={(event) => choose(name, event)}>
+      <Swatch index={index} theme={surface.theme} />
+      <SeriesName labels={labels} />
+    </button>
+  );
+  const figure = (title: string, field: "last" | "min" | "max") => ({
+    title,
+    numeric: true,
+    sort: (line: Line) => line[field],
+    cell: (line: Line) => <span title={String(line[field])}>{formats.value(line[field])}</span>,
+  });
   return (
     <>
       {listed.length > LINES_MAX && (
@@ -119,32 +147,30 @@ export function Graph({ series, steps, onZoom }: { series: Series[]; steps: Step
           Only {count(LINES_MAX)} of {count(listed.length)} series are drawn. Filter or aggregate them.
         </Notice>
       )}
-      <div class="chart" ref={frame} role="img" aria-label={`Graph of ${count(listed.length)} series`} />
-      <p class="readout">
-        {hover.text ? (
-          <strong>{hover.text}</strong>
-        ) : (
-          <span class="muted">Drag to zoom. Click a series to isolate it.</span>
-        )}{" "}
-        <code>{hover.name}</code>
-      </p>
-      {all.length > 10 && filter}
-      <ul class="legend">
-        {listed.slice(0, LEGEND_MAX).map(({ index, name }) => (
-          <li key={name}>
-            <button
-              type="button"
-              aria-pressed={name === only}
-              onClick={() => setOnly(name === only ? undefined : name)}
-            >
-              <span class="swatch" style={{ background: color(index, theme) }} /> <code>{name}</code>
-            </button>
-          </li>
-        ))}
-      </ul>
-      {listed.length > LEGEND_MAX && (
-        <p class="muted">{count(listed.length - LEGEND_MAX)} more series are not listed.</p>
+      {hasHistograms && (
+        <Notice tone="plain">Native histograms are drawn as their counts. The heatmap shows their buckets.</Notice>
       )}
+      <div class="plot" ref={frame}>
+        <Chart {...props} {...{ lines, surface, formats }} />
+      </div>
+      <div class="controls spread">
+        <span class="muted small">Drag to zoom. Click a series to isolate it, or Ctrl+click for several.</span>
+        {(all.length > 10 || listed.length < all.length) && filter}
+      </div>
+      <div class="legend">
+        <Table
+          label="Legend"
+          rows={listed}
+          empty="No series matches the filter."
+          columns={[
+            { title: "Series", sort: (line) => line.name, cell: name },
+            figure("Last", "last"),
+            figure("Min", "min"),
+            figure("Max", "max"),
+          ]}
+        />
+      </div>
+      {exemplars && <Exemplars exemplars={exemplars} format={formats.bound} />}
     </>
   );
 }

@@ -14,11 +14,49 @@ export interface Series {
   histograms?: [number, Histogram][];
 }
 
+export interface Exemplar {
+  seriesLabels: Labels;
+  labels: Labels;
+  value: string;
+  timestamp: number;
+}
+
+export type ExemplarsOfSeries = { seriesLabels: Labels; exemplars: Omit<Exemplar, "seriesLabels">[] };
+
+type SourceTime = { name: string; seconds: number; failed?: boolean };
+
+interface Cost {
+  seconds: number;
+  series: number;
+  seriesPushedDown: number;
+  bytes: number;
+  resolution: string;
+  assignedBlocks: number;
+  bucketRequests: number;
+  bucketBytes: number;
+}
+
+export interface SelectorRead extends Cost {
+  selector: string;
+  tenant: string;
+  start: number;
+  end: number;
+  plan: string;
+  sources: (SourceTime & Cost)[];
+}
+
+export interface Stats {
+  timings?: Record<"execQueueTime" | "queryPreparationTime" | "innerEvalTime" | "execTotalTime", number>;
+  samples?: { totalQueryableSamples: number };
+  sources?: SourceTime[];
+  selectors?: SelectorRead[];
+}
+
 export type Result = (
   | { resultType: "vector" | "matrix"; result: Series[] }
   | { resultType: "scalar" | "string"; result: [number, string] }
 ) & {
-  stats?: { samples?: { totalQueryableSamples: number }; sources?: { name: string; seconds: number }[] };
+  stats?: Stats;
 };
 
 /** The evaluation times of a range query, in seconds. */
@@ -31,3 +69,14 @@ export interface Steps {
 export const stepCount = ({ start, end, step }: Steps) => Math.floor((end - start) / step + 1e-9) + 1;
 export const stepIndex = ({ start, step }: Steps, at: number) => Math.round((at - start) / step);
 export const parseValue = (text: string) => Number(text.replace("Inf", "Infinity"));
+
+/** The floats and histograms of a series, in the order of time. */
+export function points({ value, histogram, values = [], histograms }: Series): [number, string | Histogram][] {
+  const single = value ?? histogram;
+  if (single) return [single];
+  return histograms ? [...values, ...histograms].sort(([a], [b]) => a - b) : values;
+}
+
+/** Failed sources come before all others. */
+export const slowestFirst = <T extends SourceTime>(sources: T[]) =>
+  sources.toSorted((a, b) => Number(!a.failed) - Number(!b.failed) || b.seconds - a.seconds);

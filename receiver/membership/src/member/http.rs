@@ -52,7 +52,8 @@ async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension
     Json(shown)
 }
 
-async fn shown(membership: &Membership) -> Value {
+/// Returns the status of the ring as `/api/v1/cluster/ring` shows it.
+pub async fn shown(membership: &Membership) -> Value {
     let mut shown = shown_members(membership).await;
     shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
     shown["under_replicated"] = membership.under_replicated().into();

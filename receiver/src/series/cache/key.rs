@@ -48,7 +48,7 @@ struct Secret {
 }
 
 impl KeyHasher {
-    pub(super) fn new(rng: &dyn Rng) -> Self {
+    pub(crate) fn new(rng: &dyn Rng) -> Self {
         let lanes = std::array::from_fn(|_| (rng.next_u64(), rng.next_u64()));
         let step = (u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())) | 1;
         Self(Box::new(Secret { lanes, step }))

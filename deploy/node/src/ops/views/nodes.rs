@@ -1,8 +1,8 @@
-//! `/api/v1/cluster/nodes`: the health of each process, read from its own metrics.
+//! `/api/v1/cluster/nodes` and `/api/v1/cluster/trends`: the health of each process, read from its own metrics.
 
 use super::{Views, success};
 use crate::ops::{
-    health::{self, Monitor},
+    health::{self, Monitor, trends},
     metrics::MetricsHandle,
 };
 use axum::{Router, extract::State, response::Response, routing::get};
@@ -21,6 +21,14 @@ struct Health;
 impl Topic for Health {
     const NAME: &'static str = "health";
     type Reply = serde_json::Map<String, Value>;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Trends;
+
+impl Topic for Trends {
+    const NAME: &'static str = "trends";
+    type Reply = Vec<trends::Minute>;
 }
 
 /// The key under which a node's reply carries [`health::Status::shared`]. It is removed from the HTTP response.
@@ -59,6 +67,11 @@ impl Nodes {
         stop: &CancellationToken,
     ) -> Self {
         let monitor = Monitor::start(metrics.clone(), &self.env, stop);
+        let sampled = monitor.clone();
+        self.cluster.serve(move |Trends| {
+            let monitor = sampled.clone();
+            async move { Ok(monitor.status().await?.minutes.clone()) }
+        });
         self.cluster.serve(move |Health| {
             let last_upload = gateway.as_ref().and_then(|gateway| gateway.last_upload());
             let monitor = monitor.clone();
@@ -84,6 +97,7 @@ impl Nodes {
     pub(crate) fn http_routes(&self) -> Router {
         Router::new()
             .route("/api/v1/cluster/nodes", get(list))
+            .route("/api/v1/cluster/trends", get(last_hour))
             .layer(CompressionLayer::new())
             .with_state(self.clone())
     }
@@ -93,6 +107,11 @@ impl Nodes {
     pub(crate) fn grpc_routes(&self) -> Router {
         self.cluster.clone().partial_routes()
     }
+}
+
+async fn last_hour(State(Nodes { cluster, env }): State<Nodes>) -> Response {
+    let (replies, warnings) = cluster.view(&Trends).await;
+    success(trends::combine(&replies, env.clock.now()), warnings)
 }
 
 async fn list(State(Nodes { cluster, env }): State<Nodes>) -> Response {

@@ -168,6 +168,31 @@ mod tests {
             ),
             ("bearer_tokens: [{token: secret, roles: [raed]}]", "read"),
             ("basic_auth_users: {a: {password_hash: secret, role: [read]}}", "roles"),
+            ("bearer_tokens: [{token: secret, tenant: a, selector: }]", "selector"),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selector: '{}'}]",
+                "selector",
+            ),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selector: team}]",
+                "label matchers",
+            ),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selector: {team: a}}]",
+                "selector",
+            ),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selectors: '{a=`b`}'}]",
+                "selectors",
+            ),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selector: '{a=`b`} or c'}]",
+                "selector",
+            ),
+            (
+                "bearer_tokens: [{token: secret, tenant: a, selector: '{tenant_id=`a`}'}]",
+                "reserved",
+            ),
             ("client_certificates: [{common_name: a}]", "client_ca_file"),
             ("rate_limit: {interval: 1s}", "burst"),
             ("basic_auth_user: {}", "basic_auth_user"),

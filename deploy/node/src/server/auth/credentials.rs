@@ -3,6 +3,7 @@
 use super::{
     Field,
     grant::{Grant, Role, Tenants},
+    selector,
     users::{Identity, Users, sum},
 };
 use anyhow::{Context, anyhow, bail, ensure};
@@ -29,6 +30,8 @@ pub(super) struct Token {
     tenants: Option<Vec<String>>,
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
+    #[serde(deserialize_with = "present")]
+    selector: Option<String>,
 }
 
 /// A basic authentication user. In the file it is either a map or just the bcrypt hash.
@@ -40,6 +43,8 @@ pub(super) struct User {
     tenants: Option<Vec<String>>,
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
+    #[serde(deserialize_with = "present")]
+    selector: Option<String>,
 }
 
 impl<'de> Deserialize<'de> for User {
@@ -80,6 +85,8 @@ pub(super) struct Certificate {
     tenants: Option<Vec<String>>,
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
+    #[serde(deserialize_with = "present")]
+    selector: Option<String>,
 }
 
 /// Validates the users, tokens and client certificates of the web configuration file, and builds the lookup table.
@@ -96,7 +103,7 @@ pub(super) fn users(
         );
         let is_hash = user.password_hash.expose().parse::<bcrypt::HashParts>().is_ok();
         ensure!(is_hash, "basic_auth_users: user {name:?} has no bcrypt hash");
-        let grant = grant(format!("user {name}"), user.roles, user.tenants);
+        let grant = grant(format!("user {name}"), user.roles, user.tenants, user.selector);
         let grant = grant.with_context(|| format!("basic_auth_users: {name:?}"))?;
         users.passwords.insert(name.clone(), user.password_hash);
         users.add(Identity::User(name), grant)?;
@@ -114,7 +121,12 @@ pub(super) fn users(
     Ok(users)
 }
 
-fn grant(name: String, roles: Option<Vec<Role>>, tenants: Option<Vec<String>>) -> anyhow::Result<Grant> {
+fn grant(
+    name: String,
+    roles: Option<Vec<Role>>,
+    tenants: Option<Vec<String>>,
+    selector: Option<String>,
+) -> anyhow::Result<Grant> {
     ensure!(
         roles.as_ref().is_none_or(|roles| !roles.is_empty()),
         "roles is empty; list write, read or admin"
@@ -125,7 +137,17 @@ fn grant(name: String, roles: Option<Vec<Role>>, tenants: Option<Vec<String>>) -
         Some(ids) if ids.iter().any(|id| id == "*") => Tenants::All,
         Some(ids) => Tenants::Only(ids.iter().map(|id| tenant(id)).collect::<Result<_, _>>()?),
     };
-    Ok(Grant { name, roles, tenants })
+    let selector = selector
+        .as_deref()
+        .map(selector::parse)
+        .transpose()
+        .context("selector")?;
+    Ok(Grant {
+        name,
+        roles,
+        tenants,
+        selector,
+    })
 }
 
 /// Parses a tenant ID. The error omits the value, because a misplaced token could be part of it.
@@ -141,7 +163,7 @@ impl Token {
             _ => bail!("give either token or token_sha256"),
         };
         let name = format!("token {}", self.name.unwrap_or_else(|| format!("#{}", index + 1)));
-        let mut grant = grant(name, self.roles, self.tenants)?;
+        let mut grant = grant(name, self.roles, self.tenants, self.selector)?;
         match (self.tenant, &grant.tenants) {
             (Some(id), Tenants::Unset) => grant.tenants = Tenants::Only([tenant(&id)?].into()),
             (Some(_), _) => bail!("give either tenant or tenants"),
@@ -167,7 +189,7 @@ impl Certificate {
             (None, None, None, Some(value)) => (None, value),
             _ => bail!("give exactly one of common_name, organization, organizational_unit and san"),
         };
-        let grant = grant(format!("certificate {value}"), self.roles, self.tenants)?;
+        let grant = grant(format!("certificate {value}"), self.roles, self.tenants, self.selector)?;
         users.add(Identity::Certificate(field, value), grant)
     }
 }

@@ -11,6 +11,7 @@ pub(super) enum Reason {
     Role,
     Tenant,
     InvalidTenant,
+    Selector,
     UndeclaredRoute,
     CrossSite,
     RateLimit,
@@ -19,11 +20,12 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Credentials,
         Self::Role,
         Self::Tenant,
         Self::InvalidTenant,
+        Self::Selector,
         Self::UndeclaredRoute,
         Self::CrossSite,
         Self::RateLimit,
@@ -43,6 +45,7 @@ impl Reason {
             Self::Credentials => "credentials",
             Self::Role => "role",
             Self::Tenant | Self::InvalidTenant => "tenant",
+            Self::Selector => "selector",
             Self::UndeclaredRoute => "undeclared_route",
             Self::CrossSite => "cross_site",
             Self::RateLimit | Self::WriteRateLimit => "rate_limit",
@@ -71,7 +74,7 @@ impl IntoResponse for Denial {
         let (status, headers) = match self.reason {
             Reason::Credentials => (StatusCode::UNAUTHORIZED, Some(challenge)),
             Reason::InvalidTenant => (StatusCode::BAD_REQUEST, None),
-            Reason::Role | Reason::Tenant | Reason::UndeclaredRoute | Reason::CrossSite => {
+            Reason::Role | Reason::Tenant | Reason::Selector | Reason::UndeclaredRoute | Reason::CrossSite => {
                 (StatusCode::FORBIDDEN, None)
             }
             Reason::RateLimit => (StatusCode::TOO_MANY_REQUESTS, Some(retry)),

@@ -1,10 +1,10 @@
-//! What a credential may do: its roles and its tenants.
+//! What a credential may do: its roles, its tenants and its selector.
 
 use super::{
     denial::{Denial, Reason},
     routes::Permission,
 };
-use model::tenant::Tenant;
+use model::{access::Selector, tenant::Tenant};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -33,6 +33,14 @@ pub(super) struct Grant {
     /// `None` grants every role.
     pub(super) roles: Option<Vec<Role>>,
     pub(super) tenants: Tenants,
+    /// `None` grants all series.
+    pub(super) selector: Option<Selector>,
+}
+
+/// Returns the selector of the series that all of `grants` permit.
+pub(super) fn selector_of(grants: &[Grant]) -> Option<Selector> {
+    let selectors = grants.iter().filter_map(|grant| grant.selector.as_ref());
+    Selector::new(selectors.flat_map(Selector::matchers).cloned())
 }
 
 impl Grant {
@@ -85,11 +93,13 @@ impl Grant {
         })
     }
 
-    /// Returns the name of a restriction (`roles` or `tenants`) that `previous` had and this grant lacks, which can
-    /// happen if the configuration file was truncated.
+    /// Returns the name of a restriction (`roles`, `tenants` or `selector`) that `previous` had and this grant lacks,
+    /// which can happen if the configuration file was truncated.
     pub(super) fn dropped_key(&self, previous: &Grant) -> Option<&'static str> {
         let roles = (previous.roles.is_some() && self.roles.is_none()).then_some("roles");
-        roles.or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))
+        roles
+            .or((previous.is_tenant_bound() && self.tenants == Tenants::Unset).then_some("tenants"))
+            .or((previous.selector.is_some() && self.selector.is_none()).then_some("selector"))
     }
 }
 
@@ -101,6 +111,23 @@ pub(crate) struct Caller(pub(super) Vec<Grant>);
 impl Caller {
     pub(crate) fn may(&self, permission: Permission) -> bool {
         self.0.iter().all(|grant| grant.check_permission(permission).is_ok())
+    }
+
+    /// Returns the selector that the caller is limited to, if any.
+    pub(crate) fn selector(&self) -> Option<Selector> {
+        selector_of(&self.0)
+    }
+
+    /// Returns the names of the caller's roles.
+    pub(crate) fn roles(&self) -> Vec<&'static str> {
+        let roles = [
+            ("write", Permission::Write),
+            ("read", Permission::Read),
+            ("admin", Permission::AdminTenant),
+        ];
+        (roles.into_iter())
+            .filter_map(|(name, permission)| self.may(permission).then_some(name))
+            .collect()
     }
 
     /// Returns the tenants that the caller is limited to, or `None` if it is not limited.

@@ -7,8 +7,9 @@ use super::{
     audit::Action,
     cross_site,
     denial::{Denial, Reason},
-    grant::{Caller, Grant, Tenants},
+    grant::{Caller, Grant, Tenants, selector_of},
     routes::Permission,
+    selector,
     tenant::{self, PathTenant, Tenancy},
     thanos::ThanosReads,
     users::Users,
@@ -23,6 +24,7 @@ use axum::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use config::Secret;
 use model::{env::Spawn, tenant::TENANT_HEADERS};
+use querier::access::{ENFORCED_HEADER, SELECTOR_HEADER};
 use receiver::api::http::BoundTenant;
 use std::sync::Arc;
 
@@ -47,6 +49,7 @@ impl Guard {
     /// The middleware function: runs `next` if the request is allowed, and responds with the denial otherwise.
     pub async fn handle(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
         let (access, permission, mut grants) = (guard.web.access(), Permission::of(&request), Vec::new());
+        let has_sent_selector = request.headers().contains_key(SELECTOR_HEADER);
         let admitted = guard.admit(&mut request, &access, permission, &mut grants).await;
         let action = permission
             .is_some_and(Permission::is_admin)
@@ -68,6 +71,11 @@ impl Guard {
                 response
             }
         };
+        if has_sent_selector {
+            response
+                .headers_mut()
+                .insert(ENFORCED_HEADER, HeaderValue::from_static("true"));
+        }
         response.headers_mut().extend(access.headers.clone());
         response
     }
@@ -120,6 +128,7 @@ impl Guard {
             None if grants.is_empty() || request.extensions().get::<MatchedPath>().is_none() => {}
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
+        selector::attach(request, permission, selector_of(grants))?;
         if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
         }

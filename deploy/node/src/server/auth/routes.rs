@@ -34,19 +34,36 @@ impl Permission {
 
     /// The permission of the route that a request was matched to.
     pub(crate) fn of(request: &Request) -> Option<Self> {
-        let route = request.extensions().get::<MatchedPath>()?.as_str();
+        let route = route_of(request)?;
         // The files of the UI hold no data, and a browser needs them to ask for a token.
-        if route == "/" && is_browser(request) {
+        if wants_page(route, request) {
             return Some(Self::Public);
         }
-        let route = route.strip_prefix("/prometheus").unwrap_or(route);
         let row = ROUTES.iter().find(|(_, routes)| routes.contains(&route));
         row.map(|(permission, _)| *permission)
     }
 }
 
+/// The route that a request was matched to, as [`ROUTES`] names it.
+pub(super) fn route_of(request: &Request) -> Option<&str> {
+    let route = request.extensions().get::<MatchedPath>()?.as_str();
+    Some(route.strip_prefix("/prometheus").unwrap_or(route))
+}
+
+/// The pages of Prometheus's and Thanos's web UIs that open the matching page here. See [`wants_page`] for `/query`.
+pub(crate) const PAGE_PATHS: [&str; 6] = ["/graph", "/stores", "/alerts", "/rules", "/targets", "/blocks"];
+
+/// Returns whether the request asks for the web UI at a `path` that serves other clients too.
+pub(crate) fn wants_page(path: &str, request: &Request) -> bool {
+    let has_statement = || {
+        let query = request.uri().query().unwrap_or_default();
+        form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "q")
+    };
+    (path == "/" || path == text::INFLUX_QUERY_PATH && !has_statement()) && is_browser(request)
+}
+
 /// Returns whether the request is a browser's `GET` for an HTML page.
-pub(crate) fn is_browser(request: &Request) -> bool {
+fn is_browser(request: &Request) -> bool {
     let accept = request.headers().get(http::header::ACCEPT);
     request.method() == http::Method::GET && accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
 }
@@ -66,7 +83,8 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::AdminTenant, &rules::api::PATHS),
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
     (Permission::Public, &[text::PING_PATH, text::HEALTH_PATH]),
-    (Permission::Public, &["/graph", "/ui/{file}", "/-/healthy", "/-/ready"]),
+    (Permission::Public, &PAGE_PATHS),
+    (Permission::Public, &["/ui/{file}", "/-/healthy", "/-/ready"]),
     (
         Permission::Authenticated,
         &[
@@ -108,6 +126,8 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/notifications",
             "/api/v1/notifications/live",
             "/api/v1/senders",
+            "/api/v1/status/alertmanagers",
+            "/api/v1/status/cardinality",
             "/api/v1/status/locate",
             "/api/v1/status/queries",
             "/api/v1/status/usage",
@@ -115,6 +135,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/status/tsdb",
             "/api/v1/status/tsdb/blocks",
             "/api/v1/status/walreplay",
+            "/api/v1/usage/metrics",
         ],
     ),
     (
@@ -134,10 +155,14 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/metrics",
             "/api/v1/blocks",
             "/api/v1/blocks/timeline",
+            "/api/v1/cluster/blocks",
             "/api/v1/cluster/nodes",
+            "/api/v1/cluster/rings",
+            "/api/v1/cluster/trends",
             "/api/v1/cluster/queries",
             "/api/v1/cluster/senders",
             "/api/v1/cluster/tenants",
+            "/api/v1/cluster/usage",
             "/api/v1/stores",
             "/api/v1/status/self_metrics",
             "/api/v1/status/flags",

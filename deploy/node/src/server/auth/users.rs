@@ -60,7 +60,7 @@ impl Users {
         self.grants.is_empty()
     }
 
-    /// Fails if a credential has lost its `roles` or `tenants` key since `previous`, which would widen its access.
+    /// Fails if a credential has lost `roles`, `tenants` or `selector` since `previous`, which would widen its access.
     pub(super) fn ensure_keeps_restrictions(&self, previous: &Users) -> anyhow::Result<()> {
         for (identity, grant) in &self.grants {
             if let Some(key) = previous

@@ -1,0 +1,82 @@
+//! Wiring of the record of reads and of the metrics of cost by team.
+
+use super::{Build, labels::Head, local::Local, query::ReadPath};
+use axum::{Router, extract::Request, middleware::map_request};
+use config::Role;
+use futures::executor::block_on;
+use membership::Membership;
+use model::label::Labels;
+use querier::usage::{TeamMetrics, Tracker, UsageSettings};
+use std::sync::Arc;
+use tokio::{runtime::Handle, sync::watch};
+
+impl Build<'_> {
+    /// Opens the record of reads. This process adds the labels `selector` to what it reads.
+    pub(super) fn open_usage(&self, selector: &Labels) -> Arc<Tracker> {
+        let (flags, dir) = (&self.settings.usage, &self.settings.data_dir);
+        // Roles that do not lock the data directory may share it with a receiver, and a querier needs none.
+        let name = match self.role {
+            Role::Query => self.env.fs.list(dir).is_ok().then_some("usage-query"),
+            Role::Store => Some("usage-store"),
+            _ => Some("usage"),
+        };
+        let mut settings = UsageSettings::default();
+        settings.is_off = !flags.usage_tracking;
+        settings.file = name.map(|name| dir.join(name).with_extension("record"));
+        settings.cost_label.clone_from(&flags.usage_cost_label);
+        settings.added_labels = selector.iter().map(|(name, _)| name.to_owned()).collect();
+        Tracker::open(self.env.clone(), settings)
+    }
+
+    /// Starts to save and share the record, and to measure the cost of teams.
+    pub(super) fn start_usage(
+        &mut self,
+        local: &Local,
+        reading: &ReadPath,
+        membership: Option<&Arc<Membership>>,
+        mut ready: watch::Receiver<bool>,
+    ) {
+        reading
+            .usage
+            .start(reading.cluster.clone(), ready.clone(), self.stop.clone());
+        let flags = self.settings.usage.clone();
+        let (Some(label), Some(ingester), Some(ring)) =
+            (flags.usage_cost_label, local.ingester.clone(), membership.cloned())
+        else {
+            return;
+        };
+        let (metrics, quota, env, stop) = (
+            TeamMetrics::default(),
+            reading.quota.clone(),
+            self.env.clone(),
+            self.stop.clone(),
+        );
+        self.registry.register_collector(Box::new(metrics.clone()));
+        let clock = env.clock.clone();
+        let measure = Arc::new(move |runtime: Handle| {
+            let (_runtime, head, (copies, nodes)) = (runtime.enter(), Head(ingester.clone()), ring.copies_and_nodes());
+            block_on(stop.run_until_cancelled(metrics.measure(&head, copies.min(nodes), &label, &quota, clock.now())));
+        });
+        let work = self.stop.clone().run_until_cancelled_owned(async move {
+            _ = ready.wait_for(|ready| *ready).await;
+            loop {
+                let (measure, runtime) = (measure.clone(), Handle::current());
+                env.spawn
+                    .background("team-costs", Box::new(move || measure(runtime)))
+                    .await;
+                env.clock.sleep(flags.usage_cost_interval).await;
+            }
+        });
+        self.env.spawn.task("team-costs", Box::pin(async { _ = work.await }));
+    }
+}
+
+/// Makes a read by an older Narthex, which records nothing itself, leave a gap in the record.
+pub(super) fn notice_older_readers(services: Router, tracker: Arc<Tracker>) -> Router {
+    services.layer(map_request(move |request: Request| {
+        if proto::thanos::is_read_by_older_release(request.uri().path(), request.headers()) {
+            tracker.add_gap("a querier ran a release that does not record reads");
+        }
+        std::future::ready(request)
+    }))
+}

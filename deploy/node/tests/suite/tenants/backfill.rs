@@ -1,0 +1,236 @@
+//! Tests `tools rules backfill` against the ruler's evaluator, which records the same hours in another tenant.
+
+use super::{Server, client, file, now, selectors::remote_read, start, status};
+use futures::future::BoxFuture;
+use model::{
+    histogram::{Histogram, Span},
+    label::Labels,
+    tenant::Tenant,
+    time::TimeRange,
+};
+use promql::value::{Point, VectorSample};
+use proto::{
+    compression::{Decompressor, Encoding, snappy},
+    remote_read::decode_samples,
+};
+use rules::{
+    backend::{self, Failure, Sink},
+    client::EndpointsBuilder,
+    group::{Context, Group},
+    remote_query::RemoteQuery,
+};
+use std::{
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+const STEP: i64 = 120_000;
+const STEPS: i64 = 75;
+
+const INPUTS: &str = "groups:
+- name: inputs
+  interval: 2m
+  labels: {source: rule}
+  rules:
+  - {record: 'r:rate', expr: 'sum by (job) (rate(requests[5m]))'}
+  - {record: 'r:latency', expr: 'rate(latency[5m])'}
+  - {record: 'r:blinking', expr: 'requests % 3 == 0', labels: {job: ''}}
+  - {record: 'r:count', expr: 'sum(r:count) + 1 or vector(1)'}
+  - {alert: Always, expr: vector(1)}
+";
+const DERIVED: &str = "groups:
+- name: derived
+  interval: 2m
+  query_offset: 30s
+  rules:
+  - {record: 'r:derived', expr: 'sum(sum_over_time(r:rate[10m])) + (count({__name__=~\"r:blink.*\"}) or vector(0))'}
+";
+
+impl Sink for Server {
+    fn write<'a>(&'a self, tenant: &'a Tenant, samples: &'a [VectorSample]) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            for body in backend::requests(samples) {
+                let request = self.post(&format!("/t/{tenant}/api/v1/write"), "");
+                assert_eq!(status(request.body(snappy(&body))).await, 204);
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Counters, of which one ends early, and a native histogram.
+fn history(begin: i64) -> Vec<VectorSample> {
+    let mut samples = Vec::new();
+    for minute in 0..2 * STEPS {
+        let (at, count) = (begin + minute * 60_000 - 999, (minute * minute) as f64);
+        let histogram = Histogram {
+            count,
+            sum: count / 2.0,
+            positive_spans: vec![Span { offset: 0, length: 1 }],
+            positive_buckets: vec![count],
+            ..Histogram::default()
+        };
+        let series = [
+            ("latency", "a", Point::Histogram(histogram.into())),
+            ("requests", "a", Point::Float(count)),
+            ("requests", "b", Point::Float(minute as f64 + 1.0)),
+        ];
+        for (name, job, value) in series.into_iter().take(if minute < 50 { 3 } else { 2 }) {
+            let labels = Labels::new([("__name__", name), ("job", job), ("instance", job)]).unwrap();
+            samples.push(VectorSample { labels, at, value });
+        }
+    }
+    samples
+}
+
+/// Returns each recorded sample as text, with the bits of floats so that stale markers count.
+async fn recorded(server: &Server, tenant: &str, range: TimeRange) -> Vec<String> {
+    let request = server.client.post(server.url(&format!("/t/{tenant}/api/v1/read")));
+    let body = request
+        .body(remote_read("r:.+", range))
+        .send()
+        .await
+        .unwrap()
+        .bytes()
+        .await
+        .unwrap();
+    let results = decode_samples(
+        Decompressor::default()
+            .decompress(Encoding::Snappy, &body, 1 << 24)
+            .unwrap(),
+    );
+    let mut lines = Vec::new();
+    for series in results.unwrap().remove(0) {
+        let labels = Labels::new(series.labels).unwrap();
+        lines.extend(
+            series
+                .floats
+                .iter()
+                .map(|(at, value)| format!("{labels} {at} {:x}", value.to_bits())),
+        );
+        lines.extend(series.histograms.iter().map(|sample| format!("{labels} {sample:?}")));
+    }
+    lines
+}
+
+/// Runs the tool, and returns whether it succeeded and what it printed.
+fn backfill(server: &Server, range: TimeRange, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_narthex"))
+        .args(["tools", "rules", "backfill", "--server", &server.address.to_string()])
+        .args([
+            format!("--start={}", range.min / 1000),
+            format!("--end={}", range.max / 1000),
+        ])
+        .args(arguments)
+        .output()
+        .unwrap();
+    (
+        output.status.success(),
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    )
+}
+
+/// Starts a proxy for the writes of the tenant `filled`. It fails the first request with 503, and refuses all after
+/// `count`. Returns its address.
+async fn failing_proxy(server: Arc<Server>, count: usize) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, seen) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let forward = move |body: bytes::Bytes| async move {
+        let code = match seen.fetch_add(1, Relaxed) {
+            0 => 503,
+            seen if seen > count => 403,
+            _ => status(server.post("/t/filled/api/v1/write", "").body(body)).await,
+        };
+        http::StatusCode::from_u16(code).unwrap()
+    };
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(forward)).into_future());
+    address.to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resumed_and_repeated_backfill_equals_live_evaluation() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Arc::new(start(dir.path(), &["--label=site=eu"], "http", client().build().unwrap()).await);
+    let begin = now() / 1000 * 1000 - (STEPS + 10) * STEP;
+    let env = node::env::real(tokio::runtime::Handle::current());
+    let builder = EndpointsBuilder {
+        timeout: Duration::from_secs(20),
+        dns: Arc::new(node::settings::endpoints::SystemDns::new().unwrap()),
+        env: env.clone(),
+    };
+    let queriers = vec![builder.url(&server.address.to_string()).unwrap()];
+    let context = Arc::new(Context {
+        source: RemoteQuery::start(queriers, Tenant::default(), &env, Default::default()).await,
+        sink: server.clone(),
+        notify: Arc::new(|_, _| {}),
+        clock: env.clock.clone(),
+        options: Default::default(),
+    });
+    // In the tenant `filled`, the rules start only at the end.
+    for (tenant, first) in [("live", 0), ("filled", STEPS)] {
+        let tenant = Tenant::new(tenant).unwrap();
+        Sink::write(&*server, &tenant, &history(begin)).await.unwrap();
+        let mut groups = [INPUTS, DERIVED].map(|text| {
+            let spec = rules::spec::parse_file("live.yml", text, Default::default())
+                .unwrap()
+                .remove(0);
+            Group::new(tenant.clone(), spec.into(), context.clone())
+        });
+        for step in first..=STEPS {
+            for (group, delay) in groups.iter_mut().zip([0, 37_000]) {
+                assert_eq!(group.evaluate(begin + step * STEP + delay).await.failures, 0);
+            }
+        }
+    }
+    let range = TimeRange::new(begin, begin + STEPS * STEP - 1000);
+    let live = recorded(&server, "live", range).await;
+    for part in ["r:derived", "positive_buckets", "7ff0000000000002"] {
+        assert!(live.iter().filter(|line| line.contains(part)).count() > 20, "{part}");
+    }
+
+    let files = [file(dir.path(), "a.yml", DERIVED), file(dir.path(), "b.yml", INPUTS)];
+    let run = |more: &[&str]| {
+        backfill(
+            &server,
+            range,
+            &[&["--tenant=filled", &files[0], &files[1]], more].concat(),
+        )
+    };
+    let (is_done, text) = run(&["--write-server", &failing_proxy(server.clone(), 70).await]);
+    assert!(
+        !is_done && text.contains("retrying") && text.contains(" 80% done"),
+        "{text}"
+    );
+    let (is_done, text) = run(&["--start", text.split("--start ").nth(1).unwrap().trim()]);
+    assert!(is_done && text.contains("100% done"), "{text}");
+    assert_eq!(recorded(&server, "filled", range).await, live);
+    for tenant in ["filled", "live"] {
+        let (is_done, text) = run(&["--tenant", tenant]);
+        assert!(
+            is_done && text.contains(&format!(" 0 samples written, {} already", live.len())),
+            "{text}"
+        );
+    }
+
+    // Evaluations over the limit leave a gap, and the others are stored.
+    let limited = "groups: [{name: g, interval: 10m, limit: 1, rules: [{record: 'r:limited', expr: requests}]}]";
+    let (is_done, text) = backfill(
+        &server,
+        range,
+        &["--tenant=filled", &file(dir.path(), "c.yml", limited)],
+    );
+    assert!(!is_done && text.contains("exceeded limit of 1"), "{text}");
+    assert!((9..=10).contains(&(recorded(&server, "filled", range).await.len() - live.len())));
+    for (flag, error) in [
+        ("--end=1", "after the end"),
+        ("--end=9999999999", "future"),
+        ("missing.yml", "missing.yml"),
+    ] {
+        let (is_done, text) = run(&[flag]);
+        assert!(!is_done && text.contains(error), "{text}");
+    }
+}

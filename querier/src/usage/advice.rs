@@ -1,0 +1,162 @@
+//! Savings, with the configuration that achieves them.
+//!
+//! No advice removes a label from stored series. That saves series only where they would collide.
+
+use super::{
+    cost::Cost,
+    record::{Form, LabelSet, Use},
+};
+use model::label::{is_legacy_metric_name, is_legacy_name};
+use promql::format::{duration, quote};
+use serde::Serialize;
+
+const RETENTION_DAYS_MIN: u16 = 7;
+const RETENTION_DAYS_MAX: u16 = 90;
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Advice {
+    pub(super) tenant: String,
+    pub(super) metric: String,
+    pub(super) action: Action,
+    reason: String,
+    saved_series: u64,
+    pub(super) saved_bytes_per_day: u64,
+    configuration: Vec<Configuration>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Action {
+    Drop,
+    Aggregate,
+}
+
+#[derive(Debug, Serialize)]
+struct Configuration {
+    kind: &'static str,
+    target: String,
+    yaml: String,
+}
+
+/// Whether a metric is kept even if unread: the health of targets, and what rules write.
+pub(super) fn is_exempt(metric: &str) -> bool {
+    matches!(metric, "up" | "target_info" | "ALERTS" | "ALERTS_FOR_STATE") || metric.contains(':')
+}
+
+impl Advice {
+    pub(super) fn drop(tenant: &str, metric: &str, cost: Cost) -> Self {
+        // Go's escapes, which `quote` writes, are also those of YAML.
+        let regex = quote(&regex::escape(metric));
+        Self {
+            tenant: tenant.to_owned(),
+            metric: metric.to_owned(),
+            action: Action::Drop,
+            reason: "No query or rule reads it.".to_owned(),
+            saved_series: cost.series,
+            saved_bytes_per_day: cost.bytes_per_day,
+            configuration: vec![Configuration {
+                kind: "relabel",
+                target: format!("write_relabel_configs of the senders of tenant {tenant}"),
+                yaml: format!("- {{source_labels: [__name__], regex: {regex}, action: drop}}\n"),
+            }],
+        }
+    }
+
+    /// Marks a drop rule as safe for the receivers, which apply it to every tenant.
+    pub(super) fn for_all_tenants(&mut self) {
+        "--write.relabel-config-file of all receivers".clone_into(&mut self.configuration[0].target);
+    }
+
+    /// Advice for a metric whose series form `groups` by the labels `kept`, if that at least halves what is stored.
+    pub(super) fn aggregate(
+        tenant: &str,
+        metric: &str,
+        cost: Cost,
+        used: &Use,
+        (kept, groups): (&LabelSet, usize),
+    ) -> Option<Self> {
+        let forms = used.forms.as_ref()?;
+        let recorded = (groups * forms.len()) as u64;
+        // The retention covers every read so far, so none of them changes its result.
+        let days = used.days.saturating_add(1).max(RETENTION_DAYS_MIN);
+        if recorded == 0 || recorded * 2 > cost.series || days > RETENTION_DAYS_MAX {
+            return None;
+        }
+        let selector = format!("{{__name__={}}}", quote(metric));
+        let operand = if is_legacy_metric_name(metric) && metric.contains('_') {
+            metric
+        } else {
+            &selector
+        };
+        let mut rules = format!(
+            "groups:\n  - name: {}\n    rules:\n",
+            quote(&format!("aggregate:{metric}"))
+        );
+        for form in forms {
+            let (name, expr) = rule(metric, operand, form, kept);
+            rules += &format!("      - record: {}\n        expr: {}\n", quote(&name), quote(&expr));
+        }
+        let retention = format!(
+            "series:\n  - {{selector: {}, retention: {days}d, tenant: {}}}\n",
+            quote(&selector),
+            quote(tenant)
+        );
+        Some(Self {
+            tenant: tenant.to_owned(),
+            metric: metric.to_owned(),
+            action: Action::Aggregate,
+            reason: format!(
+                "It is read only in aggregate, at most {}d back. Rules can keep {recorded} series instead of {}. Backfill \
+                 them before setting the retention, and query them for data older than {days}d.",
+                used.days, cost.series
+            ),
+            saved_series: cost.series - recorded,
+            saved_bytes_per_day: cost.bytes_per_day / cost.series * (cost.series - recorded),
+            configuration: vec![
+                Configuration {
+                    kind: "rules",
+                    target: format!("a rule file of tenant {tenant}"),
+                    yaml: rules,
+                },
+                Configuration {
+                    kind: "retention",
+                    target: "--retention.config-file".to_owned(),
+                    yaml: retention,
+                },
+            ],
+        })
+    }
+}
+
+/// The name and the expression of a recording rule.
+fn rule(metric: &str, operand: &str, Form { operator, function }: &Form, kept: &LabelSet) -> (String, String) {
+    let (clause, names) = match kept {
+        LabelSet::Only(names) => ("by", names),
+        LabelSet::Except(names) => ("without", names),
+    };
+    let written = |name: &String| {
+        if is_legacy_name(name) {
+            name.clone()
+        } else {
+            quote(name)
+        }
+    };
+    let list = Vec::from_iter(names.iter().map(written)).join(", ");
+    let (operand, suffix) = match function {
+        Some((function, range_ms)) => {
+            let range = duration(*range_ms);
+            (format!("{function}({operand}[{range}])"), format!("_{function}{range}"))
+        }
+        None => (operand.to_owned(), String::new()),
+    };
+    let level = match (kept, names.join("_")) {
+        (LabelSet::Except(_), names) => format!("without_{names}"),
+        (_, names) if names.is_empty() => "all".to_owned(),
+        (_, names) => names,
+    };
+    (
+        format!("{level}:{metric}:{operator}{suffix}"),
+        format!("{operator} {clause} ({list}) ({operand})"),
+    )
+}

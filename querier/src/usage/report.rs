@@ -1,0 +1,524 @@
+//! Joins the cost of each metric with its reads. Wherever something is unknown, a metric does not count as unused.
+
+use super::{
+    DAY_MS, Reader, Tracker,
+    advice::{Action, Advice, is_exempt},
+    cost::{Cost, TEAMS_MAX, Teams, scan},
+    reads::{Walk, for_each_key, is_on_name, is_pattern, template_words},
+    record::{CRASH, LabelSet, OVERFLOW, Record, TenantRecord, Use},
+    sharing::SILENCE_MS,
+};
+use crate::cluster::Cluster;
+use hashbrown::{HashMap, HashSet};
+use model::{
+    label::{Labels, METRIC_NAME},
+    matcher::{Matcher, Pace},
+    quota::{self, Hold},
+    rules::GroupStatus,
+    select::{Listed, Select, SelectError},
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
+use promql::{ast::ParserOptions, format::duration, parse::parse};
+use serde::Serialize;
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+
+/// By default, advice needs a record that has been complete for this long.
+pub(crate) const OBSERVED_MS: i64 = 7 * DAY_MS;
+
+/// The most selectors without a metric name that are looked up for a tenant. The others are matched by name alone.
+const LOOKUPS_MAX: usize = 200;
+
+/// How far back such a lookup goes, so that it finds series that are not always active.
+const LOOKUP_MS: i64 = 31 * DAY_MS;
+
+/// Estimated memory of a metric with its advice, of a label name or team, and of a group, up to the JSON response.
+const METRIC_BYTES: usize = 2048;
+const NAME_BYTES: usize = 128;
+const GROUP_BYTES: usize = 24;
+
+/// A metric with more groups than this gets no recording rule.
+const GROUPS_MAX: usize = 100_000;
+
+pub(crate) struct Options {
+    pub(crate) names: Option<Matcher>,
+    pub(crate) cost_label: Option<String>,
+    pub(crate) window_ms: i64,
+    /// Reads that are older than this do not make a metric used.
+    pub(crate) unused_for_ms: Option<i64>,
+    pub(crate) min_observed_ms: i64,
+    /// Selectors of the metrics that get no advice.
+    pub(crate) protected: Vec<Vec<Matcher>>,
+    pub(crate) only_unused: bool,
+    pub(crate) limit: usize,
+    /// Whether the report covers every tenant.
+    pub(crate) is_cluster_wide: bool,
+    /// Why the caller already knows that there can be no advice.
+    pub(crate) withheld: Vec<String>,
+}
+
+/// A tenant to report on.
+pub(crate) struct Subject {
+    pub(crate) tenant: Tenant,
+    pub(crate) source: Arc<dyn Select>,
+    /// The loaded rules, which count even before their first evaluation.
+    pub(crate) rules: Listed<GroupStatus>,
+}
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Report {
+    since: Timestamp,
+    complete_since: Option<Timestamp>,
+    window_seconds: f64,
+    total: Total,
+    unused: Total,
+    metrics: Vec<MetricRow>,
+    cost_label: Option<String>,
+    teams: Vec<TeamRow>,
+    advice_withheld: BTreeSet<String>,
+    advice: Vec<Advice>,
+    #[serde(skip)]
+    pub(crate) warnings: BTreeSet<String>,
+}
+
+#[derive(Default, Serialize)]
+struct Total {
+    metrics: u64,
+    #[serde(flatten)]
+    cost: Cost,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+enum State {
+    Used,
+    Unused,
+    Unknown,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct MetricRow {
+    tenant: String,
+    name: String,
+    #[serde(flatten)]
+    cost: Cost,
+    state: State,
+    last_read: Option<Timestamp>,
+    last_read_by: Option<&'static str>,
+    last_query: Option<Timestamp>,
+    last_rule: Option<Timestamp>,
+    labels: BTreeSet<String>,
+    needed_labels: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct TeamRow {
+    tenant: String,
+    team: String,
+    #[serde(flatten)]
+    cost: Cost,
+}
+
+/// What is known about one metric of a tenant.
+struct Metric {
+    cost: Cost,
+    labels: BTreeSet<String>,
+    /// The recorded reads.
+    read: Use,
+    /// The reads to expect from loaded rules and protected selectors.
+    expected: Use,
+    /// If it is only read in aggregate: the labels to keep, and the hashes of their distinct values.
+    groups: Option<(LabelSet, HashSet<u64>)>,
+}
+
+/// Builds a report, one tenant at a time.
+pub(crate) struct Builder<'a> {
+    tracker: &'a Tracker,
+    cluster: &'a Cluster,
+    options: Options,
+    now: Timestamp,
+    report: Report,
+    /// The keys of what any tenant needs, even if it has no such series now.
+    needed: HashSet<String>,
+}
+
+impl<'a> Builder<'a> {
+    pub(crate) fn new(tracker: &'a Tracker, cluster: &'a Cluster, options: Options) -> Self {
+        let now = tracker.env.clock.now();
+        let report = Report {
+            since: now,
+            complete_since: Some(0),
+            window_seconds: options.window_ms as f64 / 1000.0,
+            cost_label: options.cost_label.clone().or(tracker.settings.cost_label.clone()),
+            advice_withheld: options.withheld.iter().cloned().collect(),
+            ..Report::default()
+        };
+        Self {
+            tracker,
+            cluster,
+            options,
+            now,
+            report,
+            needed: HashSet::new(),
+        }
+    }
+
+    pub(crate) async fn add(&mut self, subject: Subject) -> Result<(), SelectError> {
+        let (tenant, asked) = (subject.tenant.as_str(), self.tracker.env.clock.now());
+        let (record, missing) = self.tracker.fetch(self.cluster, &subject.tenant).await?;
+        let expected = self.expected(&subject.rules.items).await;
+        let _records = Hold::of(record.bytes() + expected.bytes())?;
+        let is_complete = self.check_record(&record, missing, asked);
+        let (mut metrics, warnings) = self.measure(&subject, &record, &expected).await?;
+        self.report.warnings.extend(warnings.iter().cloned());
+        let (source, is_advised) = (
+            &*subject.source,
+            is_complete && warnings.is_empty() && subject.rules.warnings.is_empty(),
+        );
+        self.report
+            .advice_withheld
+            .extend(warnings.into_iter().chain(subject.rules.warnings));
+        self.resolve(&record, source, &mut metrics, |metric| &mut metric.read)
+            .await;
+        self.resolve(&expected, source, &mut metrics, |metric| &mut metric.expected)
+            .await;
+        for (key, used) in entries(&record).chain(entries(&expected)) {
+            if self.is_recent(used) {
+                self.need(key)?;
+            }
+        }
+        let rules = subject.rules.items.iter().flat_map(|group| &group.rules);
+        let recorded: HashSet<&str> = rules
+            .filter(|rule| rule.alerting.is_none())
+            .map(|rule| &*rule.name)
+            .collect();
+        for (name, metric) in metrics {
+            let state = match self.is_recent(&metric.read) {
+                true => State::Used,
+                false if is_complete => State::Unused,
+                false => State::Unknown,
+            };
+            let mut used = metric.read.clone();
+            used.merge(&metric.expected);
+            if !is_advised || is_exempt(&name) || recorded.contains(&*name) {
+                self.need(&name)?;
+            } else if self.is_recent(&used) {
+                self.need(&name)?;
+                let groups = metric.groups.as_ref().map(|(kept, groups)| (kept, groups.len()));
+                self.report
+                    .advice
+                    .extend(groups.and_then(|groups| Advice::aggregate(tenant, &name, metric.cost, &used, groups)));
+            } else {
+                self.report.advice.push(Advice::drop(tenant, &name, metric.cost));
+            }
+            self.add_row(tenant, name, metric, state);
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn finish(mut self) -> Report {
+        if self.options.is_cluster_wide {
+            self.widen_drop_rules().await;
+        }
+        let (mut report, limit) = (self.report, self.options.limit);
+        if !report.advice_withheld.is_empty() {
+            report.advice.clear();
+        }
+        report
+            .metrics
+            .sort_by_cached_key(|row| (Reverse(row.cost.series), row.name.clone(), row.tenant.clone()));
+        report
+            .advice
+            .sort_by_cached_key(|one| (Reverse(one.saved_bytes_per_day), one.metric.clone(), one.tenant.clone()));
+        if limit > 0 {
+            report.metrics.truncate(limit);
+            report.advice.truncate(limit);
+        }
+        report
+    }
+
+    fn is_recent(&self, used: &Use) -> bool {
+        let oldest = self.now.saturating_sub(self.options.unused_for_ms.unwrap_or(i64::MAX));
+        used.last().is_some_and(|last| last >= oldest)
+    }
+
+    fn need(&mut self, key: &str) -> Result<(), SelectError> {
+        if self.options.is_cluster_wide && self.needed.insert(key.to_owned()) {
+            quota::hold(NAME_BYTES + key.len())?;
+        }
+        Ok(())
+    }
+
+    /// Notes how far back a record, which was requested at `asked`, can be trusted. Returns whether that is far enough
+    /// to call a metric unused.
+    fn check_record(&mut self, record: &Record, mut faults: Vec<String>, asked: Timestamp) -> bool {
+        let (report, options) = (&mut self.report, &self.options);
+        let silent = record
+            .runs
+            .values()
+            .filter(|run| !run.has_ended)
+            .map(|run| run.until.saturating_add(SILENCE_MS));
+        let gaps = (silent.filter(|end| *end < asked).map(|end| (end, CRASH)))
+            .chain(
+                record
+                    .tenants
+                    .values()
+                    .filter_map(|tenant| Some((tenant.gap?, OVERFLOW))),
+            )
+            .chain(record.gap.as_ref().map(|(at, cause)| (*at, &**cause)));
+        let (gap, since) = (gaps.max(), record.since.unwrap_or(self.now));
+        report.since = report.since.min(since);
+        let complete = gap.map_or(since, |(at, _)| at.max(since));
+        report.complete_since = report
+            .complete_since
+            .filter(|_| faults.is_empty())
+            .map(|known| known.max(complete));
+        let age = |at: Timestamp| self.now.saturating_sub(at).max(0);
+        let shown = |at| duration(age(at) / 1000 * 1000);
+        let period_ms = options
+            .unused_for_ms
+            .unwrap_or(OBSERVED_MS.max(options.min_observed_ms));
+        if let Some((at, cause)) = gap.filter(|(at, _)| age(*at) < period_ms) {
+            faults.push(format!(
+                "any metric may have been read {} ago, because {cause}; this matters for {} (unused_for)",
+                shown(at),
+                duration(period_ms)
+            ));
+        }
+        if age(since) < options.min_observed_ms {
+            report.advice_withheld.insert(format!(
+                "reads have been recorded for {}, and advice needs {} (min_observed)",
+                shown(since),
+                duration(options.min_observed_ms)
+            ));
+        }
+        report.warnings.extend(faults.iter().cloned());
+        report.advice_withheld.extend(faults.iter().cloned());
+        faults.is_empty()
+    }
+
+    /// The reads that the loaded rules and the protected selectors stand for.
+    async fn expected(&self, groups: &[GroupStatus]) -> Record {
+        let (mut record, now, reader) = (Record::default(), self.now, Reader::Rule);
+        let mut visit = |matchers: &[Matcher], used: Use| {
+            for_each_key(matchers, &self.tracker.settings.added_labels, |key| {
+                _ = record.add("", key, &used, false)
+            });
+        };
+        for matchers in &self.options.protected {
+            visit(matchers, reader.in_full(now));
+        }
+        for rule in groups.iter().flat_map(|group| &group.rules) {
+            tokio::task::yield_now().await;
+            match parse(&rule.query, ParserOptions::ALL) {
+                Ok(expr) => Walk {
+                    reader,
+                    now,
+                    visit: &mut visit,
+                }
+                .expr(&expr, &LabelSet::ALL, now),
+                Err(_) => visit(&[], reader.in_full(now)),
+            }
+            let texts = rule
+                .alerting
+                .iter()
+                .flat_map(|alert| alert.annotations.iter().chain(rule.labels.iter()));
+            for (_, text) in texts {
+                for word in template_words(text) {
+                    visit(&[Matcher::equal(METRIC_NAME, word)], reader.in_full(now));
+                }
+            }
+        }
+        record
+    }
+
+    /// Scans the tenant's series, and adds its teams to the report. Also returns the warnings of the scan.
+    async fn measure(
+        &mut self,
+        subject: &Subject,
+        read: &Record,
+        expected: &Record,
+    ) -> Result<(HashMap<String, Metric>, Vec<String>), SelectError> {
+        let (mut metrics, mut teams, mut held) = (HashMap::new(), Teams::default(), Hold::current());
+        let cost_label = self.report.cost_label.as_deref();
+        let visit = |labels: &Labels, cost| {
+            let name = labels.metric_name();
+            if !metrics.contains_key(name) {
+                quota::hold(METRIC_BYTES + 16 * name.len())?;
+            }
+            let metric = metrics
+                .entry_ref(name)
+                .or_insert_with(|| Metric::new(by_name(read, name), by_name(expected, name), cost_label));
+            if let Some(label) = cost_label {
+                teams.add(labels.get(label), cost);
+            }
+            metric.add(labels, cost, &mut held)
+        };
+        let warnings = scan(
+            &*subject.source,
+            self.options.names.clone(),
+            (self.now, self.options.window_ms),
+            visit,
+        )
+        .await?;
+        for (team, cost) in teams.largest(TEAMS_MAX) {
+            quota::hold(4 * (NAME_BYTES + team.len()))?;
+            self.report.teams.push(TeamRow {
+                tenant: subject.tenant.to_string(),
+                team,
+                cost,
+            });
+        }
+        Ok((metrics, warnings))
+    }
+
+    /// Adds each read of `record` that lists no names to the metrics that it selects.
+    async fn resolve(
+        &self,
+        record: &Record,
+        source: &dyn Select,
+        metrics: &mut HashMap<String, Metric>,
+        field: fn(&mut Metric) -> &mut Use,
+    ) {
+        let mut patterns = Vec::from_iter(entries(record).filter(|(key, _)| is_pattern(key)));
+        patterns.sort_by_key(|(_, used)| Reverse(used.last()));
+        let (mut lookups, mut pace) = (0..LOOKUPS_MAX, Pace::default());
+        for (key, used) in patterns {
+            pace.pause().await;
+            let (matchers, mut found) = (matchers_of(key), None);
+            if !matchers.iter().all(is_on_name) && lookups.next().is_some() {
+                let range = TimeRange::new(self.now - LOOKUP_MS, self.now);
+                let names = source
+                    .label_values(METRIC_NAME.to_owned(), matchers.clone(), range, 0)
+                    .await;
+                found = names.ok().filter(|names| names.warnings.is_empty());
+            }
+            for (name, metric) in metrics.iter_mut() {
+                let is_selected = match &found {
+                    Some(names) => names.items.binary_search(name).is_ok(),
+                    None => may_select(&matchers, name, &mut pace).await,
+                };
+                if is_selected {
+                    field(metric).merge(used);
+                    metric.groups = None;
+                }
+            }
+        }
+    }
+
+    /// Moves to the receivers the drop rules of the metrics that no tenant needs.
+    async fn widen_drop_rules(&mut self) {
+        let is_unneeded = |advice: &&mut Advice| advice.action == Action::Drop && !self.needed.contains(&advice.metric);
+        let (mut drops, mut pace) = (
+            Vec::from_iter(self.report.advice.iter_mut().filter(is_unneeded)),
+            Pace::default(),
+        );
+        for key in self.needed.iter().filter(|key| is_pattern(key)) {
+            pace.pause().await;
+            let matchers = matchers_of(key);
+            for advice in std::mem::take(&mut drops) {
+                if !may_select(&matchers, &advice.metric, &mut pace).await {
+                    drops.push(advice);
+                }
+            }
+        }
+        drops.into_iter().for_each(Advice::for_all_tenants);
+    }
+
+    fn add_row(&mut self, tenant: &str, name: String, Metric { cost, labels, read, .. }: Metric, state: State) {
+        let Report {
+            total, unused, metrics, ..
+        } = &mut self.report;
+        for total in [total].into_iter().chain((state == State::Unused).then_some(unused)) {
+            total.metrics += 1;
+            total.cost += cost;
+        }
+        if state == State::Unused || !self.options.only_unused {
+            metrics.push(MetricRow {
+                tenant: tenant.to_owned(),
+                name,
+                cost,
+                state,
+                last_read: read.last(),
+                last_read_by: read
+                    .last()
+                    .map(|_| if read.rule > read.query { "rule" } else { "query" }),
+                last_query: read.query,
+                last_rule: read.rule,
+                needed_labels: labels
+                    .iter()
+                    .filter(|name| read.labels.contains(name))
+                    .cloned()
+                    .collect(),
+                labels,
+            });
+        }
+    }
+}
+
+impl Metric {
+    fn new(read: Use, expected: Use, cost_label: Option<&str>) -> Self {
+        let mut both = read.clone();
+        both.merge(&expected);
+        let is_aggregated = both.forms.is_some_and(|forms| !forms.is_empty());
+        Self {
+            cost: Cost::default(),
+            labels: BTreeSet::new(),
+            groups: is_aggregated.then(|| (both.labels.with(cost_label), HashSet::new())),
+            read,
+            expected,
+        }
+    }
+
+    fn add(&mut self, labels: &Labels, cost: Cost, held: &mut Hold) -> Result<(), SelectError> {
+        self.cost += cost;
+        for (name, _) in labels.iter() {
+            if name != METRIC_NAME && !self.labels.contains(name) {
+                quota::hold(NAME_BYTES + 4 * name.len())?;
+                self.labels.insert(name.to_owned());
+            }
+        }
+        if let Some((kept, groups)) = &mut self.groups
+            && groups.insert(labels.filtered(|name| kept.contains(name)).stable_hash())
+        {
+            held.grow(GROUP_BYTES)?;
+        }
+        self.groups.take_if(|(_, groups)| groups.len() > GROUPS_MAX);
+        Ok(())
+    }
+}
+
+fn entries(record: &Record) -> std::vec::IntoIter<(&String, &Use)> {
+    let all = record.tenants.values().flat_map(|tenant: &TenantRecord| &tenant.reads);
+    Vec::from_iter(all.map(|(key, entry)| (key, &entry.used))).into_iter()
+}
+
+fn by_name(record: &Record, name: &str) -> Use {
+    let mut used = Use::NEVER;
+    for entry in record.tenants.values().filter_map(|tenant| tenant.reads.get(name)) {
+        used.merge(&entry.used);
+    }
+    used
+}
+
+/// Parses a key. If that fails, for example for lack of memory, it selects everything.
+fn matchers_of(key: &str) -> Vec<Matcher> {
+    let expr = parse(key, ParserOptions::ALL).ok();
+    expr.and_then(|expr| expr.selectors().pop()).unwrap_or_default()
+}
+
+async fn may_select(matchers: &[Matcher], name: &str, pace: &mut Pace) -> bool {
+    for matcher in matchers {
+        if is_on_name(matcher) && matcher.check_cost(name).is_ok() {
+            if pace.spend(matcher, name) {
+                pace.pause().await;
+            }
+            if !matcher.matches(name) {
+                return false;
+            }
+        }
+    }
+    true
+}

@@ -1,0 +1,217 @@
+//! Copies the record between processes.
+//!
+//! A process does not know the queriers that read from it, so each sends its reads to the processes that it reads from.
+//! They keep them after the querier is gone, and notice when it falls silent without having shut down.
+
+use super::{record::Record, tracker::Tracker};
+use crate::{
+    cluster::{Cluster, Outcome, Report, Topic, VIEW_TIMEOUT},
+    guards::unless,
+};
+use futures::future::join;
+use model::{
+    quota::{Hold, Refusal},
+    tenant::{ALL_TENANTS, Tenant},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    future::ready,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The longest and the shortest pause between two updates from a process.
+const INTERVAL: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// A process without an update for this long may have lost reads.
+pub(super) const SILENCE_MS: i64 = 30_000;
+
+/// How long a shutdown waits for a disk or a peer.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Memory of a record that arrives as JSON, relative to its own.
+const DECODING_FACTOR: usize = 4;
+
+/// A page of an update.
+#[derive(Serialize, Deserialize)]
+struct Update {
+    from: u64,
+    record: Record,
+    /// The runs that have all earlier pages, if there were any. Only they may accept `record.runs`, which claims that
+    /// nothing is missing.
+    informed: Option<BTreeSet<u64>>,
+}
+
+impl Topic for Update {
+    const NAME: &'static str = "usage-update";
+    /// The run that has received it.
+    type Reply = u64;
+}
+
+/// Requests the record of a tenant, including reads of all tenants.
+#[derive(Serialize, Deserialize)]
+struct Fetch(String);
+
+impl Topic for Fetch {
+    const NAME: &'static str = "usage-record";
+    type Reply = Record;
+}
+
+impl Tracker {
+    /// Serves the record to `cluster`, and saves and shares it until `stop`. Sharing begins once `started` is true.
+    pub fn start(self: &Arc<Self>, cluster: Arc<Cluster>, mut started: watch::Receiver<bool>, stop: CancellationToken) {
+        self.serve(&cluster);
+        let tracker = self.clone();
+        let work = async move {
+            let (clock, unshared) = (&tracker.env.clock, &tracker.unshared);
+            let share = async {
+                unless(unshared.notified(), async {
+                    _ = started.wait_for(|started| *started).await
+                })
+                .await;
+                // An update is never abandoned at `stop`, since the last one would then have to repeat everything.
+                while !stop.is_cancelled() {
+                    tracker.share(&cluster, VIEW_TIMEOUT).await;
+                    let pause = join(clock.sleep(PAUSE), unless(unshared.notified(), clock.sleep(INTERVAL)));
+                    stop.run_until_cancelled(pause).await;
+                }
+            };
+            join(stop.run_until_cancelled(tracker.keep_saving()), share).await;
+        };
+        self.env.spawn.task("usage", Box::pin(work));
+    }
+
+    /// Saves and shares the last reads. Call it after the last request; without it, the record gets a gap.
+    pub async fn close(self: &Arc<Self>, cluster: &Cluster) {
+        self.has_ended.store(true, Relaxed);
+        let both = join(self.save(), self.share(cluster, CLOSE_TIMEOUT / 3));
+        if let Some((Err(error), ())) = unless(both, self.env.clock.sleep(CLOSE_TIMEOUT)).await {
+            tracing::warn!(%error, "cannot save the record of metric usage");
+        }
+    }
+
+    pub(crate) fn serve(self: &Arc<Self>, cluster: &Cluster) {
+        let tracker = self.clone();
+        cluster.serve(move |mut update: Update| {
+            if update.informed.is_some_and(|informed| !informed.contains(&tracker.run)) {
+                update.record.runs.clear();
+            }
+            if update.from != tracker.run {
+                tracker.merge(&update.record);
+            }
+            ready(Ok(tracker.run))
+        });
+        let tracker = self.clone();
+        cluster.serve(move |Fetch(tenant)| {
+            let record = tracker.current();
+            let mut part = record.header();
+            let found = [&*tenant, ALL_TENANTS].map(|id| record.tenants.get_key_value(id));
+            part.tenants.extend(
+                found
+                    .into_iter()
+                    .flatten()
+                    .map(|(id, reads)| (id.clone(), reads.clone())),
+            );
+            ready(Ok(part))
+        });
+    }
+
+    /// Sends the unsent reads, and then the whole record if a process has missed something.
+    async fn share(&self, cluster: &Cluster, timeout: Duration) {
+        let mut informed = self.informed.lock().await;
+        let before = std::mem::take(&mut *informed);
+        if cluster.statuses().is_empty() {
+            return;
+        }
+        let (complete, reached) = self.send(cluster, Some(before), timeout).await;
+        *informed = match complete == reached {
+            true => complete,
+            false => self.send(cluster, None, timeout).await.0,
+        };
+    }
+
+    /// Sends what the runs `informed` lack, or everything. Returns the runs that now lack nothing, and all that replied.
+    async fn send(
+        &self,
+        cluster: &Cluster,
+        mut informed: Option<BTreeSet<u64>>,
+        timeout: Duration,
+    ) -> (BTreeSet<u64>, BTreeSet<u64>) {
+        let mut reached = BTreeSet::new();
+        for record in self.pages(informed.is_none()) {
+            let update = Update {
+                from: self.run,
+                record,
+                informed,
+            };
+            reached.clear();
+            for report in cluster.gather(&update, timeout).await {
+                match report.outcome {
+                    Outcome::Reply(run) if run != self.run => _ = reached.insert(run),
+                    Outcome::NotServed => self.add_gap("a process ran a release that does not record reads"),
+                    _ => {}
+                }
+            }
+            informed = Some(&reached & update.informed.as_ref().unwrap_or(&reached));
+        }
+        (informed.unwrap_or_default(), reached)
+    }
+
+    /// Splits the record, or its unsent part, into pages. The last one has the runs.
+    pub(super) fn pages(&self, is_whole: bool) -> Vec<Record> {
+        let (mut record, mut pages, mut page) = (self.current(), Vec::new(), Record::default());
+        for (id, tenant) in &mut record.tenants {
+            if tenant.gap.is_some() {
+                page.tenant(id).gap = tenant.gap;
+            }
+            for (key, entry) in &mut tenant.reads {
+                if std::mem::take(&mut entry.is_unsent) || is_whole {
+                    page.add(id, key, &entry.used, false);
+                }
+                if page.bytes() > PAGE_BYTES {
+                    pages.push(std::mem::take(&mut page));
+                }
+            }
+        }
+        let mut header = record.header();
+        header.runs.retain(|id, _| is_whole || *id == self.run);
+        page.merge(&header);
+        pages.push(page);
+        pages
+    }
+
+    /// Merges what all processes know about `tenant`. Also returns a sentence for each process that did not tell.
+    pub(super) async fn fetch(&self, cluster: &Cluster, tenant: &Tenant) -> Result<(Record, Vec<String>), Refusal> {
+        let own = self
+            .current()
+            .tenants
+            .get(tenant.as_str())
+            .map_or(0, |tenant| tenant.bytes());
+        let _replies = Hold::of(own * DECODING_FACTOR * (1 + cluster.statuses().len()))?;
+        let (mut record, mut missing) = (Record::default(), Vec::new());
+        for Report { node, outcome, .. } in cluster.gather(&Fetch(tenant.to_string()), VIEW_TIMEOUT).await {
+            let reason = match outcome {
+                Outcome::Reply(part) => {
+                    record.merge(&part);
+                    continue;
+                }
+                Outcome::NotServed | Outcome::Foreign => "it does not record them".to_owned(),
+                Outcome::TimedOut => "it did not respond in time".to_owned(),
+                Outcome::Failed(reason) => reason,
+            };
+            missing.push(format!("the reads through node {node} are unknown: {reason}"));
+        }
+        Ok((record, missing))
+    }
+
+    /// The tenants with recorded reads.
+    pub(crate) fn tenants(&self) -> Vec<String> {
+        self.current().tenants.keys().cloned().collect()
+    }
+}

@@ -1,0 +1,73 @@
+// The open problems: the health conditions of the nodes, with the details that rings, senders and tenants add.
+
+import { plural } from "../format";
+import { nodeProblems, recentRejections } from "../health";
+import type { NodeStatus, Ring, Sender, Senders, Store, TenantUsage } from "../types";
+
+export interface Facts {
+  senders: Senders;
+  nodes: NodeStatus[];
+  tenants: TenantUsage[];
+  rings: Ring[];
+  stores: Store[];
+}
+
+export interface Problem {
+  text: string;
+  fix: string;
+  page: string;
+  /** The name of the shipped alert for the same condition. */
+  alert?: string;
+  isCritical?: boolean;
+}
+
+export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): Problem[] {
+  const problems: Problem[] = [];
+  const add = (page: string, text: string, fix: string) => problems.push({ page, text, fix });
+  if (rings.some((ring) => ring.incomplete)) {
+    const fix = "Start the nodes on their old disks, or run `narthex tools ring accept-loss`.";
+    problems.push({
+      page: "cluster",
+      text: "Disks are missing, and acknowledged samples may be lost.",
+      fix,
+      isCritical: true,
+    });
+  } else if (rings.some((ring) => ring.under_replicated.length)) {
+    const fix = "Take no other node out until the repair has finished. `narthex tools ring wait` starts it now.";
+    add("cluster", "Some samples are under-replicated.", fix);
+  }
+  const away = rings.flatMap((ring) => ring.members).filter((member) => !member.reachable && member.state !== "GONE");
+  const down = new Set([...away.map((member) => member.address), ...nodes.filter((n) => n.error).map((n) => n.node)]);
+  for (const store of stores) if (store.lastError) down.add(store.name);
+  for (const node of down) {
+    add("cluster", `Node ${node} does not respond.`, "Restart it, or check the network to its gRPC port.");
+  }
+  const byReason = new Map<string, { fix: string; senders: Sender[] }>();
+  for (const sender of senders.senders) {
+    for (const { reason, fix } of recentRejections(sender, senders.now)) {
+      byReason.set(reason, { fix, senders: [...(byReason.get(reason)?.senders ?? []), sender] });
+    }
+  }
+  // The ring and the senders tell more about these than a node does.
+  const isCovered: Record<string, boolean> = {
+    NarthexUnderReplicated: rings.some((ring) => ring.incomplete || ring.under_replicated.length),
+    NarthexPeerUnreachable: down.size > 0,
+    NarthexEndpointDown: down.size > 0,
+    NarthexSamplesRejected: byReason.size > 0,
+  };
+  for (const { alert = "", severity, text, fix } of nodeProblems(nodes)) {
+    if (!isCovered[alert]) problems.push({ page: "cluster", text, fix, alert, isCritical: severity === "critical" });
+  }
+  for (const [reason, { fix, senders }] of byReason) {
+    const who = (senders.length === 1 && senders[0]?.agent) || plural(senders.length, "sender");
+    add("senders", `Writes of ${who} are rejected: ${reason}.`, fix);
+  }
+  for (const { tenant, series, limits } of tenants) {
+    const share = series / (limits.active_series_max ?? Infinity);
+    if (share >= 0.8) {
+      const text = `Tenant ${tenant} uses ${Math.round(share * 100)}% of its series limit.`;
+      add("tenants", text, "Drop its largest metrics, or raise active_series_max.");
+    }
+  }
+  return problems.sort((a, b) => Number(!a.isCritical) - Number(!b.isCritical));
+}

@@ -1,0 +1,33 @@
+import { type Session, shownTenant } from "../api";
+import { currentRoute, link } from "../route";
+import { Drilldown } from "../usage/drilldown";
+import { Explosions } from "../usage/explosions";
+import { Report } from "../usage/report";
+
+export function Usage({ session }: { session: Session }) {
+  const { metric = "", label = "", value = "" } = Object.fromEntries(currentRoute().params);
+  const trail = [
+    [session.pages.includes("tenants") ? "Tenants" : "", link("tenants")],
+    [shownTenant(session), link("usage")],
+    [metric, link("usage", { metric })],
+    [label, link("usage", { metric, label })],
+    [value, ""],
+  ].filter(([text]) => text);
+  return (
+    <>
+      <ul class="trail" aria-label="Drill-down">
+        {trail.map(([text, href], index) => (
+          <li key={href}>{index < trail.length - 1 ? <a href={href}>{text}</a> : <strong>{text}</strong>}</li>
+        ))}
+      </ul>
+      {metric || label ? (
+        <Drilldown key={location.hash} place={{ metric, label, value }} />
+      ) : (
+        <>
+          {session.pages.includes("senders") && <Explosions />}
+          <Report />
+        </>
+      )}
+    </>
+  );
+}
