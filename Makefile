@@ -34,13 +34,8 @@ verify: export CARGO_TARGET_DIR := $(abspath $(TARGET)/lint)
 verify: export NARTHEX_UI := off
 verify: ## formatting, Clippy and rustdoc without warnings, for the fuzz targets too
 	$(CARGO) fmt --all --check
-	$(CARGO) fmt --manifest-path fuzz/Cargo.toml --check
-	$(CARGO) clippy --profile checked --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --profile checked --workspace --all-targets --features narthex-fuzz/server --locked -- -D warnings
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --profile checked --workspace --no-deps --locked
-	cp Cargo.lock fuzz/Cargo.lock
-	@# Nothing is linked, so naming a prebuilt libFuzzer saves compiling it. Fuzz targets use real files.
-	CUSTOM_LIBFUZZER_PATH=/dev/null $(CARGO) clippy --profile checked --manifest-path fuzz/Cargo.toml --all-features -- \
-		-D warnings -A clippy::disallowed_methods
 
 checked: ## all tests of the parsing, storage and query crates, with overflow checks and debug assertions in the libraries too (half an hour)
 	$(CARGO) test --profile checked --locked --no-fail-fast $(addprefix --package=,model config formats proto storage ingest promql querier)
