@@ -6,6 +6,9 @@
 
 mod record;
 mod reads;
+pub mod mentions;
+mod templates;
+mod retention;
 mod tracker;
 mod file;
 mod sharing;
@@ -17,7 +20,7 @@ pub(crate) mod report;
 
 pub use metrics::TeamMetrics;
 pub(crate) use reads::Reader;
-pub use reads::template_words;
+pub use templates::template_queries;
 pub(crate) use tracker::Observer;
 pub use tracker::{Tracker, UsageSettings};
 

@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 mod measures;
+mod safety;
 
 use crate::equivalence::deployment::{Deployment, client, eventually, grpc};
 use anyhow::{Context as _, Result, ensure};
@@ -149,8 +150,11 @@ fn every_kind_of_read_counts_on_every_member_and_outlives_its_querier() -> Resul
             .status
             == 200
     );
-    for path in ["series", "labels", "label/pod/values", "status/tsdb"] {
+    for path in ["labels", "label/__name__/values", "status/tsdb"] {
         get(&querier, "main", path, &[("match[]", "browsed")])?;
+    }
+    for path in ["series", "label/pod/values"] {
+        get(&querier, "main", path, &[("match[]", "{job='browsed'}")])?;
     }
     query(&querier, "count by (__name__) ({__name__=~'.+'})")?;
     get(&querier, "other", "query", &[("query", "browsed")])?;
@@ -247,6 +251,8 @@ fn advice_survives_a_restart_spares_other_tenants_and_can_be_applied() -> Result
         ("metric", "("),
         ("protect[]", "{"),
         ("unused", "x"),
+        ("protect", "idle"),
+        ("match[]", "idle"),
     ] {
         ensure!(get(&node, "main", "usage/metrics", &[wrong]).is_err_and(|error| error.to_string().contains(wrong.0)));
     }

@@ -90,7 +90,7 @@ fn empty_unless_warned(warnings: Vec<String>) -> Response {
 }
 
 /// Refuses the unknown parameters for which `is_refused` holds, and returns the others.
-fn unknown_parameters<'a>(
+pub(super) fn unknown_parameters<'a>(
     api_request: &'a ApiRequest,
     path: &str,
     is_refused: fn(&str) -> bool,

@@ -155,6 +155,9 @@ async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> 
     let bound = Bound::new(request.limit()?, querier.settings.items_max);
     let range = request.range()?;
     let sets = selectors(querier, request).await?;
+    if name.is_some() {
+        request.record_lookup(querier, name.as_deref(), &sets);
+    }
     let select = request.select(querier)?;
     let fetch_limit = bound.fetch_limit();
     let names = async move { list_names(&*select, name, sets, range, fetch_limit).await };
@@ -219,6 +222,7 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequ
     let bound = Bound::new(request.limit()?, querier.settings.items_max);
     let range = request.range()?;
     let sets = selectors(&querier, &request).await?;
+    request.record_lookup(&querier, None, &sets);
     let select = request.select(&querier)?;
     let permit = querier.enter_lookup(&request.tenant).await?;
     let mut json = ApiResponse::new().json;

@@ -1,7 +1,9 @@
 //! `/api/v1/usage/metrics` and `/api/v1/cluster/usage`: the cost and the readers of each metric.
 
 use super::{
+    admin::unknown_parameters,
     answer::{ApiError, ApiResponse},
+    catalogue,
     params::ApiRequest,
     time::parse_duration,
 };
@@ -38,6 +40,13 @@ impl ApiRequest {
             Reader::Query
         };
         querier.usage().observer(&self.tenants, reader)
+    }
+
+    /// Records that this request lists the values of `label`, or else series.
+    pub(super) fn record_lookup(&self, querier: &Querier, label: Option<&str>, selectors: &[Vec<Matcher>]) {
+        if let Some(observer) = self.observer(querier) {
+            selectors.iter().for_each(|matchers| observer.lookup(label, matchers));
+        }
     }
 
     /// Records that this request reads whole series.
@@ -124,7 +133,19 @@ async fn subject(querier: &Querier, tenants: &TenantSet) -> Subject {
     }
 }
 
+/// Refuses what would be ignored, since a mistyped parameter could leave a metric unprotected.
+fn check_parameters(request: &ApiRequest) -> Result<(), ApiError> {
+    const PATH: &str = "/api/v1/usage/metrics";
+    unknown_parameters(request, PATH, |_| true)?;
+    let mut known = catalogue::call(PATH).parameters.iter();
+    match known.find(|parameter| !parameter.repeated && request.all(parameter.name).count() > 1) {
+        Some(parameter) => Err(ApiError::parameter(parameter.name, "it may be given only once")),
+        None => Ok(()),
+    }
+}
+
 async fn options(request: &ApiRequest, is_cluster_wide: bool) -> Result<Options, ApiError> {
+    check_parameters(request)?;
     let given = |name: &str| Some(request.first(name).to_owned()).filter(|text| !text.is_empty());
     let period = |name: &str, min: i64, max: i64| match given(name).map(|text| parse_duration(&text)).transpose() {
         Ok(Some(period)) if period < min => Err(ApiError::parameter(name, format!("the minimum is {}", duration(min)))),

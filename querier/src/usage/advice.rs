@@ -9,6 +9,7 @@ use super::{
 use model::label::{is_legacy_metric_name, is_legacy_name};
 use promql::format::{duration, quote};
 use serde::Serialize;
+use std::time::Duration;
 
 const RETENTION_DAYS_MIN: u16 = 7;
 const RETENTION_DAYS_MAX: u16 = 90;
@@ -68,65 +69,88 @@ impl Advice {
         "--write.relabel-config-file of all receivers".clone_into(&mut self.configuration[0].target);
     }
 
-    /// Advice for a metric whose series form `groups` by the labels `kept`, if that at least halves what is stored.
-    pub(super) fn aggregate(
-        tenant: &str,
-        metric: &str,
-        cost: Cost,
-        used: &Use,
-        (kept, groups): (&LabelSet, usize),
-    ) -> Option<Self> {
-        let forms = used.forms.as_ref()?;
-        let recorded = (groups * forms.len()) as u64;
-        // The retention covers every read so far, so none of them changes its result.
-        let days = used.days.saturating_add(1).max(RETENTION_DAYS_MIN);
-        if recorded == 0 || recorded * 2 > cost.series || days > RETENTION_DAYS_MAX {
-            return None;
-        }
-        let selector = format!("{{__name__={}}}", quote(metric));
-        let operand = if is_legacy_metric_name(metric) && metric.contains('_') {
-            metric
-        } else {
-            &selector
-        };
-        let mut rules = format!(
+    pub(super) fn aggregate(tenant: &str, metric: &str, cost: Cost, aggregation: &Aggregation) -> Self {
+        let Aggregation {
+            rules,
+            series,
+            read_days,
+            days,
+        } = aggregation;
+        let mut yaml = format!(
             "groups:\n  - name: {}\n    rules:\n",
             quote(&format!("aggregate:{metric}"))
         );
-        for form in forms {
-            let (name, expr) = rule(metric, operand, form, kept);
-            rules += &format!("      - record: {}\n        expr: {}\n", quote(&name), quote(&expr));
+        for (name, expr) in rules {
+            yaml += &format!("      - record: {}\n        expr: {}\n", quote(name), quote(expr));
         }
-        let retention = format!(
-            "series:\n  - {{selector: {}, retention: {days}d, tenant: {}}}\n",
-            quote(&selector),
-            quote(tenant)
-        );
-        Some(Self {
+        let rules = (!rules.is_empty()).then(|| Configuration {
+            kind: "rules",
+            target: format!("a rule file of tenant {tenant}"),
+            yaml,
+        });
+        let retention = Configuration {
+            kind: "retention",
+            target: "--retention.config-file".to_owned(),
+            yaml: format!(
+                "series:\n  - {{selector: {}, retention: {days}d, tenant: {}}}\n",
+                quote(&selector(metric)),
+                quote(tenant)
+            ),
+        };
+        Self {
             tenant: tenant.to_owned(),
             metric: metric.to_owned(),
             action: Action::Aggregate,
             reason: format!(
-                "It is read only in aggregate, at most {}d back. Rules can keep {recorded} series instead of {}. Backfill \
-                 them before setting the retention, and query them for data older than {days}d.",
-                used.days, cost.series
+                "It is read only in aggregate, at most {read_days}d back. Rules can keep {series} series instead of {}. \
+                 Backfill them before setting the retention, and query them for data older than {days}d.",
+                cost.series
             ),
-            saved_series: cost.series - recorded,
-            saved_bytes_per_day: cost.bytes_per_day / cost.series * (cost.series - recorded),
-            configuration: vec![
-                Configuration {
-                    kind: "rules",
-                    target: format!("a rule file of tenant {tenant}"),
-                    yaml: rules,
-                },
-                Configuration {
-                    kind: "retention",
-                    target: "--retention.config-file".to_owned(),
-                    yaml: retention,
-                },
-            ],
+            saved_series: cost.series - series,
+            saved_bytes_per_day: cost.bytes_per_day / cost.series * (cost.series - series),
+            configuration: rules.into_iter().chain([retention]).collect(),
+        }
+    }
+}
+
+/// Recording rules that can stand in for a metric beyond a retention.
+pub(super) struct Aggregation {
+    /// The name and the expression of each rule to add.
+    pub(super) rules: Vec<(String, String)>,
+    series: u64,
+    read_days: u16,
+    days: u16,
+}
+
+impl Aggregation {
+    /// The rules for a metric whose series form `groups` by the labels `kept`, if they at least halve what is stored.
+    pub(super) fn of(metric: &str, cost: Cost, used: &Use, (kept, groups): (&LabelSet, usize)) -> Option<Self> {
+        let forms = used.forms.as_ref()?;
+        let series = (groups * forms.len()) as u64;
+        // The retention covers every read so far, so none of them changes its result.
+        let days = used.days.saturating_add(1).max(RETENTION_DAYS_MIN);
+        if series == 0 || series * 2 > cost.series || days > RETENTION_DAYS_MAX {
+            return None;
+        }
+        let operand = match is_legacy_metric_name(metric) && metric.contains('_') {
+            true => metric.to_owned(),
+            false => selector(metric),
+        };
+        Some(Self {
+            rules: forms.iter().map(|form| rule(metric, &operand, form, kept)).collect(),
+            series,
+            read_days: used.days,
+            days,
         })
     }
+
+    pub(super) fn retention(&self) -> Duration {
+        Duration::from_secs(24 * 60 * 60) * self.days.into()
+    }
+}
+
+fn selector(metric: &str) -> String {
+    format!("{{__name__={}}}", quote(metric))
 }
 
 /// The name and the expression of a recording rule.

@@ -35,6 +35,7 @@ impl Reader {
         Use {
             query: (self == Self::Query).then_some(now),
             rule: (self == Self::Rule).then_some(now),
+            lookup: None,
             labels: LabelSet::ALL,
             forms: None,
             days: 0,
@@ -46,12 +47,22 @@ pub(super) fn is_on_name(matcher: &Matcher) -> bool {
     &*matcher.name == METRIC_NAME
 }
 
+/// Whether a matcher says which metrics are meant, unlike one that excludes some or none.
+pub(super) fn narrows_names(matcher: &Matcher) -> bool {
+    is_on_name(matcher)
+        && match matcher.op {
+            MatchOp::Regex => !matches!(&*matcher.value, ".+" | ".*"),
+            op => op == MatchOp::Equal,
+        }
+}
+
 pub(super) fn is_pattern(key: &str) -> bool {
     key.starts_with('{')
 }
 
 /// Calls `visit` with each key under which a selector is recorded. Matchers on `added` labels, and on others that
-/// only some readers see, are left out.
+/// only some readers see, are left out. If it narrows the names, only they count: its other matchers may await
+/// series that do not exist yet, such as those of errors.
 pub(super) fn for_each_key(matchers: &[Matcher], added: &[String], mut visit: impl FnMut(&str)) {
     let positive = matchers
         .iter()
@@ -68,7 +79,8 @@ pub(super) fn for_each_key(matchers: &[Matcher], added: &[String], mut visit: im
         return names.iter().for_each(|name| visit(name));
     }
     let mut key = format!("{{{METRIC_NAME}!=\"\"");
-    for Matcher { name, op, value, .. } in matchers {
+    let is_named = matchers.iter().any(narrows_names);
+    for Matcher { name, op, value, .. } in matchers.iter().filter(|matcher| !is_named || is_on_name(matcher)) {
         let is_stored = !is_hidden(name) && &**name != TENANT_ID && !added.iter().any(|added| **added == **name);
         if is_stored && key.len() + name.len() + value.len() <= KEY_BYTES_MAX {
             key.extend([",", &quote(name), op.as_str(), &quote(value)]);
@@ -76,14 +88,6 @@ pub(super) fn for_each_key(matchers: &[Matcher], added: &[String], mut visit: im
     }
     key.push('}');
     visit(&key);
-}
-
-/// The words of an alert's template that may name a metric that it queries. Such a query runs only while the alert is
-/// active, so the record may lack it.
-pub fn template_words(template: &str) -> impl Iterator<Item = &str> {
-    let text = if template.contains("query") { template } else { "" };
-    text.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':')
-        .filter(|word| !word.is_empty())
 }
 
 /// A traversal that calls `visit` for each selector.
@@ -185,7 +189,8 @@ fn before(at: Timestamp, duration: &DurationExpr) -> Timestamp {
 
 fn shifted(start: Timestamp, shift: &Shift) -> Timestamp {
     let at = match shift.at {
-        Some(At::Time(at)) => at.min(start),
+        // A fixed time outlives any retention.
+        Some(At::Time(_)) => Timestamp::MIN,
         _ => start,
     };
     shift.offset.as_ref().map_or(at, |offset| before(at, offset))

@@ -12,12 +12,12 @@ const FORMS_MAX: usize = 8;
 const LABEL_BYTES_MAX: usize = 256;
 
 /// Estimated memory of an entry, of a string in it and of a tenant, without text.
-const ENTRY_BYTES: usize = 224;
+const ENTRY_BYTES: usize = 240;
 const STRING_BYTES: usize = 40;
 const TENANT_BYTES: usize = 2048;
 
 /// The bound of one tenant's record, which must fit in a message between processes.
-const TENANT_BYTES_MAX: usize = 8 << 20;
+pub(super) const TENANT_BYTES_MAX: usize = 8 << 20;
 
 const RUNS_MAX: usize = 2000;
 
@@ -88,6 +88,9 @@ pub(super) struct Form {
 pub(super) struct Use {
     pub(super) query: Option<Timestamp>,
     pub(super) rule: Option<Timestamp>,
+    /// When its series or label values were last listed by its name. That is not a read, but may fill a dashboard's
+    /// variable.
+    pub(super) lookup: Option<Timestamp>,
     pub(super) labels: LabelSet,
     /// The aggregations through which it was read, sorted; `None` if any read needed individual series.
     pub(super) forms: Option<Vec<Form>>,
@@ -99,12 +102,18 @@ impl Use {
     pub(super) const NEVER: Self = Self {
         query: None,
         rule: None,
+        lookup: None,
         labels: LabelSet::NONE,
         forms: Some(Vec::new()),
         days: 0,
     };
 
+    /// The time of the last read or lookup.
     pub(super) fn last(&self) -> Option<Timestamp> {
+        self.last_read().max(self.lookup)
+    }
+
+    pub(super) fn last_read(&self) -> Option<Timestamp> {
         self.query.max(self.rule)
     }
 
@@ -114,12 +123,14 @@ impl Use {
             (
                 of.query.is_some(),
                 of.rule.is_some(),
+                of.lookup.is_some(),
                 of.days,
                 of.forms.as_ref().map(Vec::len),
             )
         };
         let before = outline(self);
         (self.query, self.rule) = (self.query.max(other.query), self.rule.max(other.rule));
+        self.lookup = self.lookup.max(other.lookup);
         self.days = self.days.max(other.days);
         self.forms = (self.forms.take().zip(other.forms.as_ref())).and_then(|(mut forms, others)| {
             for form in others {
@@ -157,6 +168,8 @@ pub(super) struct Entry {
 pub(super) struct TenantRecord {
     /// By metric name, or by a selector in braces that does not list its names.
     pub(super) reads: BTreeMap<String, Entry>,
+    /// The time of the first read.
+    pub(super) since: Option<Timestamp>,
     pub(super) gap: Option<Timestamp>,
     #[serde(skip)]
     bytes: usize,
@@ -203,6 +216,8 @@ pub(super) struct Record {
     pub(super) since: Option<Timestamp>,
     /// The latest gap that concerns all tenants, with its cause.
     pub(super) gap: Option<(Timestamp, String)>,
+    /// The last read of any tenant that was dropped as a whole.
+    pub(super) overflow: Option<Timestamp>,
     /// By a random ID.
     pub(super) runs: BTreeMap<u64, Run>,
     pub(super) tenants: BTreeMap<String, TenantRecord>,
@@ -224,6 +239,7 @@ impl Record {
         Self {
             since: self.since,
             gap: self.gap.clone(),
+            overflow: self.overflow,
             runs: self.runs.clone(),
             ..Self::default()
         }
@@ -244,6 +260,7 @@ impl Record {
     /// Adds a read, and returns whether it told more than a later time.
     pub(super) fn add(&mut self, tenant: &str, key: &str, used: &Use, is_unsent: bool) -> bool {
         let record = self.tenant(tenant);
+        record.since = record.since.into_iter().chain(used.last()).min();
         let (before, after) = match record.reads.get_mut(key) {
             Some(entry) => {
                 let before = entry.used.bytes("");
@@ -274,6 +291,7 @@ impl Record {
         let mut is_new = false;
         self.since = self.since.into_iter().chain(other.since).min();
         self.gap = self.gap.take().max(other.gap.clone());
+        self.overflow = self.overflow.max(other.overflow);
         for (id, run) in &other.runs {
             if self.runs.get(id) < Some(run) {
                 is_new |= (self.runs.insert(*id, run.clone())).is_none_or(|known| known.has_ended != run.has_ended);
@@ -288,6 +306,7 @@ impl Record {
         }
         for (id, tenant) in &other.tenants {
             let own = self.tenant(id);
+            own.since = own.since.into_iter().chain(tenant.since).min();
             own.gap = own.gap.max(tenant.gap);
             for (key, entry) in &tenant.reads {
                 is_new |= self.add(id, key, &entry.used, false);
@@ -312,7 +331,7 @@ impl Record {
         let by_age = BTreeSet::from_iter(self.tenants.iter().map(|(id, tenant)| (tenant.last(), id.clone())));
         for (last, id) in by_age.into_iter().rev().skip(target / 2 / TENANT_BYTES) {
             self.tenants.remove(&id);
-            last.into_iter().for_each(|last| self.add_gap(last, OVERFLOW));
+            self.overflow = self.overflow.max(last);
         }
         let mut by_size = Vec::from_iter(self.tenants.values_mut());
         by_size.sort_by_key(|tenant| tenant.bytes);

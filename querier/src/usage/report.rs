@@ -1,12 +1,16 @@
 //! Joins the cost of each metric with its reads. Wherever something is unknown, a metric does not count as unused.
 
+mod vetting;
+
 use super::{
     DAY_MS, Reader, Tracker,
-    advice::{Action, Advice, is_exempt},
+    advice::{Action, Advice, Aggregation, is_exempt},
     cost::{Cost, TEAMS_MAX, Teams, scan},
-    reads::{Walk, for_each_key, is_on_name, is_pattern, template_words},
+    mentions::{self, Variables},
+    reads::{Walk, for_each_key, is_on_name, is_pattern, narrows_names},
     record::{CRASH, LabelSet, OVERFLOW, Record, TenantRecord, Use},
     sharing::SILENCE_MS,
+    template_queries,
 };
 use crate::cluster::Cluster;
 use hashbrown::{HashMap, HashSet};
@@ -22,6 +26,7 @@ use model::{
 use promql::{ast::ParserOptions, format::duration, parse::parse};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+use vetting::Candidate;
 
 /// By default, advice needs a record that has been complete for this long.
 pub(crate) const OBSERVED_MS: i64 = 7 * DAY_MS;
@@ -109,6 +114,7 @@ struct MetricRow {
     last_read_by: Option<&'static str>,
     last_query: Option<Timestamp>,
     last_rule: Option<Timestamp>,
+    last_lookup: Option<Timestamp>,
     labels: BTreeSet<String>,
     needed_labels: Vec<String>,
 }
@@ -131,6 +137,28 @@ struct Metric {
     expected: Use,
     /// If it is only read in aggregate: the labels to keep, and the hashes of their distinct values.
     groups: Option<(LabelSet, HashSet<u64>)>,
+}
+
+/// How a selector without a metric name affects the advice, in ascending order of importance.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Caveat<'a> {
+    LookedUp(&'a str),
+    ReadsAny(&'a str),
+}
+
+impl Caveat<'_> {
+    fn text(&self, tenant: &str) -> String {
+        match self {
+            Self::LookedUp(key) => format!(
+                "a query of tenant {tenant} selects {key}, which protects only the metrics that it has matched so far; \
+                 if it is an alert, pass it in protect[]"
+            ),
+            Self::ReadsAny(key) => format!(
+                "a query, rule, template or protected expression of tenant {tenant} selects {key}, which names no \
+                 metric; there is no advice for any metric that it could read"
+            ),
+        }
+    }
 }
 
 /// Builds a report, one tenant at a time.
@@ -173,19 +201,20 @@ impl<'a> Builder<'a> {
         let is_complete = self.check_record(&record, missing, asked);
         let (mut metrics, warnings) = self.measure(&subject, &record, &expected).await?;
         self.report.warnings.extend(warnings.iter().cloned());
-        let (source, is_advised) = (
-            &*subject.source,
-            is_complete && warnings.is_empty() && subject.rules.warnings.is_empty(),
-        );
-        self.report
-            .advice_withheld
-            .extend(warnings.into_iter().chain(subject.rules.warnings));
-        self.resolve(&record, source, &mut metrics, |metric| &mut metric.read)
-            .await;
-        self.resolve(&expected, source, &mut metrics, |metric| &mut metric.expected)
-            .await;
+        let faults = warnings.into_iter().chain(subject.rules.warnings.iter().cloned());
+        self.report.advice_withheld.extend(faults);
+        let is_advised = self.report.advice_withheld.is_empty();
+        let caveats = [
+            self.resolve(&record, Some(&*subject.source), &mut metrics).await,
+            self.resolve(&expected, None, &mut metrics).await,
+        ];
+        if is_advised && !metrics.is_empty() {
+            self.report
+                .warnings
+                .extend(caveats.into_iter().flatten().max().map(|caveat| caveat.text(tenant)));
+        }
         for (key, used) in entries(&record).chain(entries(&expected)) {
-            if self.is_recent(used) {
+            if self.is_recent(used.last()) {
                 self.need(key)?;
             }
         }
@@ -194,28 +223,41 @@ impl<'a> Builder<'a> {
             .filter(|rule| rule.alerting.is_none())
             .map(|rule| &*rule.name)
             .collect();
+        let mut candidates = Vec::new();
         for (name, metric) in metrics {
-            let state = match self.is_recent(&metric.read) {
+            let state = match self.is_recent(metric.read.last_read()) {
                 true => State::Used,
                 false if is_complete => State::Unused,
                 false => State::Unknown,
             };
             let mut used = metric.read.clone();
             used.merge(&metric.expected);
+            let candidate = |aggregation| Candidate {
+                name: name.clone(),
+                cost: metric.cost,
+                aggregation,
+            };
             if !is_advised || is_exempt(&name) || recorded.contains(&*name) {
                 self.need(&name)?;
-            } else if self.is_recent(&used) {
+            } else if self.is_recent(used.last()) {
                 self.need(&name)?;
                 let groups = metric.groups.as_ref().map(|(kept, groups)| (kept, groups.len()));
-                self.report
-                    .advice
-                    .extend(groups.and_then(|groups| Advice::aggregate(tenant, &name, metric.cost, &used, groups)));
+                if let Some(aggregation) = groups.and_then(|groups| Aggregation::of(&name, metric.cost, &used, groups))
+                {
+                    let text: usize = aggregation
+                        .rules
+                        .iter()
+                        .map(|(name, expr)| name.len() + expr.len())
+                        .sum();
+                    quota::hold(4 * text)?;
+                    candidates.push(candidate(Some(aggregation)));
+                }
             } else {
-                self.report.advice.push(Advice::drop(tenant, &name, metric.cost));
+                candidates.push(candidate(None));
             }
             self.add_row(tenant, name, metric, state);
         }
-        Ok(())
+        self.advise(&subject, [&record, &expected], candidates).await
     }
 
     pub(crate) async fn finish(mut self) -> Report {
@@ -239,9 +281,9 @@ impl<'a> Builder<'a> {
         report
     }
 
-    fn is_recent(&self, used: &Use) -> bool {
+    fn is_recent(&self, last: Option<Timestamp>) -> bool {
         let oldest = self.now.saturating_sub(self.options.unused_for_ms.unwrap_or(i64::MAX));
-        used.last().is_some_and(|last| last >= oldest)
+        last.is_some_and(|last| last >= oldest)
     }
 
     fn need(&mut self, key: &str) -> Result<(), SelectError> {
@@ -254,6 +296,13 @@ impl<'a> Builder<'a> {
     /// Notes how far back a record, which was requested at `asked`, can be trusted. Returns whether that is far enough
     /// to call a metric unused.
     fn check_record(&mut self, record: &Record, mut faults: Vec<String>, asked: Timestamp) -> bool {
+        let overflow = record
+            .tenants
+            .values()
+            .map(|tenant| tenant.gap)
+            .fold(record.overflow, Ord::max);
+        // These are reads that did happen, so they count for as long as any other.
+        let lost = overflow.filter(|_| self.is_recent(overflow));
         let (report, options) = (&mut self.report, &self.options);
         let silent = record
             .runs
@@ -261,16 +310,10 @@ impl<'a> Builder<'a> {
             .filter(|run| !run.has_ended)
             .map(|run| run.until.saturating_add(SILENCE_MS));
         let gaps = (silent.filter(|end| *end < asked).map(|end| (end, CRASH)))
-            .chain(
-                record
-                    .tenants
-                    .values()
-                    .filter_map(|tenant| Some((tenant.gap?, OVERFLOW))),
-            )
             .chain(record.gap.as_ref().map(|(at, cause)| (*at, &**cause)));
         let (gap, since) = (gaps.max(), record.since.unwrap_or(self.now));
         report.since = report.since.min(since);
-        let complete = gap.map_or(since, |(at, _)| at.max(since));
+        let complete = gap.map(|(at, _)| at).into_iter().chain(overflow).fold(since, Ord::max);
         report.complete_since = report
             .complete_since
             .filter(|_| faults.is_empty())
@@ -287,6 +330,12 @@ impl<'a> Builder<'a> {
                 duration(period_ms)
             ));
         }
+        faults.extend(lost.map(|at| {
+            format!(
+                "any metric may have been read {} ago, because {OVERFLOW}; a shorter unused_for disregards that",
+                shown(at)
+            )
+        }));
         if age(since) < options.min_observed_ms {
             report.advice_withheld.insert(format!(
                 "reads have been recorded for {}, and advice needs {} (min_observed)",
@@ -326,8 +375,10 @@ impl<'a> Builder<'a> {
                 .iter()
                 .flat_map(|alert| alert.annotations.iter().chain(rule.labels.iter()));
             for (_, text) in texts {
-                for word in template_words(text) {
-                    visit(&[Matcher::equal(METRIC_NAME, word)], reader.in_full(now));
+                for query in template_queries(text) {
+                    for selector in mentions::selectors(&query, &Variables::new()) {
+                        visit(&matchers_of(&selector), reader.in_full(now));
+                    }
                 }
             }
         }
@@ -374,38 +425,54 @@ impl<'a> Builder<'a> {
         Ok((metrics, warnings))
     }
 
-    /// Adds each read of `record` that lists no names to the metrics that it selects.
-    async fn resolve(
+    /// Adds each read of `record` that lists no names to the metrics that it selects. Recorded reads are looked up in
+    /// `source`; expected ones have none.
+    async fn resolve<'r>(
         &self,
-        record: &Record,
-        source: &dyn Select,
+        record: &'r Record,
+        source: Option<&dyn Select>,
         metrics: &mut HashMap<String, Metric>,
-        field: fn(&mut Metric) -> &mut Use,
-    ) {
+    ) -> Option<Caveat<'r>> {
+        let mut caveat = None;
         let mut patterns = Vec::from_iter(entries(record).filter(|(key, _)| is_pattern(key)));
         patterns.sort_by_key(|(_, used)| Reverse(used.last()));
         let (mut lookups, mut pace) = (0..LOOKUPS_MAX, Pace::default());
         for (key, used) in patterns {
             pace.pause().await;
             let (matchers, mut found) = (matchers_of(key), None);
-            if !matchers.iter().all(is_on_name) && lookups.next().is_some() {
+            let is_named = matchers.iter().any(narrows_names);
+            if let Some(source) = source
+                && !is_named
+                && !matchers.iter().all(is_on_name)
+                && lookups.next().is_some()
+            {
                 let range = TimeRange::new(self.now - LOOKUP_MS, self.now);
                 let names = source
                     .label_values(METRIC_NAME.to_owned(), matchers.clone(), range, 0)
                     .await;
                 found = names.ok().filter(|names| names.warnings.is_empty());
             }
+            // A rule may await series that any metric can still get.
+            let is_by_name = found.is_none() || self.is_recent(used.rule);
+            if !is_named && self.is_recent(used.last()) {
+                caveat = caveat.max(Some(if is_by_name {
+                    Caveat::ReadsAny(key)
+                } else {
+                    Caveat::LookedUp(key)
+                }));
+            }
             for (name, metric) in metrics.iter_mut() {
-                let is_selected = match &found {
-                    Some(names) => names.items.binary_search(name).is_ok(),
-                    None => may_select(&matchers, name, &mut pace).await,
-                };
-                if is_selected {
-                    field(metric).merge(used);
+                let is_found = found.as_ref().map(|names| names.items.binary_search(name).is_ok());
+                if is_found == Some(true) || is_by_name && may_select(&matchers, name, &mut pace).await {
+                    match is_found.unwrap_or(source.is_some()) {
+                        true => metric.read.merge(used),
+                        false => metric.expected.merge(used),
+                    };
                     metric.groups = None;
                 }
             }
         }
+        caveat
     }
 
     /// Moves to the receivers the drop rules of the metrics that no tenant needs.
@@ -441,12 +508,13 @@ impl<'a> Builder<'a> {
                 name,
                 cost,
                 state,
-                last_read: read.last(),
+                last_read: read.last_read(),
                 last_read_by: read
-                    .last()
+                    .last_read()
                     .map(|_| if read.rule > read.query { "rule" } else { "query" }),
                 last_query: read.query,
                 last_rule: read.rule,
+                last_lookup: read.lookup,
                 needed_labels: labels
                     .iter()
                     .filter(|name| read.labels.contains(name))
@@ -505,6 +573,9 @@ fn by_name(record: &Record, name: &str) -> Use {
 
 /// Parses a key. If that fails, for example for lack of memory, it selects everything.
 fn matchers_of(key: &str) -> Vec<Matcher> {
+    if !is_pattern(key) {
+        return vec![Matcher::equal(METRIC_NAME, key)];
+    }
     let expr = parse(key, ParserOptions::ALL).ok();
     expr.and_then(|expr| expr.selectors().pop()).unwrap_or_default()
 }

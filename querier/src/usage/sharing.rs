@@ -3,7 +3,7 @@
 //! A process does not know the queriers that read from it, so each sends its reads to the processes that it reads from.
 //! They keep them after the querier is gone, and notice when it falls silent without having shut down.
 
-use super::{record::Record, tracker::Tracker};
+use super::{record::Record, retention::ListPeriods, tracker::Tracker};
 use crate::{
     cluster::{Cluster, Outcome, Report, Topic, VIEW_TIMEOUT},
     guards::unless,
@@ -108,6 +108,8 @@ impl Tracker {
             ready(Ok(tracker.run))
         });
         let tracker = self.clone();
+        cluster.serve(move |request: ListPeriods| ready(Ok(request.reply(&tracker.settings.retention))));
+        let tracker = self.clone();
         cluster.serve(move |Fetch(tenant)| {
             let record = tracker.current();
             let mut part = record.header();
@@ -173,6 +175,7 @@ impl Tracker {
             for (key, entry) in &mut tenant.reads {
                 if std::mem::take(&mut entry.is_unsent) || is_whole {
                     page.add(id, key, &entry.used, false);
+                    page.tenant(id).since = tenant.since;
                 }
                 if page.bytes() > PAGE_BYTES {
                     pages.push(std::mem::take(&mut page));

@@ -64,8 +64,9 @@ struct Recording {
 
 impl Select for Recording {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        if !request.labels_only {
-            self.observer.series([&request.matchers]);
+        match request.labels_only {
+            true => self.observer.lookup(None, &request.matchers),
+            false => self.observer.series([&request.matchers]),
         }
         self.inner.select(request)
     }
@@ -86,6 +87,7 @@ impl Select for Recording {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+        self.observer.lookup(Some(&name), &matchers);
         self.inner.label_values(name, matchers, range, limit)
     }
 

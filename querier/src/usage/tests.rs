@@ -3,13 +3,15 @@ use super::{
     cost::{Cost, OTHER, Teams},
     record::{Form, LabelSet, Record, Use},
 };
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, tenants::TenantSet};
 use model::{
+    access::Selector,
     env::{
         Env, Fs as _, Rng,
         memory::MemoryFs,
         testing::{TestClock, TestSpawn},
     },
+    matcher::Matcher,
     tenant::Tenant,
 };
 use promql::{
@@ -101,7 +103,9 @@ fn expressions_need_the_labels_that_they_match_group_join_or_return() {
         ("sum by (x) (rate(a{y='1'}[5m]))", "a (x,y) sum 1d"),
         ("avg without (x, y) (a{y='1'} offset 9d)", "a *x count 10d sum 10d"),
         ("max_over_time(sum(rate(a[2d]))[3d:] offset 4d)", "a () sum 10d"),
-        ("sum(a @ 0)", "a () sum 1001d"),
+        ("sum(a @ 0)", "a () sum 65535d"),
+        ("max_over_time(sum(a)[5m:] @ 86400000)", "a () sum 65535d"),
+        ("{__name__=~'a.+', x='1'}", r#"{__name__!="","__name__"=~"a.+"} *"#),
         ("sum(a) + max(abs(a))", "a ()"),
         ("quantile by (x) (scalar(b), a)", "a (x); b ()"),
         ("topk by (x) (1, a)", "a *"),
@@ -193,8 +197,25 @@ fn a_tenant_that_floods_the_record_leaves_a_gap_only_for_itself() {
         record.add("loud", &at.to_string(), &Reader::Query.in_full(at), false);
         record.bound("loud", 50_000);
     }
-    assert!(record.gap.is_none() && record.tenants["quiet"].gap.is_none());
+    assert!(record.overflow.is_none() && record.tenants["quiet"].gap.is_none());
     assert!(record.tenants["loud"].gap.is_some() && record.tenants["loud"].reads.contains_key("1999"));
+}
+
+#[test]
+fn a_team_reads_only_its_own_series_and_cannot_flood_the_record() {
+    let tracker = open(&Arc::new(MemoryFs::new()));
+    let read_as = |team: &str, label: &str, value: &str| {
+        let tenants = TenantSet::from(Tenant::default()).restricted(Selector::new([Matcher::equal("team", team)]));
+        let observer = tracker.observer(&tenants, Reader::Query).unwrap();
+        observer.series([&vec![Matcher::equal(label, value)]]);
+    };
+    read_as("a", "job", "x");
+    assert_eq!(summary(&tracker), r#"{__name__!="","job"="x","team"="a"} *"#);
+    (0..1100).for_each(|number| read_as("a", "__name__", &format!("{}{number}", "m".repeat(8000))));
+    read_as("b", "__name__", "quiet");
+    let record = &tracker.current().tenants[Tenant::default().as_str()];
+    assert!(record.gap.is_none() && record.reads.contains_key("quiet"));
+    assert!(record.reads.contains_key(r#"{__name__!="","team"="a"}"#));
 }
 
 #[test]
@@ -260,7 +281,7 @@ proptest! {
         }
         for (tenant, key, used) in &reads {
             let known = record.tenants.get(tenant).and_then(|tenant| tenant.gap.max(tenant.reads.get(key).and_then(|entry| entry.used.last())));
-            prop_assert!(known.max(record.gap.as_ref().map(|gap| gap.0)) >= used.last());
+            prop_assert!(known.max(record.overflow) >= used.last());
         }
     }
 }

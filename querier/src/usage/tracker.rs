@@ -1,12 +1,13 @@
 //! The record of one process, and how reads get into it.
 
 use super::{
-    reads::{Reader, Walk, for_each_key, is_on_name},
-    record::{LabelSet, Record, Run, Use},
+    reads::{Reader, Walk, for_each_key, is_on_name, narrows_names},
+    record::{LabelSet, Record, Run, TENANT_BYTES_MAX, Use},
 };
 use crate::tenants::TenantSet;
 use model::{
     env::Env,
+    label::METRIC_NAME,
     matcher::Matcher,
     memory::{Charge, Consumer},
     tenant::Tenant,
@@ -21,10 +22,15 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
+use storage::compact::Retention;
 use tokio::sync::Notify;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The number of counters among which the selectors of credentials are hashed.
+const SELECTOR_COUNTERS: usize = 1024;
 
 /// The settings of a [`Tracker`].
 #[derive(Debug, Clone, Default)]
@@ -38,6 +44,8 @@ pub struct UsageSettings {
     pub cost_label: Option<String>,
     /// The labels that this process adds to all series that it reads.
     pub added_labels: Vec<String>,
+    /// The retention that this process knows of.
+    pub retention: Retention,
 }
 
 /// Records which metrics are read through this process, and holds a copy of what the others have recorded.
@@ -48,6 +56,8 @@ pub struct Tracker {
     pub(super) run: u64,
     record: Mutex<Record>,
     bytes_max: usize,
+    /// The bytes that the callers with each selector have added to the record.
+    added_by_selector: Vec<AtomicUsize>,
     charge: Charge,
     pub(super) has_ended: AtomicBool,
     /// Notified when the record has gained more than later times.
@@ -68,6 +78,7 @@ impl Tracker {
             run: env.rng.next_u64(),
             record: Mutex::new(record),
             bytes_max: (env.memory().limit() / 128).clamp(1 << 20, 32 << 20),
+            added_by_selector: (0..SELECTOR_COUNTERS).map(|_| AtomicUsize::new(0)).collect(),
             charge: env.memory().charge(Consumer::Caches),
             has_ended: AtomicBool::new(false),
             unsaved: Notify::new(),
@@ -103,18 +114,44 @@ impl Tracker {
         self.charge.set(record.bytes());
     }
 
-    fn add(&self, tenants: &[Tenant], matchers: &[Matcher], used: &Use) {
-        for_each_key(matchers, &self.settings.added_labels, |key| {
+    /// Records a read by a caller who is limited to the series that match `scope`.
+    fn add(&self, tenants: &[Tenant], scope: &[Matcher], matchers: &[Matcher], used: &Use) {
+        let added = &self.settings.added_labels;
+        let scoped = (!scope.is_empty()).then(|| [matchers, scope].concat());
+        for_each_key(scoped.as_deref().unwrap_or(matchers), added, |key| {
             let mut record = self.record.lock();
-            for tenant in tenants {
-                if record.add(tenant.as_str(), key, used, true) {
-                    record.bound(tenant.as_str(), self.bytes_max);
-                    self.charge.set(record.bytes());
-                    self.unsaved.notify_one();
-                    self.unshared.notify_one();
+            for tenant in tenants.iter().map(Tenant::as_str) {
+                let fits = scope.is_empty() || self.admit(&record, tenant, scope, key, used);
+                let mut add = |key: &str| {
+                    if record.add(tenant, key, used, true) {
+                        record.bound(tenant, self.bytes_max);
+                        self.charge.set(record.bytes());
+                        self.unsaved.notify_one();
+                        self.unshared.notify_one();
+                    }
+                };
+                match fits {
+                    true => add(key),
+                    false => for_each_key(scope, added, add),
                 }
             }
         });
+    }
+
+    /// Whether a caller with a selector may use `key`. One who crowds the record counts as reading all that the
+    /// selector allows, so that other teams keep their entries.
+    fn admit(&self, record: &Record, tenant: &str, scope: &[Matcher], key: &str, used: &Use) -> bool {
+        let Some(record) = record
+            .tenants
+            .get(tenant)
+            .filter(|record| !record.reads.contains_key(key))
+        else {
+            return true;
+        };
+        let counter = xxh3_64(format!("{tenant}{scope:?}").as_bytes()) as usize % SELECTOR_COUNTERS;
+        let added = self.added_by_selector[counter].fetch_add(used.bytes(key), Relaxed);
+        let tenant_max = TENANT_BYTES_MAX.min(self.bytes_max);
+        added < tenant_max / 32 || record.bytes() < tenant_max / 2
     }
 
     /// Returns the observer of a request, unless tracking is off.
@@ -151,7 +188,7 @@ impl Observer {
                         .with(selector.matchers().iter().map(|matcher| &matcher.name));
                     used.forms = used.forms.filter(|_| !selector.matchers().iter().any(is_on_name));
                 }
-                self.tracker.add(&tenants, matchers, &used);
+                self.tracker.add(&tenants, self.scope(), matchers, &used);
             },
         };
         walk.expr(
@@ -161,6 +198,21 @@ impl Observer {
         );
     }
 
+    fn scope(&self) -> &[Matcher] {
+        self.tenants.selector().map_or(&[], |selector| selector.matchers())
+    }
+
+    /// Records a lookup of the values of `label`, or else of series, if it names the metrics.
+    pub(crate) fn lookup(&self, label: Option<&str>, matchers: &[Matcher]) {
+        if label != Some(METRIC_NAME) && matchers.iter().any(narrows_names) {
+            let used = Use {
+                lookup: Some(self.tracker.env.clock.now()),
+                ..Use::NEVER
+            };
+            self.tracker.add(&self.tenants.sources(), self.scope(), matchers, &used);
+        }
+    }
+
     /// Records a read of whole series.
     pub(crate) fn series<'a>(&self, selectors: impl IntoIterator<Item = &'a Vec<Matcher>>) {
         let (tenants, used) = (
@@ -168,7 +220,7 @@ impl Observer {
             self.reader.in_full(self.tracker.env.clock.now()),
         );
         for matchers in selectors {
-            self.tracker.add(&tenants, matchers, &used);
+            self.tracker.add(&tenants, self.scope(), matchers, &used);
         }
     }
 }

@@ -94,7 +94,7 @@ impl Build<'_> {
         let selector = Labels::new(selector.cloned()).context("--compat.selector-label")?;
         Ok(ReadPath {
             selected: with_selector_labels(fanout.clone(), selector.clone()),
-            usage: self.open_usage(&selector),
+            usage: self.open_usage(&selector)?,
             selector,
             policy,
             cluster: Cluster::new(self.env.clone(), self.addresses.grpc.to_string(), sets),

@@ -12,7 +12,7 @@ use tokio::{runtime::Handle, sync::watch};
 
 impl Build<'_> {
     /// Opens the record of reads. This process adds the labels `selector` to what it reads.
-    pub(super) fn open_usage(&self, selector: &Labels) -> Arc<Tracker> {
+    pub(super) fn open_usage(&self, selector: &Labels) -> anyhow::Result<Arc<Tracker>> {
         let (flags, dir) = (&self.settings.usage, &self.settings.data_dir);
         // Roles that do not lock the data directory may share it with a receiver, and a querier needs none.
         let name = match self.role {
@@ -25,7 +25,10 @@ impl Build<'_> {
         settings.file = name.map(|name| dir.join(name).with_extension("record"));
         settings.cost_label.clone_from(&flags.usage_cost_label);
         settings.added_labels = selector.iter().map(|(name, _)| name.to_owned()).collect();
-        Tracker::open(self.env.clone(), settings)
+        if !matches!(self.role, Role::Query | Role::Store) {
+            settings.retention = self.settings.compact.retention(&self.env)?;
+        }
+        Ok(Tracker::open(self.env.clone(), settings))
     }
 
     /// Starts to save and share the record, and to measure the cost of teams.

@@ -1,6 +1,5 @@
 //! `narthex tools usage`: ranks what could be saved, and prints the configuration for it.
 
-mod mentions;
 mod files;
 
 use super::server::{Credentials, call, server};
@@ -48,7 +47,7 @@ pub(crate) struct Usage {
     #[arg(long, value_name = "DURATION")]
     unused_for: Option<String>,
 
-    /// Give no advice until reads have been recorded for this long; default: --unused-for, or 7d
+    /// Give no advice until a metric's reads have been recorded for this long; default: --unused-for, or 7d
     #[arg(long, value_name = "DURATION")]
     min_observed: Option<String>,
 
@@ -153,8 +152,13 @@ impl Usage {
             "no advice:\n  {}",
             report.advice_withheld.join("\n  ")
         );
+        for warning in response["warnings"].as_array().into_iter().flatten() {
+            eprintln!("warning: {}", warning.as_str().unwrap_or_default());
+        }
         if self.dashboards.is_empty() && !report.advice.is_empty() {
-            eprintln!("warning: without --dashboards, metrics that only fill a dashboard's variables count as unused");
+            eprintln!(
+                "warning: without --dashboards, the metrics of dashboards that nobody has opened count as unused"
+            );
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -182,7 +186,7 @@ impl Report {
         if !self.advice.is_empty() {
             text += "\nSavings:\n    SERIES    BYTES/DAY  ACTION     METRIC (TENANT)\n";
         } else if self.advice_withheld.is_empty() {
-            text += "\nNothing can be saved.\n";
+            text += "\nThere is no advice.\n";
         }
         let mut files: BTreeMap<&str, String> = BTreeMap::new();
         for advice in &self.advice {

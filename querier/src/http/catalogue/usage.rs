@@ -34,6 +34,7 @@ const METRIC: Shape = with_cost![
     always("lastReadBy", Shape::OrNull(&Shape::Text)),
     always("lastQuery", TIME),
     always("lastRule", TIME),
+    always("lastLookup", TIME),
     always("labels", TEXTS),
     always("neededLabels", TEXTS),
 ];
@@ -84,7 +85,7 @@ pub(super) const OF_TENANT: Call = Call {
         parameter(
             "min_observed",
             Kind::Duration,
-            "The age that the record needs for advice.",
+            "The age that the record and a metric need for advice.",
             "7d",
         ),
         repeated(parameter(

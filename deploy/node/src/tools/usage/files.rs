@@ -1,9 +1,12 @@
 //! Finds the queries in rule files and Grafana dashboards.
 
-use super::mentions::{self, EVERYTHING, Variables};
 use anyhow::{Context as _, ensure};
 use model::env::Fs as _;
 use promql::ast::ParserOptions;
+use querier::usage::{
+    mentions::{self, ANY_TEXT, Variables},
+    template_queries,
+};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -60,8 +63,8 @@ fn files(pattern: &Path, extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
 #[derive(Default)]
 struct Queries {
     texts: BTreeSet<String>,
-    /// Words that may be metric names.
-    words: BTreeSet<String>,
+    /// The metrics that rules write.
+    recorded: BTreeSet<String>,
     variables: Variables,
     warnings: Vec<String>,
 }
@@ -71,12 +74,8 @@ impl Queries {
         let mut queries = Self::default();
         for group in rules::spec::parse_file("", text, ParserOptions::ALL)? {
             queries.texts.extend(group.expressions().map(str::to_owned));
-            queries.words.extend(
-                group
-                    .templates()
-                    .flat_map(querier::usage::template_words)
-                    .map(str::to_owned),
-            );
+            queries.texts.extend(group.templates().flat_map(template_queries));
+            queries.recorded.extend(group.recorded_names().map(str::to_owned));
         }
         Ok(queries)
     }
@@ -121,11 +120,10 @@ impl Queries {
         if let (Some("custom" | "constant" | "interval" | "textbox"), Some(name), Some(list)) =
             (value["type"].as_str(), value["name"].as_str(), value["query"].as_str())
         {
-            let values = [list].into_iter().chain(value["current"]["value"].as_str());
             self.variables
                 .entry(name.to_owned())
                 .or_default()
-                .extend(values.map(str::to_owned));
+                .extend(values_of(value, list));
             return;
         }
         for (key, member) in members {
@@ -140,10 +138,10 @@ impl Queries {
 
     /// Returns the selectors, and warnings.
     fn selectors(mut self) -> (BTreeSet<String>, Vec<String>) {
-        let mut found = BTreeSet::from_iter(self.words.iter().map(|word| mentions::of_name(word)));
+        let mut found = BTreeSet::from_iter(self.recorded.iter().map(|name| mentions::of_name(name)));
         for text in &self.texts {
             let selectors = mentions::selectors(text, &self.variables);
-            if selectors.contains(EVERYTHING) {
+            if selectors.iter().any(|selector| !selector.contains("__name__=")) {
                 self.warnings.push(format!(
                     "all metrics are protected, because this query may read any: {text:?}"
                 ));
@@ -152,6 +150,31 @@ impl Queries {
         }
         (found, self.warnings)
     }
+}
+
+/// The values that a variable with the definition `list` may have.
+fn values_of(variable: &Value, list: &str) -> Vec<String> {
+    let mut values = vec![list.to_owned()];
+    if variable["type"] == "custom" {
+        // Items are `value` or `text : value`, and a backslash escapes the comma between them.
+        let value = |item: &str| item.rsplit(" : ").next().unwrap_or(item).trim().replace('\0', ",");
+        values = list.replace("\\,", "\0").split(',').map(value).collect();
+    }
+    let options = variable["options"].as_array().into_iter().flatten();
+    let saved = options.chain([&variable["current"]]).map(|option| &option["value"]);
+    for value in saved.chain([&variable["allValue"]]) {
+        let items = value.as_array().into_iter().flatten().chain([value]);
+        let texts = items
+            .filter_map(Value::as_str)
+            .filter(|text| !["", "$__all"].contains(text));
+        values.extend(texts.map(str::to_owned));
+    }
+    // A text box that holds a number is a threshold. Any other may be given any metric.
+    let is_free = variable["type"] == "textbox" && values.iter().any(|value| value.parse::<f64>().is_err());
+    if is_free || variable["valuesFormat"] == "json" {
+        values.push(ANY_TEXT.to_owned());
+    }
+    values
 }
 
 #[cfg(test)]
@@ -182,11 +205,28 @@ mod tests {
     }
 
     #[test]
+    fn a_variable_protects_every_metric_that_it_can_name() {
+        for (expr, kind, list, expected) in [
+            ("$v", "custom", r"Disk #1 : a, It's #2\, too : b,c", Some("a b c")),
+            ("a > $v", "textbox", "0.5", Some("a")),
+            ("$v", "textbox", "", None),
+            ("$v", "textbox", "a", None),
+            ("a $v {job='a'}", "custom", "Union : or", None),
+            ("$v{job='a'}", "custom", "a,", None),
+        ] {
+            let variable = json!({"type": kind, "name": "v", "query": list});
+            let dashboard = json!({"panels": [{"expr": expr}], "templating": {"list": [variable]}});
+            let (found, warnings) = Queries::of_dashboard(&dashboard.to_string()).unwrap().selectors();
+            let expected = expected.map(|names| names.split(' ').map(mentions::of_name).collect());
+            assert_eq!(warnings.is_empty().then_some(found), expected, "{expr} with {list}");
+        }
+    }
+
+    #[test]
     fn queries_are_found_in_rules_and_their_templates() {
-        let rules =
-            r#"groups: [{name: g, rules: [{alert: A, expr: a > 1, annotations: {x: '{{ query "b" }}', y: c}}]}]"#;
+        let rules = r#"groups: [{name: g, rules: [{alert: A, expr: a > 1, annotations: {x: '{{ query "b" }}', y: c}}, {record: d, expr: a}]}]"#;
         let (found, _) = Queries::of_rules(rules).unwrap().selectors();
-        assert_eq!(found, ["a", "b", "query"].map(mentions::of_name).into());
+        assert_eq!(found, ["a", "b", "d"].map(mentions::of_name).into());
         assert!(Queries::of_rules("group: []").is_err());
     }
 }

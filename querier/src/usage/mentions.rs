@@ -18,22 +18,41 @@ use std::{
 };
 
 /// The selector of all metrics.
-pub(super) const EVERYTHING: &str = "{__name__!=\"\"}";
+const EVERYTHING: &str = "{__name__!=\"\"}";
+
+/// A variable without known values.
+pub const ANY_TEXT: &str = "${}";
+
+pub(super) const STRING_PATTERN: &str = r#""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`"#;
 
 const VARIABLE_PATTERN: &str = r"\$\w+|\$\{[^}]*\}|\[\[[\w:.]+\]\]";
 
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(VARIABLE_PATTERN).expect("it is valid"));
 
 static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
-    let strings = r#""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`"#;
-    Regex::new(&format!(r"#.*|{strings}|(?:[\w:]|{VARIABLE_PATTERN})+|=~|!~|!=|\S")).expect("it is valid")
+    Regex::new(&format!(
+        r"#.*|{STRING_PATTERN}|(?:[\w:]|{VARIABLE_PATTERN})+|=~|!~|!=|\S"
+    ))
+    .expect("it is valid")
 });
 
+/// Grafana's functions that take an unanchored regular expression for metric names.
+static NAME_SEARCH: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"^\s*(?:metrics\((.*)\)|label_names\(([^{]+)\))\s*$").expect("it is valid"));
+
 /// The possible values of the variables that have a fixed list.
-pub(super) type Variables = BTreeMap<String, Vec<String>>;
+pub type Variables = BTreeMap<String, Vec<String>>;
 
 /// Returns selectors that cover whatever `query` may read.
-pub(super) fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
+pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
+    if let Some(search) = NAME_SEARCH.captures(query) {
+        let (_, [pattern]) = search.extract();
+        return [of_pattern(&format!(
+            ".*(?:{}).*",
+            VARIABLE.replace_all(pattern.trim(), "(?:.*)")
+        ))]
+        .into();
+    }
     let tokens = Vec::from_iter(
         TOKEN
             .find_iter(query)
@@ -62,17 +81,18 @@ pub(super) fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> 
             _ if is_called || !token.starts_with(|c: char| c.is_alphabetic() || "_:$[".contains(c)) => {}
             _ => {
                 let names = of_word(token, variables);
-                follows_name = !names.is_empty();
-                found.extend(names);
+                follows_name = !names.is_empty() && names.iter().all(|names| !names.is_empty());
+                found.extend(names.into_iter().flatten());
             }
         }
     }
     found
 }
 
-fn of_word(word: &str, variables: &Variables) -> BTreeSet<String> {
+/// The selectors for each value that `word` may have.
+fn of_word(word: &str, variables: &Variables) -> Vec<BTreeSet<String>> {
     if VARIABLE.find(word).is_none_or(|variable| variable.as_str() != word) {
-        return [of_name(word)].into();
+        return vec![[of_name(word)].into()];
     }
     let name = word
         .trim_start_matches(['$', '{', '['])
@@ -80,18 +100,15 @@ fn of_word(word: &str, variables: &Variables) -> BTreeSet<String> {
         .next()
         .unwrap_or_default();
     match variables.get(name) {
-        Some(values) => values
-            .iter()
-            .flat_map(|value| selectors(value, &Variables::new()))
-            .collect(),
+        Some(values) => values.iter().map(|value| selectors(value, &Variables::new())).collect(),
         // Grafana's own variables, such as `$__range_s`, are numbers.
-        None if name.starts_with("__") => BTreeSet::new(),
-        None => [EVERYTHING.to_owned()].into(),
+        None if name.starts_with("__") => Vec::new(),
+        None => vec![[EVERYTHING.to_owned()].into()],
     }
 }
 
 /// The selector of a name in which each variable stands for any text.
-pub(super) fn of_name(name: &str) -> String {
+pub fn of_name(name: &str) -> String {
     if !VARIABLE.is_match(name) && !name.is_empty() {
         return format!("{{{METRIC_NAME}={}}}", quote(name));
     }
@@ -105,7 +122,7 @@ fn of_pattern(pattern: &str) -> String {
     }
 }
 
-fn unquoted(token: &str) -> Option<String> {
+pub(super) fn unquoted(token: &str) -> Option<String> {
     match parse(token, ParserOptions::ALL) {
         Ok(Expr::String(text)) => Some(text.value),
         _ => None,
@@ -152,6 +169,9 @@ mod tests {
             (r#"{__name__=~"go_$x"}"#, r#"{__name__=~"go_(?:.*)"}"#),
             (r#"vector(1) or {job="a", pod="$pod"}"#, r#"{job="a"}"#),
             (r#"{job="$job"}"#, EVERYTHING),
+            ("metrics(a_.+|$x-b)", r#"{__name__=~".*(?:a_.+|(?:.*)-b).*"}"#),
+            ("label_names(a)", r#"{__name__=~".*(?:a).*"}"#),
+            ("metrics((?=a))", EVERYTHING),
             ("rate([[metric]][5m])", EVERYTHING),
         ] {
             assert_eq!(Vec::from_iter(selectors(query, &variables)), [expected], "{query}");
@@ -162,7 +182,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn any_text_gives_valid_selectors(query in r#"(a|é|\$v|\$\{|__name__|by|topk|offset|=~|"a\("|""|[-\[\]{}(),="'\\ #]){0,16}"#) {
+        fn any_text_gives_valid_selectors(query in r#"(a|é|\$v|\$\{|__name__|metrics\(|by|topk|offset|=~|"a\("|""|[-\[\]{}(),="'\\ #]){0,16}"#) {
             for selector in selectors(&query, &Variables::new()) {
                 prop_assert!(parse(&selector, ParserOptions::ALL).is_ok(), "{selector}");
             }
