@@ -2,8 +2,9 @@ use super::{
     DAY_MS, Reader, Tracker, UsageSettings,
     cost::{Cost, OTHER, Teams},
     record::{Form, LabelSet, Record, Use},
+    report::{Builder, Options, Subject},
 };
-use crate::{cluster::Cluster, tenants::TenantSet};
+use crate::{cluster::Cluster, fanout::Fanout, tenants::TenantSet};
 use model::{
     access::Selector,
     env::{
@@ -12,6 +13,7 @@ use model::{
         testing::{TestClock, TestSpawn},
     },
     matcher::Matcher,
+    select::{Listed, SelectTenants as _},
     tenant::Tenant,
 };
 use promql::{
@@ -216,6 +218,37 @@ fn a_team_reads_only_its_own_series_and_cannot_flood_the_record() {
     let record = &tracker.current().tenants[Tenant::default().as_str()];
     assert!(record.gap.is_none() && record.reads.contains_key("quiet"));
     assert!(record.reads.contains_key(r#"{__name__!="","team"="a"}"#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_read_counts_as_long_as_any_other() {
+    let (tracker, tenant) = (open(&Arc::new(MemoryFs::new())), Tenant::default());
+    let cluster = Cluster::new(tracker.env.clone(), String::new(), Vec::new());
+    tracker.serve(&cluster);
+    tracker.current().tenant(tenant.as_str()).gap = Some(NOW - 20 * DAY_MS);
+    for (unused_for_ms, counts) in [(None, true), (Some(30 * DAY_MS), true), (Some(10 * DAY_MS), false)] {
+        let options = Options {
+            names: None,
+            cost_label: None,
+            window_ms: 1000,
+            unused_for_ms,
+            min_observed_ms: 0,
+            protected: Vec::new(),
+            only_unused: false,
+            limit: 0,
+            is_cluster_wide: false,
+            withheld: Vec::new(),
+        };
+        let subject = Subject {
+            tenant: tenant.clone(),
+            source: Fanout::new(Vec::new()).tenant(&tenant),
+            rules: Listed::default(),
+        };
+        let mut builder = Builder::new(&tracker, &cluster, options);
+        builder.add(subject).await.unwrap();
+        let report = serde_json::to_value(builder.finish().await).unwrap();
+        assert_eq!(report["adviceWithheld"].to_string().contains("overflowed"), counts);
+    }
 }
 
 #[test]
