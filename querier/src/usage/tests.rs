@@ -2,14 +2,18 @@ use super::{
     DAY_MS, Reader, Tracker, UsageSettings,
     cost::{Cost, OTHER, Teams},
     record::{Form, LabelSet, Record, Use},
+    report::{Builder, Options, Subject},
 };
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, fanout::Fanout, tenants::TenantSet};
 use model::{
+    access::Selector,
     env::{
         Env, Fs as _, Rng,
         memory::MemoryFs,
         testing::{TestClock, TestSpawn},
     },
+    matcher::Matcher,
+    select::{Listed, SelectTenants as _},
     tenant::Tenant,
 };
 use promql::{
@@ -101,7 +105,9 @@ fn expressions_need_the_labels_that_they_match_group_join_or_return() {
         ("sum by (x) (rate(a{y='1'}[5m]))", "a (x,y) sum 1d"),
         ("avg without (x, y) (a{y='1'} offset 9d)", "a *x count 10d sum 10d"),
         ("max_over_time(sum(rate(a[2d]))[3d:] offset 4d)", "a () sum 10d"),
-        ("sum(a @ 0)", "a () sum 1001d"),
+        ("sum(a @ 0)", "a () sum 65535d"),
+        ("max_over_time(sum(a)[5m:] @ 86400000)", "a () sum 65535d"),
+        ("{__name__=~'a.+', x='1'}", r#"{__name__!="","__name__"=~"a.+"} *"#),
         ("sum(a) + max(abs(a))", "a ()"),
         ("quantile by (x) (scalar(b), a)", "a (x); b ()"),
         ("topk by (x) (1, a)", "a *"),
@@ -193,8 +199,56 @@ fn a_tenant_that_floods_the_record_leaves_a_gap_only_for_itself() {
         record.add("loud", &at.to_string(), &Reader::Query.in_full(at), false);
         record.bound("loud", 50_000);
     }
-    assert!(record.gap.is_none() && record.tenants["quiet"].gap.is_none());
+    assert!(record.overflow.is_none() && record.tenants["quiet"].gap.is_none());
     assert!(record.tenants["loud"].gap.is_some() && record.tenants["loud"].reads.contains_key("1999"));
+}
+
+#[test]
+fn a_team_reads_only_its_own_series_and_cannot_flood_the_record() {
+    let tracker = open(&Arc::new(MemoryFs::new()));
+    let read_as = |team: &str, label: &str, value: &str| {
+        let tenants = TenantSet::from(Tenant::default()).restricted(Selector::new([Matcher::equal("team", team)]));
+        let observer = tracker.observer(&tenants, Reader::Query).unwrap();
+        observer.series([&vec![Matcher::equal(label, value)]]);
+    };
+    read_as("a", "job", "x");
+    assert_eq!(summary(&tracker), r#"{__name__!="","job"="x","team"="a"} *"#);
+    (0..1100).for_each(|number| read_as("a", "__name__", &format!("{}{number}", "m".repeat(8000))));
+    read_as("b", "__name__", "quiet");
+    let record = &tracker.current().tenants[Tenant::default().as_str()];
+    assert!(record.gap.is_none() && record.reads.contains_key("quiet"));
+    assert!(record.reads.contains_key(r#"{__name__!="","team"="a"}"#));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_evicted_read_counts_as_long_as_any_other() {
+    let (tracker, tenant) = (open(&Arc::new(MemoryFs::new())), Tenant::default());
+    let cluster = Cluster::new(tracker.env.clone(), String::new(), Vec::new());
+    tracker.serve(&cluster);
+    tracker.current().tenant(tenant.as_str()).gap = Some(NOW - 20 * DAY_MS);
+    for (unused_for_ms, counts) in [(None, true), (Some(30 * DAY_MS), true), (Some(10 * DAY_MS), false)] {
+        let options = Options {
+            names: None,
+            cost_label: None,
+            window_ms: 1000,
+            unused_for_ms,
+            min_observed_ms: 0,
+            protected: Vec::new(),
+            only_unused: false,
+            limit: 0,
+            is_cluster_wide: false,
+            withheld: Vec::new(),
+        };
+        let subject = Subject {
+            tenant: tenant.clone(),
+            source: Fanout::new(Vec::new()).tenant(&tenant),
+            rules: Listed::default(),
+        };
+        let mut builder = Builder::new(&tracker, &cluster, options);
+        builder.add(subject).await.unwrap();
+        let report = serde_json::to_value(builder.finish().await).unwrap();
+        assert_eq!(report["adviceWithheld"].to_string().contains("overflowed"), counts);
+    }
 }
 
 #[test]
@@ -260,7 +314,7 @@ proptest! {
         }
         for (tenant, key, used) in &reads {
             let known = record.tenants.get(tenant).and_then(|tenant| tenant.gap.max(tenant.reads.get(key).and_then(|entry| entry.used.last())));
-            prop_assert!(known.max(record.gap.as_ref().map(|gap| gap.0)) >= used.last());
+            prop_assert!(known.max(record.overflow) >= used.last());
         }
     }
 }
