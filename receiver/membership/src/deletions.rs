@@ -1,9 +1,9 @@
 //! Deletions that can be cancelled, on a standalone node and in a ring.
 //!
 //! The node that receives a request applies it to its head, forwards it to the other members and stores it in the
-//! bucket. A cancellation works in the opposite order: it is recorded in the bucket first, and then each node restores
-//! the samples from the undo copy that it saved when deleting. A member that misses a deletion or a cancellation finds
-//! it later in the bucket or at a peer; see `catch_up`.
+//! bucket, from which the members then read it. A cancellation works in the opposite order: it is recorded in the bucket
+//! first, and then each node restores the samples from the undo copy that it saved when deleting. A member that misses a
+//! deletion or a cancellation finds it later in the bucket or at a peer; see `catch_up`.
 
 mod messages;
 mod catch_up;
@@ -212,7 +212,11 @@ impl Deletions {
             request: request.clone(),
             bucket,
         };
+        let mut readers = Vec::new();
         for (address, is_separate, outcome) in self.forward(message).await {
+            if outcome.is_ok() && !is_separate {
+                readers.push(address.clone());
+            }
             let warnings = &mut deleted.unreached;
             match outcome {
                 Ok(outcome) => {
@@ -251,6 +255,7 @@ impl Deletions {
                 "cannot delete from the bucket; repeat the request: {reason} (deletion {id} is applied to the heads)"
             ))
         })?);
+        deleted.unreached.extend(self.sync_members(readers).await);
         if request.cancellable_until().is_none() {
             let cleared = clear_undo_staging(&*self.ingester.bucket(), &[request.tenant()]).await;
             deleted.unreached.extend(cleared.err().map(|error| {
@@ -263,6 +268,21 @@ impl Deletions {
         deleted.unreached.sort();
         deleted.unreached.dedup();
         Ok(DeletionReceipt::new(Some(id.to_string()), deleted))
+    }
+
+    /// Makes members apply a stored request at once, since they serve the bucket's blocks too. Returns warnings.
+    async fn sync_members(&self, addresses: Vec<String>) -> Vec<String> {
+        let sync = |address: String| async move {
+            let reason = self.send(&address, &Message::Sync, RESPONSE_TIMEOUT).await.err()?;
+            Some(format!(
+                "member {address} may return uploaded samples until its next sync of the bucket: {reason}"
+            ))
+        };
+        join_all(addresses.into_iter().map(sync))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     async fn cancel(&self, tenant: &Tenant, id: Ulid, current: &dyn Select) -> Result<Cancellation, AdminError> {

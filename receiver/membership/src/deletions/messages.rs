@@ -17,6 +17,8 @@ use xxhash_rust::xxh3::Xxh3;
 pub(super) enum Message {
     /// Applies a deletion to the recipient's head and, if `bucket` is set, to its bucket too.
     Delete { request: DeletionRequest, bucket: bool },
+    /// Makes the recipient read the deletion requests in its bucket now.
+    Sync,
     /// Cancels a deletion in the recipient's head and, if `bucket` is set, in its bucket too.
     Cancel {
         request: DeletionRequest,
@@ -83,6 +85,7 @@ impl Deletions {
         match self.within(timeout, call).await {
             Ok(response) => serde_json::from_slice(&response).map_err(text),
             Err(reason) if reason.starts_with("missing field `tenant`") => Err("it runs an earlier release".to_owned()),
+            Err(reason) if reason.starts_with("unknown variant") => Err("it runs an earlier release".to_owned()),
             Err(reason) => Err(reason),
         }
     }
@@ -108,6 +111,7 @@ impl Deletions {
                     }));
                 }
             }
+            Message::Sync => _ = self.gateway.sync().await.map_err(text)?,
             Message::Cancel {
                 request,
                 decision,
