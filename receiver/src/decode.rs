@@ -143,7 +143,7 @@ impl<'a> Request<'a> {
             None => Rewritten::Kept(labels),
         };
         match self.filter {
-            Some(filter) => Ok((filter.check(rewritten), metadata)),
+            Some(filter) => Ok((filter.check(tenant, rewritten), metadata)),
             None => Ok((rewritten, metadata)),
         }
     }
@@ -566,6 +566,9 @@ impl Slice {
             *self = self.without(&leaving);
             self.counts.elsewhere += elsewhere.iter().map(Slice::samples).sum::<u64>();
             self.elsewhere = elsewhere;
+        }
+        if let Some(filter) = request.filter {
+            self.counts.dropped_metadata += filter.check_metadata(&self.batch.tenant, &mut self.batch.metadata);
         }
         self.label_bytes = bytes;
         // Reuse the allocation.

@@ -46,7 +46,7 @@ pub(crate) fn fill<'a>(
             Some(Entry::Series(bytes)) => add_series(bytes, request, &mut samples, &mut cache, slice, rejections)?,
             Some(Entry::Metadata(bytes)) => {
                 slice.counts.own_fields += 1;
-                add_metadata(bytes, request, slice)?;
+                slice.add_metadata(v1::metadata(bytes)?);
             }
             Some(Entry::Version2) => slice.counts.foreign_fields += 1,
         }
@@ -209,19 +209,6 @@ fn recognise<'a>(bytes: &'a [u8], hasher: &KeyHasher, cache: &CacheReader<'_>) -
     let series = Series::divided(bytes, cache.expected_labels_end()?)?;
     let key = hasher.key(series.leading_labels());
     cache.is_expected(key).then_some((series, key))
-}
-
-#[inline(never)]
-fn add_metadata(bytes: &[u8], request: &Request<'_>, slice: &mut Slice) -> Result<(), WireError> {
-    let metadata = v1::metadata(bytes)?;
-    match request
-        .filter
-        .is_none_or(|filter| filter.allows_family(&metadata.family))
-    {
-        true => slice.add_metadata(metadata),
-        false => slice.counts.dropped_metadata += 1,
-    }
-    Ok(())
 }
 
 /// Adds an exemplar. An invalid one is dropped and counted, since exemplars never fail a 1.0 request.
