@@ -2,7 +2,7 @@
 
 use super::Server;
 use crate::{
-    backend::{Failure, float},
+    backend::Failure,
     group::{Context, Group},
     ruler::next_time,
     sharding::group_id,
@@ -10,7 +10,6 @@ use crate::{
 };
 use model::{
     label::Labels,
-    sample::STALE_NAN,
     time::{TimeRange, Timestamp},
 };
 use promql::value::VectorSample;
@@ -29,7 +28,7 @@ pub(super) struct Job {
     /// The timestamp of any one evaluation.
     anchor: Timestamp,
     /// Later evaluations are left to the ruler, since their input may not have arrived.
-    latest: Timestamp,
+    pub(super) latest: Timestamp,
 }
 
 impl Job {
@@ -78,6 +77,12 @@ impl Job {
         (first..=range.max.min(self.latest)).step_by(self.interval_ms as usize)
     }
 
+    /// The times of the rule's schedule in `range`, including those that are left to the ruler.
+    pub(super) fn newest_first(&self, range: TimeRange) -> impl Iterator<Item = Timestamp> + use<> {
+        let last = (range.max).saturating_sub(range.max.saturating_sub(self.anchor).rem_euclid(self.interval_ms));
+        (range.min..=last).rev().step_by(self.interval_ms as usize)
+    }
+
     /// Returns the rule's output at `at`, or the reason why it has none. Fails if the server stays unavailable.
     pub(super) async fn evaluate(
         &self,
@@ -95,7 +100,8 @@ fn recording(group: &GroupSpec) -> impl Iterator<Item = &Arc<RuleSpec>> {
     group.rules.iter().filter(|rule| rule.alerting.is_none())
 }
 
-fn may_overlap(rule: &RuleSpec, other: &RuleSpec) -> bool {
+/// Whether two rules may record the same series.
+pub(super) fn may_overlap(rule: &RuleSpec, other: &RuleSpec) -> bool {
     let agrees = |(name, value): (&String, &String)| other.labels.get(name).is_none_or(|other| other == value);
     rule.name == other.name && rule.labels.iter().all(agrees)
 }
@@ -117,16 +123,4 @@ async fn stored_time(
         }
     }
     Ok(None)
-}
-
-/// Adds a stale marker for each series of `previous` that `samples` lack, and replaces `previous` with their series.
-pub(super) fn with_stale_markers(
-    mut samples: Vec<VectorSample>,
-    previous: &mut Series,
-    at: Timestamp,
-) -> Vec<VectorSample> {
-    let current = Series::from_iter(samples.iter().map(|sample| sample.labels.clone()));
-    samples.extend((previous.difference(&current)).map(|labels| float(labels.clone(), at, STALE_NAN)));
-    *previous = current;
-    samples
 }

@@ -49,6 +49,8 @@ pub(super) struct StoredSeries {
     pub(super) labels: Labels,
     /// The ascending timestamps of the samples and stale markers.
     pub(super) times: Vec<Timestamp>,
+    /// The timestamps of the stale markers.
+    pub(super) markers: Vec<Timestamp>,
     /// The newest timestamp that is not a stale marker's.
     pub(super) last_value: Option<Timestamp>,
 }
@@ -119,6 +121,18 @@ impl Server {
                 "{url}: {}",
                 client::refusal(response).await
             ))),
+        }
+    }
+
+    /// Whether the credential has a selector. This calls a route that is denied to such credentials, because a query
+    /// frontend answers `status/session` itself even if it leaves the credentials to its downstream.
+    pub(super) async fn has_selector(&self) -> Result<bool, Failure> {
+        match self
+            .post((&self.reads, "/api/v1/status/walreplay"), 200, |request| request)
+            .await
+        {
+            Err(Failure::Permanent(error)) => Ok(error.contains("the credential is limited to the series")),
+            outcome => outcome.map(|_| false),
         }
     }
 
@@ -212,6 +226,11 @@ impl StoredSeries {
         Ok(Self {
             labels: Labels::new(series.labels).map_err(invalid)?,
             last_value: points.iter().rfind(|(_, value)| !is_stale(*value)).map(|(at, _)| *at),
+            markers: points
+                .iter()
+                .filter(|(_, value)| is_stale(*value))
+                .map(|(at, _)| *at)
+                .collect(),
             times: points.iter().map(|(at, _)| *at).collect(),
         })
     }

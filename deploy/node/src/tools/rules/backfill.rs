@@ -93,12 +93,17 @@ impl Flags {
         for (rule, (count, first)) in &progress.failures {
             tracing::error!("{rule} failed {count} times, first {first}");
         }
+        for (rule, (count, last)) in &progress.skipped {
+            tracing::warn!(
+                "{rule} was skipped {count} times, last {last}; backfill that first, as with an earlier --start"
+            );
+        }
         outcome.map_err(|error| anyhow!("{error:#}\nto resume, run again with --start {}", Moment(progress.next)))?;
         ensure!(
             progress.failures.is_empty(),
-            "some evaluations failed; all others are stored"
+            "some evaluations failed; those that do not depend on them are stored"
         );
-        if progress.written + progress.present == 0 {
+        if progress.written + progress.present == 0 && progress.skipped.is_empty() {
             tracing::warn!("the rules returned no series; check --tenant and the time range");
         }
         Ok(())

@@ -19,6 +19,7 @@ use rules::{
     group::{Context, Group},
     remote_query::RemoteQuery,
 };
+use serde_json::{Value, json};
 use std::{
     process::Command,
     sync::{
@@ -118,7 +119,7 @@ async fn recorded(server: &Server, tenant: &str, range: TimeRange) -> Vec<String
 }
 
 /// Runs the tool, and returns whether it succeeded and what it printed.
-fn backfill(server: &Server, range: TimeRange, arguments: &[&str]) -> (bool, String) {
+pub(super) fn backfill(server: &Server, range: TimeRange, arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_narthex"))
         .args(["tools", "rules", "backfill", "--server", &server.address.to_string()])
         .args([
@@ -233,4 +234,121 @@ async fn resumed_and_repeated_backfill_equals_live_evaluation() {
         let (is_done, text) = run(&[flag]);
         assert!(!is_done && text.contains(error), "{text}");
     }
+}
+
+/// A server with an external label, whose times are given in seconds since `begin`.
+struct Site {
+    server: Server,
+    dir: tempfile::TempDir,
+    begin: i64,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let server = start(dir.path(), &["--label=site=eu"], "http", client().build().unwrap()).await;
+        Self {
+            server,
+            dir,
+            begin: now() / 60_000 * 60 - 1800,
+        }
+    }
+
+    async fn write(&self, labels: [(&str, &str); 2], times: &[i64]) {
+        let sample = |at| VectorSample {
+            labels: Labels::new(labels).unwrap(),
+            at: (self.begin + at) * 1000,
+            value: Point::Float(1.0),
+        };
+        let samples = Vec::from_iter(times.iter().map(sample));
+        Sink::write(&self.server, &Tenant::default(), &samples).await.unwrap();
+    }
+
+    /// Backfills a group from `start` to the end of minute 5. `MINUTE` in an expression is the evaluation's minute.
+    fn fill(&self, start: i64, limit: usize, rules: &[(&str, &str)]) -> (bool, String) {
+        let minute = format!("floor(vector(time() - {}) / 60)", self.begin);
+        let rules = rules
+            .iter()
+            .map(|(name, expr)| json!({"record": name, "expr": expr.replace("MINUTE", &minute)}));
+        let groups = json!({"groups": [{"name": "g", "limit": limit, "rules": Vec::from_iter(rules)}]});
+        let path = file(self.dir.path(), "rules.yml", &groups.to_string());
+        let range = TimeRange::new((self.begin + start) * 1000, now());
+        backfill(
+            &self.server,
+            range,
+            &[&path, &format!("--end={}.999", self.begin + 359)],
+        )
+    }
+
+    /// Returns the values of a series from `begin` on.
+    async fn values(&self, selector: &str) -> String {
+        let path = format!("/api/v1/query?query={selector}[10m1ms]&time={}", self.begin + 600);
+        let response = self.server.client.get(self.server.url(&path)).send().await.unwrap();
+        let body = response.json::<Value>().await.unwrap();
+        let points = body["data"]["result"][0]["values"].as_array().into_iter().flatten();
+        Vec::from_iter(points.map(|point| point[1].as_str().unwrap())).join(" ")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_computed_from_missing_output() {
+    let site = Site::start().await;
+    let rules = [
+        ("a", "MINUTE >= 0 or label_replace(MINUTE == 2, 'k', 'v', '', '')"),
+        ("b", "sum(a)"),
+        ("c", "sum_over_time(b[2m])"),
+        ("total", "sum(b) + (sum(total) or vector(0))"),
+    ];
+    let (is_done, text) = site.fill(0, 1, &rules);
+    assert!(!is_done && text.contains("skipped 2 times"), "{text}");
+    for (name, expected) in [("b", "0 1 3 4 5"), ("c", "0 1 7 9"), ("total", "0 1")] {
+        assert_eq!(site.values(name).await, expected, "{name}");
+    }
+    assert!(site.fill(0, 0, &rules).0);
+    for (name, expected) in [("b", "0 1 4 3 4 5"), ("c", "0 1 5 7 7 9"), ("total", "0 1 5 8 12 17")] {
+        assert_eq!(site.values(name).await, expected, "{name}");
+    }
+
+    // These rules read times before the start, where `e` is empty only because `d` is missing.
+    let rules = [
+        ("d", "vector(1)"),
+        ("e", "d"),
+        ("range", "sum_over_time(e[3m])"),
+        ("shifted", "count(e offset 3m) or vector(0)"),
+        ("nested", "sum_over_time(count_over_time(e[2m])[2m:1m] offset 1m)"),
+    ];
+    for (start, expected) in [
+        (0, ["3 3 3 3", "1 1 1", "4 4"]),
+        (-240, ["3 3 3 3 3 3", "1 1 1 1 1 1", "4 4 4 4 4 4"]),
+    ] {
+        let (is_done, text) = site.fill(start, 0, &rules);
+        assert!(is_done && text.contains("earlier --start"), "{text}");
+        for ((name, _), expected) in rules[2..].iter().zip(expected) {
+            assert_eq!(site.values(name).await, expected, "{name}");
+        }
+    }
+    let (is_done, text) = site.fill(0, 0, &[("early", "late"), ("late", "MINUTE")]);
+    assert!(is_done && text.contains("reads the later rule"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_with_the_same_name_store_each_sample_once() {
+    let site = Site::start().await;
+    // The ruler's schedule changed halfway. `k` is on all series, but only `site` is an external label.
+    site.write([("__name__", "same"), ("k", "v")], &[5, 65, 125, 205, 265, 325])
+        .await;
+    let rules = [
+        ("same", "vector(2)"),
+        ("same", "label_replace(vector(1), 'k', 'v', '', '')"),
+    ];
+    let moving = [("moving", "MINUTE % 3 == 0"), ("moving", "MINUTE % 3 != 0")];
+    for rules in [rules, moving] {
+        for expected in [" 6 samples written", " 0 samples written"] {
+            let (is_done, text) = site.fill(0, 0, &rules);
+            assert!(is_done && text.contains(expected), "{text}");
+        }
+    }
+    assert_eq!(site.values("same{k='v'}").await, "1 1 1 1 1 1");
+    assert_eq!(site.values("same{k=''}").await, "2 2 2 2 2 2");
+    assert_eq!(site.values("moving").await, "0 1 2 0 1 2");
 }

@@ -135,6 +135,7 @@ async fn filtered_routes(server: &Server, prefix: &str) -> BTreeSet<&'static str
             let times = [("start", end - 3600), ("end", end)];
             match route {
                 "/api/v1/read" => request.body(remote_read(".+", TimeRange::new(0, now()))),
+                "/api/v1/usage/metrics" => request,
                 _ if route.ends_with("delete_series") => request.query(&[("match[]", ALL), ("dry_run", "true")]),
                 _ => (request.query(&times)).query(&[
                     ("query", query),
@@ -176,10 +177,11 @@ async fn check_routes(server: &Server, prefix: &str) {
     let is_one_tenant = !prefix.contains("%7C");
     let expected = "query query_range query_exemplars labels {name}/values series metadata metric_names label_names \
                     label_values read federate";
-    for name in expected
-        .split(' ')
-        .chain(["status/tsdb", "usage/metrics"].into_iter().filter(|_| is_one_tenant))
-    {
+    for name in expected.split(' ').chain(
+        ["status/tsdb", "status/cardinality", "usage/metrics"]
+            .into_iter()
+            .filter(|_| is_one_tenant),
+    ) {
         assert!(
             filtered.iter().any(|route| route.ends_with(name)),
             "{name} in {filtered:?}"
@@ -248,6 +250,16 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     check_routes(&first, "").await;
     check_routes(&first, "/t/default-tenant%7Cother").await;
     check_routes(&checking, "/prometheus").await;
+
+    for server in [&first, &checking, &passing] {
+        let arguments = [
+            "--token-file",
+            &file(dir, "token", "a"),
+            &file(dir, "none.yml", "groups: []"),
+        ];
+        let (is_done, text) = super::backfill::backfill(server, TimeRange::new(end, end), &arguments);
+        assert!(!is_done && text.contains("the credential has a selector"), "{text}");
+    }
 
     let pushed = data(
         &first,
@@ -330,11 +342,9 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     assert_eq!(status(delete(&checking, "")).await, 403);
     assert!(send(delete(&first, "&dry_run=true")).await.1.contains("\"series\":1,"));
     assert_eq!(status(delete(&first, "")).await, 204);
-    // The other member applies the deletion to the bucket at its next sync.
-    eventually("only the other team's samples remain", || async {
-        value(&first, "all", "sum(sum_over_time(shared[3h]))").await == "12000"
-    })
-    .await;
+    for member in [&first, &second] {
+        assert_eq!(value(member, "all", "sum(sum_over_time(shared[3h]))").await, "12000");
+    }
 }
 
 #[tokio::test]
@@ -485,4 +495,42 @@ async fn every_protocol_writes_only_matching_series_even_if_others_are_cached() 
     })
     .await;
     assert_eq!(status(server.write("m").bearer_auth("us")).await, 400);
+}
+
+#[tokio::test]
+async fn metadata_is_stored_only_for_families_that_the_selector_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = node(dir.path(), "node", &[&web_flag(dir.path())]).await;
+    let floats = [FloatSample {
+        at: now(),
+        value: 1.0,
+        start: 0,
+    }];
+    for (tenant, name, team, families, expected) in [
+        ("other", "foreign", "a", &[][..], 204),
+        ("default-tenant", "earlier_total", "a", &[], 204),
+        ("default-tenant", "foreign", "b", &["foreign"], 400),
+        ("default-tenant", "own", "a", &["earlier", "foreign", "own"], 204),
+    ] {
+        let mut encoder = V1Encoder::default();
+        encoder.series(
+            [("__name__", name), ("team", team)],
+            Points {
+                floats: &floats,
+                ..Points::default()
+            },
+        );
+        for family in families {
+            encoder.metadata(&Metadata {
+                family: (*family).to_owned(),
+                kind: MetricType::Counter,
+                unit: String::new(),
+                help: String::new(),
+            });
+        }
+        let request = server.post(&format!("/t/{tenant}/api/v1/write"), "").bearer_auth("a");
+        assert_eq!(status(request.body(snappy(&encoder.finish()))).await, expected);
+    }
+    let stored = data(&server, "all", "/api/v1/metadata").await;
+    assert_eq!(Vec::from_iter(stored.as_object().unwrap().keys()), ["earlier", "own"]);
 }
