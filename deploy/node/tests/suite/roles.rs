@@ -280,3 +280,37 @@ fn deletion_is_applied_on_all_replicas() {
         "{response}"
     );
 }
+
+#[test]
+fn deletion_hides_uploaded_samples_on_all_members_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = serde_json::json!({"type": "FILESYSTEM", "config": {"directory": dir.path().join("bucket")}});
+    let bucket = format!("--objstore.config={config}");
+    let node = |role: &[&str], name: &str, more: &[&str]| {
+        let flags = [&bucket, "--web.enable-admin-api", "--store.sync-interval=1h"];
+        start(role, &dir.path().join(name), &[&flags[..], more].concat())
+    };
+    let post = |server: &Server, path: &str, body: &str, status: u16| {
+        let response = request(server.http, "POST", path, &[], body.as_bytes()).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+    };
+    // The members have no local copies of these blocks, so each reads some of them from the bucket.
+    let uploader = node(&[], "uploader", &[]);
+    let lines = String::from_iter((1..=8).rev().map(|age| format!("m 1 {}\n", now_ms() - age * 8_000_000)));
+    post(&uploader, "/api/v1/import/prometheus", &lines, 204);
+    post(&uploader, "/api/v1/admin/cut", "", 200);
+    drop(uploader);
+    let first = node(&["receive"], "first", &["--cluster.replication-factor=1"]);
+    let second = node(&["receive"], "second", &["--cluster.join", &first.grpc.to_string()]);
+    let counts = || {
+        let count = |member| get_json(member, "/api/v1/query?query=count_over_time(m[1d])+or+vector(0)");
+        [&first, &second].map(|member| count(member)["data"]["result"][0]["value"][1].take())
+    };
+    let until = Instant::now() + Duration::from_secs(20);
+    while counts() != ["8", "8"] {
+        assert!(Instant::now() < until, "{:?}", counts());
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    post(&second, "/api/v1/admin/tsdb/delete_series?match[]=m", "", 204);
+    assert_eq!(counts(), ["0", "0"]);
+}
