@@ -146,7 +146,7 @@ fn crate_list_matches_workspace_members() {
         .unwrap()
         .0;
     let mut members: Vec<&str> = members.split(',').map(|item| item.trim().trim_matches('"')).collect();
-        // The fuzz targets are not a library, and may depend on any crate.
+    // The fuzz targets are not a library, and may depend on any crate.
     members.retain(|member| !["", "fuzz"].contains(member));
     members.sort_unstable();
     let mut listed: Vec<&str> = CRATES.iter().map(|(folder, ..)| *folder).collect();

@@ -195,18 +195,16 @@ mod tests {
 
     #[test]
     fn bit_flips_never_invent_records_and_losses_are_reported() {
-        let (whole, mut seed) = (segment(&records()), 1u64);
+        let records = records();
+        let (whole, mut seed) = (segment(&records), 1u64);
         for _ in 0..2000 {
             let mut bytes = whole.clone();
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let at = (seed >> 20) as usize % bytes.len();
             bytes[at] ^= 1 << (seed >> 60 & 7);
             let (found, damage) = read(&bytes);
-            assert!(
-                found.iter().all(|record| records().contains(record)),
-                "invented at {at}"
-            );
-            let lost = found.len() < records().len();
+            assert!(found.iter().all(|record| records.contains(record)), "invented at {at}");
+            let lost = found.len() < records.len();
             assert!(!lost || damage != Damage::default(), "a loss at {at} is reported");
         }
     }
