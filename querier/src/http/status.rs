@@ -167,8 +167,21 @@ async fn head_stats(
         querier.evaluator.account(tenant),
     );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
+    // Without a time span nothing is counted, which must not pass for an empty tenant.
+    let mut reasons = Vec::new();
+    if heads.iter().all(|head| head.time.is_none()) {
+        reasons = failures;
+        if selector.is_none() && heads.iter().any(|head| head.series > 0) {
+            reasons.push(
+                "no series is counted: the heads have had no sample since the last block cut or deletion".to_owned(),
+            );
+        }
+    }
     let stats = async move { cardinality::count(&*source, &heads, limit, account).await };
-    let (mut stats, warnings) = querier.lookup(tenant, stats).await??;
+    let (mut stats, mut warnings) = querier.lookup(tenant, stats).await??;
+    if warnings.is_empty() {
+        warnings = reasons;
+    }
     if selector.is_some() {
         // These are known only for whole heads.
         (stats.chunks, stats.min_time, stats.max_time) = (0, 0, 0);

@@ -1,6 +1,6 @@
 //! Serves the web UI, which `build.rs` embeds, and tells it what the caller may see.
 
-use crate::server::auth::{Caller, PAGE_PATHS, Permission, wants_page};
+use crate::server::auth::{Caller, NamedTenants, PAGE_PATHS, Permission, wants_page};
 use axum::{
     Extension, Json, Router,
     extract::{Path, Request},
@@ -43,7 +43,7 @@ pub(crate) struct Serves {
 /// Adds the UI to a router that already has the route `/`. Clients other than browsers keep getting that route's
 /// response.
 pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> Router {
-    let session = async move |caller: Option<Extension<Caller>>| {
+    let session = async move |caller: Option<Extension<Caller>>, named: Option<Extension<NamedTenants>>| {
         let caller = caller.map(|Extension(caller)| caller).unwrap_or_default();
         let selector = caller.selector().map(|selector| selector.to_string());
         let may_unfiltered = |permission| caller.may(permission) && selector.is_none();
@@ -73,6 +73,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
             "hasBucket": serves.bucket,
             "hasAdminApi": serves.deletions,
             "defaultTenant": tenants.as_ref().map_or(Some(default_tenant.as_str()), |own| own.first().copied()),
+            "namedTenant": named.and_then(|Extension(named)| named.0).map(|tenants| tenants.to_string()),
             "tenants": tenants,
             "mayReadCluster": reads_cluster,
             "mayAdminister": may_unfiltered(Permission::AdminTenant),

@@ -27,7 +27,7 @@ pub(crate) use {
     cross_site::is_cross_site,
     grant::Caller,
     routes::{PAGE_PATHS, wants_page},
-    tenant::strip_path_tenant,
+    tenant::{NamedTenants, strip_path_tenant},
     thanos::ThanosReads,
 };
 

@@ -3,13 +3,18 @@
 //! Ring members serve the same blocks, so a first round collects a digest from each process, and a second one fetches
 //! one list per digest.
 
-use super::{Views, success};
+use super::{Views, error};
 use axum::{
+    body::Bytes,
     extract::State,
-    response::Response,
+    http::{StatusCode, header},
+    response::{IntoResponse as _, Response},
     routing::{MethodRouter, get},
 };
-use model::time::Timestamp;
+use model::{
+    memory::{Budget, Charge, Consumer, Exhausted},
+    time::Timestamp,
+};
 use querier::cluster::Topic;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -24,6 +29,9 @@ use ulid::Ulid;
 
 /// How many blocks one process lists, newest first.
 const BLOCKS_MAX: usize = 10_000;
+
+/// Estimated memory of one listed block while it is decoded, merged and encoded.
+const BLOCK_BYTES: usize = 4096;
 
 #[derive(Serialize, Deserialize)]
 struct ServedBlocks {
@@ -100,8 +108,13 @@ pub(super) fn route() -> MethodRouter<Arc<Views>> {
 async fn list(views: Arc<Views>, turns: Arc<Mutex<()>>) -> Response {
     let _turn = turns.lock().await;
     let (replies, mut warnings) = views.cluster.view(&ServedBlocks { listers: Vec::new() }).await;
-    let by_digest = BTreeMap::from_iter(replies.iter().rev().map(|(_, served)| (served.digest, served.process)));
-    let listers = by_digest.into_values().collect();
+    let by_digest = BTreeMap::from_iter(replies.iter().rev().map(|(_, served)| (served.digest, served)));
+    let listed = by_digest.values().map(|served| served.total.min(BLOCKS_MAX)).sum();
+    let charge = match reserve(views.env.memory(), listed) {
+        Ok(charge) => charge,
+        Err(reason) => return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &reason.to_string()),
+    };
+    let listers = by_digest.values().map(|served| served.process).collect();
     let (replies, later) = views.cluster.view(&ServedBlocks { listers }).await;
     warnings.extend(later);
     let mut blocks = BTreeMap::new();
@@ -116,5 +129,54 @@ async fn list(views: Arc<Views>, turns: Arc<Mutex<()>>) -> Response {
     }
     warnings.sort();
     warnings.dedup();
-    success(Vec::from_iter(blocks.into_values()), warnings)
+    respond(Vec::from_iter(blocks.into_values()), warnings, charge)
+}
+
+fn reserve(budget: &Arc<Budget>, blocks: usize) -> Result<Charge, Exhausted> {
+    let (charge, bytes) = (budget.charge(Consumer::Reads), blocks * BLOCK_BYTES);
+    charge.try_grow(budget.read_demand(bytes), bytes)?;
+    Ok(charge)
+}
+
+#[derive(Serialize)]
+struct Listing {
+    status: &'static str,
+    data: Vec<Block>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// A response body that stays charged until it has been sent.
+struct ChargedBody {
+    json: Vec<u8>,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for ChargedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+fn respond(data: Vec<Block>, warnings: Vec<String>, charge: Charge) -> Response {
+    let status = "success";
+    let json = serde_json::to_vec(&Listing { status, data, warnings }).expect("all keys are strings");
+    charge.set(json.capacity());
+    let body = Bytes::from_owner(ChargedBody { json, _charge: charge });
+    ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_list_must_fit_the_budget_and_stays_charged_until_it_is_sent() {
+        let budget = Budget::new(64 << 20);
+        assert!(reserve(&budget, 2 * BLOCKS_MAX).is_err());
+        let response = respond(Vec::new(), vec!["w".repeat(1000)], reserve(&budget, 100).unwrap());
+        assert!((1000..BLOCK_BYTES).contains(&budget.charged(Consumer::Reads)));
+        drop(response);
+        assert_eq!(budget.charged(Consumer::Reads), 0);
+    }
 }

@@ -132,15 +132,17 @@ impl Guard {
         if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
         }
-        if permission == Some(Permission::Authenticated) {
-            request.extensions_mut().insert(Caller(grants.clone()));
-        }
         // If the web configuration lists no credentials, take the user name unverified; a proxy may have checked the
         // password.
         let unverified_user = match &credentials {
             Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
             _ => None,
         };
+        if permission == Some(Permission::Authenticated) {
+            let named = self.tenancy.requested(request, unverified_user, true).ok().flatten();
+            request.extensions_mut().insert(tenant::NamedTenants(named));
+            request.extensions_mut().insert(Caller(grants.clone()));
+        }
         match permission.is_none_or(Permission::concerns_one_tenant) {
             true => self.resolve_tenant(request, permission, grants, unverified_user),
             false => Ok(()),

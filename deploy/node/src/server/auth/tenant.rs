@@ -27,6 +27,10 @@ pub struct Tenancy {
 #[derive(Clone)]
 pub(super) struct PathTenant(String);
 
+/// The tenants that a request names, for routes that concern no tenant. A proxy may have set or replaced them.
+#[derive(Clone)]
+pub(crate) struct NamedTenants(pub(crate) Option<TenantSet>);
+
 /// Removes a `/t/TENANT` prefix before routing, so that every route is served below it.
 pub(crate) fn strip_path_tenant(mut request: Request) -> Request {
     let stripped = split_path(request.uri().path()).and_then(|(id, path)| {
