@@ -69,8 +69,8 @@ e2e: peers build ## only the tests that start the binary
 	$(CARGO) test --release -p loadtest -- --nocapture
 
 ui: export NARTHEX_UI := required
-ui: peers build ## all browser tests of the web UI, also over sidecars and on every role (needs npm and Chromium; minutes)
-	cd querier/ui && npm ci && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
+ui: peers build ## all checks and tests of the web UI (needs npm and Chromium; minutes)
+	cd querier/ui && npm ci && npm run check && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --nocapture --test-threads 1

@@ -1,7 +1,12 @@
 import { defineConfig } from "@playwright/test";
 
 export default defineConfig({
-  testDir: "e2e",
+  // `npm test` runs the first two, which must stay within a minute and must not depend on an idle machine.
+  projects: [
+    { name: "unit", testDir: "unit" },
+    { name: "core", testDir: "e2e", grep: /@core/ },
+    { name: "rest", testDir: "e2e", grepInvert: /@core/ },
+  ],
   workers: 1,
   timeout: 120_000,
   expect: { timeout: 30_000 },

@@ -39,10 +39,17 @@ const FILES = {
         expr: sum by (job) (up)`,
 };
 
+/** Below the ephemeral ports, which any connection could take before the server has started. */
+let nextPort = 20_000 + Math.floor(Math.random() * 10_000);
+
 async function freeAddress(): Promise<string> {
-  const server = createServer().listen(0, "127.0.0.1");
-  await once(server, "listening");
-  const { port } = server.address() as AddressInfo;
+  const port = nextPort++;
+  const server = createServer().listen(port, "127.0.0.1");
+  try {
+    await once(server, "listening");
+  } catch {
+    return freeAddress();
+  }
   await once(server.close(), "close");
   return `127.0.0.1:${port}`;
 }

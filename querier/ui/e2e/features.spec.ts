@@ -1,11 +1,13 @@
 // Independent tests on a ring and on a querier over two sidecars, which hold the same scrapes.
-// Those tagged @full run only in `make ui`.
+// `npm test` runs those tagged @core, and `make ui` all.
 
 import { readFileSync } from "node:fs";
 import { expect, type Page } from "@playwright/test";
 import { MARKUP } from "./application";
 import { audit, button, region, row, stat, test } from "./browser";
 import { Cluster, LIMITED, OPERATOR, READER } from "./cluster";
+
+const CORE = { tag: "@core" };
 
 let cluster: Cluster;
 const urls = { ring: "", sidecars: "" };
@@ -48,10 +50,41 @@ async function sent(page: Page, action: () => Promise<unknown>) {
 }
 
 for (const setup of ["ring", "sidecars"] as const) {
-  test.describe(setup, { tag: setup === "ring" ? [] : "@full" }, () => {
+  test.describe(setup, () => {
     const open = (page: Page, path: string) => visit(page, `${urls[setup]}/${path}`);
+    const core = setup === "ring" ? CORE : {};
 
-    test("the time picker steps through time in both zones, and the legend sums up", async ({ page }) => {
+    test("every page opens, and together they load less than 300 kB", CORE, async ({ page }) => {
+      const pages = {
+        Overview: "Query latency",
+        Query: "Enter an expression",
+        Senders: setup === "ring" ? "Prometheus/" : "Senders",
+        Tenants: "Cardinality of default-tenant",
+        Usage: "node_cpu_seconds_total",
+        Cluster: `${(setup === "ring" ? cluster.ring : cluster.sidecars)[1]?.grpc}`,
+        Blocks: "Timeline",
+        Rules: "NodeExporterSeen",
+        ...(setup === "ring" && { Deletions: "Delete series of default-tenant" }),
+      };
+      await open(page, "");
+      const links = page.getByRole("navigation").getByRole("link");
+      await expect(links).toHaveText(Object.keys(pages));
+      for (const [name, text] of Object.entries(pages)) {
+        await links.filter({ hasText: name }).press("Enter");
+        await expect(page).toHaveTitle(`${name} · Narthex`);
+        await expect(page.locator("main")).toContainText(text);
+        await expect(page.locator(".loading:visible, [role=alert], main img[src]")).toHaveCount(0);
+      }
+      const transferred = await page.evaluate(() =>
+        (performance.getEntries() as PerformanceResourceTiming[])
+          .filter(({ name }) => !name.includes("/api/"))
+          .reduce((sum, entry) => sum + (entry.transferSize ?? 0), 0),
+      );
+      expect(transferred).toBeGreaterThan(100_000);
+      expect(transferred).toBeLessThan(300_000);
+    });
+
+    test("the time picker steps through time in both zones, and the legend sums up", core, async ({ page }) => {
       const noon = Date.UTC(2024, 2, 1, 12) / 1000;
       const expr = `abs(vector(time() - ${noon - 600})) / 60`;
       await open(page, `query?${panels({ expr, tab: "graph", end_input: "2024-03-01 12:00:00" })}`);
@@ -69,7 +102,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(page.getByRole("alert")).toContainText("is not a time");
     });
 
-    test("auto-refresh moves the range, and panels keep their unsent text", { tag: "@full" }, async ({ page }) => {
+    test("auto-refresh moves the range, and panels keep their unsent text", async ({ page }) => {
       const first = await sent(page, () => open(page, `query?${panels({ expr: "up", tab: "graph", refresh: "1s" })}`));
       expect((await sent(page, async () => {})).end).toBeGreaterThan(Number(first.end));
       await page.getByLabel("Refresh").selectOption("off");
@@ -79,7 +112,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(editor(page)).toHaveText(["1 + 2"]);
     });
 
-    test("the explorer, formatting, history and CSV", async ({ page }) => {
+    test("the explorer, formatting, history and CSV", core, async ({ page }) => {
       await open(page, "#/query");
       await button(page, "Metrics").click();
       await page.getByLabel("Search names and help texts").fill("volumes");
@@ -122,7 +155,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(page.locator(".legend td:nth-child(2)")).toHaveText(cases.map(([, last]) => last));
     });
 
-    test("stacked graphs, exemplars, native histograms and the plan", { tag: "@full" }, async ({ page }) => {
+    test("stacked graphs, exemplars, native histograms and the plan", async ({ page }) => {
       const graph = { tab: "graph", range_input: "1m" };
       const all = panels(
         { ...graph, expr: "disk_used_bytes", display_mode: "stacked" },
@@ -153,7 +186,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await audit(page, `${setup}-query`);
     });
 
-    test("a heatmap has room for long bucket bounds", { tag: "@full" }, async ({ page }) => {
+    test("a heatmap has room for long bucket bounds", async ({ page }) => {
       const expr = 'label_replace(vector(1), "le", "0.00000123", "", "")';
       await open(page, `query?${panels({ expr, tab: "graph", display_mode: "heatmap" })}`);
       const hasInk = (width: number) =>
@@ -179,6 +212,8 @@ for (const setup of ["ring", "sidecars"] as const) {
       await audit(page, `${setup}-usage-values`);
       await page.getByRole("link", { name: MARKUP }).click();
       await expect(row(page, /^id/)).toHaveText("id2+2");
+      await page.getByRole("link", { name: "id", exact: true }).click();
+      await expect(region(page, "Values of id").getByRole("link")).toHaveText(["2", "3"]);
       await page.getByRole("link", { name: "default-tenant" }).click();
       await page.getByLabel("Filter by name").fill("up");
       await expect(row(page, /^up\d/)).toContainText(/by a (query|rule)/);
@@ -203,7 +238,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(region(page, "Teams")).toContainText(MARKUP);
     });
 
-    test("alerts are grouped and filtered, and only web addresses are links", async ({ page }) => {
+    test("alerts are grouped and filtered, and only web addresses are links", core, async ({ page }) => {
       await open(page, "alerts");
       await expect(page.getByRole("heading", { name: "node" })).toBeVisible();
       const summaries = page.locator(".rule summary");
@@ -259,9 +294,7 @@ test("links name tenants, and /query still serves Influx clients", async ({ page
   expect((await fetch(`${urls.ring}/${path}`, { headers })).status).toBe(401);
 });
 
-test("Alertmanagers show their errors to the tenant, and Grafana can detect the rules API", { tag: "@full" }, async ({
-  page,
-}) => {
+test("Alertmanagers show their errors to the tenant, and Grafana can detect the rules API", async ({ page }) => {
   await visit(page, `${urls.ring}/alerts`);
   await page.getByRole("link", { name: "See the errors" }).click();
   await expect(row(page, `500 Internal Server Error: ${MARKUP}`).first()).toContainText(/^error/);
@@ -276,7 +309,7 @@ test("Alertmanagers show their errors to the tenant, and Grafana can detect the 
   expect(await (await cluster.call("config/v1/rules/test/test")).text()).toContain("no rule groups found");
 });
 
-test("a contained explosion leads to its label and its growth", { tag: "@full" }, async ({ page }) => {
+test("a contained explosion leads to its label and its growth", async ({ page }) => {
   const push = (length: number, line: (id: number) => string) =>
     cluster.push(
       "growing",
@@ -297,7 +330,7 @@ test("a contained explosion leads to its label and its growth", { tag: "@full" }
   await expect(stat(page, "Growth").locator("strong")).toHaveText(`+${series - 7}`);
 });
 
-test("a deletion needs a preview and a confirmation, and can be cancelled", async ({ page }) => {
+test("a deletion needs a preview and a confirmation, and can be cancelled", CORE, async ({ page }) => {
   await cluster.push("acme", "test", [`visits{user="${MARKUP}"} 1`, 'visits{user="bob"} 1']);
   const left = async () => (await (await cluster.call("t/acme/api/v1/query?query=visits")).json()).data.result.length;
   await visit(page, `${urls.ring}/#/deletions?tenant=acme`);
@@ -325,7 +358,7 @@ test("a deletion needs a preview and a confirmation, and can be cancelled", asyn
   expect(await left()).toBe(2);
 });
 
-test("a purge of a time range needs the tenant's name", { tag: "@full" }, async ({ page }) => {
+test("a purge of a time range needs the tenant's name", async ({ page }) => {
   const now = Date.now();
   await cluster.push("purged", "test", [`visits 1 ${now - 60_000}`, `visits 2 ${now}`]);
   await visit(page, `${urls.ring}/#/deletions?tenant=purged`);
@@ -353,7 +386,7 @@ test("a reader cannot open the deletions, and a phone has a menu", async ({ page
   await expect(page.getByRole("navigation")).toBeHidden();
 });
 
-test("a credential with a selector sees only its series, and no denied route is called", async ({ page }) => {
+test("a credential with a selector sees only its series, and no denied route is called", CORE, async ({ page }) => {
   await visit(page, `${urls.ring}/`, LIMITED);
   await expect(page.getByRole("navigation").getByRole("link")).toHaveText(["Query", "Usage"]);
   await expect(page.getByRole("banner")).toContainText('{owner="db"}');
@@ -366,7 +399,7 @@ test("a credential with a selector sees only its series, and no denied route is 
   await expect(page.locator("tbody")).toHaveText([/^forgotten1/]);
 });
 
-test("every role has an overview of its own", { tag: "@full" }, async ({ page }) => {
+test("every role has an overview of its own", async ({ page }) => {
   const roles = {
     "serves its Prometheus": cluster.sidecars[0],
     "serves blocks from the bucket": await cluster.start("store", cluster.bucket),
@@ -384,7 +417,7 @@ test("every role has an overview of its own", { tag: "@full" }, async ({ page })
   }
 });
 
-test("a running query is cancelled after a confirmation", { tag: "@full" }, async ({ page }) => {
+test("a running query is cancelled after a confirmation", async ({ page }) => {
   await visit(page, `${urls.sidecars}/stores`);
   cluster.replicas[1]?.process.kill("SIGSTOP");
   try {
@@ -395,4 +428,106 @@ test("a running query is cancelled after a confirmation", { tag: "@full" }, asyn
   } finally {
     cluster.replicas[1]?.process.kill("SIGCONT");
   }
+});
+
+test("behind a proxy that sets the tenant, a deletion names that tenant", CORE, async ({ page }) => {
+  await page.route("**/api/**", (route) =>
+    route.continue({ headers: { ...route.request().headers(), "x-scope-orgid": "proxied" } }),
+  );
+  await visit(page, `${urls.ring}/#/deletions?tenant=acme`);
+  await expect(page.getByRole("alert")).toContainText("reach tenant proxied, not acme");
+  await expect(button(page, "Preview")).toHaveCount(0);
+  await page.getByRole("link", { name: "Continue as proxied" }).click();
+  await expect(page.getByRole("heading", { name: "Delete series of proxied" })).toBeVisible();
+});
+
+test("a slow query never shows the result of another tenant or expression", async ({ page }) => {
+  for (const field of [page.getByLabel("Tenant"), editor(page)]) {
+    await page.unrouteAll();
+    await visit(page, `${urls.ring}/query?g0.expr=count(up)`);
+    await expect(page.locator("td.numeric")).toHaveText("3");
+    await page.route("**/v1/query", () => {});
+    await field.fill("other");
+    await field.press("Enter");
+    await expect(page.getByText("Running…")).toBeVisible();
+    await expect(page.locator("td")).toHaveCount(0);
+  }
+});
+
+test("pages report a wrong clock and a server that hangs", async ({ page }) => {
+  await page.clock.install({ time: Date.now() - 3 * 3_600_000 });
+  for (const [path, before, after] of [
+    ["query?g0.expr=1&g0.tab=graph&g0.refresh=5s", "3 h behind the server's", "out of date"],
+    ["", "Query latency", "The current state is unknown."],
+  ] as const) {
+    await page.unrouteAll();
+    await visit(page, `${urls.sidecars}/${path}`);
+    await expect(page.locator("main")).toContainText(before);
+    await page.route("**/api/**", () => {});
+    await expect(async () => {
+      await page.clock.fastForward(40_000);
+      expect(await page.locator("main").textContent()).toContain(after);
+    }).toPass();
+  }
+});
+
+test("a confirmation stays open until its request has ended", async ({ page, expectedErrors }) => {
+  expectedErrors.push(/status of 503/);
+  await visit(page, `${urls.ring}/#/deletions`);
+  await page.getByLabel("Selector").fill("node_load15");
+  await button(page, "Preview").click();
+  await button(page, "Delete…").click();
+  await page.route("**/delete_series", async (route) => {
+    await expect(button(page, "Close")).toBeDisabled();
+    await page.keyboard.press("Escape");
+    await route.fulfill({ status: 503, json: { error: "no bucket" } });
+  });
+  await button(page, "Delete").click();
+  await expect(page.getByRole("dialog").getByRole("alert")).toHaveText("no bucket");
+});
+
+test("filters find all states of a firing rule among thousands, and survive the back button", async ({ page }) => {
+  const alerts = ["firing", "pending"].map((state) => ({ state, labels: {}, value: "1" }));
+  const quiet = { name: "Quiet", query: "up", type: "alerting", state: "inactive", health: "ok", evaluationTime: 0 };
+  const groups = Array.from({ length: 300 }, (_, id) => ({
+    name: `g${id}`,
+    interval: 60,
+    rules: Array(10).fill(quiet),
+  }));
+  groups[299]?.rules.push({ ...quiet, name: "Mixed", state: "firing", health: "err", alerts });
+  await page.route("**/v1/rules?*", (route) => route.fulfill({ json: { data: { groups } } }));
+  await visit(page, `${urls.sidecars}/alerts`);
+  for (const state of ["error 1", "pending 1"]) {
+    await button(page, state).click();
+    await expect(page.locator(".rule summary")).toHaveText([/^Mixed/]);
+  }
+  await page.getByLabel("Filter alerts").fill("mix");
+  await page.getByRole("link", { name: "Alert history" }).click();
+  await expect(editor(page)).toContainText("ALERTS");
+  await page.goBack();
+  await expect(page.getByLabel("Filter alerts")).toHaveValue("mix");
+  await visit(page, `${urls.sidecars}/targets?health=up&pool=native`);
+  await expect(page.getByRole("button", { name: /^up/, pressed: true })).toBeVisible();
+  await expect(region(page, "Targets")).not.toContainText("/text");
+});
+
+test("a query frontend keeps the times of aligned steps, and reports a dead querier", async ({
+  page,
+  expectedErrors,
+}) => {
+  const querier = await cluster.start("query", `--endpoint=${cluster.sidecars[0]?.grpc}`);
+  const { url } = await cluster.start(
+    "query-frontend",
+    `--query-frontend.downstream-url=${querier.url}`,
+    "--query-range.align-range-with-step",
+  );
+  await page.goto(
+    `${url}/graph?${panels({ expr: "hour()", tab: "graph", range_input: "2h", step_input: "1h", end_input: "2024-03-01 12:50" })}`,
+  );
+  await page.locator(".u-over").hover();
+  await expect(page.locator(".tooltip")).toContainText("11:00:00 UTC 11");
+  expectedErrors.push(/status of 50/);
+  querier.process.kill("SIGKILL");
+  await page.getByRole("link", { name: "Overview" }).click();
+  await expect(page.locator(".problems")).toContainText("The downstream querier does not respond.");
 });

@@ -150,6 +150,7 @@ test("blocks show on a timeline with deletions, also ten thousand of them", asyn
   expect((await cluster.call("api/v1/admin/tsdb/delete_series?match[]=odd", "", { "X-Scope-OrgID": "acme" })).ok).toBe(
     true,
   );
+  expect(await (await cluster.call("t/acme/api/v1/status/tsdb")).text()).toContain("since the last block cut");
   const marked = cluster.markBlockForDeletion();
   await page.goto((await cluster.startBucketViewer()).url);
   await expect(page.getByRole("region", { name: "Deletion requests" })).toContainText('{__name__="odd"}');
@@ -203,6 +204,7 @@ test("a reader sees only its tenant and no actions", async ({ page }) => {
   await open(page, "", READER);
   const names = ["Overview", "Query", "Senders", "Tenants", "Usage", "Cluster", "Rules"];
   await expect(page.getByRole("navigation").getByRole("link")).toHaveText(names);
+  await expect(page.locator(".health")).not.toContainText("healthy");
   for (const name of names) {
     await page.getByRole("navigation").getByRole("link", { name }).press("Enter");
     await expect(page).toHaveTitle(`${name} · Narthex`);

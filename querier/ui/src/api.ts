@@ -18,6 +18,8 @@ export interface Session {
   /** The series that the caller is limited to. */
   selector: string | null;
   defaultTenant: string;
+  /** The tenant that the request named when it reached the server. A proxy may have set or replaced it. */
+  namedTenant?: string | null;
   /** `null` if the caller is not limited to some. */
   tenants: string[] | null;
   mayReadCluster: boolean;
@@ -28,6 +30,8 @@ export interface Reply<T> {
   data: T;
   warnings: string[];
   infos: string[];
+  /** By how much the browser's clock is ahead of the server's; NaN if unknown. */
+  clockAheadMs: number;
 }
 
 export class ApiError extends Error {
@@ -49,7 +53,7 @@ let fallbackTenant = "";
 
 /** A credential with several tenants must name one. */
 export function adopt(session: Session): void {
-  fallbackTenant = session.tenants?.[0] ?? "";
+  fallbackTenant = session.namedTenant ? "" : (session.tenants?.[0] ?? "");
 }
 
 /** Empty if the server chooses. */
@@ -57,7 +61,8 @@ export function chosenTenant(): string {
   return pathTenant ? "" : currentRoute().params.get("tenant") || fallbackTenant;
 }
 
-export const shownTenant = (session: Session) => pathTenant || chosenTenant() || session.defaultTenant;
+export const shownTenant = (session: Session) =>
+  session.namedTenant || pathTenant || chosenTenant() || session.defaultTenant;
 
 export function authorizedFetch(address: RequestInfo, init: RequestInit = {}, tenant = chosenTenant()) {
   const headers = new Headers(init.headers);
@@ -78,17 +83,22 @@ async function call<T>(path: string, init: RequestInit = {}, tenant?: string): P
   } catch (error) {
     throw new ApiError(0, `The server cannot be reached (${(error as Error).message}).`);
   }
+  const clockAheadMs = Date.now() - Date.parse(response.headers.get("Date") ?? "");
   const text = response.status === 204 ? "{}" : await response.text();
   const body = text.startsWith("{") ? JSON.parse(text) : undefined;
   if (!response.ok || !body) {
     throw new ApiError(response.status, body?.error ?? (text.trim().slice(0, 500) || `Status ${response.status}`));
   }
-  return { data: body.data ?? body, warnings: body.warnings ?? [], infos: body.infos ?? [] };
+  return { data: body.data ?? body, warnings: body.warnings ?? [], infos: body.infos ?? [], clockAheadMs };
 }
 
 export function post<T>(path: string, form: Labels | URLSearchParams, tenant?: string, signal?: AbortSignal) {
   return call<T>(path, { method: "POST", body: new URLSearchParams(form), signal }, tenant);
 }
+
+/** When a refresh takes this long, the page says that it shows an earlier response. */
+export const OVERDUE_MS = 30_000;
+export const OVERDUE = "The server has not responded for 30 seconds. The data shown is out of date.";
 
 export interface Loaded<T> {
   data?: T;
@@ -104,15 +114,17 @@ export function useApi<T>(path: string | false, seconds = 0, tenant = chosenTena
     if (!path) return;
     const abort = new AbortController();
     let timer = 0;
+    const fail = (error: ApiError) => setState((old) => ({ ...(old.key === key && old), key, error }));
     const load = async (first: boolean) => {
       if (first || !document.hidden) {
+        if (!first) timer = window.setTimeout(() => fail(new ApiError(0, OVERDUE)), OVERDUE_MS);
         try {
           const reply = await call<T>(path, { signal: abort.signal }, tenant);
           if (!abort.signal.aborted) setState({ ...reply, key });
         } catch (error) {
-          if (!abort.signal.aborted)
-            setState((old) => ({ ...(old.key === key && old), key, error: error as ApiError }));
+          if (!abort.signal.aborted) fail(error as ApiError);
         }
+        clearTimeout(timer);
       }
       if (seconds && !abort.signal.aborted) timer = window.setTimeout(() => load(false), seconds * 1000);
     };

@@ -4,6 +4,7 @@ import type { ComponentChildren, RefObject } from "preact";
 import { useCallback, useLayoutEffect, useState } from "preact/hooks";
 import type { Labels, Loaded } from "./api";
 import { count, selector } from "./format";
+import { currentRoute, linkWith } from "./route";
 
 export type Tone = "good" | "warn" | "bad" | "plain";
 type Children = { children?: ComponentChildren };
@@ -200,8 +201,22 @@ export function Tabs(props: { label: string; tabs: string[]; chosen: string; onC
 }
 
 /** A search box, and a test for rows by their text. */
-export function useFilter(label: string, initial = ""): [ComponentChildren, (text: string) => boolean] {
-  const [filter, setFilter] = useState(initial);
+export const useFilter = (label: string) => useSearchBox(label, ...useState(""));
+
+/** The same for the main filter of a page, which is part of its address. Typing adds nothing to the browser's history. */
+export function usePageFilter(label: string) {
+  const [, rerender] = useState({});
+  return useSearchBox(label, currentRoute().params.get("search") ?? "", (search) => {
+    history.replaceState(null, "", linkWith({ search }));
+    rerender({});
+  });
+}
+
+function useSearchBox(
+  label: string,
+  filter: string,
+  setFilter: (text: string) => void,
+): [ComponentChildren, (text: string) => boolean] {
   const matches = useCallback(
     (text: string) =>
       !filter ||

@@ -9,7 +9,7 @@ interface Props {
 }
 
 /** A modal dialog that is open while it is rendered. */
-export function Dialog({ title, onClose, children, isWide }: Props & { isWide?: boolean }) {
+export function Dialog({ title, onClose, children, isWide, isBusy }: Props & { isWide?: boolean; isBusy?: boolean }) {
   const element = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => {
     const dialog = element.current;
@@ -18,11 +18,13 @@ export function Dialog({ title, onClose, children, isWide }: Props & { isWide?: 
     // Closing returns the focus to where it was.
     return () => dialog?.close();
   }, []);
+  // Closing would not stop a request, and would hide its error.
+  const close = () => (isBusy ? element.current?.showModal() : onClose());
   return (
-    <dialog ref={element} class={isWide ? "card wide" : "card"} aria-label={title} onClose={onClose}>
+    <dialog ref={element} class={isWide ? "card wide" : "card"} aria-label={title} onClose={close}>
       <header>
         <h2>{title}</h2>
-        <button type="button" onClick={onClose}>
+        <button type="button" disabled={isBusy} onClick={onClose}>
           Close
         </button>
       </header>
@@ -40,7 +42,7 @@ export function Confirm(props: Props & { action: string; phrase?: string; onConf
     props.onConfirm().then(props.onClose, (error: Error) => setState({ error: error.message }));
   };
   return (
-    <Dialog title={props.title} onClose={props.onClose}>
+    <Dialog title={props.title} onClose={props.onClose} isBusy={state.isBusy}>
       {props.children}
       {props.phrase && (
         <label>

@@ -6,12 +6,34 @@ export const count = (value: number) => grouped.format(Math.round(value));
 export const rate = (value: number) => (value >= 100 ? count(value) : String(Number(value.toPrecision(2))));
 export const plural = (value: number, one: string, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
 
+/** Uses up to eight digits rather than round up to a power of ten: 99.96% is not 100%. */
+function rounded(value: number, digits: number): number {
+  for (let more = digits; more <= 8; more++) {
+    const text = value.toExponential(more - 1);
+    if (Math.abs(Number(text)) <= Math.abs(value) || !/^-?1\.0*e/.test(text)) return Number(text);
+  }
+  return Number(value.toPrecision(digits));
+}
+
+/** The texts of `values`, with as many digits, up to `digitsMax`, as it takes to tell different ones apart. */
+export function distinct(
+  values: number[],
+  format: (value: number, digits: number) => string,
+  digits: number,
+  digitsMax: number,
+): string[] {
+  const texts = (digits: number) => values.map((value) => format(value, digits));
+  const wanted = new Set(texts(digitsMax)).size;
+  while (digits < digitsMax && new Set(texts(digits)).size < wanted) digits++;
+  return texts(digits);
+}
+
 /** Formats a value in the largest of the ascending `units` that it reaches. */
 function scaled(units: [size: number, suffix: string][]) {
   return (value: number, digits = 3): string => {
     if (!Number.isFinite(value)) return Number.isNaN(value) ? "NaN" : value > 0 ? "+Inf" : "-Inf";
     const [size, suffix] = units.findLast(([size]) => Math.abs(value || 1) >= size) ?? units[0] ?? [1, ""];
-    return `${Number((value / size).toPrecision(digits))}${suffix}`;
+    return `${rounded(value / size, digits)}${suffix}`;
   };
 }
 

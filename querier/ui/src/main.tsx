@@ -2,7 +2,7 @@
 
 import { type ComponentType, render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
+import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, shownTenant, TOKEN_KEY, useApi } from "./api";
 import { Async, Card, Field, Notice } from "./components";
 import logo from "./logo.svg";
 import { Blocks } from "./pages/blocks";
@@ -108,7 +108,7 @@ function SignIn() {
 }
 
 function TenantField({ session }: { session: Session }) {
-  const fixed = pathTenant ?? (session.tenants?.length === 1 ? session.tenants[0] : undefined);
+  const fixed = pathTenant ? shownTenant(session) : session.tenants?.length === 1 && session.tenants[0];
   // A link may name another tenant, which the user must be able to see and change.
   if (fixed && [fixed, ""].includes(chosenTenant())) return <span class="muted">Tenant {fixed}</span>;
   return (
@@ -118,7 +118,7 @@ function TenantField({ session }: { session: Session }) {
         size={12}
         list="tenants"
         value={chosenTenant()}
-        placeholder={session.defaultTenant}
+        placeholder={session.namedTenant ?? session.defaultTenant}
         onCommit={(tenant) => setParams({ tenant })}
       />
       <datalist id="tenants">
@@ -130,10 +130,16 @@ function TenantField({ session }: { session: Session }) {
   );
 }
 
+const tenantSet = (text: string) => [...new Set(text.split("|").map((id) => id.trim()))].sort().join("|");
+
 function App() {
   const route = useRoute();
   const [session, setSession] = useState<Session>();
-  const loaded = useApi<Session>(!session && "status/session");
+  const wanted = route.params.get("tenant") ?? "";
+  // A page opens only after the server has said which tenant its requests will reach.
+  const loaded = useApi<Session>("status/session", 0, pathTenant ? "" : wanted);
+  const current = loaded.data === session ? session : undefined;
+  const isOverridden = !!wanted && !!current?.namedTenant && tenantSet(wanted) !== tenantSet(current.namedTenant);
   useEffect(() => {
     if (!loaded.data) return;
     adopt(loaded.data);
@@ -183,7 +189,7 @@ function App() {
           ))}
         </nav>
         <div class="controls">
-          {session && pages.includes("query") && <TenantField session={session} />}
+          {session && (pages.includes("query") || pages.includes("deletions")) && <TenantField session={session} />}
           {session?.selector && <code title="Your credential reads only these series">{session.selector}</code>}
           <button type="button" onClick={toggleZone} title={`Switch to ${local ? "UTC" : "local time"}`}>
             {local ? "Local" : "UTC"}
@@ -198,11 +204,19 @@ function App() {
       </header>
       <main tabIndex={-1}>
         <h1 class="hidden">{title}</h1>
-        {session && View && <View key={name} session={session} />}
+        {isOverridden && (
+          <Notice tone="bad">
+            Requests to this address reach tenant {current?.namedTenant}, not {wanted}.{" "}
+            <a href={link(name, { ...Object.fromEntries(route.params), tenant: "" })}>
+              Continue as {current?.namedTenant}
+            </a>
+          </Notice>
+        )}
+        {current && View && !isOverridden && <View key={name} session={current} />}
         {session && !View && (
           <Notice tone="warn">This process does not serve that page, or your credential lacks the role for it.</Notice>
         )}
-        {!session && (loaded.error?.status === 401 ? <SignIn /> : <Async of={loaded}>{() => null}</Async>)}
+        {!current && (loaded.error?.status === 401 ? <SignIn /> : <Async of={loaded}>{() => null}</Async>)}
       </main>
     </>
   );

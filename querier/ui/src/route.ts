@@ -23,6 +23,10 @@ function followOldLink(): void {
   if (!page) return;
   const params = new URLSearchParams(location.search);
   if (tab) params.set("tab", tab);
+  for (const health of params.getAll("health")) params.append("state", health);
+  const search = ["pool", "scrapePool", "search"].flatMap((name) => params.get(name) || []).join(" ");
+  if (search) params.set("search", search);
+  for (const name of ["health", "pool", "scrapePool"]) params.delete(name);
   // Thanos has a tenant for each panel. One that all panels share becomes the tenant of the page.
   const keys = [...params.keys()].flatMap((key) => /^g\d+\./.exec(key)?.[0].concat("tenant") ?? []);
   const [tenant, ...others] = new Set(keys.map((key) => params.get(key)));
@@ -47,10 +51,18 @@ export function link(page: string, params: Record<string, string> = {}): string 
   return `#/${page}${entries.length ? `?${new URLSearchParams(entries)}` : ""}`;
 }
 
-/** Changes parameters of the current page. An empty value removes one. */
-export function setParams(changes: Record<string, string>): void {
+/** The address of the current page with other parameters. An empty value removes one. */
+export function linkWith(changes: Record<string, string>): string {
   const { page, params } = currentRoute();
-  location.hash = link(page, { ...Object.fromEntries(params), ...changes });
+  for (const [name, value] of Object.entries(changes)) {
+    if (value) params.set(name, value);
+    else params.delete(name);
+  }
+  return `#/${page}${params.size ? `?${params}` : ""}`;
+}
+
+export function setParams(changes: Record<string, string>): void {
+  location.hash = linkWith(changes);
 }
 
 export function useRoute(): Route {
@@ -58,6 +70,8 @@ export function useRoute(): Route {
   useEffect(() => {
     const update = () => setRoute(currentRoute());
     addEventListener("hashchange", update);
+    // The address may have changed since the first render.
+    update();
     return () => removeEventListener("hashchange", update);
   }, []);
   return route;

@@ -117,13 +117,20 @@ export function Stores({ stores }: { stores: Loaded<Record<string, Store[]>> }) 
               { title: "Kind", cell: (store) => store.kind },
               {
                 title: "Labels",
-                cell: (s) => s.labelSets.slice(0, 5).map((set) => <Chips key={selector(set)} labels={set} />),
+                cell: (s) => (
+                  <>
+                    {s.labelSets.slice(0, 5).map((set) => (
+                      <Chips key={selector(set)} labels={set} />
+                    ))}
+                    {s.labelSets.length > 5 && <span class="muted">and {count(s.labelSets.length - 5)} more</span>}
+                  </>
+                ),
               },
               { title: `Time range (${zoneName()})`, cell: span },
               {
                 title: "Checked",
                 numeric: true,
-                cell: (s) => (Date.parse(s.lastCheck) ? ago(Date.parse(s.lastCheck)) : "never"),
+                cell: (s) => (Date.parse(s.lastCheck) > 0 ? ago(Date.parse(s.lastCheck)) : "never"),
               },
             ]}
             detail={(store) => store.lastError && <code class="line bad">{store.lastError}</code>}

@@ -3,7 +3,7 @@
 import type { TargetedPointerEvent } from "preact";
 import { useState } from "preact/hooks";
 import { themeColor } from "./components";
-import { time, zoneOffset } from "./time";
+import { ticks, time } from "./time";
 
 export type Span = [from: number, to: number];
 
@@ -29,7 +29,7 @@ export function drawTimeAxis(
   const tick = TICK_SECONDS.map((seconds) => seconds * 1000).find((ms) => ms >= wanted) ?? wanted;
   const [start, end] = tick >= 864e5 ? [0, 10] : tick < 6e4 ? [11, 19] : [to - from > 864e5 ? 5 : 11, 16];
   context.textAlign = "center";
-  for (let at = Math.ceil((from + zoneOffset(from)) / tick) * tick - zoneOffset(from); at <= to; at += tick) {
+  for (const at of ticks(from, to, tick)) {
     const x = ((at - from) / (to - from)) * area.width;
     context.fillStyle = themeColor("grid");
     context.fillRect(area.left + x, area.top, 1, area.bottom - area.top);

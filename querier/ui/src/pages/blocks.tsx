@@ -12,7 +12,7 @@ import {
   Stat,
   Table,
   themeColor,
-  useFilter,
+  usePageFilter,
   useSurface,
 } from "../components";
 import { bytes, count, duration, selector, short } from "../format";
@@ -145,7 +145,7 @@ function Chart(props: {
 function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
   const [showsDeleted, showDeleted] = useState(false);
   const deleted = all.filter(isDeleted).length;
-  const [filter, matches] = useFilter("Filter by label, id or mark");
+  const [filter, matches] = usePageFilter("Filter by label, id or mark");
   const [zoom, setZoom] = useState<Span>();
   const [chosen, setChosen] = useState<string>();
   const texts = useMemo(() => all.map((block) => `${stream(block)} ${block.id} ${block.marks ?? ""}`), [all]);
@@ -219,12 +219,6 @@ function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
               rows={timeline.deletions}
               empty="There are no deletion requests."
               columns={[
-                {
-                  title: "State",
-                  cell: ({ pendingBlocks: n }) => (
-                    <Badge tone={n ? "warn" : "good"}>{n ? `pending in ${n}` : "applied"}</Badge>
-                  ),
-                },
                 { title: "Tenant", cell: (request) => request.tenant },
                 { title: "Series", cell: (request) => <code>{request.selectors.join(" or ")}</code> },
                 {
@@ -233,6 +227,7 @@ function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
                     <code class="lines">{`${request.minTime > 0 ? time(request.minTime) : "the first sample"}\n${time(request.maxTime)}`}</code>
                   ),
                 },
+                { title: "Pending blocks", numeric: true, cell: (request) => count(request.pendingBlocks) },
               ]}
             />
           </Card>

@@ -18,7 +18,7 @@ interface Deletion {
   pendingBlocks: number;
 }
 
-type Affected = { series: number; samples: number; start?: number; end?: number };
+type Affected = { series: number; samples: number; downsampledWindows: number; start?: number; end?: number };
 type Draft = { selector: string; start: string; end: string; purge: boolean };
 
 /** A preview holds for the `draft` and the time zone that it was made in. A confirmation sends its `params`. */
@@ -29,8 +29,9 @@ type Props = { tenant: string; onDone: (text: string, warnings: string[]) => voi
 const EMPTY: Draft = { selector: "", start: "", end: "", purge: false };
 const TONES = { pending: "warn", applied: "good", cancelled: "plain" } as const;
 
-const describe = ({ series, samples, start = 0, end = 0 }: Affected) =>
-  `${plural(samples, "sample")} of ${count(series)} series, from ${time(start * 1000)} to ${time(end * 1000)} ${zoneName()}`;
+const describe = ({ series, samples, downsampledWindows: windows, start = 0, end = 0 }: Affected) =>
+  `${plural(samples, "sample")} of ${count(series)} series, from ${time(start * 1000)} to ${time(end * 1000)} ${zoneName()}` +
+  (windows ? `, including all of ${plural(windows, "downsampled window")} that the range touches` : "");
 
 function NewDeletion({ tenant, onDone }: Props) {
   const [draft, setDraft] = useState(EMPTY);

@@ -39,11 +39,17 @@ function headline({ session, facts }: Props, problems: Problem[]): [Tone, string
       `${plural(problems.length, "problem needs", "problems need")} attention.`,
     ];
   if (isWaiting({ session, facts })) return ["plain", "Narthex is running and waiting for samples."];
-  const healthy = (duty: string): [Tone, string] => ["good", `Narthex is healthy and ${duty}.`];
+  // Only a caller who may read the cluster learns of the nodes' problems.
+  const healthy = (duty: string): [Tone, string] =>
+    session.mayReadCluster ? ["good", `Narthex is healthy and ${duty}.`] : ["plain", `Narthex is running and ${duty}.`];
   if (!session.hasViews) return healthy(DUTIES[facts.nodes[0]?.role ?? ""] ?? "running");
   if (session.isRuler) return healthy("evaluates rules");
-  if (session.hasRing && hasSamples(facts))
-    return healthy(`receives samples from ${plural(activeSenders(facts).length, "sender")}`);
+  if (session.hasRing && hasSamples(facts)) {
+    const { length } = activeSenders(facts);
+    return length
+      ? healthy(`receives samples from ${plural(length, "sender")}`)
+      : ["warn", "No samples have arrived in the last two minutes."];
+  }
   if (!session.mayReadCluster) return ["plain", "Narthex is running and serves queries."];
   const sources = facts.stores.length + Number(isQuerier(session) && session.hasBucket);
   return sources
@@ -154,6 +160,8 @@ export function Overview({ session }: { session: Session }) {
   const nodes = useApi<NodeStatus[]>(all && "cluster/nodes", 5);
   const stores = useApi<Record<string, Store[]>>(all && hasViews && "stores", 5);
   const rings = useRings(session);
+  // A query frontend forwards this request, and has no other way to learn that its querier is gone.
+  const downstream = useApi(!hasViews && session.pages.includes("query") && "format_query?query=1", 10);
   const needed = [rings, hasViews && senders, hasViews && tenants, all && nodes, all && hasViews && stores].filter(
     (part) => !!part,
   );
@@ -165,9 +173,19 @@ export function Overview({ session }: { session: Session }) {
     stores: Object.values(stores.data ?? {}).flat(),
   };
   const [problems, error] = [problemsOf(facts), needed.find((part) => part.error)?.error];
+  if (downstream.error && (downstream.error.status || 500) >= 500 && !error) {
+    problems.unshift({
+      page: "",
+      text: "The downstream querier does not respond.",
+      fix: downstream.error.message,
+      isCritical: true,
+    });
+  }
+  // For other callers, the problems already name the nodes that the figures lack.
+  const warnings = all ? [] : [...new Set([senders, tenants].flatMap((part) => part.warnings ?? []))];
   const [tone, health] = error ? ["plain", "The current state is unknown."] : headline({ session, facts }, problems);
   return (
-    <Async of={{ data: needed.every((part) => part.data) || undefined, error }}>
+    <Async of={{ data: needed.every((part) => part.data) || undefined, error, warnings }}>
       {() => (
         <>
           <p class={`health ${tone}`} role="status">

@@ -1,5 +1,5 @@
 import { type Session, useApi } from "../api";
-import { Async, Notice, Tabs, useFilter } from "../components";
+import { Async, Notice, Tabs, usePageFilter } from "../components";
 import { plural } from "../format";
 import { currentRoute, link, setParams } from "../route";
 import { Alertmanagers, type Delivery } from "../rules/alertmanagers";
@@ -10,7 +10,7 @@ export function Rules({ session }: { session: Session }) {
   const { params } = currentRoute();
   const tabs = ["alerts", "rules", "targets", ...(session.hasViews ? ["alertmanagers"] : [])];
   const tab = tabs.find((tab) => tab === params.get("tab")) ?? "alerts";
-  const [filter, matches] = useFilter(`Filter ${tab}`, params.get("search") ?? params.get("pool") ?? "");
+  const [filter, matches] = usePageFilter(`Filter ${tab}`);
   const deliveries = useApi<Delivery[]>(session.hasViews && tab.startsWith("alert") && "status/alertmanagers", 5);
   const failing = new Set(deliveries.data?.filter((row) => row.lastError).map((row) => row.url));
   return (

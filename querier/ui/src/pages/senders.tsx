@@ -1,5 +1,5 @@
 import { chosenTenant, type Labels, type Session, useApi } from "../api";
-import { Async, Badge, Card, Table, useFilter } from "../components";
+import { Async, Badge, Card, Table, usePageFilter } from "../components";
 import { agentName, ago, count, duration, rate } from "../format";
 import { RECENT_MS, recentRejections } from "../health";
 import { Prose } from "../text";
@@ -46,7 +46,7 @@ function Rejections({ sender, now }: { sender: Sender; now: number }) {
 export function SendersPage({ session }: { session: Session }) {
   const all = session.mayReadCluster && !chosenTenant();
   const loaded = useApi<Senders>(all ? "cluster/senders" : "senders", 5);
-  const [filter, matches] = useFilter("Filter senders");
+  const [filter, matches] = usePageFilter("Filter senders");
   return (
     <Card title={all ? "Senders of all tenants" : "Senders"} actions={filter}>
       <Async of={loaded}>

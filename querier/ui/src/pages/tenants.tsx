@@ -1,5 +1,5 @@
 import { type Session, shownTenant, useApi } from "../api";
-import { Async, Bar, Card, Notice, Table, useFilter } from "../components";
+import { Async, Bar, Card, Notice, Table, usePageFilter } from "../components";
 import { bytes, count, duration, rate } from "../format";
 import { link } from "../route";
 import type { TenantUsage } from "../types";
@@ -64,7 +64,7 @@ function placeOfPair(pair: string): Record<string, string> {
 export function Tenants({ session }: { session: Session }) {
   const usage = useApi<TenantUsage[]>(session.mayReadCluster ? "cluster/tenants" : "status/usage", 10);
   const stats = useApi<HeadStats>("status/tsdb?limit=10");
-  const [filter, matches] = useFilter("Filter tenants");
+  const [filter, matches] = usePageFilter("Filter tenants");
   const churn = (tenant: TenantUsage) =>
     tenant.newSeriesSeconds ? `${count(tenant.newSeries)} in ${duration(tenant.newSeriesSeconds * 1000)}` : "–";
   return (
@@ -103,7 +103,7 @@ export function Tenants({ session }: { session: Session }) {
       </Card>
       <h2 class="section">
         Cardinality of {shownTenant(session)}
-        {stats.data && <span class="muted"> · {count(stats.data.headStats.numSeries)} series</span>}
+        {stats.data && <span class="muted"> · {count(stats.data.headStats.numSeries)} series in memory</span>}
       </h2>
       <Async of={stats}>
         {(data) =>

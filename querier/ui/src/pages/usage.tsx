@@ -5,12 +5,17 @@ import { Explosions } from "../usage/explosions";
 import { Report } from "../usage/report";
 
 export function Usage({ session }: { session: Session }) {
-  const { metric = "", label = "", value = "" } = Object.fromEntries(currentRoute().params);
+  const { metric = "", label = "", value = "", within = "" } = Object.fromEntries(currentRoute().params);
+  const earlier = [...new URLSearchParams(within)];
   const trail = [
     [session.pages.includes("tenants") ? "Tenants" : "", link("tenants")],
     [shownTenant(session), link("usage")],
     [metric, link("usage", { metric })],
-    [label, link("usage", { metric, label })],
+    ...earlier.map(([label, value], index) => [
+      `${label}=${JSON.stringify(value)}`,
+      link("usage", { metric, label, value, within: String(new URLSearchParams(earlier.slice(0, index))) }),
+    ]),
+    [label, link("usage", { metric, label, within })],
     [value, ""],
   ].filter(([text]) => text);
   return (
@@ -21,7 +26,7 @@ export function Usage({ session }: { session: Session }) {
         ))}
       </ul>
       {metric || label ? (
-        <Drilldown key={location.hash} place={{ metric, label, value }} />
+        <Drilldown key={location.hash} place={{ metric, label, value, within }} />
       ) : (
         <>
           {session.pages.includes("senders") && <Explosions />}

@@ -8,7 +8,7 @@ function cell(text: string): string {
 }
 
 /** One row per sample and one column per label. A native histogram is its JSON. */
-function lines(data: Result): string[] {
+export function lines(data: Result): string[] {
   const all =
     data.resultType === "scalar" || data.resultType === "string"
       ? [{ metric: {}, value: data.result }]
@@ -22,7 +22,9 @@ function lines(data: Result): string[] {
       return `${labels}${new Date(Math.round(at * 1000)).toISOString()},${cell(text)}\r\n`;
     });
   });
-  return [`${[...names, "timestamp", "value"].map(cell).join()}\r\n`, ...rows];
+  const unused = (name: string): string => (names.includes(name) ? unused(`label_${name}`) : name);
+  const titles = names.map((name) => (name === "timestamp" || name === "value" ? unused(name) : name));
+  return [`${[...titles, "timestamp", "value"].map(cell).join()}\r\n`, ...rows];
 }
 
 export function downloadCsv(data: Result): void {

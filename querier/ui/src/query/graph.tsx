@@ -2,7 +2,7 @@
 
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { Chips, Notice, SeriesName, Table, useFilter, useSurface } from "../components";
-import { count, plural, selector, short } from "../format";
+import { count, distinct, plural, selector, short } from "../format";
 import { time, zoneName } from "../time";
 import type { Span } from "../timeaxis";
 import { type Column, color, draw, type Hover } from "./plot";
@@ -138,7 +138,9 @@ export function Graph(props: Props) {
     title,
     numeric: true,
     sort: (line: Line) => line[field],
-    cell: (line: Line) => <span title={String(line[field])}>{formats.value(line[field])}</span>,
+    cell: (line: Line) => (
+      <span title={String(line[field])}>{distinct([line[field], line.min, line.max], formats.value, 3, 6)[0]}</span>
+    ),
   });
   return (
     <>
@@ -146,6 +148,9 @@ export function Graph(props: Props) {
         <Notice tone="warn">
           Only {count(LINES_MAX)} of {count(listed.length)} series are drawn. Filter or aggregate them.
         </Notice>
+      )}
+      {lines.some(({ min, max }) => !Number.isFinite(max - min)) && (
+        <Notice tone="plain">Infinite values and NaN are drawn as gaps.</Notice>
       )}
       {hasHistograms && (
         <Notice tone="plain">Native histograms are drawn as their counts. The heatmap shows their buckets.</Notice>

@@ -1,8 +1,9 @@
 import { useEffect, useMemo, useRef } from "preact/hooks";
-import { Empty, prepareCanvas, themeColor, useSurface } from "../components";
+import { Empty, Notices, prepareCanvas, themeColor, useSurface } from "../components";
 import { short } from "../format";
 import { drawTimeAxis, type Span, useDrag } from "../timeaxis";
-import { parseValue, type Series, type Steps, stepCount, stepIndex } from "./result";
+import { buckets } from "./buckets";
+import { type Series, type Steps, stepCount } from "./result";
 import type { Format } from "./units";
 
 const [HEIGHT, AXIS, LABEL_HEIGHT] = [336, 24, 16];
@@ -13,34 +14,11 @@ function marginFor(labels: string[]): number {
   return 12 + Math.ceil(labels.reduce((most, label) => Math.max(most, context.measureText(label).width), 0));
 }
 
-/** By ascending upper bound, the count of each bucket at each step, summed over all series. */
-function buckets(series: Series[], steps: Steps): [bound: number, counts: Float64Array][] {
-  const add = (rows: Map<number, Float64Array>, bound: string, at: number, value: string) => {
-    const row = rows.get(parseValue(bound)) ?? new Float64Array(stepCount(steps));
-    const index = stepIndex(steps, at);
-    row[index] = (row[index] ?? 0) + (parseValue(value) || 0);
-    rows.set(parseValue(bound), row);
-  };
-  const [classic, native] = [new Map<number, Float64Array>(), new Map<number, Float64Array>()];
-  for (const { metric, values = [], histograms = [] } of series) {
-    if (metric.le) for (const [at, value] of values) add(classic, metric.le, at, value);
-    for (const [at, { buckets = [] }] of histograms)
-      for (const [, , upper, count] of buckets) add(native, upper, at, count);
-  }
-  const sorted = [...(native.size ? native : classic)].sort(([a], [b]) => a - b);
-  if (native.size) return sorted;
-  // Classic buckets are cumulative.
-  return sorted.map(([bound, row], below) => [
-    bound,
-    row.map((sum, step) => sum - (sorted[below - 1]?.[1][step] ?? 0)),
-  ]);
-}
-
 export function Heatmap(props: { series: Series[]; steps: Steps; format: Format; onZoom: (span: Span) => void }) {
   const { series, steps, format, onZoom } = props;
   const [frame, canvas] = [useRef<HTMLDivElement>(null), useRef<HTMLCanvasElement>(null)];
   const surface = useSurface(frame);
-  const rows = useMemo(() => buckets(series, steps), [series, steps]);
+  const { rows, warnings } = useMemo(() => buckets(series, steps), [series, steps]);
   const most = useMemo(() => rows.reduce((most, [, row]) => row.reduce((a, b) => Math.max(a, b), most), 0), [rows]);
   const labels = useMemo(
     () => rows.map(([bound]) => (bound === Infinity ? "+Inf" : `≤ ${format(bound)}`)),
@@ -76,6 +54,7 @@ export function Heatmap(props: { series: Series[]; steps: Steps; format: Format;
     <div class="chart" ref={frame} {...drag.handlers}>
       {rows.length ? (
         <>
+          <Notices tone="warn" texts={warnings} />
           <canvas ref={canvas} role="img" aria-label={`Heatmap of ${rows.length} buckets`} />
           {drag.band}
           <p class="muted small">

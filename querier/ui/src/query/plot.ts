@@ -4,6 +4,7 @@ import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import type { Labels } from "../api";
 import { themeColor } from "../components";
+import { distinct } from "../format";
 import { isLocal, time } from "../time";
 import type { Span } from "../timeaxis";
 import { type Exemplar, parseValue, type Steps, stepCount } from "./result";
@@ -58,12 +59,6 @@ function stack(columns: Column[]): Column[] {
     return sums[step];
   };
   return columns.map((column) => column.map(add));
-}
-
-/** Precise enough to tell neighbouring ticks apart. */
-function tickLabels(ticks: number[], format: Format, digits = 4): string[] {
-  const labels = ticks.map((tick) => format(tick, digits));
-  return new Set(labels).size === ticks.length || digits >= 15 ? labels : tickLabels(ticks, format, digits + 1);
 }
 
 /** A value between two gaps has no line, so it gets a dot. */
@@ -130,9 +125,13 @@ export function draw(frame: HTMLElement, drawing: Drawing): uPlot {
     tzDate: (seconds) => (isLocal() ? new Date(seconds * 1000) : uPlot.tzDate(new Date(seconds * 1000), "Etc/UTC")),
     legend: { show: false },
     cursor: { drag: { setScale: false }, points: { show: false }, y: false },
-    scales: isStacked
-      ? { y: { range: (_, min, max) => uPlot.rangeNum(Math.min(0, min), Math.max(0, max), 0.1, true) } }
-      : {},
+    // The last date needs room.
+    padding: [null, 40, null, null],
+    scales: {
+      // uPlot would spread a single step over years.
+      x: { range: [Math.min(steps.start, steps.end - steps.step), steps.end] },
+      y: isStacked ? { range: (_, min, max) => uPlot.rangeNum(Math.min(0, min), Math.max(0, max), 0.1, true) } : {},
+    },
     hooks: {
       setCursor: [(plot) => drawing.onHover(nearest(plot))],
       setSelect: [select],
@@ -151,7 +150,7 @@ export function draw(frame: HTMLElement, drawing: Drawing): uPlot {
       {
         ...axis,
         ...(format(1024).includes("KiB") && { incrs: BINARY_STEPS }),
-        values: (_, ticks) => tickLabels(ticks, format),
+        values: (_, ticks) => distinct(ticks, format, 4, 15),
         size: (_, labels) => 20 + 7 * Math.max(3, ...(labels ?? []).map((label) => label.length)),
       },
     ],

@@ -59,14 +59,14 @@ export type Result = (
   stats?: Stats;
 };
 
-/** The evaluation times of a range query, in seconds. */
+/** The evaluation times of a range query, in seconds. `end` is one of them. */
 export interface Steps {
   start: number;
   end: number;
   step: number;
 }
 
-export const stepCount = ({ start, end, step }: Steps) => Math.floor((end - start) / step + 1e-9) + 1;
+export const stepCount = ({ start, end, step }: Steps) => Math.round((end - start) / step) + 1;
 export const stepIndex = ({ start, step }: Steps, at: number) => Math.round((at - start) / step);
 export const parseValue = (text: string) => Number(text.replace("Inf", "Infinity"));
 
@@ -80,3 +80,10 @@ export function points({ value, histogram, values = [], histograms }: Series): [
 /** Failed sources come before all others. */
 export const slowestFirst = <T extends SourceTime>(sources: T[]) =>
   sources.toSorted((a, b) => Number(!a.failed) - Number(!b.failed) || b.seconds - a.seconds);
+
+/** The steps at which `series` were evaluated. A query frontend may have rounded the requested ones down. */
+export function actualSteps(steps: Steps, [first]: Series[]): Steps {
+  const at = (first && points(first)[0]?.[0]) ?? steps.start;
+  const shift = (Math.round((steps.end - at) * 1000) % Math.round(steps.step * 1000)) / 1000 || 0;
+  return { ...steps, start: steps.start - shift, end: steps.end - shift };
+}

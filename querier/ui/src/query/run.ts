@@ -1,9 +1,9 @@
 // Runs the query of a panel, and repeats it for auto-refresh.
 
 import { useEffect, useState } from "preact/hooks";
-import { post, type Reply } from "../api";
-import { parseDuration } from "../format";
-import type { Exemplar, ExemplarsOfSeries, Result, Steps } from "./result";
+import { OVERDUE, OVERDUE_MS, post, type Reply } from "../api";
+import { duration, parseDuration } from "../format";
+import { actualSteps, type Exemplar, type ExemplarsOfSeries, type Result, type Steps } from "./result";
 import { request, type Settings } from "./settings";
 import type { Syntax } from "./units";
 
@@ -18,6 +18,8 @@ export interface Outcome {
   error?: string;
 }
 
+const CLOCK_SKEW_MAX_MS = 60_000;
+
 async function run(settings: Settings, tenant: string, signal: AbortSignal): Promise<Outcome> {
   const { expr: query, tab } = settings;
   if (!query) return {};
@@ -26,6 +28,11 @@ async function run(settings: Settings, tenant: string, signal: AbortSignal): Pro
   const parsed = post<Syntax>("parse_query", { query }, tenant, signal).catch(() => undefined);
   const reply = await post<Result>(steps ? "query_range" : "query", body, tenant, signal);
   const outcome: Outcome = { tab, reply, steps, millis: performance.now() - started, syntax: (await parsed)?.data };
+  if (steps && reply.data.resultType === "matrix") outcome.steps = actualSteps(steps, reply.data.result);
+  if (steps && !settings.end_input && Math.abs(reply.clockAheadMs) > CLOCK_SKEW_MAX_MS) {
+    const skew = `${duration(Math.abs(reply.clockAheadMs))} ${reply.clockAheadMs > 0 ? "ahead of" : "behind"}`;
+    reply.warnings.push(`The range ends at this computer's time, which is ${skew} the server's.`);
+  }
   if (steps && tab === "graph" && settings.show_exemplars === "1") {
     try {
       const range = { query, start: String(steps.start), end: String(steps.end) };
@@ -43,7 +50,7 @@ async function run(settings: Settings, tenant: string, signal: AbortSignal): Pro
 
 export function useQuery(settings: Settings, tenant: string) {
   const [runs, setRuns] = useState(0);
-  const [outcome, setOutcome] = useState<Outcome>({});
+  const [outcome, setOutcome] = useState<Outcome & { expr?: string; tenant?: string }>({});
   const [isLoading, setLoading] = useState(false);
   // The unit and stacking change only the display.
   const needed = Object.entries(settings).filter(([name, value]) => value && name !== "unit" && name !== "stacked");
@@ -54,9 +61,11 @@ export function useQuery(settings: Settings, tenant: string) {
     let timer = 0;
     const load = async (isFirst: boolean) => {
       if (isFirst || !document.hidden) {
+        if (!isFirst) timer = window.setTimeout(() => setOutcome((old) => ({ ...old, error: OVERDUE })), OVERDUE_MS);
         const outcome = await run(settings, tenant, abort.signal).catch((error: Error) => ({ error: error.message }));
         if (abort.signal.aborted) return;
-        setOutcome(outcome);
+        clearTimeout(timer);
+        setOutcome({ ...outcome, expr: settings.expr, tenant });
         setLoading(false);
       }
       // The interval starts after the response, so slow queries do not pile up.
@@ -69,5 +78,7 @@ export function useQuery(settings: Settings, tenant: string) {
       clearTimeout(timer);
     };
   }, [encoded, tenant, runs]);
-  return { outcome, isLoading, repeat: () => setRuns(runs + 1) };
+  // The result of another expression or tenant must not pass for this one's.
+  const own: Outcome = outcome.expr === settings.expr && outcome.tenant === tenant ? outcome : {};
+  return { outcome: own, isLoading, repeat: () => setRuns(runs + 1) };
 }

@@ -1,7 +1,7 @@
-import { useRef } from "preact/hooks";
-import { Choice, Field } from "../components";
+import { useRef, useState } from "preact/hooks";
+import { Choice, Field, Notice } from "../components";
 import { parseDuration } from "../format";
-import { isLocal, parseTime, time, utc, zoneName } from "../time";
+import { parseTime, time, utc, zoneName } from "../time";
 import { isRange, type Settings } from "./settings";
 
 const RANGES = "10s 1m 5m 15m 30m 1h 2h 6h 12h 1d 2d 1w 2w 4w 8w 26w 1y 2y 5y".split(" ");
@@ -10,10 +10,10 @@ const REFRESH = { off: "", "5s": "5s", "15s": "15s", "1m": "1m", "5m": "5m" };
 /** How far the arrows move an instant query. */
 const INSTANT_STEP_MS = 5 * 60_000;
 
-/** Invalid text stays in the settings, and the query reports it. */
-function parsed(text: string, local: boolean): number | undefined {
+/** Invalid text of a link stays in the settings, and the query reports it. */
+function parsed(text: string): number | undefined {
   try {
-    return parseTime(text, local);
+    return parseTime(text, false);
   } catch {
     return undefined;
   }
@@ -22,10 +22,15 @@ function parsed(text: string, local: boolean): number | undefined {
 export function TimePicker({ settings, onChange }: { settings: Settings; onChange: (changes: Settings) => void }) {
   const calendar = useRef<HTMLInputElement>(null);
   const { range_input = "", end_input = "", step_input = "" } = settings;
-  const [hasRange, range, end] = [isRange(settings), parseDuration(range_input) ?? 36e5, parsed(end_input, false)];
+  const [hasRange, range, end] = [isRange(settings), parseDuration(range_input) ?? 36e5, parsed(end_input)];
+  const [refused, setRefused] = useState<{ end_input: string; message: string }>();
   const setEnd = (text: string) => {
-    const at = parsed(text, isLocal());
-    onChange({ end_input: at === undefined ? text.replace(/^now$/, "") : utc(at) });
+    try {
+      onChange({ end_input: text === "" || text === "now" ? "" : utc(parseTime(text)) });
+      setRefused(undefined);
+    } catch (error) {
+      setRefused({ end_input, message: (error as Error).message });
+    }
   };
   const move = (direction: number) => {
     const at = (end ?? Date.now()) + direction * (hasRange ? range / 2 : INSTANT_STEP_MS);
@@ -94,6 +99,7 @@ export function TimePicker({ settings, onChange }: { settings: Settings; onChang
         value={settings.refresh}
         onChoose={(refresh) => onChange({ refresh })}
       />
+      {refused?.end_input === end_input && <Notice tone="bad">{refused.message}</Notice>}
     </div>
   );
 }

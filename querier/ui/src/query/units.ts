@@ -6,6 +6,7 @@ import { bytes, seconds, short } from "../format";
 export interface Syntax {
   type: string;
   name?: string;
+  matchers?: { name: string; type: string; value: string }[];
   op?: string;
   bool?: boolean;
   func?: { name: string };
@@ -45,9 +46,14 @@ export const FORMATS = new Map<string, Format>([
 const KEEPING =
   /^(sum|avg|min|max|stddev|quantile|topk|bottomk|limitk|limit_ratio|abs|ceil|floor|round|clamp.*|sort.*|label_.*|increase|i?delta|predict_linear|scalar|vector|info|histogram_sum|(sum|avg|min|max|first|last|stddev|mad)_over_time)$/;
 
+/** The metric of a selector, also if it is quoted. Dots separate words as underscores do. */
+const metricOf = ({ name, matchers }: Syntax) =>
+  (name || matchers?.find((one) => one.name === "__name__" && one.type === "=")?.value)?.replaceAll(".", "_");
+
 function ofName(name: string): string | undefined {
   if (/_(count|bucket)$/.test(name)) return "count";
-  if (/(timestamp|(start|boot|node)_time)_seconds$/.test(name)) return "timestamp";
+  if (/(timestamp|(start|boot|node|push|push_failure)_time)_seconds$/.test(name)) return "timestamp";
+  if (/_(per|nano|micro|milli|kilo|mega|giga)_[a-z]+(_total|_sum)?$/.test(name)) return undefined;
   const last = /_([a-z]+?)(_total|_sum)?$/.exec(name)?.[1] ?? "";
   return FORMATS.has(last) ? last : name.endsWith("_total") ? "count" : undefined;
 }
@@ -55,7 +61,8 @@ function ofName(name: string): string | undefined {
 /** The unit of what the histogram in an expression observes. */
 function observed(node?: Syntax): string | undefined {
   if (!node) return undefined;
-  return node.name ? ofName(node.name.replace(/_bucket$/, "")) : observed(node.expr ?? node.args?.[0]);
+  const name = metricOf(node);
+  return name ? ofName(name.replace(/_bucket$/, "")) : observed(node.expr ?? node.args?.[0]);
 }
 
 function ofCall(name: string, [first, second]: Syntax[]): string | undefined {
@@ -92,7 +99,7 @@ function unitOf(node?: Syntax): string | undefined {
     case "binaryExpr":
       return ofBinary(node);
     default:
-      return node.name ? ofName(node.name) : unitOf(node.expr);
+      return node.expr ? unitOf(node.expr) : ofName(metricOf(node) ?? "");
   }
 }
 

@@ -49,6 +49,15 @@ const URGENT = ["firing", "error", "pending"];
 /** A rule keeps firing while its evaluation fails. */
 const stateOf = ({ state, health }: Rule) => (health === "err" && state !== "firing" ? "error" : (state ?? health));
 
+/** The filters that find a rule: a firing one can also be failing, or have pending alerts. */
+const statesOf = (rule: Rule) => [
+  ...new Set([
+    stateOf(rule),
+    ...(rule.health === "err" ? ["error"] : []),
+    ...(rule.alerts ?? []).map(({ state }) => state),
+  ]),
+];
+
 const urgency = ({ rules }: Group) =>
   [...URGENT, ""].findIndex((state) => !state || rules.some((rule) => stateOf(rule) === state));
 
@@ -118,7 +127,7 @@ function RuleEntry({ rule, startsOpen }: { rule: Rule; startsOpen: boolean }) {
 
 function List({ groups, matches, onlyAlerts }: Filter & { groups: Group[]; onlyAlerts: boolean }) {
   const [limit, setLimit] = useState(PAGE_GROUPS);
-  const states = groups.flatMap((group) => group.rules.map(stateOf));
+  const states = groups.flatMap((group) => group.rules.map(statesOf));
   const [buttons, hasState] = stateFilter(["firing", "pending", "inactive", "error"], states);
   const text = (rule: Rule) => {
     const sets = [rule, ...(rule.alerts ?? [])].map((one) => selector({ ...one.annotations, ...one.labels }));
@@ -130,7 +139,7 @@ function List({ groups, matches, onlyAlerts }: Filter & { groups: Group[]; onlyA
       return {
         ...group,
         key,
-        rules: all.filter((rule) => hasState(stateOf(rule)) && matches(`${group.name} ${text(rule)}`)),
+        rules: all.filter((rule) => statesOf(rule).some(hasState) && matches(`${group.name} ${text(rule)}`)),
       };
     })
     .filter((group) => group.rules.length);

@@ -24,8 +24,8 @@ export const State = ({ name, times }: { name: string; times?: number }) => (
 
 export const since = (text: string) => (Date.parse(text) > 0 ? ago(Date.parse(text)) : "never");
 
-/** Buttons for the `known` states with their counts among `states`, and a test for the chosen ones. */
-export function stateFilter(known: string[], states: string[]): [ComponentChildren, (state: string) => boolean] {
+/** Buttons for the `known` states with their counts among the rows' `states`, and a test for the chosen ones. */
+export function stateFilter(known: string[], states: string[][]): [ComponentChildren, (state: string) => boolean] {
   const chosen = currentRoute().params.getAll("state");
   const button = (state: string, total: number, isPressed: boolean) => (
     <button type="button" key={state} aria-pressed={isPressed} onClick={() => setParams({ state })}>
@@ -35,8 +35,8 @@ export function stateFilter(known: string[], states: string[]): [ComponentChildr
   return [
     <fieldset key="states" class="tabs" aria-label="State">
       {button("", states.length, !chosen.length)}
-      {[...new Set([...known, ...states, ...chosen])].map((state) =>
-        button(state, states.filter((other) => other === state).length, chosen.includes(state)),
+      {[...new Set([...known, ...states.flat(), ...chosen])].map((state) =>
+        button(state, states.filter((own) => own.includes(state)).length, chosen.includes(state)),
       )}
     </fieldset>,
     (state) => !chosen.length || chosen.includes(state),

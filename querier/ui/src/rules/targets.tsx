@@ -16,7 +16,7 @@ interface Target {
 function List({ targets, matches }: Filter & { targets: Target[] }) {
   const [buttons, hasState] = stateFilter(
     ["down", "up"],
-    targets.map((target) => target.health),
+    targets.map((target) => [target.health]),
   );
   const text = (target: Target) =>
     `${target.scrapePool} ${target.scrapeUrl} ${selector(target.labels)} ${target.lastError}`;

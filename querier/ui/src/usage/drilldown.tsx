@@ -15,7 +15,13 @@ interface Cardinality {
 }
 
 /** A step of the drill-down. Without `metric`, it covers all series with the label. */
-export type Place = { metric: string; label: string; value: string };
+export type Place = {
+  metric: string;
+  label: string;
+  value: string;
+  /** The labels and values of the earlier steps, as a query string. */
+  within: string;
+};
 
 const [ENTRIES_MAX, WINDOW_SECONDS] = [1000, 600];
 
@@ -69,9 +75,10 @@ function Counts(props: {
   );
 }
 
-function selectorOf({ metric, label, value }: Place): string {
+function selectorOf({ metric, label, value, within }: Place): string {
   if (!metric && !value) return `{${JSON.stringify(label)}!=""}`;
-  return selector({ ...(metric && { __name__: metric }), ...(value && { [label]: value }) });
+  const earlier = Object.fromEntries(new URLSearchParams(within));
+  return selector({ ...earlier, ...(metric && { __name__: metric }), ...(value && { [label]: value }) });
 }
 
 export function Drilldown({ place }: { place: Place }) {
@@ -99,6 +106,8 @@ export function Drilldown({ place }: { place: Place }) {
       );
     if (!metric)
       return <Counts title="Metrics" of={["Metric", "Series"]} {...values} href={(metric) => to({ metric })} />;
+    const within = new URLSearchParams(place.within);
+    if (value) within.set(label, value);
     const labels = data.valueCountByLabelName.filter(({ name }) => name !== "__name__");
     return (
       <Counts
@@ -106,7 +115,7 @@ export function Drilldown({ place }: { place: Place }) {
         of={["Label", "Values"]}
         now={labels}
         before={before?.valueCountByLabelName}
-        href={(label) => to({ label, value: "" })}
+        href={(label) => to({ label, value: "", within: String(within) })}
       />
     );
   };

@@ -1,20 +1,20 @@
 import { useApi } from "../api";
-import { Card, Table } from "../components";
+import { Card, Notice, Table } from "../components";
 import { agentName, ago } from "../format";
 import { recentRejections } from "../health";
 import { link } from "../route";
 import type { Senders } from "../types";
-
-/** How a rejection names the cause. No quote precedes it, so a label value of the refused series cannot match. */
-const CAUSE = /^[^"]*: metric(s?) "(.*?)"( and others)? grows? fastest, by label "(.*?)"(;|$)/;
+import { causeOf } from "./cause";
 
 /** The metrics whose new series are being refused because they grow too fast. */
 export function Explosions() {
-  const { senders = [], now = 0 } = useApi<Senders>("senders", 10).data ?? {};
+  const { data, error } = useApi<Senders>("senders", 10);
+  if (error) return <Notice tone="warn">Contained explosions did not load: {error.message}</Notice>;
+  const { senders = [], now = 0 } = data ?? {};
   const rows = senders.flatMap((sender) =>
-    recentRejections(sender, now).flatMap(({ example, lastAt }) => {
-      const [, isPrefix, name, others = "", label = ""] = CAUSE.exec(example) ?? [];
-      return name ? { text: name + others, metric: isPrefix || others ? "" : name, label, sender, lastAt } : [];
+    recentRejections(sender, now).flatMap((rejection) => {
+      const cause = causeOf(rejection);
+      return cause ? { ...cause, sender, lastAt: rejection.lastAt } : [];
     }),
   );
   if (!rows.length) return null;

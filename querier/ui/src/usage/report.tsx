@@ -14,7 +14,7 @@ import {
   Stat,
   Table,
   Tabs,
-  useFilter,
+  usePageFilter,
 } from "../components";
 import { ago, bytes, count, plural, rate } from "../format";
 import { currentRoute, link, setParams } from "../route";
@@ -181,7 +181,7 @@ export function Report() {
   const query = new URLSearchParams([...params].filter(([name]) => name === "by" || name === "min_observed"));
   // This scans all active series, so it is not repeated.
   const loaded = useApi<Usage>(`usage/metrics?${query}`);
-  const [filter, matches] = useFilter("Filter by name");
+  const [filter, matches] = usePageFilter("Filter by name");
   const view = (usage: Usage) => {
     if (tab === "advice")
       return <Savings rows={usage.advice.filter(({ metric }) => matches(metric))} withheld={usage.adviceWithheld} />;
