@@ -531,3 +531,12 @@ test("a query frontend keeps the times of aligned steps, and reports a dead quer
   await page.getByRole("link", { name: "Overview" }).click();
   await expect(page.locator(".problems")).toContainText("The downstream querier does not respond.");
 });
+
+test("typing replaces a highlighted selection, and a bracket encloses it", async ({ page }) => {
+  await visit(page, `${urls.sidecars}/query?g0.expr=count(up)`);
+  await editor(page).press("ControlOrMeta+a");
+  await page.keyboard.type("(");
+  await expect(editor(page)).toHaveText("(count(up))");
+  await page.keyboard.type("12");
+  await expect(editor(page)).toHaveText("(12)");
+});

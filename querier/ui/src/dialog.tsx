@@ -21,7 +21,13 @@ export function Dialog({ title, onClose, children, isWide, isBusy }: Props & { i
   // Closing would not stop a request, and would hide its error.
   const close = () => (isBusy ? element.current?.showModal() : onClose());
   return (
-    <dialog ref={element} class={isWide ? "card wide" : "card"} aria-label={title} onClose={close}>
+    <dialog
+      ref={element}
+      class={isWide ? "card wide" : "card"}
+      aria-label={title}
+      onCancel={(event) => isBusy && event.preventDefault()}
+      onClose={close}
+    >
       <header>
         <h2>{title}</h2>
         <button type="button" disabled={isBusy} onClick={onClose}>

@@ -1,4 +1,10 @@
-import { autocompletion, closeBrackets, closeBracketsKeymap, completionKeymap } from "@codemirror/autocomplete";
+import {
+  autocompletion,
+  closeBrackets,
+  closeBracketsKeymap,
+  completionKeymap,
+  insertBracket,
+} from "@codemirror/autocomplete";
 import { defaultKeymap, history, historyKeymap, insertNewlineAndIndent } from "@codemirror/commands";
 import { bracketMatching, HighlightStyle, syntaxHighlighting } from "@codemirror/language";
 import { EditorView, keymap, placeholder } from "@codemirror/view";
@@ -29,6 +35,19 @@ const theme = EditorView.theme({
   ".cm-tooltip-autocomplete ul li[aria-selected]": { background: "var(--accent)", color: "var(--card)" },
   ".cm-completionDetail": { fontStyle: "normal", opacity: 0.85 },
 });
+
+/** Chromium would give the new text the old one's colour as an inline style, which the content security policy forbids. */
+function typeOverSelection(event: InputEvent, view: EditorView): boolean {
+  const [range] = event.getTargetRanges();
+  if (event.inputType !== "insertText" || !event.cancelable || !event.data || !range || range.collapsed) return false;
+  const anchor = view.posAtDOM(range.startContainer, range.startOffset);
+  view.dispatch({ selection: { anchor, head: view.posAtDOM(range.endContainer, range.endOffset) } });
+  const { state } = view;
+  view.dispatch(
+    insertBracket(state, event.data) ?? state.update(state.replaceSelection(event.data), { userEvent: "input.type" }),
+  );
+  return true;
+}
 
 export interface EditorHandle {
   text: () => string;
@@ -85,6 +104,7 @@ export function Editor(props: Props) {
         [history(), bracketMatching(), closeBrackets(), syntaxHighlighting(highlight), theme],
         placeholder("PromQL. Enter runs it, Shift+Enter adds a line."),
         EditorView.lineWrapping,
+        EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
         EditorView.contentAttributes.of({ "aria-label": "PromQL expression", tabindex: "0" }),
       ],
     });

@@ -206,7 +206,11 @@ export function Report() {
             value={count(data.total.series)}
             note={`in ${plural(data.total.metrics, "metric")}`}
           />
-          <Stat label="Growth" value={count(data.total.newSeriesPerHour)} note="new series per hour" />
+          <Stat
+            label="Growth"
+            value={count(data.total.newSeriesPerHour)}
+            note="new series per hour, at the recent rate"
+          />
           <Stat label="Stored per day" value={bytes(data.total.bytesPerDay)} note="estimated" />
           <Stat
             label="Unread series"
