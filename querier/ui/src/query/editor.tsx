@@ -38,10 +38,16 @@ const theme = EditorView.theme({
 
 /** Chromium would give the new text the old one's colour as an inline style, which the content security policy forbids. */
 function typeOverSelection(event: InputEvent, view: EditorView): boolean {
-  const [range] = event.getTargetRanges();
-  if (event.inputType !== "insertText" || !event.cancelable || !event.data || !range || range.collapsed) return false;
-  const anchor = view.posAtDOM(range.startContainer, range.startOffset);
-  view.dispatch({ selection: { anchor, head: view.posAtDOM(range.endContainer, range.endOffset) } });
+  // Only Chromium has this method on a shadow root.
+  const selection = (view.root as Partial<Document>).getSelection?.();
+  if (event.inputType !== "insertText" || !event.cancelable || !event.data || !selection?.rangeCount) return false;
+  const range = selection.getRangeAt(0);
+  if (range.collapsed) return false;
+  // The editor's own selection can lag behind the browser's.
+  if (view.state.selection.main.empty) {
+    const anchor = view.posAtDOM(range.startContainer, range.startOffset);
+    view.dispatch({ selection: { anchor, head: view.posAtDOM(range.endContainer, range.endOffset) } });
+  }
   const { state } = view;
   view.dispatch(
     insertBracket(state, event.data) ?? state.update(state.replaceSelection(event.data), { userEvent: "input.type" }),
