@@ -1,17 +1,19 @@
 //! The sled database that stores a member's Raft log, vote and ring document.
 //!
 //! sled does its own file I/O, so this is the only local state that bypasses `model::env::Fs` and its fault injection.
-//! This module works around three behaviours of sled:
+//! This module works around four behaviours of sled:
 //!
 //! - `flush` writes to the kernel but does not make the data durable, so each flush is followed by an `fdatasync`.
 //! - A damaged snapshot file (`snap.*`, only an optimisation) prevents opening, so it is quarantined and the log
 //!   replayed.
 //! - sled flushes on a background timer, which is disabled.
+//! - Its threads can hold the file lock for a moment after the database is closed, so opening waits for the lock.
 
 use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// Size of the page cache. The whole database fits unless the ring document is very large.
@@ -19,6 +21,10 @@ const CACHE_BYTES: u64 = 16 << 20;
 
 /// The free space below which a disk counts as full: one segment of the database's log.
 const PROBE_BYTES: usize = 512 << 10;
+
+/// How often opening retries a locked database, and the delay before each retry.
+const LOCK_RETRIES: u32 = 100;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Version of the key and value encoding.
 const FORMAT: &[u8] = b"1";
@@ -203,12 +209,24 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "sled's threads run in real time")]
 fn open_database(path: &Path) -> Result<sled::Db, sled::Error> {
-    sled::Config::new()
-        .path(path)
-        .cache_capacity(CACHE_BYTES)
-        .flush_every_ms(None)
-        .open()
+    let open = || {
+        sled::Config::new()
+            .path(path)
+            .cache_capacity(CACHE_BYTES)
+            .flush_every_ms(None)
+            .open()
+    };
+    for _ in 0..LOCK_RETRIES {
+        match open() {
+            Err(sled::Error::Io(error)) if error.to_string().starts_with("could not acquire lock") => {
+                std::thread::sleep(LOCK_RETRY_DELAY);
+            }
+            result => return result,
+        }
+    }
+    open()
 }
 
 /// Renames sled's snapshot files so that sled ignores them. Returns how many were renamed.
