@@ -1,6 +1,6 @@
 //! Serves the web UI, which `build.rs` embeds, and tells it what the caller may see.
 
-use crate::server::auth::{Caller, NamedTenants, PAGE_PATHS, Permission, wants_page};
+use crate::server::auth::{Caller, NamedTenants, PAGE_PATHS, Permission, RULES_PAGE_PATH, wants_page};
 use axum::{
     Extension, Json, Router,
     extract::{Path, Request},
@@ -82,7 +82,9 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
         });
         Json(json!({"status": "success", "data": data}))
     };
-    let mut files = Router::new().route("/ui/{file}", get(asset));
+    let mut files = Router::new()
+        .route("/ui/{file}", get(asset))
+        .route(RULES_PAGE_PATH, any(StatusCode::NOT_FOUND));
     for path in PAGE_PATHS {
         files = files.route(path, get(async || page()));
     }
@@ -97,7 +99,7 @@ pub(crate) fn attach(router: Router, serves: Serves, default_tenant: Tenant) -> 
 
 /// Gives browsers the UI at the paths that serve other clients too.
 async fn shared_page(request: Request, next: Next) -> Response {
-    if !["/", INFLUX_QUERY_PATH].contains(&request.uri().path()) {
+    if !["/", RULES_PAGE_PATH, INFLUX_QUERY_PATH].contains(&request.uri().path()) {
         return next.run(request).await;
     }
     let mut response = match wants_page(request.uri().path(), &request) {

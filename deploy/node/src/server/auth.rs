@@ -26,7 +26,7 @@ pub use tenant::Tenancy;
 pub(crate) use {
     cross_site::is_cross_site,
     grant::Caller,
-    routes::{PAGE_PATHS, wants_page},
+    routes::{PAGE_PATHS, RULES_PAGE_PATH, wants_page},
     tenant::{NamedTenants, strip_path_tenant},
     thanos::ThanosReads,
 };

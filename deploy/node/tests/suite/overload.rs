@@ -239,12 +239,15 @@ fn requests(route: &str) -> Vec<Request> {
         | "/-/reload" => {
             vec![post("", "")]
         }
+        "/rules" => vec![Request {
+            headers: "Accept: text/html\r\n",
+            ..get(&[])
+        }],
         // These routes have no parameter that would make a request more expensive.
         "/"
         | "/graph"
         | "/stores"
         | "/alerts"
-        | "/rules"
         | "/targets"
         | "/blocks"
         | "/ui/{file}"

@@ -51,7 +51,10 @@ pub(super) fn route_of(request: &Request) -> Option<&str> {
 }
 
 /// The pages of Prometheus's and Thanos's web UIs that open the matching page here. See [`wants_page`] for `/query`.
-pub(crate) const PAGE_PATHS: [&str; 6] = ["/graph", "/stores", "/alerts", "/rules", "/targets", "/blocks"];
+pub(crate) const PAGE_PATHS: [&str; 5] = ["/graph", "/stores", "/alerts", "/targets", "/blocks"];
+
+/// Such a page that only browsers get. Grafana probes this path for Cortex's rules API, and needs 404 if there is none.
+pub(crate) const RULES_PAGE_PATH: &str = "/rules";
 
 /// Returns whether the request asks for the web UI at a `path` that serves other clients too.
 pub(crate) fn wants_page(path: &str, request: &Request) -> bool {
@@ -59,7 +62,8 @@ pub(crate) fn wants_page(path: &str, request: &Request) -> bool {
         let query = request.uri().query().unwrap_or_default();
         form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "q")
     };
-    (path == "/" || path == text::INFLUX_QUERY_PATH && !has_statement()) && is_browser(request)
+    (path == "/" || path == RULES_PAGE_PATH || path == text::INFLUX_QUERY_PATH && !has_statement())
+        && is_browser(request)
 }
 
 /// Returns whether the request is a browser's `GET` for an HTML page.
@@ -84,6 +88,7 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),
     (Permission::Public, &[text::PING_PATH, text::HEALTH_PATH]),
     (Permission::Public, &PAGE_PATHS),
+    (Permission::Public, &[RULES_PAGE_PATH]),
     (Permission::Public, &["/ui/{file}", "/-/healthy", "/-/ready"]),
     (
         Permission::Authenticated,

@@ -98,7 +98,9 @@ async fn check_all_routes(
                 "two" => request(method, server.url(&format!("/t/two{path}"))),
                 _ => request(method, server.url(&path)).header("X-Scope-OrgID", tenant),
             };
-            let response = call.send().await.unwrap();
+            // Only browsers get this page.
+            let accept = if path == "/rules" { "text/html" } else { "*/*" };
+            let response = call.header("Accept", accept).send().await.unwrap();
             let code = response.status().as_u16();
             let text = if code == 200 && path.ends_with("/live") {
                 String::new()
