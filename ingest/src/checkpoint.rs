@@ -7,7 +7,7 @@
 use crate::{
     codec::{Cursor, Damage, put_bytes, put_uvarint, put_varint},
     head::{
-        chunk::{FLAG_FREE, FLAG_HISTOGRAM, FLAG_STARTS, Paused},
+        chunk::{FLAG_FREE, FLAG_HISTOGRAM, FLAG_STARTS, MARK_GONE, Paused},
         shard::{SHARD_SLOTS, Shard},
     },
     lock::Mutex,
@@ -139,6 +139,8 @@ pub(crate) struct CheckpointSeries<'a> {
     pub(crate) last_bits: u64,
     /// Whether the newest sample is a histogram.
     pub(crate) histogram: bool,
+    /// With `histogram`: whether the newest sample is a stale marker or was deleted.
+    pub(crate) is_gone: bool,
     pub(crate) chunks: Vec<CheckpointChunk<'a>>,
 }
 
@@ -147,7 +149,7 @@ impl CheckpointSeries<'_> {
         put_uvarint(out, self.number);
         put_varint(out, self.last_at);
         out.extend_from_slice(&self.last_bits.to_le_bytes());
-        out.push(u8::from(self.histogram));
+        out.push(u8::from(self.histogram) + u8::from(self.is_gone));
         put_uvarint(out, self.chunks.len() as u64);
         for chunk in &self.chunks {
             put_varint(out, chunk.min_time);
@@ -167,7 +169,7 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeri
         let number = cursor.uvarint()?;
         let last_at = cursor.varint()?;
         let last_bits = cursor.u64()?;
-        let histogram = cursor.u8()? != 0;
+        let kind = cursor.u8()?;
         let mut chunks = Vec::with_capacity(cursor.count(6)?);
         for _ in 0..chunks.capacity() {
             let min_time = cursor.varint()?;
@@ -184,7 +186,8 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeri
             number,
             last_at,
             last_bits,
-            histogram,
+            histogram: kind != 0,
+            is_gone: kind == 2,
             chunks,
         });
     }
@@ -421,6 +424,7 @@ fn write_series(
         last_at: hot.last_at,
         last_bits: if is_outdated { 0 } else { hot.last_bits },
         histogram,
+        is_gone: histogram && hot.marks & MARK_GONE != 0,
         chunks,
     }
     .encode(payload);
@@ -505,6 +509,7 @@ mod tests {
             last_at: 20,
             last_bits: u64::MAX,
             histogram: false,
+            is_gone: false,
             chunks: [
                 ChunkState::Sealed,
                 ChunkState::Open,
@@ -517,6 +522,7 @@ mod tests {
         let empty = CheckpointSeries {
             chunks: vec![],
             histogram: true,
+            is_gone: true,
             ..series.clone()
         };
         let mut out = Vec::new();

@@ -8,12 +8,13 @@ mod order;
 mod floats;
 mod others;
 mod series;
+mod admission;
 pub(crate) mod out_of_order;
 pub(crate) mod delete;
 
 use crate::{
     head::{
-        chunk::FLAG_FREE,
+        chunk::{FLAG_CLOSED, FLAG_FREE},
         out_of_order::OooValue,
         shard::{Shard, row_of, shard_of},
     },
@@ -49,6 +50,8 @@ pub(crate) struct Committed {
     pub(crate) ooo: u64,
     /// Whether some samples were refused for now and can be retried. The rest of the batch is still stored.
     pub(crate) refused: bool,
+    /// Why some series were not admitted for now, if so. The rest of the batch is still stored.
+    pub(crate) retry: Option<&'static str>,
 }
 
 /// A sample whose verdict depends on whether a local block has it.
@@ -397,12 +400,12 @@ impl<'a> ShardWalk<'a> {
     }
 }
 
-/// Returns whether `row` holds a live series of this tenant. If the series was given by reference, the low 32 bits of
+/// Returns whether `row` holds an open series of this tenant. If the series was given by reference, the low 32 bits of
 /// its number must also equal `generation`.
 #[inline(always)]
 fn is_series(shard: &Shard, row: usize, generation: Option<u32>, tenant: u32) -> bool {
     shard.hot.get(row).is_some_and(|hot| {
-        hot.flags & FLAG_FREE == 0
+        hot.flags & (FLAG_FREE | FLAG_CLOSED) == 0
             && hot.tenant == tenant
             && generation.is_none_or(|generation| generation == hot.number as u32)
     })

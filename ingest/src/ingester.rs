@@ -189,7 +189,7 @@ impl Ingester {
         let core = Arc::new(Core {
             starts: Default::default(),
             head: Head::new(env.rng.next_u64()),
-            series_admission: SeriesAdmission::new(&env, registry),
+            series_admission: SeriesAdmission::new(&env, is_replica, registry),
             salt: env.rng.next_u64() as u32,
             extras: Mutex::new(Extras::default()),
             committer: Mutex::default(),
@@ -199,7 +199,6 @@ impl Ingester {
             metrics,
             ooo_memory: OooMemory::new(env.memory(), settings.out_of_order_bytes_max),
             spilling: Mutex::default(),
-            ended_history: Default::default(),
             blocks,
             replica,
             is_replica,
@@ -313,7 +312,14 @@ impl Ingester {
 
     /// Returns the head statistics of a tenant, with at most `limit` entries per list.
     pub fn stats(&self, tenant: &Tenant, limit: usize) -> HeadStats {
-        stats::stats(&self.core, tenant, limit)
+        stats::stats(&self.core, tenant, limit, false)
+    }
+
+    /// Like [`Self::stats`], but series and labels are counted as limits count them: only the active series that this
+    /// node owns. It blocks while it visits the tenant's series.
+    pub fn active_stats(&self, tenant: &Tenant, limit: usize) -> HeadStats {
+        self.count_active(Some(tenant));
+        stats::stats(&self.core, tenant, limit, true)
     }
 
     /// Returns the metadata of the tenant's local blocks, oldest first.
@@ -386,6 +392,7 @@ impl Ingester {
         if let Some(wal) = self.core.wal() {
             wal.close();
             wal.closed().await;
+            series_limits::blocking(&self.core, series_limits::save).await;
         }
         *self.lock.lock() = None;
     }
@@ -406,11 +413,8 @@ impl Ingester {
         prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
         let commit = || commit(&self.core, batch, received);
         let mut committed = self.maintenance.unless_frozen(&batch.tenant, commit).await;
-        let mut verdicts = committed.outcome.exceptions.iter().map(|exception| exception.verdict);
-        if verdicts.any(|verdict| verdict == Verdict::Rejected(Reason::SeriesLimit))
-            && self.core.ended_history.must_wait(&self.core, batch)
-        {
-            let reason = "the new series of these old samples fit into --memory.limit only after the next block cut";
+        if let Some(reason) = committed.retry {
+            self.core.ooo_memory.pressure.notify_one();
             return Err(self.unavailable(reason));
         }
         // Wait for the WAL even if the batch has only duplicates, because the original samples may not be durable yet.
@@ -629,8 +633,10 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
         maintenance.replace_log(&wal).await;
     }
     core.settle_replayed_exemplars();
+    (core.series_admission).restore(&core.env, &core.settings.dir, &core.head, core.is_replica);
     // Set last, because this publishes the WAL to writers.
     let _ = core.wal.set(wal);
+    core.series_admission.attention.notify_one();
 }
 
 fn fail(core: &Core, reason: String) {

@@ -40,6 +40,6 @@ pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;
 pub use select::stats::{Cardinality, HeadStats};
 pub use settings::{
-    IngestSettings, OutOfOrderWindows, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels, ThanosRole,
+    IngestSettings, OutOfOrderWindows, Ownership, SelectorLimit, SeriesLimits, SyncPolicy, TenantLabels, ThanosRole,
 };
 pub use state::deletions::DeletionRecord;

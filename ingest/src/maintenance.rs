@@ -448,7 +448,12 @@ impl Maintenance {
             if is_early {
                 tracing::warn!("cutting the head early: its chunks do not fit into --memory.limit");
             }
-            let jobs = cut::due(&core, everything || is_early);
+            let ended = (!everything && !is_early).then(|| early_cut::for_ended_series(&core));
+            let ended = ended.unwrap_or_default();
+            if !ended.is_empty() {
+                tracing::info!(tenants = ended.len(), "cutting the head early to remove ended series");
+            }
+            let jobs = cut::due(&core, everything || is_early, ended);
             let workspace = (!jobs.is_empty()).then(|| Workspace::new(&core.head, core.env.memory()));
             Some((jobs, Arc::new(Mutex::new(workspace?))))
         });
@@ -576,7 +581,6 @@ impl Maintenance {
             core.blocks.close_unused();
             core.blocks.quarantine.refresh();
             series_gc::drop_idle_series(&core, is_first || !safe.is_empty());
-            core.ended_history.settle(&core);
             spill::spill(&core);
         })
         .await;
@@ -749,7 +753,8 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
         }
     }
     let budget = core.env.memory();
-    let max = match core.ooo_memory.is_short(&core.head) || budget.available(Demand::LargeRead) < budget.limit() / 5 {
+    let is_short = core.ooo_memory.is_short(&core.head) || core.needs_room();
+    let max = match is_short || budget.available(Demand::LargeRead) < budget.limit() / 5 {
         true => 0,
         false => core.settings.unshipped_blocks_in_memory_max,
     };

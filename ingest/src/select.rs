@@ -109,10 +109,17 @@ impl TenantSelect {
             }
         }
         // Blocks return sorted series, so the head's must be sorted too for the merge.
-        let lost = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        let lost = self.warnings(&request);
         let sorted = request.sorted || !blocks.is_empty() || !lost.is_empty();
         let head = HeadSeries::new(&self.core, &self.tenant, &request, &pin, sorted).await?;
         ordered::merge(head, &blocks, &request, lost).await
+    }
+
+    /// Returns warnings about samples that a request would select, and that were lost or partly refused.
+    fn warnings(&self, request: &SelectRequest) -> Vec<String> {
+        let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        warnings.extend(self.core.series_admission.partial.warning(&self.tenant, request));
+        warnings
     }
 
     /// Returns whether the head may have samples in `range` that are in no block. If so, label queries include all its
@@ -135,7 +142,7 @@ impl TenantSelect {
         pin: &Arc<Pin>,
     ) -> Result<IdentityJoin, SelectError> {
         let head = HeadSeries::identified(&self.core, &self.tenant, request, pin, key).await?;
-        let lost = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
+        let lost = self.warnings(request);
         IdentityJoin::new(head, blocks, request, key, lost).await
     }
 

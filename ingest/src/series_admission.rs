@@ -1,24 +1,35 @@
 //! Decides which new series the head accepts.
 //!
-//! Series are limited per selector, per tenant, per process and by the memory budget. The last fifth of a limit is a
-//! reserve, in which series that belong to a cardinality explosion are refused and others are accepted. Far from every
-//! limit, series are admitted in bulk and nothing is tracked per series or metric.
+//! Limits apply per selector, per tenant, per process and by the memory budget. They count *active* series: those that
+//! this node owns and that have not ended. A new series is refused for good only when active series fill a limit and no
+//! explosion can make room, or when a tenant's churn exceeds its bound. If other series take the memory, the sender
+//! retries while an early cut removes them. Far from every limit, series are admitted in bulk and nothing is tracked
+//! per series or metric.
 //!
-//! Locks are taken in this order: the commit lock, the ledger, then the index or a shard.
+//! Locks are taken in this order: the commit lock, the ledger, the index, a shard.
 
 mod footprint;
+mod family;
+mod pattern;
 mod explosion;
 mod offender;
 mod ledger;
+mod census;
+mod partial;
 mod metrics;
+mod saved;
 mod gate;
+mod histogram_gate;
 
+pub(crate) use census::{ACTIVE_MS, Census};
+pub(crate) use family::group_of;
 pub(crate) use footprint::{CHUNK_BYTES, histogram_bytes, posting_bytes, series_bytes_max};
-pub(crate) use gate::{Candidate, Decision, Gate, HistogramGate, NewBatch};
+pub(crate) use gate::{Activity, Decision, Gate, NewBatch, Unit};
+pub(crate) use histogram_gate::HistogramGate;
+pub(crate) use ledger::Ledger;
 
 use crate::{head::Head, lock::Mutex};
 use footprint::TENANT_BYTES;
-use ledger::Ledger;
 use metrics::Refusals;
 use model::{
     env::Env,
@@ -26,8 +37,13 @@ use model::{
     push::RefusalNotes,
     tenant::Tenant,
 };
+use partial::PartialHistograms;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+use tokio::sync::Notify;
 
 /// The kind of limit that refused a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +54,8 @@ enum Limit {
     Process,
     /// The share of the memory budget for series, or one of the budget's thresholds.
     Memory,
+    /// The bound on the series that a tenant creates within a two-hour window.
+    Churn,
 }
 
 /// The state of series admission.
@@ -48,14 +66,23 @@ pub(crate) struct SeriesAdmission {
     pub(crate) extras: Charge,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
     pub(crate) notes: RefusalNotes,
+    pub(crate) partial: PartialHistograms,
+    /// Whether any series has been closed since the process started.
+    has_closed: AtomicBool,
+    /// Notified when a census, or the saving of the state, should not wait for the next round.
+    pub(crate) attention: Arc<Notify>,
+    wants_census: AtomicBool,
+    /// The state as it was last saved, by its hash.
+    saved: Mutex<u64>,
     refusals: Refusals,
     dropped_metadata: Counter,
     pub(crate) lost_exemplars: Counter,
 }
 
 impl SeriesAdmission {
-    pub(crate) fn new(env: &Env, registry: &mut Registry) -> Self {
-        let ledger = Arc::<Mutex<Ledger>>::default();
+    /// `is_replica` says whether the process is a member of a ring, whose series need more cached references.
+    pub(crate) fn new(env: &Env, is_replica: bool, registry: &mut Registry) -> Self {
+        let ledger = Arc::new(Mutex::new(Ledger::new(is_replica)));
         let dropped_metadata = Counter::default();
         let help = "Metadata entries not stored for lack of memory";
         registry.register("narthex_ingest_metadata_dropped", help, dropped_metadata.clone());
@@ -69,12 +96,43 @@ impl SeriesAdmission {
             extras: env.memory().charge(Consumer::Series),
             refusals: metrics::register(registry, &ledger, env),
             notes: RefusalNotes::default(),
+            partial: PartialHistograms::default(),
+            has_closed: AtomicBool::new(false),
+            attention: Arc::default(),
+            wants_census: AtomicBool::new(false),
+            saved: Mutex::default(),
             ledger,
         }
     }
 
     fn budget(&self) -> &Budget {
         self.charge.budget()
+    }
+
+    /// Returns whether the head may have closed series.
+    pub(crate) fn has_closed(&self) -> bool {
+        self.has_closed.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a commit has left a census to the background since the last call.
+    pub(crate) fn take_census_request(&self) -> bool {
+        self.wants_census.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the bytes in use apart from reads, writes, backfill and caches, which give their memory back soon.
+    pub(crate) fn lasting_bytes(&self) -> usize {
+        let budget = self.budget();
+        let passing = [Consumer::Reads, Consumer::Writes, Consumer::Backfill, Consumer::Caches];
+        let passing = passing.map(|consumer| budget.charged(consumer));
+        budget.used().saturating_sub(passing.iter().sum())
+    }
+
+    /// Returns whether ended series should leave the head early. `has_share` says whether series are limited by their
+    /// share of the budget.
+    pub(crate) fn needs_room(&self, has_share: bool) -> bool {
+        let budget = self.budget();
+        (has_share && budget.charged(Consumer::Series) > budget.share(Consumer::Series))
+            || self.lasting_bytes() > budget.threshold(Demand::LargeRead)
     }
 
     /// Returns whether `tenant` is already in the head or may be added. Tenants stay until a restart, so their overhead

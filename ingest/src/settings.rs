@@ -1,6 +1,6 @@
 //! The ingester's settings, with their defaults and trade-offs.
 
-use model::{matcher::Matcher, tenant::Tenant};
+use model::{label::Labels, matcher::Matcher, tenant::Tenant};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// The Thanos component that an ingester replaces. The ingester's blocks get the external labels that the component
@@ -89,7 +89,7 @@ impl fmt::Debug for OutOfOrderWindows {
     }
 }
 
-/// Limits on the series in the head, per tenant and in total. Only new series are refused at a limit, and 0 means
+/// Limits on active series, per tenant and in total. Only new series are refused at a limit, and 0 means
 /// unlimited. Without a total limit, series get their share of the memory budget.
 ///
 /// Limits may change at run time, so they are looked up whenever series are created and never cached.
@@ -99,6 +99,19 @@ pub struct SeriesLimits {
     of_process: Option<Arc<ProcessSeries>>,
     of_selectors: Option<Arc<SelectorSeries>>,
     exemplars: Option<Arc<TenantSeries>>,
+    ownership: Option<Arc<dyn Ownership>>,
+}
+
+/// Tells which series a ring places on this node. Only those count against its limits.
+pub trait Ownership: Send + Sync {
+    /// Returns a number that changes whenever the placement does, or `None` while this node owns every series.
+    fn version(&self) -> Option<u64>;
+
+    /// Returns, for each series, whether this node is one of its owners.
+    fn owns(&self, tenant: &Tenant, series: &[Labels]) -> Vec<bool>;
+
+    /// Returns how many of a tenant's series this node may hold in place of their owners, if that is limited.
+    fn stand_ins_max(&self, tenant: &Tenant) -> Option<u64>;
 }
 
 /// Returns a tenant's own limit, if it has one.
@@ -121,7 +134,14 @@ impl SeriesLimits {
             of_process: Some(Arc::new(of_process)),
             of_selectors: None,
             exemplars: None,
+            ownership: None,
         }
+    }
+
+    /// Counts only the series that this node owns.
+    pub fn with_ownership(self, ownership: Arc<dyn Ownership>) -> Self {
+        let ownership = Some(ownership);
+        Self { ownership, ..self }
     }
 
     /// Adds per-tenant limits on the exemplars in the head; 0 keeps none. Called for each batch with exemplars.
@@ -172,6 +192,11 @@ impl SelectorLimit {
         self.max
     }
 
+    pub(crate) fn matches(&self, labels: &Labels) -> bool {
+        let value = |matcher: &Matcher| labels.get(&matcher.name).unwrap_or("");
+        self.matchers.iter().all(|matcher| matcher.matches(value(matcher)))
+    }
+
     /// The same selector with another limit.
     pub fn with_max(&self, max: u64) -> Self {
         Self { max, ..self.clone() }
@@ -211,7 +236,7 @@ pub struct IngestSettings {
     /// The maximum number of tenants in the head; pushes of further ones fail as unavailable. A tenant counts until the
     /// next start, even if nothing of it was stored.
     pub tenants_max: usize,
-    /// The default limit on a tenant's series in the head, unless `series_limits` overrides it; 0 for no limit.
+    /// The default limit on a tenant's active series, unless `series_limits` overrides it; 0 for no limit.
     pub tenant_series_max: u64,
     /// Per-tenant and total series limits.
     pub series_limits: SeriesLimits,
@@ -302,6 +327,10 @@ impl IngestSettings {
     /// Returns the limit on the series of all tenants together, if one is set.
     pub(crate) fn series_max(&self) -> Option<u64> {
         self.series_limits.of_process.as_ref()?().map(bound)
+    }
+
+    pub(crate) fn ownership(&self) -> Option<&dyn Ownership> {
+        self.series_limits.ownership.as_deref()
     }
 
     /// The selectors that limit a tenant's series.

@@ -7,14 +7,14 @@ pub(crate) mod late_memory;
 pub(crate) mod starts;
 pub(crate) mod replica_label;
 pub(crate) mod spill;
-pub(crate) mod ended_history;
+pub(crate) mod active_series;
 pub(crate) mod deletions;
 mod exemplars;
 
 use crate::{
     head::{
         Head,
-        chunk::Hot,
+        chunk::{Hot, MARK_REPLICATED},
         extras::Extras,
         shard::{Shard, row_of, shard_of},
     },
@@ -76,7 +76,6 @@ pub(crate) struct Core {
     pub(crate) exemplar_retention: OnceLock<Box<TenantWindow>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
-    pub(crate) ended_history: ended_history::EndedHistory,
     pub(crate) series_admission: SeriesAdmission,
     pub(crate) ooo_memory: OooMemory,
     pub(crate) starts: starts::Starts,
@@ -178,6 +177,9 @@ pub(crate) struct TenantState {
     /// Milliseconds by which the tenant's timestamps lag behind the clock; see [`TenantState::update_lag`]. `None`
     /// until the tenant's first write since startup.
     lag_ms: Option<i64>,
+    /// How old the tenant's newest sample was when it arrived, or 0 if it was history. Series are active or ended by
+    /// the clock minus this delay, so limits also hold for a sender that is behind.
+    pub(crate) delay_ms: i64,
     /// The highest [`Acceptable::min`] so far. While backfill is enabled, it keeps that bound from decreasing. See
     /// [`TenantState::advance`].
     backfill_before: Timestamp,
@@ -244,6 +246,7 @@ impl TenantState {
             series_created: 0,
             replayed_bytes: 0,
             lag_ms: None,
+            delay_ms: 0,
             backfill_before: i64::MIN,
         }
     }
@@ -254,6 +257,25 @@ impl TenantState {
     pub(crate) fn update_lag(&mut self, now: Timestamp) {
         let lag_ms = clamp_time(now).saturating_sub(clamp_time(self.newest));
         self.lag_ms = Some(if lag_ms < LAG_MIN_MS { 0 } else { lag_ms });
+        self.delay_ms = delay_of(lag_ms);
+    }
+
+    /// Returns what `delay_ms` becomes with a sample at `at` that arrives at `now`.
+    pub(crate) fn delay_with(&self, at: Timestamp, now: Timestamp) -> i64 {
+        match at > self.newest {
+            true => delay_of(clamp_time(now) - clamp_time(at)),
+            false => self.delay_ms,
+        }
+    }
+
+    /// Makes samples before `at` take the path of backfill, which needs no memory of the series that left the head.
+    /// Returns false if the tenant may not write backfill.
+    pub(crate) fn treat_as_backfill(&mut self, at: Timestamp, now: Timestamp, settings: &IngestSettings) -> bool {
+        let is_allowed = self.acceptable(now, settings).backfill_from < at;
+        if is_allowed {
+            self.backfill_before = self.backfill_before.max(at);
+        }
+        is_allowed
     }
 
     /// Returns whether the lag of the tenant's timestamps behind the clock has been measured since startup.
@@ -374,6 +396,10 @@ impl BlockRanges {
             false => block_start(at),
         }
     }
+}
+
+fn delay_of(lag_ms: i64) -> i64 {
+    if lag_ms < LAG_MIN_MS { lag_ms.max(0) } else { 0 }
 }
 
 /// Clamps a timestamp to the range in which arithmetic cannot overflow.
@@ -500,7 +526,7 @@ impl Core {
             committer.shards = shards;
         }
         let mut hot = Hot::new(number, tenant);
-        hot.is_replicated = self.is_replica;
+        hot.marks = if self.is_replica { MARK_REPLICATED } else { 0 };
         committer.shards[shard_of(slot)].lock().insert(row_of(slot), hot);
         committer.reserve_through(number);
         self.metrics.series.inc();

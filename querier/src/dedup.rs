@@ -15,7 +15,7 @@ use model::{
     metadata::Metadata,
     select::{
         Deduplication, ExemplarSeries, JoinReplicas, LabelList, Listed, PushDown, Regroup, Select, SelectError,
-        SelectRequest, Series, SeriesSet,
+        SelectRequest, Series, SeriesSet, is_gap,
     },
     time::TimeRange,
 };
@@ -229,7 +229,7 @@ impl Select for Read {
     }
 }
 
-/// A series set that ends with an error if it has warnings.
+/// A series set that ends with an error if it warns of missing samples.
 struct StrictSet {
     set: Box<dyn SeriesSet>,
 }
@@ -240,7 +240,7 @@ impl SeriesSet for StrictSet {
             if let Some(batch) = self.set.next().await {
                 return Some(batch);
             }
-            let warning = self.set.warnings().into_iter().next();
+            let warning = self.set.warnings().into_iter().find(|warning| is_gap(warning));
             warning.map(|warning| Err(SelectError::Unavailable(warning)))
         })
     }
@@ -250,7 +250,8 @@ impl SeriesSet for StrictSet {
     }
 
     fn warnings(&self) -> Vec<String> {
-        Vec::new()
+        let warnings = self.set.warnings().into_iter();
+        warnings.filter(|warning| !is_gap(warning)).collect()
     }
 
     fn blocks(&self) -> Vec<String> {

@@ -10,6 +10,7 @@ mod identities;
 mod part;
 pub mod quorum;
 mod reachability;
+mod stand_ins;
 mod round;
 mod share;
 mod shared;
@@ -140,11 +141,26 @@ impl Replicator {
         self.shared.has_missed.swap(false, std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// The fraction of a tenant's series that this node stores at present, including those of unreachable nodes. It is 0
-    /// if the node is outside the tenant's shard or the ring.
+    /// The fraction of a tenant's series that this node owns. It is 0 if the node is outside the tenant's shard or the
+    /// ring.
     pub fn share_of(&self, tenant: &Tenant) -> f64 {
         let view = self.view.read().clone();
         view.map_or(0.0, |view| share::of(&view, tenant))
+    }
+
+    /// Returns a number that changes with the placement, or `None` while this node owns every series or knows no ring.
+    pub fn partition_version(&self) -> Option<u64> {
+        let view = self.view.read();
+        let view = view.as_ref()?;
+        let is_member = view
+            .replicas
+            .iter()
+            .any(|replica| matches!(replica, view::Replica::Local));
+        let owns_all = match &*view.placement {
+            Placement::Document(_) => view.replicas.len() <= view.placement.replication_factor(),
+            Placement::File(_) => view.replicas.len() == 1,
+        };
+        (!is_member || !owns_all).then_some(view.version)
     }
 
     /// Returns how many of the nodes that own series are unreachable.

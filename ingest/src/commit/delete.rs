@@ -45,6 +45,7 @@ pub(crate) fn apply(core: &Core, committer: &mut Committer, deletion: &Deletion)
     let is_deleted =
         |stored: &StoredExemplar| slots.contains(stored.slot) && deletion.range.contains(stored.exemplar.at);
     core.extras.lock().delete_exemplars(tenant, is_deleted);
+    core.series_admission.ledger.lock().outdate(tenant);
     core.head.note_deletion(&deletion.tenant, &slots);
     series
 }

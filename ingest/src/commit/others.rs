@@ -12,7 +12,7 @@ use crate::{
         out_of_order::OooValue,
         shard::{Shard, row_of},
     },
-    series_admission::{HistogramGate, histogram_bytes},
+    series_admission::{Decision, HistogramGate, histogram_bytes},
     state::{Committer, TenantState},
     wal::{
         format::RecordKind,
@@ -48,8 +48,8 @@ impl Step<'_> {
             resolved,
             ..
         } = committer;
-        let tenant = &mut tenants[self.tenant as usize];
-        let mut gate = HistogramGate::open(&self.core.series_admission, &self.core.settings, &self.batch.tenant);
+        let (core, tenant) = (self.core, &mut tenants[self.tenant as usize]);
+        let mut gate = HistogramGate::open(&core.series_admission, &core.head, &core.settings, &self.batch.tenant);
         let mut walk = ShardWalk { shards, current: None };
         let mut payloads = (Vec::new(), OooEncoder::default());
         for (position, series) in self.batch.series.iter().enumerate() {
@@ -76,13 +76,17 @@ impl Step<'_> {
                         let is_histogram = hot.flags & FLAG_HISTOGRAM != 0;
                         let needs_zero = self.needs_zero(hot.last_at, *start, *at) && !histogram.is_stale();
                         let verdict = match gate.admit((slot, hot.number), is_histogram, histogram_bytes(histogram)) {
-                            true => {
+                            Decision::Admit => {
                                 if needs_zero {
                                     self.histogram(shard, row_of(slot), &zero_before(sample), &mut payloads, tenant);
                                 }
                                 self.histogram(shard, row_of(slot), sample, &mut payloads, tenant)
                             }
-                            false => Verdict::Rejected(Reason::SeriesLimit),
+                            Decision::Refuse => Verdict::Rejected(Reason::SeriesLimit),
+                            Decision::Retry(reason) => {
+                                committed.retry = Some(reason);
+                                Verdict::Rejected(Reason::SeriesLimit)
+                            }
                         };
                         committed.written += u64::from(verdict == Verdict::Written);
                         Judged::Verdict(verdict)

@@ -4,10 +4,11 @@
 use super::{Columns, Committed, NOT_CREATED, Step, TOO_MANY};
 use crate::{
     head::{
+        chunk::NEVER,
         postings::NewSeries,
         shard::{row_of, shard_of},
     },
-    series_admission::{Candidate, Decision, Gate, NewBatch, histogram_bytes, series_bytes_max},
+    series_admission::{Gate, NewBatch, histogram_bytes, series_bytes_max},
     state::{
         Committer,
         ended_series::{End, Ends, identity},
@@ -29,18 +30,27 @@ const GROUP_SERIES: usize = 256;
 /// these labels until they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
-/// A series given by labels: its position in the batch, its hash and its labels.
-type Missing<'a> = (usize, u64, &'a Labels);
-
-/// The series of the current lookup group (a slice of the batch) that have not been admitted yet.
-struct Pending<'a> {
-    series: &'a [Missing<'a>],
-    returning: &'a [(usize, End)],
-    /// Estimated number of new series in the batch's later groups.
-    later: usize,
+/// A series given by labels that is not in the head, or is closed.
+#[derive(Clone, Copy)]
+pub(super) struct Missing<'a> {
+    /// The series' position in the batch.
+    pub(super) position: usize,
+    pub(super) hash: u64,
+    pub(super) labels: &'a Labels,
+    /// Whether this entry of the batch is a reason to create or reopen the series.
+    pub(super) is_wanted: bool,
 }
 
-impl Step<'_> {
+/// What creating series changes.
+pub(super) struct Creation<'a> {
+    pub(super) committer: &'a mut Committer,
+    log: &'a mut Log,
+    /// The slots of the batch's series that are given by labels.
+    pub(super) resolved: &'a mut [u32],
+    created: NewSeries,
+}
+
+impl<'s> Step<'s> {
     /// Fills `committer.resolved` with the slots of the series given by labels, creating new series that have an
     /// acceptable sample.
     pub(super) fn resolve(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
@@ -54,60 +64,90 @@ impl Step<'_> {
         if !new.is_empty() {
             resolved.resize(self.batch.series.len(), NOT_CREATED);
             committed.outcome.refs.reserve(new.len());
-            let mut created = NewSeries::default();
-            let ends = self.relevant_ends(committer);
-            let (mut gate, mut later) = (None, new.len());
-            for part in new.chunks(GROUP_SERIES) {
-                let missing = self.find(part, &mut resolved, committed);
-                later -= part.len();
-                if missing.is_empty() {
-                    continue;
-                }
-                let gate = gate.get_or_insert_with(|| self.open_gate(committer, missing.len() + later));
-                let returning = ends
-                    .as_ref()
-                    .map_or_else(Vec::new, |ends| self.returning_series(&missing, ends));
-                let mut pending = Pending {
-                    series: &missing,
-                    returning: &returning,
-                    later: later * missing.len() / part.len(),
-                };
-                while !pending.series.is_empty() {
-                    self.create(&mut pending, gate, &mut resolved, committer, committed, &mut created);
-                    self.register_created(&created, committer, log);
-                    created.clear();
-                }
-                for (position, end) in returning {
-                    let slot = resolved[position];
-                    if slot != TOO_MANY {
-                        let mut shard = committer.shards[shard_of(slot)].lock();
-                        shard.catch_up(row_of(slot), end.at, end.bits());
-                    }
-                }
-            }
+            let mut creation = Creation {
+                committer,
+                log,
+                resolved: &mut resolved,
+                created: NewSeries::default(),
+            };
+            self.resolve_labelled(&new, &mut creation, committed);
         }
         committer.resolved = resolved;
     }
 
-    /// Resolves the series that are already in the index and returns the others.
-    fn find(&self, positions: &[usize], resolved: &mut [u32], committed: &mut Committed) -> Vec<Missing<'_>> {
-        let index = self.core.head.index.read();
+    /// Resolves the series at `positions`. New ones are created group by group while the whole batch is clear of every
+    /// limit, and one by one from then on.
+    fn resolve_labelled(&self, positions: &[usize], creation: &mut Creation<'_>, committed: &mut Committed) {
+        let ends = self.relevant_ends(creation.committer);
+        let (mut gate, mut later) = (None, positions.len());
+        let (mut undecided, mut returning) = (Vec::new(), Vec::new());
+        for part in positions.chunks(GROUP_SERIES) {
+            let mut missing = self.find(part, creation.resolved, committed);
+            later -= part.len();
+            if missing.is_empty() {
+                continue;
+            }
+            for series in &mut missing {
+                // Recreate a series that ended and left the head even if none of its samples is recent enough to start
+                // a new series. Its samples are checked against its remembered last sample instead.
+                let end = ends.as_ref().and_then(|ends| self.end_of(series.labels, ends));
+                returning.extend(end.map(|end| (series.position, end)));
+                series.is_wanted |= end.is_some() || self.has_acceptable(series.position);
+            }
+            let gate = gate.get_or_insert_with(|| self.open_gate(creation.committer));
+            let bytes = missing.iter().map(|series| self.bytes_max(series)).sum();
+            let has_closed = missing
+                .iter()
+                .any(|series| creation.resolved[series.position] == TOO_MANY);
+            let labels = missing.iter().map(|series| series.labels);
+            match undecided.is_empty() && !has_closed && gate.admit_all(labels, later, bytes) {
+                true => self.create(&missing, gate, creation, committed),
+                false => undecided.append(&mut missing),
+            }
+        }
+        let Some(gate) = &mut gate else { return };
+        if !undecided.is_empty() {
+            self.admit_each(undecided, gate, creation, committed);
+        }
+        if gate.wants_cut() {
+            self.core.ooo_memory.pressure.notify_one();
+        }
+        for (position, end) in returning {
+            let slot = creation.resolved[position];
+            if let Some(shard) = creation.committer.shards.get(shard_of(slot)) {
+                shard.lock().catch_up(row_of(slot), end.at, end.bits());
+            }
+        }
+    }
+
+    /// Resolves the open series that are already in the index and returns the others.
+    fn find(&self, positions: &[usize], resolved: &mut [u32], committed: &mut Committed) -> Vec<Missing<'s>> {
+        let (index, has_closed) = (self.core.head.index.read(), self.core.series_admission.has_closed());
         let by_labels = positions
             .iter()
             .filter_map(|&position| match &self.batch.series[position].id {
-                SeriesId::New(labels) => Some((position, index.hash(self.tenant, labels), labels)),
+                SeriesId::New(labels) => Some(Missing {
+                    position,
+                    hash: index.hash(self.tenant, labels),
+                    labels,
+                    is_wanted: false,
+                }),
                 SeriesId::Known(_) => None,
             });
         // Prefetch each hash bucket while the following series are hashed.
-        let mut missing: Vec<Missing<'_>> = by_labels.inspect(|(_, hash, _)| index.prefetch_hash(*hash)).collect();
-        for &(position, hash, labels) in &missing {
-            if let Some(slot) = index.find_hashed(hash, self.tenant, labels) {
-                resolved[position] = slot;
+        let mut missing: Vec<_> = by_labels.inspect(|series| index.prefetch_hash(series.hash)).collect();
+        missing.retain_mut(|series| {
+            let Some(slot) = index.find_hashed(series.hash, self.tenant, series.labels) else {
+                return true;
+            };
+            series.is_wanted = has_closed && self.is_closed(slot);
+            resolved[series.position] = if series.is_wanted { TOO_MANY } else { slot };
+            if !series.is_wanted {
                 let series_ref = self.core.series_ref(slot, index.number(slot));
-                committed.outcome.refs.push((position as u32, series_ref));
+                committed.outcome.refs.push((series.position as u32, series_ref));
             }
-        }
-        missing.retain(|(position, ..)| resolved[*position] == NOT_CREATED);
+            series.is_wanted
+        });
         missing
     }
 
@@ -123,26 +163,33 @@ impl Step<'_> {
         is_relevant.then(|| ends.clone())
     }
 
-    /// Finds the `missing` series that ended, left the head and are now written again. Returns their batch positions in
-    /// ascending order, each with the series' last sample.
-    fn returning_series(&self, missing: &[Missing<'_>], ends: &Ends) -> Vec<(usize, End)> {
-        let with_end = |&(position, _, labels): &Missing<'_>| {
-            let end = ends.find(identity(&self.batch.tenant, labels))?;
-            (end.at >= self.acceptable.min).then_some((position, end))
-        };
-        missing.iter().filter_map(with_end).collect()
+    /// Returns the last sample of a series that ended, left the head and is now written again.
+    fn end_of(&self, labels: &Labels, ends: &Ends) -> Option<End> {
+        let end = ends.find(identity(&self.batch.tenant, labels))?;
+        (end.at >= self.acceptable.min).then_some(end)
     }
 
-    fn open_gate(&self, committer: &Committer, by_labels: usize) -> Gate<'_> {
-        let core = self.core;
+    fn open_gate(&self, committer: &Committer) -> Gate<'s> {
+        let (core, tenant) = (self.core, &committer.tenants[self.tenant as usize]);
+        let times = self.batch.floats.iter().map(|sample| sample.at);
+        let times = times.chain(self.batch.histograms.iter().map(|sample| sample.at));
+        let newest = times.max().unwrap_or(NEVER).min(self.acceptable.now);
         let batch = NewBatch {
             tenant: &self.batch.tenant,
             id: self.tenant,
-            by_labels: by_labels as u64,
-            next_number: committer.next_number,
-            now: core.env.clock.monotonic(),
+            delay_ms: tenant.delay_with(newest, core.env.clock.now()),
+            newest,
         };
-        Gate::open(&core.series_admission, &core.head, &core.settings, batch)
+        Gate::open(
+            &core.series_admission,
+            (&core.head, &core.settings, &*core.env.clock),
+            batch,
+        )
+    }
+
+    /// Returns the most memory that a new series needs.
+    pub(super) fn bytes_max(&self, series: &Missing<'_>) -> usize {
+        series_bytes_max(series.labels) + self.histogram_bytes(series.position)
     }
 
     /// Returns the memory needed for the largest histogram of the series at `position`, or 0 if it has none.
@@ -157,77 +204,54 @@ impl Step<'_> {
             .unwrap_or(0)
     }
 
-    /// Adds pending series to the index under one write lock. Stops early if `gate` cannot decide on the next series
-    /// until those created so far are in the posting lists.
-    fn create(
+    /// Creates admitted series, unless they exist. Takes the index's write lock for a limited number of labels at a time.
+    pub(super) fn create(
         &self,
-        pending: &mut Pending<'_>,
+        mut series: &[Missing<'_>],
         gate: &mut Gate<'_>,
-        resolved: &mut [u32],
-        committer: &mut Committer,
+        creation: &mut Creation<'_>,
         committed: &mut Committed,
-        created: &mut NewSeries,
     ) {
-        let mut index = self.core.head.index.write();
-        let bytes = |&(position, _, labels): &Missing<'_>| series_bytes_max(labels) + self.histogram_bytes(position);
-        let in_bulk = gate.admit_all(
-            &index,
-            pending.series.len() as u64,
-            pending.series.iter().map(bytes).sum(),
-        );
-        // Recreate a series that ended and left the head even if none of its samples is recent enough to start a new
-        // series. Its samples are checked against its remembered last sample instead.
-        let returning = pending.returning;
-        let is_returning = |position| {
-            returning
-                .binary_search_by_key(&position, |(position, _)| *position)
-                .is_ok()
-        };
-        while let Some((missing @ &(position, hash, labels), rest)) = pending.series.split_first() {
-            // The batch may contain the same new series twice.
-            let mut found = index
-                .find_hashed(hash, self.tenant, labels)
-                .map(|slot| (slot, index.number(slot)));
-            if found.is_none() && (self.has_acceptable(position) || is_returning(position)) {
-                let candidate = || Candidate {
-                    labels,
-                    hash,
-                    bytes: bytes(missing),
-                    remaining: (pending.series.len() + pending.later) as u64,
-                };
-                match if in_bulk {
-                    Decision::Admit
-                } else {
-                    gate.decide(&index, &candidate())
-                } {
-                    Decision::PostFirst => break,
-                    Decision::Refuse => resolved[position] = TOO_MANY,
-                    Decision::Admit => {
-                        let number = committer.next_number;
-                        committer.next_number += 1;
-                        let slot = index.create_unposted(hash, self.tenant, number, labels, created);
-                        found = Some((slot, number));
-                        if let bytes @ 1.. = self.histogram_bytes(position) {
-                            gate.add_histogram(slot, number, bytes);
-                        }
-                        if !in_bulk {
-                            gate.record(&index, 1);
-                        }
+        let Creation {
+            committer,
+            log,
+            resolved,
+            created,
+        } = creation;
+        while !series.is_empty() {
+            let mut index = self.core.head.index.write();
+            while let Some(missing) = series.split_off_first() {
+                let &Missing {
+                    position, hash, labels, ..
+                } = missing;
+                // The batch may contain the same new series twice.
+                let mut found = index
+                    .find_hashed(hash, self.tenant, labels)
+                    .map(|slot| (slot, index.number(slot)));
+                if found.is_none() && missing.is_wanted {
+                    let number = committer.next_number;
+                    committer.next_number += 1;
+                    let slot = index.create_unposted(hash, self.tenant, number, labels, created);
+                    found = Some((slot, number));
+                    if let bytes @ 1.. = self.histogram_bytes(position) {
+                        gate.add_histogram(slot, number, bytes);
                     }
                 }
+                if let Some((slot, number)) = found {
+                    resolved[position] = slot;
+                    let series_ref = self.core.series_ref(slot, number);
+                    committed.outcome.refs.push((position as u32, series_ref));
+                }
+                if created.label_count() > UNPOSTED_LABELS_MAX {
+                    break;
+                }
             }
-            if let Some((slot, number)) = found {
-                resolved[position] = slot;
-                let series_ref = self.core.series_ref(slot, number);
-                committed.outcome.refs.push((position as u32, series_ref));
-            }
-            pending.series = rest;
-            if created.label_count() > UNPOSTED_LABELS_MAX {
-                break;
-            }
+            index.post(self.tenant, created);
+            gate.record(&index);
+            drop(index);
+            self.register_created(created, committer, log);
+            created.clear();
         }
-        index.post(self.tenant, created);
-        gate.record(&index, if in_bulk { created.len() as u64 } else { 0 });
     }
 
     /// Initialises the shard state of newly created series and logs them to the WAL.

@@ -47,6 +47,24 @@ pub(crate) const FLAG_HISTOGRAM: u8 = 2;
 pub(crate) const FLAG_OPEN_HISTOGRAMS: u8 = 4;
 /// The open chunk has start timestamps, which are stored in its shard.
 pub(crate) const FLAG_STARTS: u8 = 8;
+/// The series gave its place under a limit to another, and takes no sample until it is admitted again.
+pub(crate) const FLAG_CLOSED: u8 = 16;
+
+// Unlike flags, marks do not keep a series off the fast path.
+
+/// The series is replicated. Its chunks must then end at the same samples as on the other nodes, so that the replicas'
+/// digests match.
+pub(crate) const MARK_REPLICATED: u8 = 1;
+/// With [`FLAG_HISTOGRAM`]: the series' newest sample is a stale marker or was deleted.
+pub(crate) const MARK_GONE: u8 = 2;
+/// The series had ended when it was last counted.
+pub(crate) const MARK_ENDED: u8 = 4;
+/// Other nodes own the series.
+pub(crate) const MARK_STAND_IN: u8 = 8;
+/// [`MARK_STAND_IN`] is up to date.
+pub(crate) const MARK_PLACED: u8 = 16;
+/// The marks with which a series does not count against limits.
+pub(crate) const MARK_INACTIVE: u8 = MARK_ENDED | MARK_STAND_IN;
 
 /// The per-series state that a commit touches for every sample.
 #[derive(Debug, Clone)]
@@ -83,9 +101,7 @@ pub(crate) struct Hot {
     leading: u8,
     trailing: u8,
     pub(crate) flags: u8,
-    /// Whether the series is replicated. Its chunks must then end at the same samples as on the other nodes, so that
-    /// the replicas' digests match.
-    pub(crate) is_replicated: bool,
+    pub(crate) marks: u8,
 }
 
 const _: () = assert!(size_of::<Hot>() == 64, "the hot state of a series is one cache line");
@@ -134,7 +150,7 @@ impl Hot {
             leading: NO_WINDOW,
             trailing: 0,
             flags: 0,
-            is_replicated: false,
+            marks: 0,
         }
     }
 
@@ -144,6 +160,12 @@ impl Hot {
             flags: FLAG_FREE,
             ..Self::new(0, u32::MAX)
         }
+    }
+
+    /// Records that the newest sample is not the float in `last_bits`, and whether it is a stale marker or deleted.
+    pub(crate) fn leave_floats(&mut self, is_gone: bool) {
+        self.flags |= FLAG_HISTOGRAM;
+        self.marks = self.marks & !MARK_GONE | if is_gone { MARK_GONE } else { 0 };
     }
 
     /// Returns the number of samples in the open float chunk.
@@ -166,7 +188,7 @@ impl Hot {
     #[cold]
     #[inline(never)]
     fn predict_and_check(&mut self, at: Timestamp) -> bool {
-        self.end = match self.is_replicated {
+        self.end = match self.marks & MARK_REPLICATED != 0 {
             true => aligned_end(self.open_begin(), self.span),
             false => predict_end(self.span, self.end, self.number),
         };
@@ -671,7 +693,7 @@ mod tests {
     fn replicas_end_their_chunks_at_the_same_samples() {
         let replica = |number| {
             let mut hot = Hot::new(number, 0);
-            hot.is_replicated = true;
+            hot.marks = MARK_REPLICATED;
             ends_of(hot)
         };
         assert_ne!(ends(1), ends(20 * STAGGER_GROUP_SERIES));
@@ -683,7 +705,7 @@ mod tests {
         // Returns the indices of the scrapes that begin a chunk, for a target with this offset and some jitter.
         let begins = |offset: i64, missed: std::ops::Range<i64>| {
             let (mut hot, mut blocks, mut first) = (Hot::new(1, 0), Blocks::new(), 0);
-            hot.is_replicated = true;
+            hot.marks = MARK_REPLICATED;
             let begins = |index: &i64| {
                 let at = index * 15_000 + offset + index * index % 8;
                 if hot.must_cut(at) {

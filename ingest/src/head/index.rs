@@ -405,6 +405,20 @@ impl Index {
         self.records.get(slot as usize).into_iter().flat_map(Record::pairs)
     }
 
+    /// Returns the name and value of each label of a series.
+    pub(crate) fn texts(&self, slot: u32) -> impl Iterator<Item = (&str, &str)> {
+        self.pairs(slot)
+            .map(|(name, value)| (self.text(name), self.text(value)))
+    }
+
+    /// Returns the value of a series' label.
+    pub(crate) fn value(&self, slot: u32, name: &str) -> Option<&str> {
+        let name = self.symbol(name)?;
+        self.pairs(slot)
+            .find(|pair| pair.0 == name)
+            .map(|pair| self.text(pair.1))
+    }
+
     /// Appends the output of [`Self::pairs`] to `out`, several times faster than collecting it.
     pub(crate) fn append_pairs(&self, slot: u32, out: &mut Vec<(u32, u32)>) {
         if let Some(record) = self.records.get(slot as usize) {

@@ -4,7 +4,7 @@
 //! Matchers with literal values are looked up directly. Regular expressions run outside the lock on copies of the
 //! values: all values of the label, or those of the remaining series if there are fewer of these.
 
-use super::{Head, index::Index, projection::Projection, shard::PREFETCH_SERIES};
+use super::{Head, chunk::MARK_INACTIVE, index::Index, projection::Projection, shard::PREFETCH_SERIES};
 use model::{
     identity::Identity,
     label::Labels,
@@ -47,6 +47,11 @@ impl Selection {
         // `for_each` is faster than `collect`, which repositions in the bitmap for every item.
         self.slots.iter().for_each(|slot| slots.push(slot));
         slots
+    }
+
+    /// Keeps only the series that count against limits, as of the last census.
+    pub(crate) fn keep_active(&mut self, head: &Head) {
+        self.slots = head.filter(&self.slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
     }
 
     /// How many candidates there are.

@@ -110,6 +110,27 @@ impl Head {
         memory
     }
 
+    /// Returns the `slots` whose series `is_kept` accepts, given its shard and row. Free slots are left out.
+    pub(crate) fn filter(
+        &self,
+        slots: &RoaringBitmap,
+        mut is_kept: impl FnMut(&Shard, usize) -> bool,
+    ) -> RoaringBitmap {
+        let (mut kept, mut slots) = (Vec::new(), slots.iter().peekable());
+        while let Some(&first) = slots.peek() {
+            let Some(shard) = self.shard(first) else { break };
+            let shard = shard.lock_fair();
+            while let Some(slot) = slots.next_if(|slot| shard_of(*slot) == shard_of(first)) {
+                let is_used = shard
+                    .hot
+                    .get(row_of(slot))
+                    .is_some_and(|hot| hot.flags & chunk::FLAG_FREE == 0);
+                kept.extend((is_used && is_kept(&shard, row_of(slot))).then_some(slot));
+            }
+        }
+        RoaringBitmap::from_sorted_iter(kept).unwrap_or_default()
+    }
+
     /// Runs `work` with the locked shard of `slot` and the slot's row in it. Returns `None` if the shard does not
     /// exist.
     pub(crate) fn with<R>(&self, slot: u32, work: impl FnOnce(&mut Shard, usize) -> R) -> Option<R> {

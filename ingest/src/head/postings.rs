@@ -240,6 +240,20 @@ impl Postings {
         posting.is_some_and(|posting| ids.is_none_or(|ids| posting.intersects(ids)))
     }
 
+    /// Returns how many of `ids`, or of all series if `ids` is `None`, have this label pair.
+    pub(crate) fn count(&self, (name, value): (u32, u32), ids: Option<&RoaringBitmap>) -> u64 {
+        let Some(posting) = self.names.get(&name).and_then(|index| index.values.get(&value)) else {
+            return 0;
+        };
+        let among = |list: &[u32], ids: &RoaringBitmap| list.iter().filter(|id| ids.contains(**id)).count() as u64;
+        match (posting, ids) {
+            (_, None) => posting.len(),
+            (Posting::Few { len, ids: few }, Some(ids)) => among(&few[..usize::from(*len)], ids),
+            (Posting::Sorted(sorted), Some(ids)) => among(sorted, ids),
+            (Posting::Many(bitmap, _), Some(ids)) => bitmap.intersection_len(ids),
+        }
+    }
+
     /// Applies the matchers that need no scan of label values. Returns the matching series and the remaining matchers,
     /// which the caller must apply. `find` returns the symbol of a text.
     pub(crate) fn narrow<'m>(

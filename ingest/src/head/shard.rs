@@ -3,6 +3,7 @@
 //! Shards are ranges of slots rather than hash partitions. Slots are assigned in arrival order, so a sender's batch
 //! touches few shards, each for a long run. A series' position within its shard is called its row.
 
+mod activity;
 mod delete;
 mod idle;
 mod known;
@@ -61,6 +62,8 @@ pub(crate) fn shard_of(slot: u32) -> usize {
 struct Cold {
     /// The first 64-byte memory block of the series' open chunk, if it has one.
     first_block: u32,
+    /// The Unix minute of the series' first sample once that has left the head; 0 before.
+    began_minute: u32,
     /// Sealed chunks, ascending by time.
     sealed: Vec<Sealed>,
 }
@@ -242,7 +245,8 @@ impl Shard {
         }
         let hot = &mut self.hot[row];
         let previous = std::mem::replace(&mut hot.last_at, at);
-        hot.flags |= FLAG_HISTOGRAM | FLAG_OPEN_HISTOGRAMS;
+        hot.leave_floats(histogram.is_stale());
+        hot.flags |= FLAG_OPEN_HISTOGRAMS;
         if start != 0 || hot.flags & FLAG_STARTS != 0 {
             let index = self.histograms.get(&row).map_or(0, |chunk| chunk.count() - 1);
             self.note_start(row, index, (previous, at), start);
@@ -571,7 +575,7 @@ mod tests {
         shard.forget(&HashSet::from([8]));
         let rest = shard.all_chunks(5);
         assert_eq!(samples(&rest), expected[479..]);
-        assert!(shard.idle(|_| i64::MAX).is_empty());
+        assert!(shard.idle(|_| true).is_empty());
     }
 
     #[test]

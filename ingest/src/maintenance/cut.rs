@@ -115,13 +115,14 @@ impl Job {
 }
 
 /// Returns the two-hour windows that are due for a cut, oldest first per tenant. If `everything` is set, returns all
-/// uncut windows.
-pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
+/// uncut windows. The tenants in `early` are cut sooner than usual.
+pub(crate) fn due(core: &Core, everything: bool, early: BTreeMap<Tenant, Urgency>) -> Vec<Job> {
     let (now, since) = (core.env.clock.now(), core.env.clock.monotonic());
     let delay = millis(core.settings.cut_delay);
     let mut urgent = core.ooo_memory.urgent(&core.head);
-    for tenant in core.ended_history.tenants() {
-        urgent.entry(tenant).or_insert(Urgency::Early);
+    for (tenant, urgency) in early {
+        let known = urgent.entry(tenant).or_insert(urgency);
+        *known = urgency.max(*known);
     }
     let mut jobs: Vec<Job> = Vec::new();
     for (tenant_id, tenant) in (0u32..).zip(&mut core.committer.lock().tenants) {
@@ -144,7 +145,8 @@ pub(crate) fn due(core: &Core, everything: bool) -> Vec<Job> {
             // If the tenant has no sample after the window, its sender may be lagging, so wait twice the cut delay.
             overdue >= 0 && (newest >= end || overdue >= delay)
         };
-        let is_stuck = urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window));
+        let is_stuck = urgency == Some(Urgency::All)
+            || (urgency == Some(Urgency::Now) && !tenant.windows.keys().any(|window| is_over(*window)));
         let ranges = BlockRanges::new(now, core.expired_before(&tenant.tenant, now));
         let has_many = tenant.windows.len() > SEPARATE_WINDOWS_MAX;
         // Detect sparse backfill (with gaps between its two-hour windows) that is still arriving. Its cut is delayed,

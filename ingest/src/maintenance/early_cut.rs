@@ -1,19 +1,81 @@
 //! Decides whether the head must be cut before its two-hour window ends.
 //!
 //! The memory budget charges each series for chunks of typical size. Values that do not compress take several times as
-//! much, and only a cut frees that memory while writes continue.
+//! much. Series that have ended keep their memory too. Only a cut frees either while writes continue.
 
-use crate::{series_admission::CHUNK_BYTES, state::Core};
-use model::memory::{Consumer, Demand};
+use crate::{
+    head::chunk::{MARK_ENDED, MARK_STAND_IN},
+    series_admission::CHUNK_BYTES,
+    state::{Core, late_memory::Urgency, millis},
+};
+use model::{
+    memory::Demand,
+    tenant::Tenant,
+    time::{TimeRange, block_start},
+};
+use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Returns whether memory is short even after subtracting what reads, writes and caches use, and a cut would free a
-/// large amount.
+/// Returns whether memory is short even after subtracting what is given back soon, and a cut would free a large amount.
 pub(super) fn is_due(core: &Core) -> bool {
     let budget = core.env.memory();
-    let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));
-    if budget.used().saturating_sub(passing.iter().sum()) <= budget.threshold(Demand::LargeRead) {
+    if core.series_admission.lasting_bytes() <= budget.threshold(Demand::LargeRead) {
         return false;
     }
     let uncut: usize = core.head.shards().iter().map(|shard| shard.lock().uncut_bytes()).sum();
     uncut > (core.head.index.read().len() * CHUNK_BYTES).max(budget.limit() / 10)
+}
+
+/// A tenant's ended series that only a cut can remove.
+#[derive(Default, Clone, Copy)]
+struct Ended {
+    all: usize,
+    /// Those that ended in a two-hour window that is over.
+    old: usize,
+}
+
+/// Returns the tenants to cut so that their ended series can leave the head. That is done once those are an eighth of
+/// the head, if memory is short or they belong to other nodes. The tenants with the most are chosen, until they have
+/// three quarters of them, so that a cut makes few blocks.
+pub(super) fn for_ended_series(core: &Core) -> BTreeMap<Tenant, Urgency> {
+    let (needs_room, series) = (core.needs_room(), core.head.index.read().len());
+    if !(core.series_admission.ledger.lock()).is_reclaimable(series as u64) || !(needs_room || core.is_replica) {
+        return BTreeMap::new();
+    }
+    // Series that were counted as ended may have received samples since.
+    core.count_active(|_, has_other_owners| needs_room || has_other_owners);
+    let wanted = if needs_room {
+        MARK_ENDED
+    } else {
+        MARK_ENDED | MARK_STAND_IN
+    };
+    let open_from = block_start(core.env.clock.now() - millis(core.settings.cut_delay));
+    let mut by_tenant = BTreeMap::<u32, Ended>::new();
+    for shard in core.head.shards() {
+        let shard = shard.lock_fair();
+        for (row, hot) in shard.hot.iter().enumerate() {
+            if hot.marks & wanted == wanted && !shard.is_idle(row) {
+                let ended = by_tenant.entry(hot.tenant).or_default();
+                ended.all += 1;
+                ended.old += usize::from(hot.last_at < open_from);
+            }
+        }
+    }
+    let total: usize = by_tenant.values().map(|ended| ended.all).sum();
+    let mut by_tenant = Vec::from_iter(by_tenant);
+    by_tenant.sort_by_key(|(_, ended)| Reverse(ended.all));
+    let (mut urgent, mut chosen) = (BTreeMap::new(), 0);
+    for (id, ended) in by_tenant {
+        if total <= series / 8 || chosen >= total - total / 4 {
+            break;
+        }
+        chosen += ended.all;
+        let tenant = core.head.index.read().tenants()[id as usize].tenant.clone();
+        // An earlier cut whose samples are still in the head may free enough.
+        let blocks = core.blocks.of(&tenant, TimeRange::ALL);
+        if blocks.iter().all(|block| block.state().forgotten) {
+            let is_old = 2 * ended.old >= ended.all;
+            urgent.insert(tenant, if is_old { Urgency::Now } else { Urgency::All });
+        }
+    }
+    urgent
 }

@@ -208,7 +208,7 @@ fn write_blocks(core: &Core, log: &StoredLog, dir: &Path, tenants: &[Tenant]) ->
 }
 
 fn cut_all(core: &Core) -> Result<(), String> {
-    let jobs = cut::due(core, true);
+    let jobs = cut::due(core, true, Default::default());
     let mut workspace = Workspace::new(&core.head, core.env.memory());
     for group in jobs.chunks(super::CUT_GROUP_MAX) {
         let marked = group.iter().map(|job| (job.clone(), cut::mark(core, job))).collect();

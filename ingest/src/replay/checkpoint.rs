@@ -11,7 +11,6 @@ use crate::{
     checkpoint::{CheckpointChunk, CheckpointSeries, ChunkState, decode_series},
     codec::{Cursor, Damage},
     head::{
-        chunk::FLAG_HISTOGRAM,
         sealed::ChunkInfo,
         shard::{Shard, decode_samples, row_of, shard_of},
     },
@@ -90,7 +89,7 @@ impl Restored {
         }
         shard.hot[row].last_bits = series.last_bits;
         if series.histogram {
-            shard.hot[row].flags |= FLAG_HISTOGRAM;
+            shard.hot[row].leave_floats(series.is_gone);
         }
     }
 

@@ -80,6 +80,8 @@ struct Wanted {
     range: TimeRange,
     labels_only: bool,
     newest_only: bool,
+    /// Whether series without samples in the range are returned too.
+    has_empty: bool,
     origin: Arc<str>,
 }
 
@@ -172,10 +174,13 @@ impl HeadSeries {
         projection: Projection,
     ) -> Result<Self, SelectError> {
         // The empty block id stands for the head.
-        let selection = match request.includes_block("") {
+        let mut selection = match request.includes_block("") {
             true => core.head.search_bounded(tenant, &request.matchers).await?,
             false => Selection::default(),
         };
+        if request.is_active_only() {
+            selection.keep_active(&core.head);
+        }
         let hold = Hold::of(selection.len() * size_of::<u32>())?;
         Ok(Self {
             core: Arc::clone(core),
@@ -190,6 +195,7 @@ impl HeadSeries {
                 range: request.range,
                 labels_only: request.labels_only,
                 newest_only: request.hints.newest_only,
+                has_empty: request.is_active_only(),
                 origin: ORIGIN.into(),
             },
             found: VecDeque::new(),
@@ -335,7 +341,7 @@ impl Wanted {
         if let Some(needed) = needed {
             shard.copy_chunks(row, needed, open, &mut chunks);
         }
-        if chunks.is_empty() && !shard.has_samples(row, self.range) {
+        if chunks.is_empty() && !self.has_empty && !shard.has_samples(row, self.range) {
             return None;
         }
         Some(Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin))))

@@ -3,11 +3,13 @@
 use crate::{
     head::{
         Head,
-        shard::{row_of, shard_of},
+        chunk::MARK_INACTIVE,
+        shard::{Shard, row_of, shard_of},
     },
     state::Core,
 };
 use model::{label::METRIC_NAME, tenant::Tenant, time::Timestamp};
+use roaring::RoaringBitmap;
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 /// Number of label values counted per acquisition of the index lock.
@@ -77,15 +79,19 @@ impl Top {
     }
 }
 
-/// Returns a tenant's statistics, with at most `limit` entries per list.
-pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
+/// Returns a tenant's statistics, with at most `limit` entries per list. With `is_active_only`, series and labels
+/// are counted only for active series.
+pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize, is_active_only: bool) -> HeadStats {
     let mut stats = HeadStats::default();
     let Some(id) = core.head.index.read().tenant_id(tenant) else {
         return stats;
     };
-    count_labels(&core.head, id as usize, limit, &mut stats);
     let slots = core.head.index.read().tenants()[id as usize].postings.all().clone();
-    stats.series = slots.len();
+    let is_active = |shard: &Shard, row: usize| shard.hot[row].marks & MARK_INACTIVE == 0;
+    let active = is_active_only.then(|| core.head.filter(&slots, is_active));
+    stats.series = active.as_ref().unwrap_or(&slots).len();
+    let among = active.filter(|active| active.len() < slots.len());
+    count_labels(&core.head, (id as usize, among.as_ref()), limit, &mut stats);
     let shards = core.head.shards();
     let mut slots = slots.iter().peekable();
     while let Some(&first) = slots.peek() {
@@ -106,25 +112,26 @@ pub(crate) fn stats(core: &Core, tenant: &Tenant, limit: usize) -> HeadStats {
     stats
 }
 
-fn count_labels(head: &Head, tenant: usize, limit: usize, stats: &mut HeadStats) {
+/// Counts the labels of a tenant's series, or only of those `among` the given slots.
+fn count_labels(head: &Head, (tenant, among): (usize, Option<&RoaringBitmap>), limit: usize, stats: &mut HeadStats) {
     let names = Vec::from_iter(head.index.read().tenants()[tenant].postings.names());
     let (mut metrics, mut values) = (Top::new(limit), Top::new(limit));
     let (mut bytes, mut pairs) = (Top::new(limit), Top::new(limit));
-    for (name, count) in names {
+    for (name, _) in names {
         let (text, all) = {
             let index = head.index.read();
             let all = Vec::from_iter(index.tenants()[tenant].postings.values(name));
             (index.text(name).to_owned(), all)
         };
-        // The tenant's last series with this label name was dropped after the names were listed.
-        if all.is_empty() {
-            continue;
-        }
-        let mut size = 0;
+        let (mut size, mut count) = (0, 0);
         for step in all.chunks(STEP) {
             let index = head.index.read();
             let postings = &index.tenants()[tenant].postings;
-            for &(value, series) in step.iter().filter(|(value, _)| postings.occurs((name, *value), None)) {
+            let counted = step
+                .iter()
+                .map(|(value, _)| (*value, postings.count((name, *value), among)));
+            for (value, series) in counted.filter(|(_, series)| *series > 0) {
+                count += 1;
                 let value = index.text(value);
                 // Counted as Prometheus does: name, value and two bytes per series.
                 size += series * (text.len() + value.len() + 2) as u64;
@@ -134,9 +141,11 @@ fn count_labels(head: &Head, tenant: usize, limit: usize, stats: &mut HeadStats)
                 }
             }
         }
-        values.offer(count as u64, || text.clone());
-        bytes.offer(size, || text.clone());
-        stats.label_pairs += count as u64;
+        if count > 0 {
+            values.offer(count, || text.clone());
+            bytes.offer(size, || text.clone());
+            stats.label_pairs += count;
+        }
     }
     stats.series_by_metric = metrics.finish();
     stats.values_by_label = values.finish();

@@ -75,12 +75,17 @@ pub(crate) struct Footprint {
     histogram_bytes: usize,
     /// The values at the last [`Self::measure`]: the bytes held outside the head, and the index's count of dropped
     /// series.
-    measured_bytes: usize,
+    pub(super) other_bytes: usize,
     dropped: u64,
 }
 
 impl Footprint {
     pub(crate) fn bytes(&self, index: &Index) -> usize {
+        self.series_bytes(index) + self.other_bytes
+    }
+
+    /// Returns the bytes of the series in the head.
+    pub(super) fn series_bytes(&self, index: &Index) -> usize {
         let (symbols, uses, text_bytes) = index.symbols().counts();
         let mut counts = index.posting_counts();
         // Assume a posting list for each symbol, because new symbols have none until their series are added to the
@@ -93,7 +98,6 @@ impl Footprint {
             + text_bytes
             + index.tenants().len() * TENANT_BYTES
             + self.histogram_bytes
-            + self.measured_bytes
     }
 
     /// Returns the bytes charged for a series' histograms, if known.
@@ -120,7 +124,7 @@ impl Footprint {
     /// Removes the histogram charges of dropped series, and records `other_bytes`, the memory for series that is held
     /// outside the head.
     pub(crate) fn measure(&mut self, index: &Index, other_bytes: usize) {
-        self.measured_bytes = other_bytes;
+        self.other_bytes = other_bytes;
         if std::mem::replace(&mut self.dropped, index.dropped()) != index.dropped() {
             self.histograms
                 .retain(|slot, charge| index.number(*slot) == charge.number);

@@ -1,418 +1,397 @@
 //! Applies the limits to the new series of one batch.
 
-use super::{
-    Limit, SeriesAdmission,
-    explosion::{self, Search},
-    ledger::{Ledger, SelectorCount, TenantLedger},
-    offender::Offender,
-};
+mod counts;
+mod containment;
+mod refusal;
+
+use super::{Limit, SeriesAdmission, census::ACTIVE_MS, census::Census, family::group_of, ledger::Ledger};
 use crate::{
-    head::{Head, index::Index},
+    head::{
+        Head,
+        chunk::{FLAG_CLOSED, MARK_ENDED, MARK_INACTIVE, MARK_PLACED, MARK_STAND_IN},
+        index::Index,
+    },
     lock::MutexGuard,
     settings::{IngestSettings, SelectorLimit},
 };
+use counts::Freshness;
 use model::{
+    env::Clock,
     label::Labels,
     memory::{Budget, Consumer, Demand},
     tenant::Tenant,
+    time::{BLOCK_RANGE_MS, Timestamp, block_start},
 };
-use std::{mem, time::Duration};
+use smallvec::SmallVec;
+use std::time::Duration;
 
-/// Fraction of a limit at which its reserve begins. Within the reserve, series that belong to a cardinality explosion
-/// are refused.
-const RESERVE_FROM: f64 = 0.8;
+/// The reasons for which a sender must retry.
+pub(super) const MAKING_ROOM: &str = "new series do not fit into --memory.limit yet; memory is being freed";
+const COUNTING: &str = "the node is counting its active series after a restart or a change of the ring";
+const NO_STAND_IN: &str = "the node has no room for the series of other members";
 
-/// The smallest series limit that has a reserve (its last fifth, which is closed to cardinality explosions). Fewer
-/// series are not enough to detect an explosion.
-const RESERVED_LIMIT_MIN: u64 = 50;
+/// A tenant may create this multiple of its limit per two-hour window: enough to replace every series as fast as
+/// series end without a stale marker.
+const CHURN_MULTIPLE: u64 = (BLOCK_RANGE_MS / ACTIVE_MS) as u64;
 
-/// The fraction of the process's capacity that a tenant must have added recently to count as fast-growing. It must also
-/// have added at least half as much as the fastest tenant.
-const FAST_GROWTH: f64 = 0.05;
+/// Whatever its limit, a tenant may create one series per window for each this many bytes of the share for series.
+const CHURN_BYTES: usize = 64;
 
-/// Fraction of the process's capacity that a tenant may take from the reserve, however little of the reserve is left.
-const RESERVE_USE_MIN: f64 = 0.01;
-
-/// Fraction of the budget that new series may borrow while memory is short, so that a brief spike in other memory use
-/// does not cause refusals.
-const BORROWED_MAX: f64 = 0.02;
-
-const OFFENDERS_MAX: usize = 8;
-
-/// Minimum time between recounts of the series that match a selector limit.
-const RECOUNT_AFTER: Duration = Duration::from_secs(5);
+/// How long memory must be short, with nothing left to free, before new series are refused for good.
+const SHORTAGE_MIN: Duration = Duration::from_secs(10);
 
 /// A batch with new series.
 pub(crate) struct NewBatch<'a> {
     pub(crate) tenant: &'a Tenant,
     /// The tenant's number in the index.
     pub(crate) id: u32,
-    /// The number of series that the batch identifies by labels rather than by reference. Only these can be new.
-    pub(crate) by_labels: u64,
-    pub(crate) next_number: u64,
-    /// Monotonic time.
-    pub(crate) now: Duration,
+    /// The time of the batch's newest sample, and how far the tenant's samples are behind the clock.
+    pub(crate) newest: Timestamp,
+    pub(crate) delay_ms: i64,
 }
 
-/// A series that is not in the head.
-pub(crate) struct Candidate<'a> {
-    pub(crate) labels: &'a Labels,
-    pub(crate) hash: u64,
-    /// Upper bound of the memory that the series needs.
+/// How new series count against limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Active,
+    /// Their samples are old, or end with a stale marker.
+    Ended,
+    /// They have only stale markers. They do not count, but take no room that an active series would be refused.
+    OnlyStale,
+    /// Other nodes own them.
+    StandIn,
+}
+
+/// New or closed series that are admitted or refused together: one series, or those of a histogram or summary.
+pub(crate) struct Unit<'a> {
+    pub(crate) series: SmallVec<[&'a Labels; 1]>,
+    /// See [`group_of`].
+    pub(crate) group: Option<u64>,
+    pub(crate) activity: Activity,
+    /// Upper bound of the memory that the series need.
     pub(crate) bytes: usize,
-    /// The estimated number of new series left in the batch, including this one.
-    pub(crate) remaining: u64,
+    /// The times of their oldest and newest sample.
+    pub(crate) span: (Timestamp, Timestamp),
+}
+
+impl Unit<'_> {
+    fn len(&self) -> u64 {
+        self.series.len() as u64
+    }
+
+    fn needs_room(&self) -> bool {
+        matches!(self.activity, Activity::Active | Activity::OnlyStale)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
     Admit,
     Refuse,
-    /// Decide again once the series created so far are in the posting lists.
-    PostFirst,
-}
-
-/// The status of a limit if one more series is added.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Level {
-    Free,
-    Reserve,
-    Full,
+    /// The sender must retry, for this reason.
+    Retry(&'static str),
 }
 
 /// Admits or refuses the new series of one batch. Holds the ledger's lock while it exists.
 pub(crate) struct Gate<'a> {
     admission: &'a SeriesAdmission,
+    head: &'a Head,
     ledger: MutexGuard<'a, Ledger>,
-    /// The tenant's ledger entry, which is moved out of the ledger until the gate is dropped.
-    own: TenantLedger,
+    pub(crate) census: Census<'a>,
     batch: NewBatch<'a>,
-    /// The tenant's number of series, and its limit.
-    series: u64,
     limit: u64,
     /// The configured limit on the series of all tenants. If set, it applies instead of the memory budget's share for
     /// series.
     process_limit: Option<u64>,
+    stand_ins_max: u64,
     selectors: Vec<SelectorLimit>,
-    /// The positions of the selectors that the last candidate matched.
-    matched: Vec<usize>,
-    /// Whether this is the tenant's first batch. If all of that batch fits under a limit, it may also use the limit's
-    /// reserve. Unless a series is refused, the batch does not count as recent growth of the tenant's metrics.
-    is_first: bool,
-    has_reserve: (bool, bool),
-    has_neighbours: bool,
-    /// The estimated size of the head in bytes, as of the last call to `record`.
-    head_bytes: usize,
-    next_number: u64,
+    /// For each selector, how many series of the latest unit match it.
+    matched: Vec<u64>,
+    /// As of the last call to `record`: the series of the tenant and of all tenants in the head, and their bytes.
+    series: u64,
+    all_series: u64,
+    all_bytes: usize,
+    /// The active series, and their bytes, that were admitted since then.
+    pending: (u64, usize),
+    /// The slots of the series that this batch ends with a stale marker.
+    ending: Vec<u32>,
+    /// Whether the tenant's series, and those of all tenants, were counted for this batch.
+    has_counted: [bool; 2],
+    has_confirmed: bool,
     has_refused: bool,
 }
 
 impl<'a> Gate<'a> {
-    /// Starts the admission of a batch. The caller must not hold the index lock.
+    /// Starts the admission of a batch. The caller must not hold the index lock here or in any method.
     pub(crate) fn open(
         admission: &'a SeriesAdmission,
-        head: &Head,
-        settings: &IngestSettings,
+        (head, settings, clock): (&'a Head, &'a IngestSettings, &dyn Clock),
         batch: NewBatch<'a>,
     ) -> Self {
         let (limit, process_limit) = (settings.tenant_series_max(batch.tenant), settings.series_max());
-        let selectors = settings.selector_limits(batch.tenant);
-        let mut ledger = admission.ledger.lock();
-        let mut own = ledger.tenants.remove(&batch.id).unwrap_or_else(|| {
-            let mut own = TenantLedger::default();
-            own.tenant.clone_from(batch.tenant);
-            own.first_numbers.values = [batch.next_number; 2];
-            own
-        });
-        own.first_numbers.advance(batch.now, batch.next_number);
-        let Ledger {
-            top_growth, borrowed, ..
-        } = &mut *ledger;
-        for sum in [
-            &mut own.growth,
-            &mut own.reserve_used,
-            &mut own.borrowed,
-            top_growth,
-            borrowed,
-        ] {
-            sum.advance(batch.now, 0.0);
-        }
-        own.offenders.retain(|offender| !offender.is_forgotten(batch.now));
-        if mem::replace(&mut own.limits, (limit, process_limit)) != (limit, process_limit) {
-            own.clear_offenders();
-        }
-        count_selectors(&mut own.selectors, &selectors, head, &batch);
-
-        let index = head.index.read();
-        let (series, all) = (index.tenant_series(batch.id), index.len() as u64);
-        let has_reserve =
-            |used: u64, limit: u64| limit >= RESERVED_LIMIT_MIN && (series > 0 || used + batch.by_labels > limit);
-        let head_bytes = ledger.footprint.bytes(&index);
-        admission.charge.set(head_bytes);
-        Self {
-            is_first: series == 0,
-            has_reserve: (
-                has_reserve(series, limit),
-                process_limit.is_none_or(|limit| has_reserve(all, limit)),
-            ),
-            has_neighbours: all > series,
-            next_number: batch.next_number,
-            matched: Vec::new(),
+        let (selectors, census) = (
+            settings.selector_limits(batch.tenant),
+            Census::new(head, settings, clock),
+        );
+        let ownership = census.ownership.map(|(ownership, _)| ownership);
+        let stand_ins_max = ownership.and_then(|ownership| ownership.stand_ins_max(batch.tenant));
+        let mut gate = Self {
+            ledger: admission.ledger.lock(),
+            stand_ins_max: stand_ins_max.unwrap_or(u64::MAX),
+            matched: vec![0; selectors.len()],
+            series: 0,
+            all_series: 0,
+            all_bytes: 0,
+            pending: (0, 0),
+            ending: Vec::new(),
+            has_counted: [false; 2],
+            has_confirmed: false,
             has_refused: false,
             admission,
-            ledger,
-            own,
+            head,
+            census,
             batch,
-            series,
             limit,
             process_limit,
             selectors,
-            head_bytes,
-        }
+        };
+        let index = head.index.read();
+        gate.ledger.follow_tenants(&index);
+        gate.ledger.set_delay(gate.batch.id, gate.batch.delay_ms);
+        gate.record(&index);
+        gate
     }
 
     fn budget(&self) -> &'a Budget {
         self.admission.budget()
     }
 
-    /// Returns the fraction of the process's capacity that would be in use after adding `series` series that take
-    /// `bytes`.
-    fn usage(&self, index: &Index, series: u64, bytes: usize) -> f64 {
-        match self.process_limit {
-            Some(limit) => (index.len() as u64 + series) as f64 / limit as f64,
-            None => {
-                (self.budget().charged(Consumer::Series) + bytes) as f64 / self.budget().share(Consumer::Series) as f64
-            }
-        }
+    fn own(&mut self) -> &mut super::ledger::TenantLedger {
+        &mut self.ledger.tenants[self.batch.id as usize]
     }
 
-    /// Returns the status of three limits after adding `series` series that take `bytes`: the tenant's limit, the
-    /// process's capacity and the memory budget's thresholds.
-    fn levels(&self, index: &Index, series: u64, bytes: usize) -> [Level; 3] {
-        let level = |usage: f64, has_reserve: bool| match usage {
-            _ if usage > 1.0 => Level::Full,
-            _ if usage > RESERVE_FROM && has_reserve => Level::Reserve,
-            _ => Level::Free,
-        };
-        let memory =
-            match [Demand::GrowingSeries, Demand::NewSeries].map(|demand| self.budget().available(demand) < bytes) {
-                [_, true] => Level::Full,
-                [true, _] => Level::Reserve,
-                _ => Level::Free,
-            };
-        let tenant = level((self.series + series) as f64 / self.limit as f64, self.has_reserve.0);
-        [
-            tenant,
-            level(self.usage(index, series, bytes), self.has_reserve.1),
-            memory,
-        ]
+    /// Returns the time from which a series must have a sample to be active.
+    pub(crate) fn active_from(&self) -> Timestamp {
+        self.census.begin(self.batch.delay_ms).active_from
     }
 
-    /// Admits a number of series at once if they stay clear of every limit. [`Self::record`] must follow.
-    pub(crate) fn admit_all(&mut self, index: &Index, series: u64, bytes: usize) -> bool {
-        let is_clear = self.selectors.is_empty() && self.levels(index, series, bytes) == [Level::Free; 3];
-        if is_clear {
-            self.own.clear_offenders();
-            self.admission.charge.grow(bytes);
-        }
-        is_clear
+    /// Returns the most series that the tenant may create with samples in one two-hour window.
+    fn churn_max(&self) -> u64 {
+        let limit = self.limit.min(self.process_limit.unwrap_or(u64::MAX));
+        let by_memory = self.budget().share(Consumer::Series) / CHURN_BYTES;
+        limit.saturating_mul(CHURN_MULTIPLE).min(by_memory as u64)
     }
 
-    /// Decides whether to admit one series. After creating an admitted series, the caller must call [`Self::record`].
-    pub(crate) fn decide(&mut self, index: &Index, candidate: &Candidate<'_>) -> Decision {
-        if let Some(full) = self.match_selectors(candidate.labels) {
-            let (text, max) = (self.selectors[full].text.clone(), self.selectors[full].max());
-            return self.refuse(Limit::Selector, None, |_| {
-                format!("the tenant's limit of active series is reached for a selector (series_limits: {max} on this node for {text})")
-            });
-        }
-        let levels @ [tenant, process, memory] = self.levels(index, 1, candidate.bytes);
-        let left = 1.0 - self.usage(index, 1, candidate.bytes);
-        // The reserve is the last fifth of the process's capacity. A tenant may not take more of it than remains for
-        // the other tenants.
-        let is_greedy =
-            process == Level::Reserve && self.has_neighbours && self.own.reserve_used.sum() > left.max(RESERVE_USE_MIN);
-        let growth = self.own.growth.sum();
-        let top_growth = self.ledger.top_growth.values[0].max(self.ledger.top_growth.values[1]);
-        let is_fast = is_greedy || (growth >= FAST_GROWTH && growth * 2.0 >= top_growth);
-        if levels == [Level::Free; 3] {
-            self.own.clear_offenders();
-        } else {
-            let presses_process = is_fast && process.max(memory) > Level::Free;
-            if (presses_process || tenant > Level::Free) && !self.search(index, candidate, presses_process, is_greedy) {
-                return Decision::PostFirst;
-            }
-            let covers = |offender: &Offender| offender.pattern.covers(candidate.labels, index);
-            if let Some(position) = self.own.offenders.iter().position(covers) {
-                let room = self.room(index, levels);
-                if !self.own.offenders[position].admit(candidate.hash, room, self.batch.now) {
-                    return self.refuse_at(levels, Some(position));
-                }
-            }
-        }
-        let may_borrow = process < Level::Full || (self.process_limit.is_none() && !is_fast);
-        let is_short = process.max(memory) == Level::Full;
-        if tenant == Level::Full || is_greedy || (is_short && !(may_borrow && self.borrow(index, candidate.bytes))) {
-            let tenant = if tenant == Level::Full { tenant } else { Level::Free };
-            return self.refuse_at([tenant, process, memory], self.own.offenders.len().checked_sub(1));
-        }
-        for position in &self.matched {
-            self.own.selectors[*position].series += 1;
-        }
-        self.admission.charge.grow(candidate.bytes);
-        Decision::Admit
-    }
-
-    /// Records in `matched` the selector limits that `labels` match. Returns the position of one that is already
-    /// reached, if any.
-    fn match_selectors(&mut self, labels: &Labels) -> Option<usize> {
-        self.matched.clear();
-        for (position, limit) in self.selectors.iter().enumerate() {
-            if limit
-                .matchers
-                .iter()
-                .all(|matcher| matcher.matches(labels.get(&matcher.name).unwrap_or("")))
-            {
-                self.matched.push(position);
-            }
-        }
-        let is_full = |position: &usize| self.own.selectors[*position].series >= self.selectors[*position].max();
-        self.matched.iter().copied().find(is_full)
-    }
-
-    /// Estimates how many more series of the tenant fit.
-    fn room(&self, index: &Index, [_, process, memory]: [Level; 3]) -> u64 {
-        let all = index.len() as f64;
-        let usage = self.usage(index, 0, 0);
-        let of_process = (process > Level::Free).then(|| all * (1.0 - usage) / usage);
-        let available = self.budget().available(Demand::NewSeries) as f64;
-        let of_memory = (memory > Level::Free).then(|| all * available / self.head_bytes as f64);
-        // The tenant gets half of the room under the process and memory limits. The other half is kept for other
-        // tenants.
-        let shared = [of_process, of_memory]
-            .into_iter()
-            .flatten()
-            .map(|room| room as u64 / 2);
-        shared.fold(self.limit.saturating_sub(self.series), u64::min)
-    }
-
-    /// Searches for a cardinality explosion. Each kind of search runs at most once while the tenant creates new series
-    /// worth 1% of its capacity. Returns `false` if the new series must be added to the posting lists first.
-    fn search(&mut self, index: &Index, candidate: &Candidate<'_>, presses_process: bool, is_greedy: bool) -> bool {
-        let capacity = match presses_process {
-            true => self.limit.min(self.series + self.series / 4),
-            false => self.limit,
-        };
-        let overflows_process = presses_process && self.usage(index, 1, candidate.bytes) > 1.0;
-        let is_shared = presses_process && (self.has_neighbours || self.process_limit.is_none());
-        let search = Search {
-            capacity,
-            recent_from: self.own.first_numbers.values[0],
-            is_urgent: is_greedy || overflows_process || self.series + candidate.remaining > self.limit,
-            needs_others: !is_shared && !overflows_process && self.series < self.limit,
-        };
-        if self.own.created_since_search > capacity / 100 {
-            self.own.searches = 0;
-        }
-        let kind = 1 << (u8::from(search.is_urgent) * 2 + u8::from(search.needs_others));
-        if self.own.searches & kind != 0 || capacity < RESERVED_LIMIT_MIN {
-            return true;
-        }
-        if index.tenant_series(self.batch.id) < self.series {
+    /// Admits `series`, which take at most `bytes`, without looking at each, if they and the `later` ones of the batch
+    /// stay clear of every limit. [`Self::record`] must follow.
+    pub(crate) fn admit_all<'l>(
+        &mut self,
+        series: impl ExactSizeIterator<Item = &'l Labels>,
+        later: usize,
+        bytes: usize,
+    ) -> bool {
+        let (count, all) = (series.len() as u64, (series.len() + later) as u64);
+        self.count_if_near(all, bytes);
+        let (window, churn_max) = (block_start(self.batch.newest), self.churn_max());
+        let is_clear = self.selectors.is_empty()
+            && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
+            && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
+            && self.own().churn(window) + all <= churn_max / 2
+            && self.own().inactive.stand_ins + all <= self.stand_ins_max
+            && self.budget().available(Demand::GrowingSeries) >= bytes
+            && !self.is_crowded();
+        if !is_clear {
             return false;
         }
-        if self.own.searches == 0 {
-            self.own.created_since_search = 0;
+        if self.limit < u64::MAX || self.usage(self.process_kind(), 0, 0) > 0.5 {
+            let groups = series.filter_map(|labels| group_of(labels.iter()));
+            self.own().started[1].extend(groups);
         }
-        self.own.searches |= kind;
-        let known: Vec<_> = self.own.offenders.iter().map(|offender| &offender.pattern).collect();
-        if let Some(pattern) = explosion::find(index, self.batch.id, search, &known) {
-            tracing::warn!(tenant = %self.batch.tenant, "containing a series explosion: {pattern}");
-            if self.own.offenders.len() == OFFENDERS_MAX {
-                self.own.offenders.remove(0);
-            }
-            self.own.offenders.push(Offender::new(pattern, self.batch.now));
-        }
+        self.own().add_churn(window, count);
+        self.own()
+            .counted
+            .iter_mut()
+            .for_each(|counted| counted.is_exact = false);
+        self.ledger
+            .counted
+            .iter_mut()
+            .for_each(|counted| counted.is_exact = false);
+        self.admission.charge.grow(bytes);
         true
     }
 
-    /// Returns whether to admit a series although memory is short, by borrowing from a small allowance. A tenant may
-    /// not borrow more than it leaves for the others.
-    fn borrow(&mut self, index: &Index, bytes_max: usize) -> bool {
-        let budget = self.budget();
-        let passing = [Consumer::Reads, Consumer::Writes, Consumer::Caches].map(|consumer| budget.charged(consumer));
-        let lasting = budget.used().saturating_sub(passing.iter().sum());
-        let left = budget.limit() as f64 * BORROWED_MAX - self.ledger.borrowed.sum();
-        let fits = self.own.borrowed.sum() + bytes_max as f64 <= left && lasting < budget.threshold(Demand::Write);
+    /// Prepares to decide on `series` one by one. `ending` has the slots of the series that the batch ends.
+    pub(crate) fn begin(&mut self, series: u64, ending: Vec<u32>) {
+        self.count_if_near(series, 0);
+        self.ending = ending;
+        self.end_series();
+        self.follow_selectors(series);
+    }
+
+    /// Admits a unit if it plainly fits. Otherwise the caller must create the series admitted so far, call
+    /// [`Self::record`], and then [`Self::decide`].
+    pub(crate) fn try_admit(&mut self, unit: &Unit<'_>) -> bool {
+        for (matched, selector) in self.matched.iter_mut().zip(&self.selectors) {
+            *matched = unit.series.iter().filter(|labels| selector.matches(labels)).count() as u64;
+        }
+        let fits = match unit.activity {
+            Activity::StandIn => self.has_room_to_stand_in(unit),
+            _ => {
+                !self.exceeds_churn(unit, 1)
+                    && self.full_limit(unit, false).is_none()
+                    && !self.is_crowded()
+                    && self.budget().available(Demand::NewSeries) >= unit.bytes
+            }
+        };
         if fits {
-            // Charge the head's average series size, clamped between half of `bytes_max` and `bytes_max`. Series share
-            // most of their labels, so charging `bytes_max` would exhaust the borrowing allowance too early.
-            let bytes = bytes_max.min(self.head_bytes / index.len().max(1)).max(bytes_max / 2) as f64;
-            self.own.borrowed.add(bytes);
-            self.ledger.borrowed.add(bytes);
+            self.admit(unit);
         }
         fits
     }
 
-    /// Refuses a series and attributes the refusal to the tightest limit.
-    fn refuse_at(&mut self, [tenant, process, memory]: [Level; 3], offender: Option<usize>) -> Decision {
-        let level = tenant.max(process).max(memory);
-        let state = if level == Level::Full {
-            "reached"
-        } else {
-            "nearly reached"
+    /// Decides on a unit that [`Self::try_admit`] did not admit. `rest` has the batch's further units.
+    pub(crate) fn decide(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Decision {
+        let objection = match unit.activity {
+            Activity::StandIn => {
+                self.recount(Limit::Tenant, Freshness::Exact);
+                (!self.has_room_to_stand_in(unit)).then_some(Decision::Retry(NO_STAND_IN))
+            }
+            _ => (self.check_churn(unit, rest))
+                .or_else(|| self.check_limits(unit, rest))
+                .or_else(|| self.check_memory(unit, rest)),
         };
-        let demand = if level == Level::Full {
-            Demand::NewSeries
-        } else {
-            Demand::GrowingSeries
-        };
-        if level == tenant {
-            return self.refuse(Limit::Tenant, offender, |gate| {
-                format!(
-                    "the tenant's limit of active series is {state} (active_series_max: {} on this node)",
-                    gate.limit
-                )
-            });
-        }
-        if let Some(limit) = self.process_limit.filter(|_| level == process) {
-            return self.refuse(Limit::Process, offender, |_| {
-                format!("the node's limit of active series is {state} (process active_series_max: {limit})")
-            });
-        }
-        if !self.has_refused {
-            self.budget().count_refusal(demand);
-        }
-        self.refuse(Limit::Memory, offender, |gate| {
-            let (budget, mib) = (gate.budget(), |bytes: usize| bytes >> 20);
-            let (what, used, max) = match level == process {
-                true => (
-                    "series use",
-                    budget.charged(Consumer::Series),
-                    budget.share(Consumer::Series),
-                ),
-                false => ("the node uses", budget.used(), budget.threshold(Demand::NewSeries)),
-            };
-            format!(
-                "the node's memory limit for active series is {state} (--memory.limit is {} MiB; {what} {} of {} MiB)",
-                mib(budget.limit()),
-                mib(used),
-                mib(max)
-            )
+        objection.unwrap_or_else(|| {
+            self.admit(unit);
+            Decision::Admit
         })
     }
 
-    fn refuse(&mut self, limit: Limit, offender: Option<usize>, describe: impl FnOnce(&Self) -> String) -> Decision {
-        self.admission.refusals.count(limit, 1);
-        if !mem::replace(&mut self.has_refused, true) {
-            self.admission.refusals.count_batch(limit, self.batch.tenant);
-            let note = match offender {
-                Some(position) => format!("{}: {}", describe(self), self.own.offenders[position].pattern),
-                None => describe(self),
-            };
-            self.admission.notes.set(self.batch.tenant, Some(&note));
+    fn has_room_to_stand_in(&mut self, unit: &Unit<'_>) -> bool {
+        self.own().inactive.stand_ins < self.stand_ins_max
+            && self.budget().available(Demand::GrowingSeries) >= unit.bytes
+    }
+
+    fn exceeds_churn(&mut self, unit: &Unit<'_>, multiple: u64) -> bool {
+        let max = self.churn_max().saturating_mul(multiple);
+        self.own().churn(block_start(unit.span.1)) + unit.len() > max
+    }
+
+    /// Refuses a unit beyond the bound on churn. If a pattern causes the churn, other series get a second allowance.
+    fn check_churn(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
+        if !self.exceeds_churn(unit, 1) {
+            return None;
         }
-        Decision::Refuse
+        if self.own().offenders.is_empty() {
+            self.search(Limit::Churn, unit, rest);
+        }
+        let is_spared = !self.own().offenders.is_empty() && self.offender_of(unit).is_none();
+        (!is_spared || self.exceeds_churn(unit, 2)).then(|| self.refuse(Limit::Churn, unit))
+    }
+
+    /// Objects if active series fill a limit, and no explosion can make room for the unit.
+    fn check_limits(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
+        let mut freed = [false; 2];
+        while let Some(limit) = self.full_limit(unit, false) {
+            let is_shared = matches!(limit, Limit::Process | Limit::Memory);
+            if !self.has_counted[usize::from(is_shared)] {
+                if !self.recount(limit, Freshness::Exact) || self.census.monotonic < self.ledger.settles_at {
+                    self.has_counted[usize::from(is_shared)] = false;
+                    return Some(Decision::Retry(COUNTING));
+                }
+                continue;
+            }
+            // The memory of active series is estimated from the average of all, which ended series can distort.
+            if limit == Limit::Memory && self.offender_of(unit).is_none() && self.is_reclaimable() {
+                return Some(Decision::Retry(MAKING_ROOM));
+            }
+            // A limit that was lowered stays exceeded, but the unit has made as much room as it takes.
+            if freed[usize::from(is_shared)] {
+                break;
+            }
+            if !self.make_room(limit, unit, rest) {
+                let is_started = unit.group.is_some_and(|group| {
+                    let mut started = self.own().started.iter();
+                    started.any(|started| started.contains(&group))
+                });
+                let completes = is_started && self.full_limit(unit, true).is_none();
+                return (!completes).then(|| self.refuse(limit, unit));
+            }
+            freed[usize::from(is_shared)] = true;
+        }
+        None
+    }
+
+    /// Objects if the memory that the process really uses has no room for the unit.
+    fn check_memory(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
+        let (budget, now) = (self.budget(), self.census.monotonic);
+        if budget.available(Demand::NewSeries) >= unit.bytes {
+            return self.is_crowded().then_some(Decision::Retry(MAKING_ROOM));
+        }
+        self.recount(Limit::Memory, Freshness::Exact);
+        let lasting = self.admission.lasting_bytes() + unit.bytes;
+        let is_lasting = lasting > budget.threshold(Demand::NewSeries) && !self.is_reclaimable();
+        let shortage = self
+            .ledger
+            .shortage
+            .filter(|(_, latest)| now < *latest + 6 * SHORTAGE_MIN);
+        let since = shortage.map_or(now, |(since, _)| since);
+        self.ledger.shortage = is_lasting.then_some((since, now));
+        if !is_lasting || now < since + SHORTAGE_MIN {
+            budget.count_refusal(Demand::NewSeries);
+            return Some(Decision::Retry(MAKING_ROOM));
+        }
+        let fits = lasting <= budget.threshold(Demand::SmallRead) && self.make_room(Limit::Memory, unit, rest);
+        (!fits).then(|| self.refuse(Limit::Memory, unit))
+    }
+
+    fn is_reclaimable(&self) -> bool {
+        self.ledger.is_reclaimable(self.all_series)
+    }
+
+    /// Returns whether an early cut is due.
+    pub(crate) fn wants_cut(&self) -> bool {
+        self.is_reclaimable() && self.admission.needs_room(self.process_limit.is_none())
+    }
+
+    /// Returns whether the head is so far beyond its share that the tenants with ended series must wait for a cut.
+    fn is_crowded(&self) -> bool {
+        let (budget, own) = (self.budget(), &self.ledger.tenants[self.batch.id as usize]);
+        self.process_limit.is_none()
+            && budget.charged(Consumer::Series) / 5 * 4 > budget.share(Consumer::Series)
+            && own.inactive.ended > self.series / 8
+            && self.is_reclaimable()
+    }
+
+    fn admit(&mut self, unit: &Unit<'_>) {
+        self.admission.charge.grow(unit.bytes);
+        let own = &mut self.ledger.tenants[self.batch.id as usize];
+        let is_active = unit.activity == Activity::Active;
+        for (count, matched) in own.selectors.iter_mut().zip(&self.matched) {
+            count.in_head += matched;
+            count.active += matched * u64::from(is_active);
+        }
+        if unit.activity != Activity::StandIn {
+            own.add_churn(block_start(unit.span.1), unit.len());
+        }
+        if is_active {
+            own.started[1].extend(unit.group);
+            self.pending = (self.pending.0 + unit.len(), self.pending.1 + unit.bytes);
+        }
+    }
+
+    /// Opens an admitted series, and marks it by its `activity`.
+    pub(crate) fn settle(&mut self, slot: u32, activity: Activity) {
+        let marks = match activity {
+            Activity::Active => 0,
+            Activity::Ended | Activity::OnlyStale => MARK_ENDED,
+            Activity::StandIn => MARK_STAND_IN,
+        };
+        self.head.with(slot, |shard, row| {
+            let hot = &mut shard.hot[row];
+            hot.flags &= !FLAG_CLOSED;
+            self.ledger
+                .mark(hot, hot.marks & !(MARK_INACTIVE | MARK_PLACED) | marks);
+        });
     }
 
     /// Charges a new series for its histograms.
@@ -420,121 +399,13 @@ impl<'a> Gate<'a> {
         self.ledger.footprint.set_histogram(slot, number, Some(bytes));
     }
 
-    /// Records that `series` series were created, and replaces their provisional memory charge with an estimate
+    /// Records that the admitted series were created, and replaces their provisional memory charge with an estimate
     /// computed from the index.
-    pub(crate) fn record(&mut self, index: &Index, series: u64) {
-        let head_bytes = self.ledger.footprint.bytes(index);
-        let bytes = head_bytes.saturating_sub(mem::replace(&mut self.head_bytes, head_bytes));
-        self.admission.charge.set(head_bytes);
-        let of_share = bytes as f64 / self.budget().share(Consumer::Series) as f64;
-        let used = self
-            .process_limit
-            .map_or(of_share, |limit| series as f64 / limit as f64);
-        self.own.growth.add(used.max(of_share));
-        if self.has_reserve.1 && self.usage(index, 0, 0) > RESERVE_FROM {
-            self.own.reserve_used.add(used);
-        }
-        let top_growth = &mut self.ledger.top_growth.values[1];
-        *top_growth = top_growth.max(self.own.growth.values[1]);
-        self.own.created_since_search += series;
-        self.series += series;
-        self.next_number += series;
-    }
-}
-
-impl Drop for Gate<'_> {
-    fn drop(&mut self) {
-        if self.is_first && !self.has_refused {
-            self.own.first_numbers.values = [self.next_number; 2];
-        }
-        self.ledger.tenants.insert(self.batch.id, mem::take(&mut self.own));
-    }
-}
-
-/// Updates `counts` to have one entry per configured selector limit, recounting the series where necessary.
-fn count_selectors(counts: &mut Vec<SelectorCount>, limits: &[SelectorLimit], head: &Head, batch: &NewBatch<'_>) {
-    let mut before = mem::take(counts);
-    for limit in limits {
-        let known = before.iter().position(|count| count.text == limit.text);
-        // A stale count, which includes dropped series, is good enough unless it is near the limit.
-        let is_usable = |count: &SelectorCount| {
-            count.series + batch.by_labels <= limit.max()
-                || batch.now < count.counted_at + RECOUNT_AFTER
-                || count.dropped == head.index.read().dropped()
-        };
-        let known = known.map(|position| before.remove(position)).filter(is_usable);
-        counts.push(known.unwrap_or_else(|| {
-            let selection = head.find(batch.tenant, &limit.matchers);
-            let (slots, index) = selection.exact(head);
-            SelectorCount {
-                text: limit.text.clone(),
-                series: slots.len(),
-                counted_at: batch.now,
-                dropped: index.dropped(),
-            }
-        }));
-    }
-}
-
-/// Charges the series of a batch for histograms that are larger than their earlier ones. Holds the ledger's lock while
-/// it exists.
-pub(crate) struct HistogramGate<'a> {
-    admission: &'a SeriesAdmission,
-    ledger: MutexGuard<'a, Ledger>,
-    tenant: &'a Tenant,
-    has_share: bool,
-}
-
-impl<'a> HistogramGate<'a> {
-    pub(crate) fn open(admission: &'a SeriesAdmission, settings: &IngestSettings, tenant: &'a Tenant) -> Self {
-        Self {
-            has_share: settings.series_max().is_none(),
-            ledger: admission.ledger.lock(),
-            admission,
-            tenant,
-        }
-    }
-
-    /// Returns whether a series may store a histogram that needs `bytes` of memory. `is_histogram` says whether the
-    /// series' last sample was a histogram.
-    #[inline]
-    pub(crate) fn admit(&mut self, (slot, number): (u32, u64), is_histogram: bool, bytes: usize) -> bool {
-        match self.ledger.footprint.histogram(slot, number) {
-            Some(charged) if bytes <= charged => true,
-            charged => self.grow(
-                (slot, number),
-                charged.or(is_histogram.then_some(bytes)),
-                charged,
-                bytes,
-            ),
-        }
-    }
-
-    /// Raises the memory charge for a series' histograms to `bytes` if that fits, and returns whether it did. A charge
-    /// that at most doubles is treated as growth of an existing series. A larger jump, or a change from floats to
-    /// histograms, is limited like a new series.
-    #[cold]
-    fn grow(&mut self, (slot, number): (u32, u64), held: Option<usize>, charged: Option<usize>, bytes: usize) -> bool {
-        let (budget, more) = (self.admission.budget(), bytes - charged.unwrap_or(0));
-        let room = budget
-            .share(Consumer::Series)
-            .saturating_sub(budget.charged(Consumer::Series));
-        let fits = match held {
-            Some(held) if bytes <= held => true,
-            Some(held) if bytes <= 2 * held => {
-                budget.charged(Consumer::Series) + more <= budget.threshold(Demand::NewSeries)
-            }
-            _ => (!self.has_share || more <= room) && more <= budget.available(Demand::Write),
-        };
-        if fits {
-            self.ledger.footprint.set_histogram(slot, number, Some(bytes));
-            self.admission.charge.grow(more);
-        } else {
-            let note = "the node's memory limit for active series is reached (--memory.limit): a histogram has too many new buckets";
-            self.admission.notes.set(self.tenant, Some(note));
-            self.admission.refusals.count(Limit::Memory, 1);
-            budget.count_refusal(Demand::NewSeries);
-        }
-        fits
+    pub(crate) fn record(&mut self, index: &Index) {
+        (self.series, self.all_series) = (index.tenant_series(self.batch.id), index.len() as u64);
+        (self.all_bytes, self.pending) = (self.ledger.footprint.series_bytes(index), (0, 0));
+        self.admission
+            .charge
+            .set(self.all_bytes + self.ledger.footprint.other_bytes);
     }
 }

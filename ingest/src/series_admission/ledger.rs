@@ -1,87 +1,231 @@
 //! The state that series admission keeps between batches. Its size is bounded per tenant.
+//!
+//! A series counts as active until its marks say otherwise, so creating and replaying series needs no bookkeeping, and
+//! the counts are upper bounds until the next [census](super::census).
 
 use super::{footprint::Footprint, offender::Offender};
-use hashbrown::HashMap;
-use model::tenant::Tenant;
-use std::{sync::Arc, time::Duration};
+use crate::head::{
+    Head,
+    chunk::{FLAG_CLOSED, Hot, MARK_ENDED, MARK_STAND_IN},
+    index::Index,
+};
+use hashbrown::HashSet;
+use model::{tenant::Tenant, time::Timestamp};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-/// The length of an epoch. Growth in the current and the previous epoch counts as recent.
-const EPOCH: Duration = Duration::from_secs(30 * 60);
+/// Bytes that an active series is assumed to take in the caches of references, alone and in a ring. What the caches
+/// really hold depends on routing and on earlier series, so it does not count against a sender.
+const REFERENCE_BYTES: usize = 64;
+const RING_REFERENCE_BYTES: usize = 288;
 
-/// A value for the previous 30-minute period (epoch) and one for the current period.
-#[derive(Debug, Default)]
-pub(super) struct Recent<T> {
-    epoch: u64,
-    pub(super) values: [T; 2],
+/// How long the series of a histogram or summary may take to arrive after its first one: between one and two periods.
+const STARTED_PERIOD: Duration = Duration::from_secs(120);
+
+/// The number of two-hour windows whose churn is remembered per tenant.
+const CHURN_WINDOWS_MAX: usize = 16;
+
+/// The series in the head that do not count against limits.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Inactive {
+    pub(crate) ended: u64,
+    /// Series that have not ended, and that other nodes own.
+    pub(crate) stand_ins: u64,
 }
 
-impl<T: Copy> Recent<T> {
-    /// Moves to the epoch of `now`. The value of each new epoch starts as `initial`.
-    pub(super) fn advance(&mut self, now: Duration, initial: T) {
-        let epoch = now.as_secs() / EPOCH.as_secs();
-        match epoch.saturating_sub(std::mem::replace(&mut self.epoch, epoch)) {
-            0 => {}
-            1 => self.values = [self.values[1], initial],
-            _ => self.values = [initial; 2],
+impl Inactive {
+    fn of(&mut self, marks: u8) -> Option<&mut u64> {
+        match marks {
+            _ if marks & MARK_ENDED != 0 => Some(&mut self.ended),
+            _ if marks & MARK_STAND_IN != 0 => Some(&mut self.stand_ins),
+            _ => None,
         }
     }
-}
 
-impl Recent<f64> {
-    pub(super) fn add(&mut self, value: f64) {
-        self.values[1] += value;
-    }
-
-    pub(super) fn sum(&self) -> f64 {
-        self.values[0] + self.values[1]
+    pub(super) fn total(self) -> u64 {
+        self.ended + self.stand_ins
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) footprint: Footprint,
-    /// Per-tenant state, keyed by the tenant's id in the index.
-    pub(super) tenants: HashMap<u32, TenantLedger>,
-    /// The largest [`TenantLedger::growth`] of any tenant.
-    pub(super) top_growth: Recent<f64>,
-    /// The sum of [`TenantLedger::borrowed`] over all tenants.
-    pub(super) borrowed: Recent<f64>,
+    /// Per-tenant state, by the tenant's id in the index.
+    pub(super) tenants: Vec<TenantLedger>,
+    pub(crate) inactive: Inactive,
+    /// The ended series that the last cut could not remove, because they have exemplars.
+    pub(crate) pinned: u64,
+    /// The index's count of dropped series when the caches of references were last told to expire their entries.
+    pub(crate) dropped_at_expiry: u64,
+    reference_bytes: usize,
+    /// The first and the latest time of the current shortage of memory for new series.
+    pub(super) shortage: Option<(Duration, Duration)>,
+    /// Until when a restarted ring member may not have received the stale markers that it missed.
+    pub(super) settles_at: Duration,
+    /// The census of all tenants that was last begun.
+    pub(super) counted: Option<Counted>,
+    pub(super) searched: Option<Searched>,
 }
+
+/// When series were counted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Counted {
+    pub(super) at: Duration,
+    /// The time from which the series had to have a sample, and the version of the placement.
+    pub(super) active_from: Timestamp,
+    pub(super) placement: Option<u64>,
+    /// Whether no series has been admitted in bulk since, which counts it without looking at its samples or owners.
+    pub(super) is_exact: bool,
+}
+
+impl Counted {
+    pub(super) fn exact(self, is_exact: bool) -> Self {
+        Self { is_exact, ..self }
+    }
+}
+
+/// When a search for an explosion last ran, and the highest series number at that time.
+pub(super) type Searched = (Duration, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct TenantLedger {
     pub(super) tenant: Tenant,
-    /// The first series number of the previous and of the current 30-minute epoch.
-    pub(super) first_numbers: Recent<u64>,
-    /// The number of series that the tenant created recently, as a fraction of the process's capacity.
-    pub(super) growth: Recent<f64>,
-    /// The part of `growth` that was taken from the reserve (the last fifth) of the process's capacity.
-    pub(super) reserve_used: Recent<f64>,
-    /// The bytes granted to the tenant although memory was short.
-    pub(super) borrowed: Recent<f64>,
+    pub(super) inactive: Inactive,
+    /// How far the tenant's newest samples are behind the clock.
+    pub(super) delay_ms: i64,
+    pub(super) counted: Option<Counted>,
+    /// The number of censuses so far.
+    pub(super) censuses: u64,
+    /// The version of the placement that the marks of the tenant's series refer to.
+    pub(super) placement: Option<u64>,
     pub(super) offenders: Vec<Offender>,
-    /// The tenant's and the process's series limits at the time when the explosions in `offenders` were detected.
-    pub(super) limits: (u64, Option<u64>),
-    /// `searches` has a bit for each kind of explosion search that has run. `created_since_search` counts the series
-    /// created since the first of those searches.
-    pub(super) searches: u8,
-    pub(super) created_since_search: u64,
+    pub(super) searched: Option<Searched>,
     pub(super) selectors: Vec<SelectorCount>,
+    /// The number of series created, by the two-hour window of their samples.
+    churn: BTreeMap<Timestamp, u64>,
+    /// The histograms and summaries that got a new series in the previous and the current period.
+    pub(super) started: [HashSet<u64>; 2],
+    started_period: u64,
 }
 
-impl TenantLedger {
-    pub(super) fn clear_offenders(&mut self) {
-        self.offenders.clear();
-        self.searches = 0;
-    }
-}
-
-/// The number of series that match a selector. It includes dropped series until the next recount.
+/// The series that match a selector.
 #[derive(Debug)]
 pub(super) struct SelectorCount {
     pub(super) text: Arc<str>,
-    pub(super) series: u64,
-    pub(super) counted_at: Duration,
-    /// The index's count of dropped series at `counted_at`.
-    pub(super) dropped: u64,
+    /// An upper bound of the matching series in the head.
+    pub(super) in_head: u64,
+    /// The active series at the tenant's census number `census`, and those admitted since.
+    pub(super) active: u64,
+    pub(super) census: Option<u64>,
+}
+
+impl Ledger {
+    pub(super) fn new(is_replica: bool) -> Self {
+        let reference_bytes = match is_replica {
+            true => RING_REFERENCE_BYTES,
+            false => REFERENCE_BYTES,
+        };
+        Self {
+            reference_bytes,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the tenants that are new in the index.
+    pub(crate) fn follow_tenants(&mut self, index: &Index) {
+        let new = index.tenants().iter().skip(self.tenants.len());
+        self.tenants.extend(new.map(|new| TenantLedger {
+            tenant: new.tenant.clone(),
+            ..TenantLedger::default()
+        }));
+    }
+
+    /// Records how far a tenant's newest samples are behind the clock.
+    pub(crate) fn set_delay(&mut self, tenant: u32, delay_ms: i64) {
+        self.tenants[tenant as usize].delay_ms = delay_ms;
+    }
+
+    /// Replaces the marks of a series and updates the counts. Marks that make a series inactive must only change here.
+    #[inline]
+    pub(crate) fn mark(&mut self, hot: &mut Hot, marks: u8) {
+        let before = mem::replace(&mut hot.marks, marks);
+        if before == marks {
+            return;
+        }
+        let of_tenant = self.tenants.get_mut(hot.tenant as usize).map(|own| &mut own.inactive);
+        for inactive in of_tenant.into_iter().chain([&mut self.inactive]) {
+            inactive.of(before).into_iter().for_each(|count| *count -= 1);
+            inactive.of(marks).into_iter().for_each(|count| *count += 1);
+        }
+    }
+
+    /// Closes series: they keep their samples, count as ended, and need admission again for further samples.
+    pub(super) fn close(&mut self, head: &Head, slots: &[u32]) {
+        for slot in slots {
+            head.with(*slot, |shard, row| {
+                let hot = &mut shard.hot[row];
+                hot.flags |= FLAG_CLOSED;
+                self.mark(hot, hot.marks | MARK_ENDED);
+            });
+        }
+    }
+
+    /// Makes the next decision about a tenant's series count them again.
+    pub(crate) fn outdate(&mut self, tenant: u32) {
+        self.counted = None;
+        if let Some(own) = self.tenants.get_mut(tenant as usize) {
+            own.counted = None;
+        }
+    }
+
+    /// Returns a tenant's number of active series.
+    pub(crate) fn active(&self, index: &Index, tenant: u32) -> u64 {
+        let inactive = self.tenants.get(tenant as usize).map(|own| own.inactive);
+        index.tenant_series(tenant) - inactive.unwrap_or_default().total()
+    }
+
+    /// Estimates the memory of the active series, if the head has `series` that take `bytes`.
+    pub(super) fn active_bytes(&self, series: u64, bytes: usize) -> usize {
+        let active = series - self.inactive.total();
+        (bytes as f64 * active as f64 / series.max(1) as f64) as usize + active as usize * self.reference_bytes
+    }
+
+    /// Returns whether enough of the head's `series` have ended for an early cut.
+    pub(crate) fn is_reclaimable(&self, series: u64) -> bool {
+        self.inactive.ended.saturating_sub(self.pinned) > series / 8
+    }
+
+    /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.
+    pub(crate) fn expire(&mut self, now: Duration) -> usize {
+        let bytes = |own: &mut TenantLedger| {
+            own.expire(now);
+            let started: usize = own.started.iter().map(HashSet::allocation_size).sum();
+            started + own.offenders.iter().map(Offender::memory).sum::<usize>()
+        };
+        self.tenants.iter_mut().map(bytes).sum()
+    }
+}
+
+impl TenantLedger {
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.offenders.retain(|offender| !offender.is_forgotten(now));
+        let period = now.as_secs() / STARTED_PERIOD.as_secs();
+        for _ in 0..period
+            .saturating_sub(mem::replace(&mut self.started_period, period))
+            .min(2)
+        {
+            self.started[0] = mem::take(&mut self.started[1]);
+        }
+    }
+
+    /// Returns the number of series that were created with samples in the two-hour window that starts at `window`.
+    pub(super) fn churn(&self, window: Timestamp) -> u64 {
+        self.churn.get(&window).copied().unwrap_or(0)
+    }
+
+    pub(super) fn add_churn(&mut self, window: Timestamp, series: u64) {
+        if self.churn.len() == CHURN_WINDOWS_MAX && !self.churn.contains_key(&window) {
+            self.churn.pop_first();
+        }
+        *self.churn.entry(window).or_default() += series;
+    }
 }

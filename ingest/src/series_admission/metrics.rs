@@ -19,10 +19,11 @@ const SHOWN_MAX: usize = 20;
 
 pub(super) struct Refusals {
     /// A counter for each [`Limit`].
-    series: [Counter; 4],
+    series: [Counter; 5],
     /// Batches with refused series, per tenant. Only tenants in the head are counted, so the label's values are
     /// bounded.
     batches: Family<[(&'static str, String); 1], Counter>,
+    pub(super) closed: Counter,
 }
 
 impl Refusals {
@@ -32,7 +33,7 @@ impl Refusals {
 
     /// Counts a batch whose first refused series hit `limit`, if that is a per-tenant limit.
     pub(super) fn count_batch(&self, limit: Limit, tenant: &Tenant) {
-        if matches!(limit, Limit::Selector | Limit::Tenant) {
+        if matches!(limit, Limit::Selector | Limit::Tenant | Limit::Churn) {
             self.batches.get_or_create(&[("tenant", tenant.to_string())]).inc();
         }
     }
@@ -46,9 +47,16 @@ pub(super) fn register(registry: &mut Registry, ledger: &Arc<Mutex<Ledger>>, env
     let batches = Family::default();
     let help = "Batches in which a series limit of the tenant refused new series";
     registry.register("narthex_tenant_series_limited_batches", help, batches.clone());
-    let series =
-        ["selector", "tenant", "process", "memory"].map(|limit| family.get_or_create_owned(&[("limit", limit)]));
-    Refusals { series, batches }
+    let closed = Counter::default();
+    let help = "Series of an explosion that were closed at a limit to make room for others";
+    registry.register("narthex_ingest_series_closed", help, closed.clone());
+    let limits = ["selector", "tenant", "process", "memory", "churn"];
+    let series = limits.map(|limit| family.get_or_create_owned(&[("limit", limit)]));
+    Refusals {
+        series,
+        batches,
+        closed,
+    }
 }
 
 struct Explosions(Arc<Mutex<Ledger>>, Arc<dyn Clock>);
@@ -62,10 +70,10 @@ impl fmt::Debug for Explosions {
 impl Collector for Explosions {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (now, mut refusals) = (self.1.monotonic(), BTreeMap::<_, u64>::new());
-        for tenant in self.0.lock().tenants.values() {
+        for tenant in &self.0.lock().tenants {
             for offender in &tenant.offenders {
-                let key = (tenant.tenant.to_string(), offender.pattern.shown());
-                *refusals.entry(key).or_default() += offender.recent_refusals(now);
+                let key = (tenant.tenant.to_string(), offender.extent.pattern.shown());
+                *refusals.entry(key).or_default() += offender.refusals_at(now).iter().sum::<u64>();
             }
         }
         let mut shown: Vec<_> = refusals.into_iter().filter(|(_, refusals)| *refusals > 0).collect();

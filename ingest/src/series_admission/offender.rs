@@ -1,113 +1,155 @@
-//! Tracks an offender: a cardinality explosion whose series are being refused.
-//!
-//! Senders repeat refused series at every scrape. If the refused series are the same from one period to the next and
-//! fit the limit, the explosion has ended or was a false alarm, and they are admitted.
+//! An offender: a growth that has reached a limit. Its new series are refused there, and its newest series are closed
+//! to make room for others.
 
-use super::explosion::Pattern;
-use std::{collections::BTreeSet, mem, time::Duration};
+use super::{explosion::Growth, family::group_of, pattern::Pattern};
+use crate::head::{Head, chunk::MARK_INACTIVE, index::Index};
+use hashbrown::HashMap;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
-/// The length of the periods whose refused series are compared. It exceeds common scrape intervals, so each period sees
-/// every series that a sender repeats.
+/// The length of the periods in which refusals are counted.
 const PERIOD: Duration = Duration::from_secs(120);
 
-/// How long a cardinality explosion is remembered after the last of its series was refused.
+/// How long an offender is remembered after the last of its series was refused or closed.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
-const SKETCH_HASHES: usize = 64;
+/// The maximum length of the list of series to close next, and how long that list is used.
+const LISTED_MAX: usize = 16_384;
+const LISTED_FOR: Duration = Duration::from_secs(60);
 
-/// The smallest hashes of a set of series, which estimate its size and its overlap with another set.
-#[derive(Debug, Default)]
-struct Sketch(BTreeSet<u64>);
+/// The part of an offender that survives a restart.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) pattern: Pattern,
+    /// The number of the oldest series that may be closed.
+    from: u64,
+    /// The number of the oldest series that was closed.
+    closed_from: Option<u64>,
+}
 
-impl Sketch {
-    fn add(&mut self, hash: u64) {
-        if self.0.len() < SKETCH_HASHES {
-            self.0.insert(hash);
-        } else if self.0.last().is_some_and(|last| hash < *last) && self.0.insert(hash) {
-            self.0.pop_last();
-        }
-    }
-
-    fn size(&self) -> u64 {
-        match self.0.last() {
-            Some(last) if self.0.len() == SKETCH_HASHES => {
-                (u64::MAX / last.max(&1)).saturating_mul(SKETCH_HASHES as u64 - 1)
-            }
-            _ => self.0.len() as u64,
-        }
-    }
-
-    /// Returns whether at least 90% of this set is also in `other`. A sketch keeps only its smallest hashes, so if
-    /// `other` is full, hashes above its largest are ignored.
-    fn is_within(&self, other: &Self) -> bool {
-        let reach = other.0.last().filter(|_| other.0.len() == SKETCH_HASHES);
-        let comparable = self.0.range(..=reach.copied().unwrap_or(u64::MAX)).count();
-        self.0.intersection(&other.0).count() * 10 >= comparable * 9
-    }
+/// A series that may be closed. The order is that of closing, from the end.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Closable {
+    /// The number of the oldest series of its histogram or summary, or its own.
+    group: u64,
+    number: u64,
+    slot: u32,
 }
 
 #[derive(Debug)]
 pub(super) struct Offender {
-    pub(super) pattern: Pattern,
-    period_start: Duration,
-    last_refusal: Duration,
-    /// The refused series, and the number of refusals, of the previous period and the current one.
-    refused: [Sketch; 2],
+    pub(super) extent: Extent,
+    /// Whether the growth is large, or one of its series has met the limit. Only then are its series closed.
+    pub(super) is_confirmed: bool,
+    seen: Duration,
+    period: u64,
+    /// The refusals of the previous period and the current one.
     refusals: [u64; 2],
-    /// The number of series of this cardinality explosion that may still be created.
-    credit: u64,
+    closable: Vec<Closable>,
+    listed: Duration,
+    /// The census after which no series was left to close.
+    exhausted_at: Option<u64>,
 }
 
 impl Offender {
-    pub(super) fn new(pattern: Pattern, now: Duration) -> Self {
+    pub(super) fn of(growth: Growth, now: Duration) -> Self {
+        let extent = Extent {
+            pattern: growth.pattern,
+            from: growth.from,
+            closed_from: None,
+        };
+        Self::new(extent, growth.is_large, now)
+    }
+
+    pub(super) fn new(extent: Extent, is_confirmed: bool, now: Duration) -> Self {
         Self {
-            pattern,
-            period_start: now,
-            last_refusal: now,
-            refused: Default::default(),
+            extent,
+            is_confirmed,
+            seen: now,
+            period: 0,
             refusals: [0; 2],
-            credit: 0,
+            closable: Vec::new(),
+            listed: now,
+            exhausted_at: None,
         }
     }
 
-    /// Whether the series with this hash may be created. `room` is how many more fit under the limit.
-    pub(super) fn admit(&mut self, hash: u64, room: u64, now: Duration) -> bool {
-        let elapsed = now.saturating_sub(self.period_start);
-        if elapsed >= PERIOD {
-            let [previous, current] = mem::take(&mut self.refused);
-            let is_silent = current.0.is_empty() || now.saturating_sub(self.last_refusal) >= 2 * PERIOD;
-            // The margins below allow for the error in the sketch's size estimate. The series limit itself still
-            // applies.
-            let size = current.size();
-            self.credit = match is_silent {
-                true => room / 8,
-                false if current.is_within(&previous) && size - size / 4 <= room => size + size / 2,
-                false => 0,
-            };
-            self.refused[0] = current;
-            self.refusals = [if elapsed < 2 * PERIOD { self.refusals[1] } else { 0 }, 0];
-            self.period_start = now;
+    pub(super) fn count_refusals(&mut self, series: u64, now: Duration) {
+        self.refusals = self.refusals_at(now);
+        self.refusals[1] += series;
+        (self.period, self.seen) = (now.as_secs() / PERIOD.as_secs(), now);
+    }
+
+    /// Returns the number of refusals in the previous period and the current one.
+    pub(super) fn refusals_at(&self, now: Duration) -> [u64; 2] {
+        match (now.as_secs() / PERIOD.as_secs()).saturating_sub(self.period) {
+            0 => self.refusals,
+            1 => [self.refusals[1], 0],
+            _ => [0; 2],
         }
-        if self.credit > 0 && room > 0 {
-            self.credit -= 1;
-            return true;
-        }
-        self.refused[1].add(hash);
-        self.refusals[1] += 1;
-        self.last_refusal = now;
-        false
     }
 
     pub(super) fn is_forgotten(&self, now: Duration) -> bool {
-        now.saturating_sub(self.last_refusal) >= FORGOTTEN_AFTER
+        now.saturating_sub(self.seen) >= FORGOTTEN_AFTER
     }
 
-    /// Returns the number of refusals in the current and the previous period, or 0 if the last refusal is older than
-    /// that.
-    pub(super) fn recent_refusals(&self, now: Duration) -> u64 {
-        match now.saturating_sub(self.last_refusal) < 2 * PERIOD {
-            true => self.refusals.iter().sum(),
-            false => 0,
-        }
+    pub(super) fn memory(&self) -> usize {
+        self.closable.capacity() * size_of::<Closable>()
     }
+
+    /// Returns the slots of the newest active series of the growth: one series, or all of a histogram or summary.
+    /// Returns none if no series is left. `census` is the number of the tenant's latest census.
+    pub(super) fn take_newest(&mut self, head: &Head, tenant: u32, census: u64, now: Duration) -> Vec<u32> {
+        if now >= self.listed + LISTED_FOR {
+            self.closable.clear();
+        }
+        let mut slots = Vec::new();
+        while slots.is_empty() && self.exhausted_at != Some(census) {
+            let Some(group) = self.closable.last().map(|last| last.group) else {
+                (self.closable, self.listed) = (self.list(head, tenant, self.extent.from, LISTED_MAX), now);
+                self.exhausted_at = self.closable.is_empty().then_some(census);
+                continue;
+            };
+            while let Some(Closable { number, slot, .. }) = self.closable.pop_if(|last| last.group == group) {
+                if is_active(head, slot, number) {
+                    let oldest = self.extent.closed_from.map_or(number, |from| from.min(number));
+                    (self.extent.closed_from, self.seen) = (Some(oldest), now);
+                    slots.push(slot);
+                }
+            }
+        }
+        slots
+    }
+
+    /// Returns the slots of the series that were closed before a restart, and of newer series of the growth.
+    pub(super) fn closed_earlier(&self, head: &Head, tenant: u32) -> Vec<u32> {
+        let listed = (self.extent.closed_from).map(|from| self.list(head, tenant, from, usize::MAX));
+        listed.into_iter().flatten().map(|series| series.slot).collect()
+    }
+
+    /// Lists the newest `max` active series that match and have a number of at least `from`.
+    fn list(&self, head: &Head, tenant: u32, from: u64, max: usize) -> Vec<Closable> {
+        let index: &Index = &head.index.read();
+        let slots = index.tenants()[tenant as usize].postings.all().iter();
+        let numbered = slots.map(|slot| (index.number(slot), slot));
+        let mut numbered: Vec<_> = numbered.filter(|(number, _)| *number >= from).collect();
+        numbered.sort_unstable();
+        let is_member = |(number, slot): &(u64, u32)| {
+            is_active(head, *slot, *number) && self.extent.pattern.covers_slot(index, tenant, *slot)
+        };
+        let newest: Vec<_> = numbered.into_iter().rev().filter(is_member).take(max).collect();
+        let mut groups = HashMap::new();
+        let closable = |(number, slot)| {
+            let group = group_of(index.texts(slot)).map_or(number, |group| *groups.entry(group).or_insert(number));
+            Closable { group, number, slot }
+        };
+        let mut listed: Vec<_> = newest.into_iter().rev().map(closable).collect();
+        listed.sort_unstable();
+        listed
+    }
+}
+
+fn is_active(head: &Head, slot: u32, number: u64) -> bool {
+    let marks = head.with(slot, |shard, row| shard.series(row, number).map(|hot| hot.marks));
+    marks.flatten().is_some_and(|marks| marks & MARK_INACTIVE == 0)
 }

@@ -97,6 +97,18 @@ impl Ends {
         self.newest
     }
 
+    /// Returns the median time of the last samples.
+    pub(crate) fn median(&self) -> Option<Timestamp> {
+        let mut times: Vec<_> = self
+            .sorted
+            .iter()
+            .step_by(self.sorted.len() / 256 + 1)
+            .map(|end| end.at)
+            .collect();
+        times.sort_unstable();
+        times.get(times.len() / 2).copied()
+    }
+
     /// Returns the last sample of the ended series with this [`identity`].
     pub(crate) fn find(&self, identity: u128) -> Option<End> {
         let position = self.sorted.binary_search_by_key(&identity, |end| end.identity);

@@ -32,12 +32,14 @@ struct Held {
 }
 
 /// How urgently a tenant's two-hour windows must be cut to free memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
     /// Cut the two-hour windows that have ended, and do not wait for late samples.
     Early,
     /// Like `Early`, but if no two-hour window has ended, cut the unfinished ones.
     Now,
+    /// Cut every window.
+    All,
 }
 
 /// The memory of all out-of-order samples.

@@ -23,7 +23,10 @@ mod overload;
 mod refusals;
 mod retention;
 mod scattered;
+mod limited;
 mod series_limits;
+mod active_series;
+mod explosions;
 #[path = "../support/mod.rs"]
 mod support;
 mod starts;

@@ -77,7 +77,37 @@ impl Account for Lease {
 /// The label by which a request selects blocks, as in Thanos. Its value is the block's ULID.
 pub const BLOCK_ID: &str = "__block_id";
 
+/// A label in [`SelectRequest::blocks`] that asks for active series. Sources that do not know it see an empty value.
+const INACTIVE: &str = "__inactive";
+
+/// The end of a warning about classic histograms. A suffix is used because StoreAPI warnings carry only text.
+const PARTIAL_HISTOGRAM: &str = "in this time range, so some may lack buckets, quantiles, a sum or a count";
+
+/// Returns the warning for a read of classic histograms or summaries, of the given family, that had series refused.
+pub fn partial_histogram_warning(family: Option<&str>) -> String {
+    let named = family.map(|family| format!(" of {family:?}")).unwrap_or_default();
+    format!("a series limit refused series of histograms or summaries{named} {PARTIAL_HISTOGRAM}")
+}
+
+/// Returns whether a source's warning means that stored samples may be missing from its response. Only such a warning
+/// fails a read that allows no partial response.
+pub fn is_gap(warning: &str) -> bool {
+    !warning.ends_with(PARTIAL_HISTOGRAM)
+}
+
 impl SelectRequest {
+    /// Restricts the request to the series in heads that count against series limits, with or without samples in its
+    /// range.
+    pub fn active_only(mut self) -> Self {
+        self.blocks = vec![Matcher::equal(BLOCK_ID, ""), Matcher::equal(INACTIVE, "")];
+        self
+    }
+
+    /// Returns whether the request is [restricted to active series](Self::active_only).
+    pub fn is_active_only(&self) -> bool {
+        self.blocks.iter().any(|matcher| &*matcher.name == INACTIVE)
+    }
+
     /// Creates a request for sorted series with samples, without a limit or hints.
     pub fn new(matchers: Vec<Matcher>, range: TimeRange) -> Self {
         Self {

@@ -195,7 +195,10 @@ impl RemoteQuery {
             Err(error) => return unavailable(error.to_string()),
         };
         // A server that does not know `partial_response` reports missing data as a warning.
-        match warnings.into_iter().find(|warning| !warning.starts_with("PromQL ")) {
+        match warnings
+            .into_iter()
+            .find(|warning| !warning.starts_with("PromQL ") && model::select::is_gap(warning))
+        {
             None => Attempt::Final(Ok(data)),
             Some(_) if partial => Attempt::Partial(data),
             Some(warning) => unavailable(warning),

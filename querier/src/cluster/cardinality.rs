@@ -9,32 +9,34 @@ use hashbrown::HashMap;
 use model::{
     label::METRIC_NAME,
     matcher::Matcher,
-    select::{Account, BLOCK_ID, Select, SelectError, SelectRequest, SeriesSet},
-    time::TimeRange,
+    select::{Account, Select, SelectError, SelectRequest, SeriesSet},
+    time::{TimeRange, Timestamp},
 };
 use std::sync::Arc;
 
 /// Estimated memory of one label pair, without its text.
 const PAIR_BYTES: usize = 64;
 
-/// Computes head statistics from the series that `source` has in the time span of `heads`. Each top list has at most
+/// How far before the current time the request for active series begins, so that it reaches heads that were just cut.
+const RECENT_MS: i64 = 5 * 60_000;
+
+/// Computes head statistics from the active series of `source`, whose heads are `heads`. Each top list has at most
 /// `limit` entries. Also returns the warnings of `source`.
 pub(crate) async fn count(
     source: &dyn Select,
-    heads: &[HeadTotals],
+    (heads, now): (&[HeadTotals], Timestamp),
     limit: usize,
     account: Arc<dyn Account>,
 ) -> Result<(HeadStats, Vec<String>), SelectError> {
     let spans = heads.iter().filter_map(|head| head.time);
-    let (min_time, max_time) = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default();
+    let union = |a: (Timestamp, Timestamp), b: (Timestamp, Timestamp)| (a.0.min(b.0), a.1.max(b.1));
+    let (min_time, max_time) = spans.clone().reduce(union).unwrap_or_default();
+    let recent = heads.first().map(|_| (now - RECENT_MS, now));
+    let (from, until) = spans.chain(recent).reduce(union).unwrap_or_default();
     let request = SelectRequest {
         labels_only: true,
-        blocks: vec![Matcher::equal(BLOCK_ID, "")],
         account: Some(account.clone()),
-        ..SelectRequest::new(
-            vec![Matcher::not_equal(METRIC_NAME, "")],
-            TimeRange::new(min_time, max_time),
-        )
+        ..SelectRequest::new(vec![Matcher::not_equal(METRIC_NAME, "")], TimeRange::new(from, until)).active_only()
     };
     let mut set = source.select(request).await?;
     let (series, labels) = count_pairs(&mut *set, &*account).await?;

@@ -167,17 +167,10 @@ async fn head_stats(
         querier.evaluator.account(tenant),
     );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
-    // Without a time span nothing is counted, which must not pass for an empty tenant.
-    let mut reasons = Vec::new();
-    if heads.iter().all(|head| head.time.is_none()) {
-        reasons = failures;
-        if selector.is_none() && heads.iter().any(|head| head.series > 0) {
-            reasons.push(
-                "no series is counted: the heads have had no sample since the last block cut or deletion".to_owned(),
-            );
-        }
-    }
-    let stats = async move { cardinality::count(&*source, &heads, limit, account).await };
+    // Without any head nothing is counted, which must not pass for an empty tenant.
+    let reasons = if heads.is_empty() { failures } else { Vec::new() };
+    let now = querier.env.clock.now();
+    let stats = async move { cardinality::count(&*source, (&heads, now), limit, account).await };
     let (mut stats, mut warnings) = querier.lookup(tenant, stats).await??;
     if warnings.is_empty() {
         warnings = reasons;

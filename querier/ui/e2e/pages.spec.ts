@@ -150,7 +150,9 @@ test("blocks show on a timeline with deletions, also ten thousand of them", asyn
   expect((await cluster.call("api/v1/admin/tsdb/delete_series?match[]=odd", "", { "X-Scope-OrgID": "acme" })).ok).toBe(
     true,
   );
-  expect(await (await cluster.call("t/acme/api/v1/status/tsdb")).text()).toContain("since the last block cut");
+  const cardinality = await (await cluster.call("t/acme/api/v1/status/tsdb")).text();
+  expect(cardinality).toMatch(/"numSeries":[1-9]/);
+  expect(cardinality).not.toContain("odd");
   const marked = cluster.markBlockForDeletion();
   await page.goto((await cluster.startBucketViewer()).url);
   await expect(page.getByRole("region", { name: "Deletion requests" })).toContainText('{__name__="odd"}');

@@ -2,8 +2,6 @@
 //!
 //! The file takes precedence over the ring, and a tenant's entry over the default.
 
-mod node_minimum;
-mod persist;
 mod share;
 mod thanos;
 
@@ -26,15 +24,13 @@ use model::{
     limits::{QueryLimitSource, QueryLimits},
     tenant::Tenant,
 };
-use node_minimum::NodeMinimum;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{MetricType, gauge::ConstGauge},
 };
 use receiver::limits::LimitSource;
-use share::PeakFractions;
 use std::{
     collections::HashMap,
     fmt,
@@ -68,8 +64,6 @@ pub struct LimitBook {
     ring: OnceLock<Arc<Membership>>,
     /// The extended limits of the ring that this process belongs to or follows.
     shared: OnceLock<Arc<SharedLimits>>,
-    fewest_nodes: Mutex<NodeMinimum>,
-    peak_fractions: Mutex<PeakFractions>,
 }
 
 impl LimitBook {
@@ -83,13 +77,12 @@ impl LimitBook {
         files.follow("limits", move |env| reload::read(env, &path), apply)
     }
 
-    /// Uses the ring's limits as the fallback for those not set in the file. Persists the ring's recent node counts in
-    /// `data_dir` until `stop` is cancelled.
-    pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, data_dir: &Path, env: &Env, stop: CancellationToken) {
+    /// Uses the ring's limits as the fallback for those not set in the file, and its placement for this node's
+    /// part of them. The other parameters are not used.
+    pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, _: &Path, _: &Env, _: CancellationToken) {
         // This runs once at startup, so `shared` and `ring` are not set yet and setting them cannot fail.
         let _ = ring.shared_limits().map(|shared| self.shared.set(shared));
         let _ = self.ring.set(ring);
-        persist::follow(self, data_dir, env, stop);
     }
 
     /// Fetches query limits from a ring that this process only follows, until `stop` is cancelled.
@@ -130,36 +123,14 @@ impl LimitBook {
         self.layers(tenant).exemplars_max()
     }
 
-    /// Returns the lowest number of reachable nodes seen recently, or `None` before the ring is known.
-    fn fewest_nodes(&self) -> Option<usize> {
-        let ring = self.ring.get().filter(|ring| ring.is_placed())?;
-        let nodes = ring.copies_and_nodes().1;
-        // Exclude unreachable nodes, because the remaining nodes hold their series. Otherwise the limit would reject
-        // series that were already accepted.
-        let nodes = nodes.saturating_sub(ring.unreachable_count());
-        Some(self.fewest_nodes.lock().observe(nodes, ring.monotonic()))
-    }
-
     /// Returns this node's share of the tenant's cluster-wide active series limit.
     pub fn series_of(&self, tenant: &Tenant) -> Option<u64> {
         Some(self.share_of(tenant, self.limits(tenant).active_series_max?))
     }
 
     fn share_of(&self, tenant: &Tenant, limit: u64) -> u64 {
-        let (Some(ring), Some(fewest)) = (self.ring.get(), self.fewest_nodes()) else {
-            return limit;
-        };
-        let (copies, nodes) = ring.copies_and_nodes();
-        let mut fraction = ring.replicator.share_of(tenant);
-        fraction = self.peak_fractions.lock().note(tenant, fraction, ring.monotonic());
-        // A restart forgets the peak fraction of each tenant's series that this node stored, but not the ring's minimum
-        // node count. So also estimate this node's fraction in a ring of that minimum size.
-        let reachable = nodes.saturating_sub(ring.unreachable_count());
-        if fewest < reachable && fraction > 0.0 {
-            let scaled = ring.replicator.share_of(tenant) * reachable as f64;
-            fraction = fraction.max(scaled.max(copies as f64) / fewest.max(1) as f64);
-        }
-        share::part_of(limit, fraction)
+        let ring = self.ring.get();
+        ring.map_or(limit, |ring| share::part_of(limit, ring.replicator.share_of(tenant)))
     }
 
     /// Returns the limit on active series in this node's head, across all tenants.
@@ -276,7 +247,7 @@ impl fmt::Debug for SeriesMetrics {
 
 impl Collector for SeriesMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let counted = self.ingester.series_by_tenant().into_iter();
+        let counted = self.ingester.active_series().into_iter();
         let limited = counted.filter_map(|(tenant, series)| {
             let max = self.book.series_of(&tenant).filter(|max| *max > 0)?;
             Some((tenant, series, max))
@@ -290,7 +261,7 @@ impl Collector for SeriesMetrics {
         let gauges = [
             (
                 "narthex_tenant_active_series",
-                "Active series in the head, for tenants with a series limit",
+                "Active series that this node owns, for tenants with a series limit",
             ),
             (
                 "narthex_tenant_active_series_max",

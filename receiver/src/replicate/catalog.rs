@@ -204,6 +204,8 @@ pub(crate) struct Catalog {
     stride: AtomicUsize,
     /// When [`Self::expire`] last started a generation, or was first called.
     expired_at: AtomicI64,
+    /// The budget's [reference epoch](Budget::reference_epoch) at that time.
+    epoch: AtomicU64,
 }
 
 /// Whether a reference comes from the local ingester or a remote replica.
@@ -229,6 +231,7 @@ impl Catalog {
             entries_max: entries_max.clamp(1, ENTRIES_MAX),
             stride: AtomicUsize::new(STRIDE_MIN),
             expired_at: AtomicI64::new(Timestamp::MIN),
+            epoch: AtomicU64::new(memory.reference_epoch()),
         })
     }
 
@@ -251,10 +254,14 @@ impl Catalog {
         self.stride.fetch_max(copies + 1, Ordering::Relaxed);
     }
 
-    /// Starts a new generation every [`GENERATION_MS`], so that series that are no longer written do not accumulate.
+    /// Starts a new generation every [`GENERATION_MS`], or when the budget asks for it, so that series that are no
+    /// longer written do not accumulate.
     pub(crate) fn expire(&self, now: Timestamp) {
         let last = self.expired_at.load(Ordering::Relaxed);
-        if now.abs_diff(last) < GENERATION_MS {
+        let epoch = self.charge.budget().reference_epoch();
+        let is_early =
+            self.epoch.load(Ordering::Relaxed) != epoch && self.epoch.swap(epoch, Ordering::Relaxed) != epoch;
+        if now.abs_diff(last) < GENERATION_MS && !is_early {
             return;
         }
         let claim = self

@@ -4,8 +4,8 @@
 //! left. The request's own task awaits all of them, since handing off to another task costs more than the work itself.
 //! The round returns as soon as the [`Ballot`] is settled, and outstanding pushes continue in a background task.
 //!
-//! A node known to be down is skipped. One that fails or is slow is replaced, for this batch, by the next node on the
-//! ring. A substitute needs no later handoff, because any node accepts any series and readers query all nodes.
+//! A node known to be down is skipped. If the owners of a series cannot reach a quorum, those that fail or are slow are
+//! replaced, for this batch, by the next nodes on the ring. A substitute needs no later handoff, because any node accepts any series and readers query all nodes.
 
 use super::{
     LOCAL_TIMEOUT, RETRY_AFTER,
@@ -15,10 +15,11 @@ use super::{
     part::Part,
     retryable_error,
     shared::Shared,
+    stand_ins::Availability,
     timeout_message,
     view::{Pushed, Replica, View},
 };
-use crate::ring::{NodeIndex, OWNERS_MAX, Owners, TenantPlacement};
+use crate::ring::{NodeIndex, OWNERS_MAX, TenantPlacement};
 use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, Either, poll_fn, ready, select},
@@ -63,10 +64,7 @@ pub(super) struct Round<'a> {
     identities: Arc<Identities>,
     /// The ring hash of each series.
     hashes: Vec<u64>,
-    /// Per node, whether it was available when the round began.
-    usable: Vec<bool>,
-    /// Per node, whether it was responding slowly when the round began.
-    is_slow: Vec<bool>,
+    availability: Availability,
     /// Per node, whether it accepts series that it does not own.
     takes_any: Vec<bool>,
     /// Per node, whether it failed or timed out during this round.
@@ -100,15 +98,6 @@ impl<'a> Round<'a> {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> Self {
-        let local_has_capacity = shared.local_has_capacity();
-        let usable = view.replicas.iter().map(|replica| match replica {
-            Replica::Local => local_has_capacity,
-            Replica::Remote(peer) => peer.is_up(),
-        });
-        let is_slow = view.replicas.iter().map(|replica| match replica {
-            Replica::Local => false,
-            Replica::Remote(peer) => peer.is_late(),
-        });
         let takes_any = view.replicas.iter().map(|replica| match replica {
             Replica::Local => true,
             Replica::Remote(peer) => peer.takes_any(),
@@ -118,8 +107,7 @@ impl<'a> Round<'a> {
             Replica::Remote(peer) => peer.life(),
         });
         Self {
-            usable: usable.collect(),
-            is_slow: is_slow.collect(),
+            availability: Availability::new(shared, view),
             takes_any: takes_any.collect(),
             session_epochs: session_epochs.collect(),
             excluded: vec![false; view.replicas.len()],
@@ -145,7 +133,7 @@ impl<'a> Round<'a> {
     /// Sends the batch to its owners and waits for a quorum.
     pub(super) async fn run(mut self) -> Result<WriteOutcome, PushError> {
         let parts = self.plan();
-        if self.usable.contains(&false) {
+        if self.availability.unusable() > 0 {
             self.count_skipped();
         }
         let undecidable = (0..self.batch.series.len() as u32).find(|series| !self.ballot.is_decidable(*series));
@@ -193,8 +181,7 @@ impl<'a> Round<'a> {
         let Self {
             ballot,
             hashes,
-            usable,
-            is_slow,
+            availability,
             takes_any,
             placement,
             batch,
@@ -213,9 +200,9 @@ impl<'a> Round<'a> {
                     return;
                 };
                 hashes[series as usize] = entry.hash;
-                let owners = everyone.unwrap_or_else(|| owners_now(placement, entry.hash, usable, is_slow));
+                let owners = everyone.unwrap_or_else(|| availability.targets(placement, entry.hash));
                 let contacted = |owner: NodeIndex| {
-                    usable[owner as usize]
+                    availability.is_usable(owner)
                         && (takes_any[owner as usize] || placement.owners(entry.hash).contains(&owner))
                 };
                 let has_labels = labels_of(batch, series).is_some();
@@ -251,7 +238,7 @@ impl<'a> Round<'a> {
     fn count_skipped(&self) {
         let hashes = self.hashes.iter().filter(|hash| **hash != 0).take(SKIP_SAMPLE);
         let owners = hashes.flat_map(|hash| self.placement.owners(*hash).to_vec());
-        let down: HashSet<NodeIndex> = owners.filter(|owner| !self.usable[*owner as usize]).collect();
+        let down: HashSet<NodeIndex> = owners.filter(|owner| !self.availability.is_usable(*owner)).collect();
         self.shared.metrics.skipped.inc_by(down.len() as u64);
     }
 
@@ -335,7 +322,7 @@ impl<'a> Round<'a> {
                 Replica::Local => None,
                 Replica::Remote(peer) => Some(peer.patience()),
             });
-        waited_for.min()
+        waited_for.min().map(|delay| delay.max(self.availability.patience))
     }
 
     /// Records a response. Fails if some series can no longer reach a quorum.
@@ -372,11 +359,18 @@ impl<'a> Round<'a> {
                 if self.view.is_zoned {
                     self.lost.extend(series.iter().map(|series| (node, *series)));
                 }
-                self.substitute(series, false);
                 series.iter().for_each(|series| self.ballot.add_failure(*series));
             }
         }
-        for index in series.iter().copied() {
+        let stuck: Vec<u32> = series
+            .iter()
+            .copied()
+            .filter(|index| !self.ballot.is_decidable(*index))
+            .collect();
+        if !stuck.is_empty() {
+            self.substitute(&stuck, false);
+        }
+        for index in stuck {
             if self.ballot.is_decidable(index) {
                 continue;
             }
@@ -463,8 +457,8 @@ impl<'a> Round<'a> {
     /// Returns the nodes that could substitute for the excluded owners of series `index`.
     fn candidates(&self, index: u32) -> SmallVec<[NodeIndex; OWNERS_MAX]> {
         let hash = self.hashes[index as usize];
-        let first = owners_now(&self.placement, hash, &self.usable, &self.is_slow);
-        let free = |node: NodeIndex| self.usable[node as usize] && !self.excluded[node as usize];
+        let first = self.availability.targets(&self.placement, hash);
+        let free = |node: NodeIndex| self.availability.is_usable(node) && !self.excluded[node as usize];
         let contacted = |node: &NodeIndex| {
             let substitutes = self.substitutes.get(&index);
             first.contains(node) || substitutes.is_some_and(|nodes| nodes.contains(node))
@@ -474,7 +468,7 @@ impl<'a> Round<'a> {
         let fresh = now.iter().copied().filter(|node| free(*node) && !contacted(node));
         // Do not substitute within the zone of a slow node: it may still respond, and each zone may vote only once.
         let zone = |node: NodeIndex| &self.view.placement.nodes()[node as usize].zone;
-        let has_vote = |node: NodeIndex| self.usable[node as usize] && !self.lost.contains(&(node, index));
+        let has_vote = |node: NodeIndex| self.availability.is_usable(node) && !self.lost.contains(&(node, index));
         let is_zone_taken = |node: &NodeIndex| {
             let mut voters = first.iter().chain(self.substitutes.get(&index).into_iter().flatten());
             self.view.is_zoned && voters.any(|voter| has_vote(*voter) && zone(*voter) == zone(*node))
@@ -533,8 +527,8 @@ impl<'a> Round<'a> {
     fn unavailable(&self) -> PushError {
         self.shared.metrics.quorums_missed.inc();
         let rule = self.view.rule;
-        let unreachable = self.usable.iter().filter(|usable| !**usable).count();
-        let nodes = self.usable.len();
+        let unreachable = self.availability.unusable();
+        let nodes = self.view.replicas.len();
         let why = match &self.last_failure {
             Some(reason) => format!("; {reason}"),
             None => String::new(),
@@ -580,23 +574,6 @@ async fn yield_now() {
 
 fn panic_error() -> PushError {
     retryable_error("internal ingester error; see the log".to_owned())
-}
-
-/// Returns a series' owners among the usable nodes, avoiding slow ones if there are enough others.
-#[inline]
-fn owners_now(placement: &TenantPlacement<'_>, hash: u64, usable: &[bool], is_slow: &[bool]) -> Owners {
-    let is_usable = |node: NodeIndex| usable[node as usize];
-    let owners = placement.write_owners(hash, is_usable);
-    if !owners.iter().any(|owner| is_slow[*owner as usize]) {
-        return owners;
-    }
-    let is_prompt = |node: NodeIndex| usable[node as usize] && !is_slow[node as usize];
-    let prompt = placement.write_owners(hash, is_prompt);
-    let usable_owners = owners.iter().filter(|owner| is_usable(**owner)).count();
-    match prompt.iter().filter(|owner| is_prompt(**owner)).count() >= usable_owners {
-        true => prompt,
-        false => owners,
-    }
 }
 
 fn labels_of(batch: &WriteBatch, index: u32) -> Option<&Labels> {

@@ -1,6 +1,6 @@
 //! This node's fraction of a tenant's series, measured on the placement itself.
 //!
-//! Shards, weights, zones and unreachable nodes interact, so the fraction is found by placing evenly spread hashes.
+//! Shards, weights and zones interact, so the fraction is found by placing evenly spread hashes.
 
 use super::view::{Replica, View};
 use crate::ring::{NodeIndex, TenantPlacement};
@@ -28,37 +28,25 @@ pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
     if placement.everyone().is_some() {
         return 1.0;
     }
-    let is_away = |(_, replica): &(NodeIndex, &Replica)| matches!(replica, Replica::Remote(peer) if !peer.is_up());
-    let away: Vec<NodeIndex> = (0..)
-        .zip(&view.replicas)
-        .filter(is_away)
-        .map(|(node, _)| node)
-        .collect();
     let key = match &placement {
         TenantPlacement::Document(ring) if ring.nodes().count() == view.replicas.len() => None,
         _ => Some(tenant.clone()),
     };
     let mut shares = view.shares.lock();
-    if shares.away != away || shares.by_tenant.len() >= TENANTS_MAX {
-        shares.by_tenant.clear();
-        shares.away.clone_from(&away);
+    if shares.len() >= TENANTS_MAX {
+        shares.clear();
     }
     *shares
-        .by_tenant
         .entry(key)
-        .or_insert_with(|| measure(&placement, own as NodeIndex, &away))
+        .or_insert_with(|| measure(&placement, own as NodeIndex))
 }
 
-fn measure(placement: &TenantPlacement<'_>, own: NodeIndex, away: &[NodeIndex]) -> f64 {
+fn measure(placement: &TenantPlacement<'_>, own: NodeIndex) -> f64 {
     let (mut hits, mut hashes) = (0, 0);
     while hits < HITS && hashes < if hits == 0 { HASHES_WITHOUT_HIT } else { HASHES_MAX } {
         hashes += 1;
         let hash = u64::from(hashes).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        hits += u32::from(
-            placement
-                .write_owners(hash, |node| !away.contains(&node))
-                .contains(&own),
-        );
+        hits += u32::from(placement.owners(hash).contains(&own));
     }
     f64::from(hits) / f64::from(hashes)
 }
@@ -71,7 +59,7 @@ mod tests {
     use serde_json::json;
 
     /// Returns the percentage of series that each member stores. Members are given as weight and zone.
-    fn percent(members: &[(u32, &str)], copies: u32, shard_size: u32, away: &[NodeIndex]) -> Vec<f64> {
+    fn percent(members: &[(u32, &str)], copies: u32, shard_size: u32) -> Vec<f64> {
         let member = |(id, (weight, zone)): (u32, &(u32, &str))| json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "weight": weight, "zone": zone});
         let members: Vec<_> = (1..).zip(members).map(member).collect();
         let document =
@@ -79,23 +67,22 @@ mod tests {
         let placement = Placement::Document(Ring::new(Document::from_json(document.to_string().as_bytes()).unwrap()));
         let placement = placement.tenant(&Tenant::default()).unwrap();
         let nodes = 0..members.len() as NodeIndex;
-        nodes.map(|node| 100.0 * measure(&placement, node, away)).collect()
+        nodes.map(|node| 100.0 * measure(&placement, node)).collect()
     }
 
     #[test]
-    fn fraction_of_series_on_a_node_reflects_weights_zones_shards_and_failures() {
+    fn fraction_of_series_on_a_node_reflects_weights_zones_and_shards() {
         let assert_near = |found: Vec<f64>, expected: &[f64]| {
             let is_near = |(found, expected): (&f64, &f64)| (found - expected).abs() < 3.0;
             assert!(found.iter().zip(expected).all(is_near), "{found:?}");
         };
         let weighted = [(100, ""), (100, ""), (400, "")];
-        assert_near(percent(&weighted, 1, 0, &[]), &[16.7, 16.7, 66.7]);
-        assert_near(percent(&weighted, 1, 0, &[2]), &[50.0, 50.0, 0.0]);
+        assert_near(percent(&weighted, 1, 0), &[16.7, 16.7, 66.7]);
         assert_near(
-            percent(&[(100, "a"), (100, "b"), (100, "b")], 2, 0, &[]),
+            percent(&[(100, "a"), (100, "b"), (100, "b")], 2, 0),
             &[100.0, 50.0, 50.0],
         );
-        let mut sharded = percent(&weighted, 1, 1, &[]);
+        let mut sharded = percent(&weighted, 1, 1);
         sharded.sort_by(f64::total_cmp);
         assert_eq!(sharded, [0.0, 0.0, 100.0]);
     }

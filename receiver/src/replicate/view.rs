@@ -10,7 +10,11 @@ use model::{
 };
 use parking_lot::Mutex;
 use proto::grpc::push_client::PushClient;
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 /// A remote node that accepts replicated writes.
 pub trait Peer: Push {
@@ -111,17 +115,13 @@ pub(super) struct View {
     pub(super) is_zoned: bool,
     /// Whether this is the only node and the replication factor is 1.
     pub(super) alone: bool,
-    pub(super) shares: Mutex<Shares>,
-}
-
-/// A cache of this node's fraction of each tenant's series.
-#[derive(Default)]
-pub(super) struct Shares {
-    /// The nodes that were unreachable when the fractions were computed.
-    pub(super) away: Vec<NodeIndex>,
-    /// This node's cached fraction of each tenant's series. The key `None` is shared by all tenants that use the whole
-    /// ring.
-    pub(super) by_tenant: HashMap<Option<Tenant>, f64>,
+    /// A cache of this node's fraction of each tenant's series. The key `None` is shared by all tenants that use the
+    /// whole ring.
+    pub(super) shares: Mutex<HashMap<Option<Tenant>, f64>>,
+    /// The number of earlier views.
+    pub(super) version: u64,
+    /// Per node, the monotonic time in milliseconds since which writes have found it down or slow; `u64::MAX` if not.
+    pub(super) troubled_since: Vec<AtomicU64>,
 }
 
 impl View {
@@ -146,6 +146,8 @@ impl View {
             rule: Rule::new(placement.replication_factor()),
             alone: matches!(replicas[..], [Replica::Local]) && placement.replication_factor() == 1,
             shares: Mutex::default(),
+            version: before.map_or(0, |before| before.version + 1),
+            troubled_since: replicas.iter().map(|_| AtomicU64::new(u64::MAX)).collect(),
             replicas,
             placement,
         }

@@ -90,7 +90,7 @@ impl Build<'_> {
                         return Err("it is replaying its write-ahead log".to_owned());
                     }
                     let (tenant, (sender, receiver)) = (tenant(&request.tenant)?, oneshot::channel());
-                    let count = move || drop(sender.send(ingester.stats(&tenant, 0)));
+                    let count = move || drop(sender.send(ingester.active_stats(&tenant, 0)));
                     spawn.blocking("head-stats", Box::new(count)).await;
                     let stats = receiver.await.map_err(|_| "cannot compute head statistics")?;
                     Ok(HeadTotals {

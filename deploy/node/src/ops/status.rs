@@ -140,7 +140,7 @@ impl StatusProvider for Status {
         let tenant = tenant.clone();
         let result = Arc::new(Mutex::new(None));
         let result_slot = result.clone();
-        let count = move || *result_slot.lock() = Some(shown(ingester.stats(&tenant, limit)));
+        let count = move || *result_slot.lock() = Some(shown(ingester.active_stats(&tenant, limit)));
         Box::pin(async move {
             self.env.spawn.blocking("head-stats", Box::new(count)).await;
             let counted = result.lock().take();

@@ -1,10 +1,7 @@
 //! Deletes samples from a series' open, sealed and out-of-order chunks.
 
 use super::Shard;
-use crate::head::{
-    chunk::{FLAG_HISTOGRAM, NEVER},
-    delete::delete_from,
-};
+use crate::head::{chunk::NEVER, delete::delete_from};
 use model::time::{TimeRange, Timestamp};
 
 impl Shard {
@@ -23,9 +20,9 @@ impl Shard {
         any |= ooo.delete(row, range, chunks);
         let hot = &mut self.hot[row];
         if hot.last_at != NEVER && range.contains(hot.last_at) {
-            // The newest sample, whose value is cached in the hot state, was deleted. Despite its name, this flag only
-            // makes lookups ignore the cached value and read the chunks.
-            hot.flags |= FLAG_HISTOGRAM;
+            // The newest sample, whose value is cached in the hot state, was deleted, so lookups must ignore the
+            // cached value and read the chunks.
+            hot.leave_floats(true);
         }
         any
     }

@@ -24,11 +24,11 @@ impl Shard {
             && !self.ooo.has_any(row)
     }
 
-    /// Returns the idle series whose newest sample is older than `before(tenant)`.
-    pub(crate) fn idle(&self, before: impl Fn(u32) -> Timestamp) -> Vec<Idle> {
+    /// Returns the idle series whose rows `is_wanted` accepts.
+    pub(crate) fn idle(&self, is_wanted: impl Fn(usize) -> bool) -> Vec<Idle> {
         let series = self.hot.iter().enumerate();
         series
-            .filter(|(row, hot)| self.is_idle(*row) && hot.last_at < before(hot.tenant))
+            .filter(|(row, _)| self.is_idle(*row) && is_wanted(*row))
             .map(|(row, hot)| Idle {
                 row,
                 tenant: hot.tenant,
@@ -49,7 +49,7 @@ impl Shard {
         hot.last_at = at;
         match bits {
             Some(bits) => (hot.last_bits, hot.flags) = (bits, hot.flags & !FLAG_HISTOGRAM),
-            None => hot.flags |= FLAG_HISTOGRAM,
+            None => hot.leave_floats(false),
         }
     }
 }

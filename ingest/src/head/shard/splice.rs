@@ -3,7 +3,7 @@
 
 use super::Shard;
 use crate::head::{
-    chunk::{FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
+    chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
     out_of_order::{OooValue, Plain},
 };
 use model::{
@@ -32,7 +32,7 @@ impl Shard {
     /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
     /// that was written to a block.
     pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>) {
-        let Some(open) = self.open_chunk(row) else {
+        let Some(open) = self.open_chunk(row).filter(|_| self.hot[row].flags & FLAG_CLOSED == 0) else {
             return missed.clear();
         };
         let sealed = &self.cold[row].sealed;
@@ -123,7 +123,7 @@ mod tests {
     fn shard_of<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Shard {
         let mut shard = Shard::counting(Arc::default());
         shard.insert(0, Hot::new(1, 0));
-        shard.hot[0].is_replicated = true;
+        shard.hot[0].marks = crate::head::chunk::MARK_REPLICATED;
         append(&mut shard, samples);
         shard
     }

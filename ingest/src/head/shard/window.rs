@@ -115,10 +115,12 @@ impl Shard {
     /// Drops the chunks that are marked with one of `blocks`.
     pub(crate) fn forget(&mut self, blocks: &HashSet<u32>) {
         self.ooo.forget(blocks, &mut self.sealed);
-        for cold in &mut self.cold {
-            if !cold.sealed.iter().any(|sealed| blocks.contains(&sealed.block)) {
+        for row in 0..self.cold.len() {
+            if !self.sealed(row).iter().any(|sealed| blocks.contains(&sealed.block)) {
                 continue;
             }
+            self.keep_beginning(row);
+            let cold = &mut self.cold[row];
             for dropped in cold.sealed.iter().filter(|sealed| blocks.contains(&sealed.block)) {
                 self.sealed.remove(dropped);
             }

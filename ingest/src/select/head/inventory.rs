@@ -89,7 +89,7 @@ impl HeadInventory {
                 Some(sample) => digest::of_float(sample, self.key),
                 None => shard.contents(row, range, self.key),
             };
-            if contents.bytes > 0 || shard.has_samples(row, wanted.range) {
+            if contents.bytes > 0 || wanted.has_empty || shard.has_samples(row, wanted.range) {
                 out.push((found, contents));
             }
         }

@@ -83,7 +83,7 @@ pub enum Demand {
     LargeRead,
     /// Out-of-order samples and backfill.
     Backfill,
-    /// A new series of one of the tenants and metrics whose number of series grows fastest.
+    /// A new series that the node stores in place of its owner.
     GrowingSeries,
     /// Any other new series.
     NewSeries,
@@ -138,7 +138,7 @@ impl Demand {
             Self::Cache => "cache entries",
             Self::LargeRead => "large reads",
             Self::Backfill => "out-of-order samples and backfill",
-            Self::GrowingSeries => "new series of fast-growing metrics",
+            Self::GrowingSeries => "new series of other members",
             Self::NewSeries => "new series",
             Self::SmallRead => "reads",
             Self::Write => "writes",
@@ -172,6 +172,7 @@ pub struct Budget {
     uncharged: AtomicIsize,
     refusals: [AtomicU64; Demand::ALL.len()],
     caches: Mutex<Vec<Weak<dyn Cache>>>,
+    reference_epoch: AtomicU64,
 }
 
 impl Budget {
@@ -183,6 +184,7 @@ impl Budget {
             uncharged: AtomicIsize::new(0),
             refusals: Default::default(),
             caches: Mutex::default(),
+            reference_epoch: AtomicU64::new(0),
         })
     }
 
@@ -285,6 +287,18 @@ impl Budget {
         let mut caches = self.caches.lock();
         caches.retain(|cache| cache.strong_count() > 0);
         caches.push(cache);
+    }
+
+    /// Tells the caches of series references to start a new generation now, because many of their series have left the
+    /// head and memory is short.
+    pub fn expire_references(&self) {
+        self.reference_epoch.fetch_add(1, Relaxed);
+    }
+
+    /// Returns how often [`Self::expire_references`] was called.
+    #[inline]
+    pub fn reference_epoch(&self) -> u64 {
+        self.reference_epoch.load(Relaxed)
     }
 
     /// Records the resident memory of the process.

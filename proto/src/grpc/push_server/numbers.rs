@@ -1,6 +1,6 @@
 //! Assigns the numbers that the client of a push session sends in place of series labels.
 //!
-//! Numbers are assigned in four-hour periods, called generations. A number is forgotten after two generations, so that
+//! Numbers are assigned in generations of four hours, or less if memory is short. A number is forgotten after two generations, so that
 //! series that no longer get samples do not accumulate, and is never reused. A client that uses a forgotten number is
 //! told to send the labels again.
 
@@ -46,6 +46,8 @@ pub(super) struct SeriesNumbers {
     numbers: HashMap<Series, u32>,
     /// When the current generation of series numbers began, by the client's clock.
     began: Option<Timestamp>,
+    /// The budget's [reference epoch](Budget::reference_epoch) at that time.
+    epoch: u64,
     charge: Option<Charge>,
 }
 
@@ -58,6 +60,7 @@ impl SeriesNumbers {
     pub(super) fn within(memory: &Arc<Budget>) -> Self {
         Self {
             charge: Some(memory.charge(Consumer::Series)),
+            epoch: memory.reference_epoch(),
             ..Self::new(memory.limit() / BUDGET_BYTES_PER_NUMBER)
         }
     }
@@ -73,7 +76,12 @@ impl SeriesNumbers {
     }
 
     fn expire(&mut self, now: Timestamp) {
-        if self.began.get_or_insert(now).abs_diff(now) >= GENERATION_MS {
+        let epoch = self
+            .charge
+            .as_ref()
+            .map_or(0, |charge| charge.budget().reference_epoch());
+        let is_early = mem::replace(&mut self.epoch, epoch) != epoch;
+        if self.began.get_or_insert(now).abs_diff(now) >= GENERATION_MS || is_early {
             self.first += self.young.len();
             self.old = mem::take(&mut self.young);
             self.numbers = HashMap::new();

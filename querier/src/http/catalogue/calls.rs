@@ -404,7 +404,7 @@ pub(in crate::http) const CALLS: &[Call] = &[
         path: "/api/v1/status/tsdb",
         verbs: &[Get],
         tag: "status",
-        about: "Cardinality statistics of the tenant's heads on all nodes, counting each series once.",
+        about: "Cardinality statistics of the tenant's active series on all nodes, counting each series once.",
         body: BodyKind::Form,
         parameters: &[parameter(
             "limit",

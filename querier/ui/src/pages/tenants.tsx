@@ -37,7 +37,7 @@ function Top(props: {
       <Table
         label={props.title}
         rows={entries}
-        empty="This tenant has no series in memory."
+        empty="This tenant has no active series."
         columns={[
           { title: props.of[0], cell: (entry) => <code>{name(entry)}</code> },
           {
@@ -103,13 +103,13 @@ export function Tenants({ session }: { session: Session }) {
       </Card>
       <h2 class="section">
         Cardinality of {shownTenant(session)}
-        {stats.data && <span class="muted"> · {count(stats.data.headStats.numSeries)} series in memory</span>}
+        {stats.data && <span class="muted"> · {count(stats.data.headStats.numSeries)} active series</span>}
       </h2>
       <Async of={stats}>
         {(data) =>
           !data.headStats.numSeries ? (
             <Notice tone="plain">
-              No receiver has samples of this tenant in memory. <a href={link("usage")}>The Usage page</a> also covers
+              No receiver has active series of this tenant. <a href={link("usage")}>The Usage page</a> also covers
               blocks and sidecars.
             </Notice>
           ) : (

@@ -1,4 +1,4 @@
-//! Each tenant's series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a ring.
+//! Each tenant's active series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a ring.
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap, VecDeque},
-    future::ready,
     sync::Arc,
     time::Duration,
 };
@@ -75,13 +74,14 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
         stop.clone()
             .run_until_cancelled_owned(take_snapshots(ingester.clone(), snapshots.clone(), clock.clone()));
     views.env.spawn.task("churn", Box::pin(async { _ = task.await }));
-    views.cluster.serve(move |ListUsage(only)| {
+    let (counted, spawn) = (ingester.clone(), views.env.spawn.clone());
+    let report = Arc::new(move |only: Option<String>| {
         let mut rates: HashMap<String, f64> = HashMap::new();
         receiver.senders().for_each(clock.now(), |sender| {
             *rates.entry(sender.tenant.clone()).or_default() += sender.samples_per_second;
         });
         let created: HashMap<Tenant, u64> = ingester.series_created().into_iter().collect();
-        let mut series: HashMap<Tenant, u64> = ingester.series_by_tenant().into_iter().collect();
+        let mut series: HashMap<Tenant, u64> = ingester.active_series().into_iter().collect();
         // A node may receive samples of a tenant whose series are all elsewhere.
         for tenant in rates.keys().filter_map(|id| Tenant::new(id).ok()) {
             series.entry(tenant).or_default();
@@ -102,10 +102,19 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
             }
         };
         series.retain(|tenant, _| only.as_ref().is_none_or(|only| only == tenant.as_str()));
-        ready(Ok((
-            membership.copies_and_nodes().0,
-            series.into_iter().map(usage).collect(),
-        )))
+        (membership.copies_and_nodes().0, series.into_iter().map(usage).collect())
+    });
+    views.cluster.serve(move |ListUsage(only)| {
+        let (ingester, report) = (counted.clone(), report.clone());
+        let tenant = only.as_deref().and_then(|only| Tenant::new(only).ok());
+        let counting = spawn.blocking(
+            "active series",
+            Box::new(move || ingester.count_active(tenant.as_ref())),
+        );
+        async move {
+            counting.await;
+            Ok(report(only))
+        }
     });
 }
 

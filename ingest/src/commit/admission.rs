@@ -1,0 +1,173 @@
+//! Admits the new series of a batch one by one, near a limit.
+
+use super::{
+    Committed, Step, TOO_MANY, is_series,
+    series::{Creation, Missing},
+};
+use crate::{
+    head::{
+        chunk::FLAG_CLOSED,
+        shard::{row_of, shard_of},
+    },
+    series_admission::{Activity, Decision, Gate, Unit, group_of},
+    state::Committer,
+};
+use hashbrown::{HashMap, HashSet};
+use model::{push::SeriesId, sample::is_stale, time::Timestamp};
+
+/// The number of admitted series that are created at once.
+const CREATED_AT_ONCE: usize = 256;
+
+/// The entries of the batch that make up a unit.
+type Entries<'a> = Vec<Missing<'a>>;
+
+impl<'s> Step<'s> {
+    /// Decides on each of the `missing` series, and creates or reopens those that are admitted.
+    pub(super) fn admit_each(
+        &self,
+        missing: Vec<Missing<'s>>,
+        gate: &mut Gate<'_>,
+        creation: &mut Creation<'_>,
+        committed: &mut Committed,
+    ) {
+        gate.begin(missing.len() as u64, self.ending(creation.committer, creation.resolved));
+        let (units, entries) = self.units(missing, gate);
+        let mut admitted: Vec<(Missing<'s>, Activity)> = Vec::new();
+        for (nth, (unit, entries)) in units.iter().zip(entries).enumerate() {
+            let mut decision = Decision::Admit;
+            if !gate.try_admit(unit) {
+                self.create_admitted(&mut admitted, gate, creation, committed);
+                decision = gate.decide(unit, &units[nth + 1..]);
+            }
+            match decision {
+                Decision::Admit => admitted.extend(entries.iter().map(|entry| (*entry, unit.activity))),
+                Decision::Retry(reason) => committed.retry = Some(reason),
+                Decision::Refuse => {}
+            }
+            if decision != Decision::Admit {
+                let wanted = entries.iter().filter(|entry| entry.is_wanted);
+                wanted.for_each(|entry| creation.resolved[entry.position] = TOO_MANY);
+            } else if admitted.len() >= CREATED_AT_ONCE {
+                self.create_admitted(&mut admitted, gate, creation, committed);
+            }
+        }
+        self.create_admitted(&mut admitted, gate, creation, committed);
+        self.refuse_closed(gate, creation.resolved, committed);
+    }
+
+    fn create_admitted(
+        &self,
+        admitted: &mut Vec<(Missing<'s>, Activity)>,
+        gate: &mut Gate<'_>,
+        creation: &mut Creation<'_>,
+        committed: &mut Committed,
+    ) {
+        let (series, activities): (Vec<_>, Vec<_>) = admitted.drain(..).unzip();
+        self.create(&series, gate, creation, committed);
+        for (series, activity) in series.iter().zip(activities) {
+            gate.settle(creation.resolved[series.position], activity);
+        }
+    }
+
+    /// Groups series into units, in the order of their first entries, and returns each unit's entries. The batch may
+    /// list a series several times.
+    fn units(&self, missing: Vec<Missing<'s>>, gate: &Gate<'_>) -> (Vec<Unit<'s>>, Vec<Entries<'s>>) {
+        let labels: Vec<_> = missing.iter().map(|series| series.labels.clone()).collect();
+        let owned = gate.census.owns(&self.batch.tenant, &labels);
+        let (mut units, mut entries) = (Vec::<Unit<'s>>::new(), Vec::<Entries<'s>>::new());
+        let (mut positions, mut seen) = (HashMap::new(), HashSet::new());
+        for (series, is_owned) in missing.into_iter().zip(owned) {
+            let group = group_of(series.labels.iter());
+            let position = *positions
+                .entry((group.unwrap_or(series.hash), is_owned))
+                .or_insert(units.len());
+            if position == units.len() {
+                entries.push(Vec::new());
+                units.push(Unit {
+                    series: Default::default(),
+                    activity: if is_owned {
+                        Activity::OnlyStale
+                    } else {
+                        Activity::StandIn
+                    },
+                    bytes: 0,
+                    span: (Timestamp::MAX, Timestamp::MIN),
+                    group,
+                });
+            }
+            entries[position].push(series);
+            let unit = &mut units[position];
+            if series.is_wanted && seen.insert(series.hash) {
+                unit.series.push(series.labels);
+                unit.bytes += self.bytes_max(&series);
+            }
+            for (at, is_stale) in self
+                .samples(series.position)
+                .filter(|(at, _)| *at <= self.acceptable.max)
+            {
+                unit.activity = match unit.activity {
+                    Activity::StandIn => Activity::StandIn,
+                    Activity::OnlyStale if is_stale => Activity::OnlyStale,
+                    Activity::Active | Activity::Ended if at < unit.span.1 => unit.activity,
+                    _ if is_stale || at < unit.span.1.max(gate.active_from()) => Activity::Ended,
+                    _ => Activity::Active,
+                };
+                unit.span = (unit.span.0.min(at), unit.span.1.max(at));
+            }
+        }
+        let wanted = units
+            .into_iter()
+            .zip(entries)
+            .filter(|(unit, _)| !unit.series.is_empty());
+        wanted.unzip()
+    }
+
+    /// Returns the time of each sample of the batch series at `position`, and whether it is a stale marker.
+    fn samples(&self, position: usize) -> impl Iterator<Item = (Timestamp, bool)> {
+        let columns = self.columns(position);
+        let floats = self.batch.floats[columns.floats].iter();
+        let histograms = self.batch.histograms[columns.histograms].iter();
+        (floats.map(|sample| (sample.at, is_stale(sample.value))))
+            .chain(histograms.map(|sample| (sample.at, sample.histogram.is_stale())))
+    }
+
+    /// Returns the slots of the series in the head that the batch ends with a stale marker.
+    fn ending(&self, committer: &Committer, resolved: &[u32]) -> Vec<u32> {
+        let ending = |(position, series): (usize, &model::push::BatchSeries)| {
+            let (at, _) = self.samples(position).last().filter(|(_, is_stale)| *is_stale)?;
+            let (slot, generation) = match series.id {
+                SeriesId::Known(known) => (self.core.decode_ref(known).0, Some(self.core.decode_ref(known).1)),
+                SeriesId::New(_) => (resolved[position], None),
+            };
+            let (shard, row) = (committer.shards.get(shard_of(slot))?.lock(), row_of(slot));
+            (is_series(&shard, row, generation, self.tenant) && shard.hot[row].last_at < at).then_some(slot)
+        };
+        self.batch.series.iter().enumerate().filter_map(ending).collect()
+    }
+
+    /// Returns whether the series in `slot` is closed.
+    pub(super) fn is_closed(&self, slot: u32) -> bool {
+        let is_closed = self
+            .core
+            .head
+            .with(slot, |shard, row| shard.hot[row].flags & FLAG_CLOSED != 0);
+        is_closed == Some(true)
+    }
+
+    /// Refuses the series that were resolved and then closed to make room for others of the same batch.
+    fn refuse_closed(&self, gate: &Gate<'_>, resolved: &mut [u32], committed: &mut Committed) {
+        if self.core.series_admission.has_closed() {
+            committed.outcome.refs.retain(|(position, _)| {
+                let slot = &mut resolved[*position as usize];
+                if self.is_closed(*slot) {
+                    if let SeriesId::New(labels) = &self.batch.series[*position as usize].id {
+                        let times = self.samples(*position as usize).map(|(at, _)| at);
+                        times.for_each(|at| gate.note_partial(labels, (at, at)));
+                    }
+                    *slot = TOO_MANY;
+                }
+                *slot != TOO_MANY
+            });
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! How full each limit is, and when the series behind that figure are counted again.
+
+use super::{Gate, Unit};
+use crate::{
+    head::chunk::{MARK_ENDED, MARK_INACTIVE},
+    series_admission::{Limit, ledger::Ledger, ledger::SelectorCount},
+};
+use model::memory::Consumer;
+use std::{mem, sync::atomic::Ordering, time::Duration};
+
+/// The fraction of a limit from which series are counted, and admitted one by one.
+pub(super) const NEAR: f64 = 0.9;
+
+/// The fraction by which a limit may be exceeded to complete histograms and summaries, and the least number of series.
+const COMPLETION: f64 = 0.05;
+const COMPLETION_SERIES_MIN: u64 = 64;
+
+/// The most series whose owners a census looks up while a commit waits for it.
+const UNPLACED_MAX: usize = 16_384;
+
+/// The number of series that are counted before every refusal, which takes about as long as a small commit.
+const ALWAYS_COUNTED: u64 = 25_000;
+
+/// How recent a count must be. The allowed age grows with the number of series, which bounds the time spent counting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    /// Enough to admit series: 15 s per million.
+    Recent,
+    /// Enough to refuse series: 1 s per million.
+    Exact,
+}
+
+impl Gate<'_> {
+    /// Returns the kind of limit that applies to all tenants together.
+    pub(super) fn process_kind(&self) -> Limit {
+        self.process_limit.map_or(Limit::Memory, |_| Limit::Process)
+    }
+
+    /// Returns how much of the tenant's or the process's limit active series use, and its size, in series or bytes.
+    pub(super) fn used_and_max(&self, limit: Limit) -> (u64, u64) {
+        let own = &self.ledger.tenants[self.batch.id as usize];
+        match (limit, self.process_limit) {
+            (Limit::Tenant, _) => (self.series - own.inactive.total(), self.limit),
+            (Limit::Process, Some(max)) => (self.all_series - self.ledger.inactive.total(), max),
+            _ => (
+                self.ledger.active_bytes(self.all_series, self.all_bytes) as u64,
+                self.budget().share(Consumer::Series) as u64,
+            ),
+        }
+    }
+
+    /// Returns the fraction of a limit that would be in use with `series` more, which take `bytes`.
+    pub(super) fn usage(&self, limit: Limit, series: u64, bytes: usize) -> f64 {
+        let (used, max) = self.used_and_max(limit);
+        let more = match limit {
+            Limit::Memory => (self.pending.1 + bytes) as u64,
+            _ => self.pending.0 + series,
+        };
+        (used + more) as f64 / max as f64
+    }
+
+    /// Returns the limit that has no room for a unit. With `completes`, limits may be exceeded a little.
+    pub(super) fn full_limit(&self, unit: &Unit<'_>, completes: bool) -> Option<Limit> {
+        let slack = |max: u64| match completes {
+            true => COMPLETION.max(COMPLETION_SERIES_MIN as f64 / max as f64),
+            false => 0.0,
+        };
+        let is_full = |limit: &Limit| match limit {
+            Limit::Selector => self.full_selector(slack).is_some(),
+            _ => self.usage(*limit, unit.len(), unit.bytes) > 1.0 + slack(self.used_and_max(*limit).1),
+        };
+        let limits = [Limit::Selector, Limit::Tenant, self.process_kind()];
+        limits.into_iter().filter(|_| unit.needs_room()).find(is_full)
+    }
+
+    /// Returns the position of a selector limit that has no room for the latest unit.
+    pub(super) fn full_selector(&self, slack: impl Fn(u64) -> f64) -> Option<usize> {
+        let counts = &self.ledger.tenants[self.batch.id as usize].selectors;
+        (0..self.selectors.len()).find(|&position| {
+            let (more, max) = (self.matched[position], self.selectors[position].max());
+            more > 0 && (counts[position].active + more) as f64 > max as f64 * (1.0 + slack(max))
+        })
+    }
+
+    /// Makes the counts recent if the head's series, active or not, would be near a limit with `series` more.
+    pub(super) fn count_if_near(&mut self, series: u64, bytes: usize) {
+        if (self.series + series) as f64 > NEAR * self.limit as f64 {
+            self.recount(Limit::Tenant, Freshness::Recent);
+        }
+        let (budget, all_series) = (self.budget(), (self.all_series + series) as f64);
+        let is_near = match self.process_limit {
+            Some(limit) => all_series > NEAR * limit as f64,
+            None => budget.charged(Consumer::Series) + bytes > budget.share(Consumer::Series) / 2,
+        };
+        if is_near {
+            self.recount(self.process_kind(), Freshness::Recent);
+        }
+    }
+
+    /// Counts the series of a limit unless their count is fresh enough. Returns false if that takes too long for a
+    /// commit, and leaves it to the background.
+    pub(super) fn recount(&mut self, limit: Limit, freshness: Freshness) -> bool {
+        let (id, is_shared) = (self.batch.id, matches!(limit, Limit::Process | Limit::Memory));
+        let (counted, series) = match is_shared {
+            true => (self.ledger.counted, self.all_series),
+            false => (self.own().counted, self.series),
+        };
+        let age = Duration::from_micros(match freshness {
+            Freshness::Recent => 15 * series,
+            Freshness::Exact => series.saturating_sub(ALWAYS_COUNTED),
+        });
+        let counted = counted.filter(|counted| counted.is_exact || freshness == Freshness::Recent);
+        let delay_ms = if is_shared { 0 } else { self.batch.delay_ms };
+        let is_fresh = self.census.is_recent(counted, delay_ms, age)
+            && self
+                .census
+                .is_recent(self.ledger.tenants[id as usize].counted, self.batch.delay_ms, age);
+        if !is_fresh && !self.has_counted[usize::from(is_shared)] {
+            let (census, ledger) = (self.census, &mut *self.ledger);
+            let tenants = if is_shared {
+                0..ledger.tenants.len() as u32
+            } else {
+                id..id + 1
+            };
+            for tenant in tenants {
+                let unplaced_max = if freshness == Freshness::Exact { UNPLACED_MAX } else { 0 };
+                let mut exclusive = |step: &mut dyn FnMut(&mut Ledger)| step(ledger);
+                let is_complete = census.count(tenant, unplaced_max, &mut exclusive);
+                let own = &mut ledger.tenants[tenant as usize];
+                own.counted = Some(census.begin(own.delay_ms).exact(is_complete));
+                if !is_complete && freshness == Freshness::Exact {
+                    self.admission.wants_census.store(true, Ordering::Relaxed);
+                    self.admission.attention.notify_one();
+                    return false;
+                }
+            }
+            if is_shared {
+                let is_exact = ledger
+                    .tenants
+                    .iter()
+                    .all(|own| own.counted.is_some_and(|counted| counted.is_exact));
+                ledger.counted = Some(census.begin(0).exact(is_exact));
+            }
+            self.end_series();
+        }
+        if freshness == Freshness::Exact && !mem::replace(&mut self.has_counted[usize::from(is_shared)], true) {
+            self.count_selectors(|count, max| count.in_head >= max / 2);
+        }
+        true
+    }
+
+    /// Stops counting the series that this batch ends, although their stale markers are not appended yet.
+    pub(super) fn end_series(&mut self) {
+        for slot in &self.ending {
+            self.head.with(*slot, |shard, row| {
+                let hot = &mut shard.hot[row];
+                self.ledger.mark(hot, hot.marks | MARK_ENDED);
+            });
+        }
+    }
+
+    /// Makes the tenant's ledger have one count per selector limit, recent enough to admit `series` more.
+    pub(super) fn follow_selectors(&mut self, series: u64) {
+        let mut before = mem::take(&mut self.own().selectors);
+        let counts = self.selectors.iter().map(|selector| {
+            let known = before.iter().position(|count| count.text == selector.text);
+            known.map(|position| before.remove(position)).unwrap_or(SelectorCount {
+                text: selector.text.clone(),
+                in_head: u64::MAX / 2,
+                active: 0,
+                census: None,
+            })
+        });
+        self.own().selectors = counts.collect();
+        let is_near = |count: &SelectorCount, max: u64| count.in_head + series > max;
+        let mut counts = self.ledger.tenants[self.batch.id as usize]
+            .selectors
+            .iter()
+            .zip(&self.selectors);
+        if counts.any(|(count, selector)| is_near(count, selector.max())) {
+            self.recount(Limit::Selector, Freshness::Recent);
+            self.count_selectors(is_near);
+        }
+    }
+
+    /// Counts the series of the selectors that are `wanted`, given their count and limit, as of the latest census.
+    fn count_selectors(&mut self, wanted: impl Fn(&SelectorCount, u64) -> bool) {
+        let own = &mut self.ledger.tenants[self.batch.id as usize];
+        for (count, selector) in own.selectors.iter_mut().zip(&self.selectors) {
+            if count.census == Some(own.censuses) || !wanted(count, selector.max()) {
+                continue;
+            }
+            let slots = self.head.find(self.batch.tenant, &selector.matchers).exact(self.head).0;
+            let active = self
+                .head
+                .filter(&slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
+            (count.in_head, count.active, count.census) = (slots.len(), active.len(), Some(own.censuses));
+        }
+    }
+}

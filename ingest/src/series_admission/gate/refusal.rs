@@ -1,0 +1,79 @@
+//! Records and explains a refusal.
+
+use super::{Decision, Gate, Unit};
+use crate::series_admission::{Limit, family::group_of};
+use model::{label::Labels, memory::Demand, time::Timestamp};
+use std::mem;
+
+impl Gate<'_> {
+    /// Refuses a unit for good.
+    pub(super) fn refuse(&mut self, limit: Limit, unit: &Unit<'_>) -> Decision {
+        let (admission, tenant, now) = (self.admission, self.batch.tenant, self.census.monotonic);
+        admission.refusals.count(limit, unit.len());
+        self.note_partial(unit.series[0], unit.span);
+        let offender = self.offender_of(unit).filter(|_| limit != Limit::Selector);
+        if let Some(position) = offender {
+            self.own().offenders[position].count_refusals(unit.len(), now);
+        }
+        if mem::replace(&mut self.has_refused, true) {
+            return Decision::Refuse;
+        }
+        admission.refusals.count_batch(limit, tenant);
+        if limit == Limit::Memory {
+            self.budget().count_refusal(Demand::NewSeries);
+        }
+        let offenders = &self.ledger.tenants[self.batch.id as usize].offenders;
+        let latest = offenders.iter().rposition(|offender| offender.is_confirmed);
+        let note = match offender.or(latest).filter(|_| limit != Limit::Selector) {
+            Some(position) => format!("{}: {}", self.describe(limit), offenders[position].extent.pattern),
+            None => self.describe(limit),
+        };
+        admission.notes.set(tenant, Some(&note));
+        Decision::Refuse
+    }
+
+    /// Makes queries warn if a series whose samples in `span` are refused belongs to a histogram or summary.
+    pub(crate) fn note_partial(&self, labels: &Labels, span: (Timestamp, Timestamp)) {
+        let partial = &self.admission.partial;
+        if span.0 <= span.1 && group_of(labels.iter()).is_some() && partial.note(self.batch.tenant, labels, span) {
+            self.admission.attention.notify_one();
+        }
+    }
+
+    fn describe(&self, limit: Limit) -> String {
+        let (used, max) = self.used_and_max(limit);
+        match limit {
+            Limit::Selector => {
+                let selector = &self.selectors[self.full_selector(|_| 0.0).unwrap_or_default()];
+                let (max, text) = (selector.max(), &selector.text);
+                format!(
+                    "the tenant's limit of active series is reached for a selector (series_limits: {max} on this node for {text})"
+                )
+            }
+            Limit::Tenant => {
+                format!("the tenant's limit of active series is reached (active_series_max: {max} on this node)")
+            }
+            Limit::Process => {
+                format!("the node's limit of active series is reached (process active_series_max: {max})")
+            }
+            Limit::Churn => format!(
+                "the tenant replaces its series too fast (at most {} new series in two hours on this node, which follows \
+                 from active_series_max and --memory.limit)",
+                self.churn_max()
+            ),
+            Limit::Memory => {
+                let budget = self.budget();
+                let (what, used, max) = match self.process_limit.is_none() && used >= max / 10 * 9 {
+                    true => ("series use", used as usize, max as usize),
+                    false => ("the node uses", budget.used(), budget.threshold(Demand::NewSeries)),
+                };
+                format!(
+                    "the node's memory limit for active series is reached (--memory.limit is {} MiB; {what} {} of {} MiB)",
+                    budget.limit() >> 20,
+                    used >> 20,
+                    max >> 20
+                )
+            }
+        }
+    }
+}

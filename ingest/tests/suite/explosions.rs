@@ -1,0 +1,230 @@
+//! The containment of cardinality explosions, and histograms at a limit.
+
+use crate::{limited::*, support::*};
+use ingest::SeriesLimits;
+use model::{label::Labels, push::SeriesId, select::is_gap};
+use std::time::Duration;
+
+#[tokio::test(start_paused = true)]
+async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_makes_room_for_other_series() {
+    type Kind = (fn(usize) -> Labels, &'static str, &'static str);
+    let kinds: [Kind; 5] = [
+        (users, "metric \"requests\" grows", "\"user\""),
+        (
+            |n| labelled(&format!("rpc_{}", n % 20), "session", n / 20),
+            "and others",
+            "\"session\"",
+        ),
+        (
+            |n| labelled(&format!("job_{n}_seconds"), "zone", 1),
+            "\"job_*\"",
+            "\"__name__\"",
+        ),
+        (
+            |n| {
+                labelled("flows", "from", n % 12)
+                    .with("to", &(n / 12 % 11).to_string())
+                    .with("port", &(n / 132).to_string())
+            },
+            "\"flows\"",
+            "\"from\"",
+        ),
+        (|n| labelled("tags", &format!("tag_{n}"), 1), "\"tags\"", "\"__name__\""),
+    ];
+    for (explosion, metric, label) in kinds {
+        let node = Node::with_limit(2000).await;
+        assert_eq!(node.send("a", 0..300, pods).await, 300);
+        assert_eq!(node.send("a", 0..3000, explosion).await, 1700, "{metric}");
+        node.assert_says("a", &["is reached", "active_series_max: 2000", metric, label]);
+        assert_eq!(node.send("a", 300..800, pods).await, 500, "{metric}");
+        assert_eq!(node.active("a"), 2000);
+        assert_eq!(
+            content(&node.ingester, "a").await.len(),
+            2500,
+            "closed series keep their samples"
+        );
+
+        node.wait(MINUTE);
+        assert_eq!(node.send("a", 1200..3000, explosion).await, 0, "the newest are closed");
+        assert_eq!(node.send("a", 0..1200, explosion).await, 1200, "the oldest continue");
+        assert_eq!(node.end("a", 700..800, pods).await, 100);
+        assert_eq!(
+            node.send("a", 1200..3000, explosion).await,
+            100,
+            "closed series return when they fit"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn growth_of_any_shape_may_use_the_whole_limit() {
+    let by_metric = |n: usize| labelled(&format!("m{}", n / 200), "n", n % 200);
+    let many_names = |n: usize| labelled(&format!("m{n}"), "n", 1);
+    for labels in [pods as fn(usize) -> Labels, users, by_metric, many_names, buckets] {
+        let node = Node::with_limit(2000).await;
+        assert_eq!(node.send("a", 0..100, |n| labelled("old", "n", n)).await, 100);
+        assert_eq!(node.send("a", 0..2100, labels).await, 1900, "{}", labels(0));
+        node.assert_says("a", &["the tenant's limit of active series is reached"]);
+        node.wait(MINUTE);
+        assert_eq!(node.send("a", 0..1900, labels).await, 1900, "{}", labels(0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn series_from_before_the_growth_are_never_closed() {
+    let node = Node::with_limit(2000).await;
+    for _ in 0..6 {
+        assert_eq!(node.send("a", 0..500, users).await, 500);
+        node.wait(4 * MINUTE);
+    }
+    // The head no longer has the first samples of those series.
+    node.ingester.cut_now().await.unwrap();
+    assert_eq!(node.send("a", 0..3000, users).await, 2000);
+    assert_eq!(node.send("a", 0..3000, pods).await, 1500);
+    node.wait(MINUTE);
+    assert_eq!(node.send("a", 0..500, users).await, 500);
+    assert_eq!(node.send("a", 500..3000, users).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explosion_stays_contained_after_a_power_loss() {
+    let mut node = Node::with_limit(2000).await;
+    node.send("a", 0..1500, pods).await;
+    assert_eq!(node.send("a", 0..1000, users).await, 500);
+    assert_eq!(node.send("a", 1500..1600, pods).await, 100);
+    for _ in 0..20 {
+        node.wait(4 * MINUTE);
+        assert_eq!(
+            node.send("a", 0..1600, pods).await + node.send("a", 0..1000, users).await,
+            2000
+        );
+    }
+    node.ingester.cut_now().await.unwrap();
+    node.restart().await;
+    assert_eq!(node.send("a", 1600..1700, pods).await, 100);
+    node.wait(MINUTE);
+    assert_eq!(node.send("a", 0..1000, users).await, 300);
+    assert_eq!(node.active("a"), 2000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_series_is_unknown_by_its_reference() {
+    let node = Node::with_limit(100).await;
+    let all: Vec<_> = (0..100).map(|number| (users(number), &[(NOW, 1.0)][..])).collect();
+    let (_, newest) = *push(&node.ingester, &batch_of("a", &all)).await.refs.last().unwrap();
+    assert_eq!(node.send("a", 0..1, pods).await, 1);
+    let mut batch = batch_of("a", &[(users(99), &[(NOW + 1, 2.0)])]);
+    batch.series[0].id = SeriesId::Known(newest);
+    assert_eq!(push(&node.ingester, &batch).await.unknown, [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lowered_limit_closes_only_as_many_series_as_it_admits() {
+    let mut node = Node::with_limit(2000).await;
+    node.send("a", 0..2000, users).await;
+    node.world.settings.tenant_series_max = 1000;
+    node.restart().await;
+    assert_eq!(node.send("a", 0..10, pods).await, 10);
+    node.wait(MINUTE);
+    assert_eq!(node.send("a", 0..2100, users).await, 1990);
+}
+
+#[tokio::test(start_paused = true)]
+async fn noisy_tenant_makes_room_for_others_under_the_process_limit() {
+    let limits = |world: &mut World| world.settings.series_limits = SeriesLimits::new(|_| None, || Some(2000));
+    for noise in [users as fn(usize) -> Labels, pods] {
+        let node = Node::start(1024 * MIB, limits).await;
+        node.send("quiet", 0..200, pods).await;
+        assert_eq!(node.send("noisy", 0..3000, noise).await, 1800);
+        node.assert_says("noisy", &["process active_series_max: 2000", "grows fastest"]);
+        assert_eq!(node.send("quiet", 200..250, pods).await, 50);
+        assert_eq!(node.send("new", 0..50, users).await, 50);
+        assert_eq!(
+            ["quiet", "new", "noisy"].map(|tenant| node.active(tenant)),
+            [250, 50, 1700]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn explosion_of_a_label_shared_by_several_histograms_is_contained() {
+    let path = |n: usize| {
+        let series = labelled(["duration_bucket", "size_bucket"][n % 2], "le", n / 2 % 15);
+        series
+            .with("pod", &(n / 30 % 5).to_string())
+            .with("path", &(n / 150).to_string())
+    };
+    let node = Node::with_limit(10_000).await;
+    assert_eq!(node.send("a", 0..1000, pods).await, 1000);
+    assert_eq!(node.send("a", 0..10_000, path).await, 9000);
+    node.assert_says("a", &["by label \"path\""]);
+    assert_eq!(node.send("a", 1000..2000, pods).await, 1000);
+}
+
+/// Returns series `number` of histograms with eight buckets, a sum and a count.
+fn buckets(number: usize) -> Labels {
+    let series = |name| labelled(name, "route", number / 10);
+    match number % 10 {
+        8 => series("latency_sum"),
+        9 => series("latency_count"),
+        bucket => series("latency_bucket").with("le", &bucket.to_string()),
+    }
+}
+
+/// Returns how many of the histograms in [`buckets`] have samples at the current time. Each must have all its series.
+async fn whole_histograms(node: &Node) -> usize {
+    let stored = content(&node.ingester, "a").await;
+    let is_stored = |number| (stored.get(&buckets(number).to_string())).is_some_and(|at| at.contains_key(&node.now()));
+    let series = (0..200).map(|route| {
+        (10 * route..10 * route + 10)
+            .filter(|number| is_stored(*number))
+            .count()
+    });
+    series.inspect(|series| assert_eq!(series % 10, 0)).sum::<usize>() / 10
+}
+
+#[tokio::test(start_paused = true)]
+async fn histograms_are_admitted_and_closed_whole() {
+    let node = Node::with_limit(1005).await;
+    node.send("a", 0..100, pods).await;
+    // One request lists the series by metric and bucket, not by histogram.
+    let samples = [(NOW, 1.0)];
+    let all: Vec<_> = (0..2000)
+        .map(|n| (buckets(n % 200 * 10 + n / 200), &samples[..]))
+        .collect();
+    assert_eq!(node.push("a", &all).await, 900);
+    assert_eq!(whole_histograms(&node).await, 90);
+
+    assert_eq!(node.send("a", 100..137, pods).await, 37);
+    node.wait(5 * MINUTE - Duration::from_secs(1));
+    node.send("a", 0..2000, buckets).await;
+    assert_eq!(whole_histograms(&node).await, 86);
+}
+
+#[tokio::test(start_paused = true)]
+async fn histogram_that_is_split_over_requests_is_completed_beyond_the_limit() {
+    let node = Node::with_limit(1000).await;
+    node.send("a", 0..975, pods).await;
+    assert_eq!(node.send("a", 0..50, |n| buckets(2 * n)).await, 25);
+    assert_eq!(node.send("a", 0..50, |n| buckets(2 * n + 1)).await, 25);
+    assert_eq!(whole_histograms(&node).await, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_a_histogram_that_had_series_refused_warn_also_after_a_power_loss() {
+    let mut node = Node::with_limit(1000).await;
+    node.send("b", 0..10, buckets).await;
+    assert_eq!(node.send("a", 0..200, |n| buckets(10 * n)).await, 200);
+    assert_eq!(node.warnings("a", "latency_bucket").await, [""; 0]);
+    assert!(node.send("a", 0..2000, buckets).await < 2000);
+    for _ in 0..2 {
+        let warnings = node.warnings("a", "latency_bucket").await;
+        assert!(
+            matches!(&warnings[..], [one] if one.contains("\"latency\"") && !is_gap(one)),
+            "{warnings:?}"
+        );
+        assert_eq!(node.warnings("a", "up").await, [""; 0]);
+        assert_eq!(node.warnings("b", "latency_bucket").await, [""; 0]);
+        node.restart().await;
+    }
+}
