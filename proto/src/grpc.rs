@@ -23,12 +23,12 @@ pub use unary as ask;
 pub use tonic::service::Routes;
 
 use futures::{FutureExt, Stream, StreamExt as _};
-use security::{Connection, Security};
-use std::{error::Error as StdError, future::Future, io, time::Duration};
+use security::{Connection, Peer, Security};
+use std::{error::Error as StdError, future::Future, io, net::SocketAddr, time::Duration};
 use tokio::net::TcpListener;
 use tonic::{
     Status,
-    transport::{Channel, Endpoint, Error, Server},
+    transport::{Channel, Endpoint, Error, Server, server::Connected as _},
 };
 
 /// Timeout for a client's response to an HTTP/2 ping, after which its connection is closed.
@@ -71,7 +71,10 @@ pub async fn serve_wrapped(
     (security, wrap): (&Security, impl Fn(Box<dyn network::Socket>) -> Box<dyn network::Socket>),
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let wrap = |connection: Connection| Connection::Other(wrap(Box::new(connection)));
+    let wrap = |connection: Connection| {
+        let peer = connection.connect_info();
+        Connection::Other(wrap(Box::new(connection)), peer)
+    };
     let incoming = security.accept(listener).map(|connection| connection.map(wrap));
     serve_connections(incoming, ready, services, stop).await
 }
@@ -83,8 +86,13 @@ pub async fn serve_sockets(
     services: Routes,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let incoming = incoming.map(|socket| socket.map(Connection::Other));
+    let incoming = incoming.map(|socket| socket.map(|socket| Connection::Other(socket, Peer(None))));
     serve_connections(incoming, ready, services, stop).await
+}
+
+/// Returns the address of the client that sent `request` to the gRPC listener.
+pub fn peer_of<B>(request: &http::Request<B>) -> Option<SocketAddr> {
+    request.extensions().get::<Peer>()?.0
 }
 
 async fn serve_connections(

@@ -134,7 +134,9 @@ impl Security {
             if self.0.read().client.is_some() {
                 return Err(io::Error::other("the replacement network has no TLS"));
             }
-            return dial(host, port).await.map(Connection::Other);
+            return dial(host, port)
+                .await
+                .map(|socket| Connection::Other(socket, Peer(None)));
         }
         let addresses = self.2.resolve(&host, port).await?;
         let stream = connect(&addresses).await?;
@@ -259,20 +261,30 @@ fn advise(error: io::Error) -> io::Error {
 pub(crate) enum Connection {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
-    Other(Box<dyn Socket>),
+    Other(Box<dyn Socket>, Peer),
 }
 
-impl Connected for Connection {
-    type ConnectInfo = ();
+/// The address at the other end of a connection, if known. The server attaches it to each request.
+#[derive(Clone, Copy)]
+pub(crate) struct Peer(pub(super) Option<SocketAddr>);
 
-    fn connect_info(&self) {}
+impl Connected for Connection {
+    type ConnectInfo = Peer;
+
+    fn connect_info(&self) -> Peer {
+        match self {
+            Connection::Plain(stream) => Peer(stream.peer_addr().ok()),
+            Connection::Tls(stream) => Peer(stream.get_ref().0.peer_addr().ok()),
+            Connection::Other(_, peer) => *peer,
+        }
+    }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_read(context, into),
-            Connection::Other(stream) => Pin::new(stream).poll_read(context, into),
+            Connection::Other(stream, _) => Pin::new(stream).poll_read(context, into),
             // Add advice to read errors too: in TLS 1.3, the server may reject the client certificate after the client
             // has completed its handshake.
             Connection::Tls(stream) => Pin::new(stream).poll_read(context, into).map_err(advise),
@@ -284,7 +296,7 @@ impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Connection::Other(stream) => Pin::new(stream).poll_write(context, bytes),
+            Connection::Other(stream, _) => Pin::new(stream).poll_write(context, bytes),
             Connection::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
@@ -296,7 +308,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
-            Connection::Other(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
+            Connection::Other(stream, _) => Pin::new(stream).poll_write_vectored(context, pieces),
             Connection::Tls(stream) => Pin::new(stream).poll_write_vectored(context, pieces),
         }
     }
@@ -304,7 +316,7 @@ impl AsyncWrite for Connection {
     fn is_write_vectored(&self) -> bool {
         match self {
             Connection::Plain(stream) => stream.is_write_vectored(),
-            Connection::Other(stream) => stream.is_write_vectored(),
+            Connection::Other(stream, _) => stream.is_write_vectored(),
             Connection::Tls(stream) => stream.is_write_vectored(),
         }
     }
@@ -312,7 +324,7 @@ impl AsyncWrite for Connection {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Connection::Other(stream) => Pin::new(stream).poll_flush(context),
+            Connection::Other(stream, _) => Pin::new(stream).poll_flush(context),
             Connection::Tls(stream) => Pin::new(stream).poll_flush(context),
         }
     }
@@ -320,7 +332,7 @@ impl AsyncWrite for Connection {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Connection::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Connection::Other(stream) => Pin::new(stream).poll_shutdown(context),
+            Connection::Other(stream, _) => Pin::new(stream).poll_shutdown(context),
             Connection::Tls(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }

@@ -202,19 +202,36 @@ impl WriteClient {
 pub struct WriteableStore {
     handler: WriteHandler,
     budget: Arc<Budget>,
+    on_undecodable: Option<Observer>,
 }
+
+/// A function that is told of an error.
+type Observer = Arc<dyn Fn(&str) + Send + Sync>;
 
 impl WriteableStore {
     /// Creates a service that passes requests to `handler`.
     pub fn new(handler: WriteHandler) -> Self {
         let budget = Budget::new(usize::MAX);
-        Self { handler, budget }
+        Self {
+            handler,
+            budget,
+            on_undecodable: None,
+        }
     }
 
     /// Charges the messages in progress to `budget`.
     #[must_use]
     pub fn with_memory(self, budget: Arc<Budget>) -> Self {
         Self { budget, ..self }
+    }
+
+    /// Calls `observe` with the error of each message that cannot be decoded, and so never reaches the handler.
+    #[must_use]
+    pub fn on_undecodable(self, observe: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self {
+            on_undecodable: Some(Arc::new(observe)),
+            ..self
+        }
     }
 }
 
@@ -239,11 +256,12 @@ impl Service<http::Request<Body>> for WriteableStore {
             Arc::clone(&self.handler),
             Arc::new(self.budget.charge(Consumer::Writes)),
         );
+        let on_undecodable = self.on_undecodable.clone();
         let request = request.map(|body| charged(body, Arc::clone(&charge)));
         Box::pin(async move {
             let parts = Arc::clone(&charge);
             let handler = Box::new(move |message: Bytes| match reserve(&parts, message.len()) {
-                Ok(()) => handle(&handler, &message),
+                Ok(()) => handle(&handler, on_undecodable.as_ref(), &message),
                 Err(status) => Box::pin(std::future::ready(Err(status))) as RawResponse,
             });
             let response = unary(request, MESSAGE_BYTES_MAX, handler).await;
@@ -278,8 +296,11 @@ fn reserve(charge: &Charge, bytes: usize) -> Result<(), Status> {
 }
 
 /// Decodes a request and passes it to `handler`. A successful response is empty.
-fn handle(handler: &WriteHandler, message: &[u8]) -> RawResponse {
+fn handle(handler: &WriteHandler, on_undecodable: Option<&Observer>, message: &[u8]) -> RawResponse {
     let pending = RemoteWrite::read(message).map(|write| handler(write));
+    if let (Err(error), Some(observe)) = (&pending, on_undecodable) {
+        observe(&error.to_string());
+    }
     Box::pin(async move {
         let pending = pending.map_err(|error| Status::invalid_argument(error.to_string()))?;
         match pending.await {
