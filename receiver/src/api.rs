@@ -1,7 +1,8 @@
 //! The endpoints that accept writes.
 
-pub mod thanos;
 pub mod http;
 pub mod text;
 pub mod otlp;
+pub mod refusals;
+pub mod thanos;
 pub mod capnproto;

@@ -7,16 +7,16 @@
 #![warn(missing_docs)]
 
 pub mod settings;
+mod rejections;
 mod metrics;
 pub mod limits;
-mod rejections;
+mod resources;
 pub mod senders;
 pub mod series;
 pub mod ring;
 mod decode;
 pub mod replicate;
 pub mod deltas;
-mod resources;
 mod write;
 pub mod api;
 pub mod pushgateway;

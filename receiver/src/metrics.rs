@@ -1,5 +1,6 @@
 //! Prometheus metrics of the receiver and the replicator.
 
+use crate::rejections::UNREADABLE;
 use model::verdict::Reason;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram};
@@ -80,8 +81,8 @@ impl Metrics {
             overloads: Counter::default(),
             limited: Family::default(),
         };
-        for reason in Reason::ALL {
-            drop(metrics.rejected.get_or_create(&ReasonLabel { reason: reason.id() }));
+        for reason in Reason::ALL.map(Reason::id).into_iter().chain([UNREADABLE]) {
+            drop(metrics.rejected.get_or_create(&ReasonLabel { reason }));
         }
         metrics.register(registry.sub_registry_with_prefix("narthex_receiver"));
         metrics

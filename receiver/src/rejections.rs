@@ -8,8 +8,6 @@ use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 /// Maximum length, in bytes, of the text that describes the first rejected sample of a reason.
 const EXAMPLE_BYTES_MAX: usize = 700;
@@ -18,7 +16,7 @@ const EXAMPLE_BYTES_MAX: usize = 700;
 const UNREADABLE_SHOWN_MAX: usize = 10;
 
 /// The reason id under which unreadable lines and data points are counted.
-const UNREADABLE: &str = "invalid_input";
+pub(crate) const UNREADABLE: &str = "invalid_input";
 
 /// The rejections of one request.
 #[derive(Debug, Default)]
@@ -105,10 +103,12 @@ impl Rejections {
             .chain((self.unreadable > 0).then_some((UNREADABLE, self.unreadable)))
     }
 
-    /// Returns the description of the first rejected sample for each reason, in the order of [`Self::counts`].
-    pub(crate) fn examples(&self) -> impl Iterator<Item = &str> {
-        let entries = self.by_reason.iter().flatten().map(|rejection| &*rejection.first);
-        entries.chain(self.unreadable_shown.first().map(String::as_str))
+    /// Returns the formatted timestamp and the description of the first rejected sample for each reason, in the order
+    /// of [`Self::counts`].
+    pub(crate) fn examples(&self) -> impl Iterator<Item = (&str, &str)> {
+        let entries = self.by_reason.iter().flatten();
+        let entries = entries.map(|rejection| (&*rejection.at, &*rejection.first));
+        entries.chain(self.unreadable_shown.first().map(|text| ("", &**text)))
     }
 
     /// Formats the response body: the counts first, since some senders keep only 256 bytes, then one line per reason.
@@ -129,45 +129,6 @@ impl Rejections {
             text.push_str(&format!("\nfirst{space}{}: {}", rejection.at, rejection.first));
         }
         text
-    }
-}
-
-/// A rate-limited log of rejections. A misbehaving sender repeats its errors in every request.
-#[derive(Debug, Default)]
-pub(crate) struct RejectionLog {
-    /// For each reason, when it was last logged: monotonic seconds plus one, or 0 for never.
-    logged: [AtomicU64; Reason::ALL.len() + 1],
-}
-
-/// Minimum interval between log lines for one reason.
-const LOG_INTERVAL_SECONDS: u64 = 10;
-
-impl RejectionLog {
-    /// Logs each reason that was not logged recently. `now` is the monotonic time.
-    pub(crate) fn note(&self, rejections: &Rejections, tenant: &Tenant, now: Duration) {
-        let now = now.as_secs() + 1;
-        for (reason, rejection) in Reason::ALL.into_iter().zip(&rejections.by_reason) {
-            let Some(rejection) = rejection else { continue };
-            if self.is_due(reason as usize, now) {
-                let Rejection { count, at, first } = rejection;
-                tracing::warn!(%tenant, reason = reason.id(), count, at, first, "rejected samples of a request");
-            }
-        }
-        if let Some(first) = rejections.unreadable_shown.first()
-            && self.is_due(Reason::ALL.len(), now)
-        {
-            let count = rejections.unreadable;
-            tracing::warn!(%tenant, reason = UNREADABLE, count, first, "rejected samples of a request");
-        }
-    }
-
-    fn is_due(&self, reason: usize, now: u64) -> bool {
-        let logged = &self.logged[reason];
-        let last = logged.load(Ordering::Relaxed);
-        (last == 0 || now >= last + LOG_INTERVAL_SECONDS)
-            && logged
-                .compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
     }
 }
 
@@ -209,18 +170,5 @@ mod tests {
         let mut rejections = Rejections::default();
         rejections.add(Reason::InvalidLabel, 1, None, || "ü".repeat(10_000));
         assert!(rejections.text(1).len() < EXAMPLE_BYTES_MAX + 100);
-    }
-
-    #[test]
-    fn logging_is_rate_limited_per_reason() {
-        let log = RejectionLog::default();
-        let due: Vec<u64> = (1..40)
-            .filter(|second| log.is_due(Reason::TooOld as usize, *second))
-            .collect();
-        assert_eq!(due, [1, 11, 21, 31]);
-        assert!(
-            log.is_due(Reason::OutOfOrder as usize, 39),
-            "reasons do not wait for each other"
-        );
     }
 }

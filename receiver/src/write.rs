@@ -21,9 +21,8 @@ use crate::{
     deltas::Totals,
     limits::{LimitMetrics, LimitSource, RateLimited, RequestLimits, TenantLimits},
     metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
-    rejections::RejectionLog,
     resources::{MERGED_RESOURCES, Resources},
-    senders::{Failure, Observation, REFUSED, Senders, UNAVAILABLE},
+    senders::{Cause, Failure, Observation, Senders, UNAVAILABLE},
     series::{
         access::WriteFilters,
         cache::{SeriesCache, TenantCache},
@@ -84,8 +83,7 @@ pub struct Receiver {
     created: RwLock<formats::text::prometheus::Created>,
     totals: Arc<Totals>,
     resources: Resources,
-    log: RejectionLog,
-    senders: Arc<Senders>,
+    pub(crate) senders: Arc<Senders>,
     pool: ScratchPool,
     throttle: Throttle,
     closes_connections: std::sync::atomic::AtomicBool,
@@ -175,8 +173,7 @@ impl Receiver {
             otlp: RwLock::default(),
             created: RwLock::default(),
             resources: Resources::default(),
-            log: RejectionLog::default(),
-            senders: Arc::new(Senders::new(env.memory())),
+            senders: Arc::new(Senders::new(env.memory(), registry)),
             throttle: Throttle::default(),
             closes_connections: false.into(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
@@ -203,7 +200,6 @@ impl Receiver {
             otlp: RwLock::default(),
             created: RwLock::default(),
             resources: Resources::default(),
-            log: RejectionLog::default(),
             senders: Arc::clone(&self.senders),
             throttle: Throttle::default(),
             closes_connections: false.into(),
@@ -283,7 +279,7 @@ impl Receiver {
         request: &WriteRequest,
     ) -> Ingested {
         let begun = self.env.clock.monotonic();
-        let mut tally = Tally::default();
+        let mut tally = Tally::of(request);
         let version = protocol.version(&request.headers);
         let result = match &version {
             Ok(version) => {
@@ -333,13 +329,35 @@ impl Receiver {
         headers: &HeaderMap,
         reply: WriteResponse,
     ) -> WriteResponse {
+        self.respond_unwritten(peer, protocol, headers, reply, &Tally::default())
+    }
+
+    /// Like [`Self::respond_unread`], for a request that was read completely.
+    pub(crate) fn respond_refused(
+        &self,
+        peer: Option<IpAddr>,
+        protocol: Protocol<'_>,
+        request: &WriteRequest,
+        reply: WriteResponse,
+    ) -> WriteResponse {
+        self.respond_unwritten(peer, protocol, &request.headers, reply, &Tally::of(request))
+    }
+
+    fn respond_unwritten(
+        &self,
+        peer: Option<IpAddr>,
+        protocol: Protocol<'_>,
+        headers: &HeaderMap,
+        reply: WriteResponse,
+        tally: &Tally,
+    ) -> WriteResponse {
         let version = protocol.version(headers).unwrap_or(Version::V1);
         let reply = reply
             .for_protocol(protocol)
             .for_sender(headers)
             .with_written(version, Written::default());
-        self.observe(protocol.name(version), &reply, &Tally::default());
-        self.track((peer, headers, None), protocol.name(version), &reply, &Tally::default());
+        self.observe(protocol.name(version), &reply, tally);
+        self.track((peer, headers, None), protocol.name(version), &reply, tally);
         reply
     }
 
@@ -452,7 +470,6 @@ impl Receiver {
         if filter.is_none() {
             tally.rejections.explain(&*self.push);
         }
-        self.log.note(&tally.rejections, &tenant, self.env.clock.monotonic());
         (tally.tenant, tally.received) = (Some(tenant), received);
         stored.map_err(|stop| explain(stop, body))?;
         self.finish_otlp(&request, tally);
@@ -725,10 +742,10 @@ impl Receiver {
             StatusCode::NO_CONTENT => tally
                 .warning
                 .as_deref()
-                .map(|text| Failure::Request(MERGED_RESOURCES, text)),
-            StatusCode::SERVICE_UNAVAILABLE => Some(Failure::Request(UNAVAILABLE, &reply.body)),
-            _ if reply.is_partial => Some(Failure::Samples(&tally.rejections)),
-            _ => Some(Failure::Request(REFUSED, &reply.body)),
+                .map(|text| (Failure::Notice(MERGED_RESOURCES), text)),
+            StatusCode::SERVICE_UNAVAILABLE => Some((Failure::Notice(UNAVAILABLE), &*reply.body)),
+            _ if reply.is_partial || tally.has_no_body => None,
+            _ => Some((Failure::Refused(Cause::Invalid), &*reply.body)),
         };
         self.senders.observe(&Observation {
             tenant,
@@ -738,6 +755,8 @@ impl Receiver {
             now,
             stored: tally.written.floats + tally.written.histograms,
             last_sample: tally.last_sample,
+            rejections: Some(&tally.rejections)
+                .filter(|rejections| reply.status != StatusCode::NO_CONTENT && !rejections.is_empty()),
             failure,
         });
     }

@@ -52,7 +52,7 @@ use proto::{
     thanos::StoreService,
 };
 use querier::{cluster::Cluster, usage::Tracker};
-use receiver::Receiver;
+use receiver::{Receiver, api::refusals::Refusals};
 use std::{net::SocketAddr, sync::Arc};
 use store::services_of;
 use tokio::sync::watch;
@@ -190,6 +190,7 @@ async fn assemble_role(
         rule_source: RuleSlot::default(),
         book,
         pushgateway: None,
+        refusals: None,
     };
     let thanos_data = build.find_thanos_data()?;
     let local = build
@@ -270,6 +271,8 @@ struct Build<'a> {
     rule_source: RuleSlot,
     book: Arc<LimitBook>,
     pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
+    /// See [`Self::refusals`].
+    refusals: Option<Refusals>,
     /// TLS settings for gRPC between nodes.
     security: Security,
 }
@@ -293,6 +296,8 @@ impl Build<'_> {
             authenticates,
             "add credentials to --web.config.file",
         );
+        let refusals = self.refusals(receiver.as_ref());
+        web.record_refusals_in(refusals.clone());
         let write_front = self.write_front(receiver.as_ref(), &web)?;
         web.register_metrics(&mut self.registry);
         membership
@@ -332,7 +337,10 @@ impl Build<'_> {
             let replica_receiver = receiver.for_replicas(membership.replica_sink());
             receiver::api::thanos::write_handler(receiver, replica_receiver)
         });
-        let store = |take| WriteableStore::new(take).with_memory(self.env.memory().clone());
+        let store = |take| {
+            let store = WriteableStore::new(take).with_memory(self.env.memory().clone());
+            store.on_undecodable(move |error| refusals.record_from_thanos(error))
+        };
         let thanos = membership.as_ref().zip(write_handler.clone().map(store));
         let tracing = &self.settings.tracing;
         let mut router = tenancy::guard(trace_requests(router, tracing), tenancy, &web, &self.env)?;

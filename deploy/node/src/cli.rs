@@ -362,7 +362,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     );
     let writes = write_listener.zip(assembly.write_front.clone());
     let writes = writes.map(|(listener, (front, web))| server::serve(listener, front, web, env.clone(), stop.clone()));
-    let front = assembly.front.clone().below_prefix(&settings.listeners);
+    let front = assembly.front.clone().below_prefix(&settings.listeners, &assembly.web);
     let main = server::serve(listener, front, assembly.web.clone(), env, stop);
     tokio::join!(main, futures::future::OptionFuture::from(writes));
     assembly.shutdown().await;
@@ -414,7 +414,7 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
     banner::print(Role::Compact, settings, address, &web, &bucket.shown);
     stop_on_signal(stop.clone(), hangup, None)?;
-    server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
+    server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -428,7 +428,7 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
     banner::print(Role::QueryFrontend, &settings, address, &web, "");
     stop_on_signal(stop.clone(), hangup, None)?;
-    server::serve(listener, front.below_prefix(&settings.listeners), web, env, stop).await;
+    server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
 

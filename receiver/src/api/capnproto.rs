@@ -8,6 +8,7 @@ mod untyped;
 mod request;
 mod transport;
 
+use super::refusals::Refusals;
 use capnp::{
     any_pointer,
     capability::{self, DispatchCallResult, FromClientHook, FromServer, Params, Promise, Results},
@@ -47,6 +48,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub struct Metrics {
     requests: Family<[(&'static str, &'static str); 1], Counter>,
     failed_connections: Counter,
+    refusals: Option<Refusals>,
 }
 
 impl Metrics {
@@ -62,6 +64,13 @@ impl Metrics {
             metrics.failed_connections.clone(),
         );
         metrics
+    }
+
+    /// Also records in `refusals` the writes that cannot be decoded.
+    #[must_use]
+    pub fn with_refusals(self, refusals: Refusals) -> Self {
+        let refusals = Some(refusals);
+        Self { refusals, ..self }
     }
 }
 
@@ -121,6 +130,9 @@ impl Writer {
         let charge = self.env.memory().charge(Consumer::Writes);
         let write = params.get().map_err(request::Error::from);
         let stored = write.and_then(|params| request::read(params, &charge)).map(&*self.take);
+        if let (Err(request::Error(WriteRefusal::Invalid(text))), Some(refusals)) = (&stored, &self.metrics.refusals) {
+            refusals.record_from_thanos(text);
+        }
         let task = async move {
             let result = match stored {
                 Ok(stored) => stored.await,

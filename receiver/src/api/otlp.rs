@@ -128,7 +128,7 @@ async fn export(
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     let mut request = receive(receiver, peer, protocol, parts, body, &mut reservation).await?;
     if let Err((status, text)) = prepare(&mut request) {
-        return Err(receiver.respond_unread(peer, protocol, &request.headers, WriteResponse::refused(status, text)));
+        return Err(receiver.respond_refused(peer, protocol, &request, WriteResponse::refused(status, text)));
     }
     let Ingested {
         answer: mut reply,

@@ -3,6 +3,7 @@
 //! Already replicated series are stored on this node only; others go through the ring. Each tenant in a message becomes
 //! one write. Permanent rejections are reported as a conflict and temporary ones as unavailable, as Thanos expects.
 
+use super::refusals::THANOS_AGENT;
 use crate::write::{Receiver, WriteRequest};
 use futures::future::join_all;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -20,17 +21,21 @@ pub fn write_handler(ring: Arc<Receiver>, local: Arc<Receiver>) -> WriteHandler 
 }
 
 async fn handle_write(receiver: &Receiver, write: RemoteWrite) -> Result<(), WriteRefusal> {
+    let refuse = |text: String| {
+        receiver.refusals().record_from_thanos(&text);
+        WriteRefusal::Invalid(text)
+    };
     if write.replica < 0 {
-        let text = format!("invalid replica number {}", write.replica);
-        return Err(WriteRefusal::Invalid(text));
+        return Err(refuse(format!("invalid replica number {}", write.replica)));
     }
     let mut requests = Vec::with_capacity(write.parts.len());
     for (tenant, body) in write.parts {
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("identity"));
+        headers.insert(header::USER_AGENT, THANOS_AGENT);
         if !tenant.is_empty() {
             let value = HeaderValue::from_str(&tenant);
-            let value = value.map_err(|_| WriteRefusal::Invalid(format!("invalid tenant {tenant:?}")))?;
+            let value = value.map_err(|_| refuse(format!("invalid tenant {tenant:?}")))?;
             headers.insert(TENANT_HEADERS[0], value);
         }
         requests.push(WriteRequest {

@@ -25,7 +25,7 @@ impl Version {
     }
 }
 
-const VERSION_HEADER: &str = "x-prometheus-remote-write-version";
+pub(crate) const VERSION_HEADER: &str = "x-prometheus-remote-write-version";
 const MEDIA_TYPE: &str = "application/x-protobuf";
 const V1_MESSAGE: &str = "prometheus.WriteRequest";
 const V2_MESSAGE: &str = "io.prometheus.write.v2.Request";

@@ -143,7 +143,7 @@ async fn push(State(gateway): State<Arc<Pushgateway>>, request: Request) -> Resp
         Ok(reply) if reply.status.is_success() && method == Method::DELETE => StatusCode::ACCEPTED.into_response(),
         Ok(reply) if reply.status.is_success() => StatusCode::OK.into_response(),
         Ok(reply) | Err(reply) => receiver
-            .respond_unread(peer, protocol, &request.headers, reply)
+            .respond_refused(peer, protocol, &request, reply)
             .into_response(),
     }
 }

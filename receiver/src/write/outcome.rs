@@ -1,5 +1,6 @@
 //! Accumulates the stored and rejected samples of a request, batch by batch, for its response.
 
+use super::WriteRequest;
 use crate::{
     decode::{Counts, Request, Slice, columns},
     rejections::Rejections,
@@ -33,9 +34,20 @@ pub(crate) struct Tally {
     pub(crate) points: u64,
     /// A warning for the sender about a request whose samples were stored.
     pub(crate) warning: Option<String>,
+    /// Whether the body is empty, as that of a probe is. Refusing such a request loses no sample.
+    pub(crate) has_no_body: bool,
 }
 
 impl Tally {
+    /// Returns the empty tally of `request`.
+    #[inline]
+    pub(crate) fn of(request: &WriteRequest) -> Self {
+        Self {
+            has_no_body: request.body.is_empty(),
+            ..Self::default()
+        }
+    }
+
     /// Adds a slice's decoding counters.
     pub(crate) fn add_counts(&mut self, counts: Counts) {
         let sum = &mut self.counts;

@@ -48,7 +48,10 @@ impl Assembly {
             false,
             "let only other receivers reach it",
         );
-        let (runtime, metrics, own_env) = (Handle::current(), membership.capnproto_metrics.clone(), env.clone());
+        let (runtime, mut metrics, own_env) = (Handle::current(), membership.capnproto_metrics.clone(), env.clone());
+        if let Some(refusals) = self.web.refusals() {
+            metrics = metrics.with_refusals(refusals.clone());
+        }
         let serve = move || {
             let served = receiver::api::capnproto::serve(listener, take, metrics, own_env);
             runtime.block_on(stop.run_until_cancelled(served));

@@ -17,6 +17,7 @@ use config::{Role, reload::SettingsFiles};
 use model::env::Env;
 use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
+use receiver::api::refusals::Refusals;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use storage::{
     bucket::MeteredBucket,
@@ -103,6 +104,7 @@ pub fn assemble_compactor(
     let authenticates = web.access().protections.authenticates();
     warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
     web.register_metrics(&mut registry);
+    web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
     CompactSettings::warn_if_minutes(&compactor.retention);

@@ -22,6 +22,7 @@ use querier::{
     http::proxy::{self, Downstream, Transport},
     limits::ReadLimits,
 };
+use receiver::api::refusals::Refusals;
 use reqwest::{Url, redirect::Policy};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +43,7 @@ pub(crate) fn assemble_frontend(
     let authenticates = web.access().protections.authenticates();
     warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
     web.register_metrics(&mut registry);
+    web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let downstream = downstream(settings, env)?;
     tracing::info!(downstream = downstream.url, %address, "query frontend started");
     let frontend = Frontend::new(env.clone(), settings.separate_frontend(env)?, &mut registry);

@@ -8,7 +8,7 @@ use crate::{
 use anyhow::Context as _;
 use axum::{
     Router,
-    extract::{MatchedPath, Request},
+    extract::{ConnectInfo, MatchedPath, Request},
     middleware::map_response,
     response::Response,
     routing::post,
@@ -19,7 +19,12 @@ use membership::{
     deletions::{DeletionSettings, Deletions},
 };
 use proto::grpc::Routes;
-use receiver::{Receiver, api::otlp, pushgateway::Pushgateway, reach::GrpcPeers};
+use receiver::{
+    Receiver,
+    api::{otlp, refusals::Refusals},
+    pushgateway::Pushgateway,
+    reach::GrpcPeers,
+};
 use std::sync::Arc;
 use tower::ServiceExt as _;
 
@@ -29,6 +34,9 @@ pub(super) fn with_otlp(services: Routes, front: &Front) -> Routes {
     let forward = move |mut request: Request| {
         // Remove the outer router's matched path, or the inner router would append its own to it.
         request.extensions_mut().remove::<MatchedPath>();
+        if let Some(peer) = proto::grpc::peer_of(&request) {
+            request.extensions_mut().insert(ConnectInfo(peer));
+        }
         router.oneshot(request)
     };
     services.into_axum_router().route(otlp::GRPC_PATH, post(forward)).into()
@@ -47,6 +55,15 @@ pub(super) fn routes(receiver: &Arc<Receiver>, gateway: Option<&Arc<Pushgateway>
 }
 
 impl Build<'_> {
+    /// Returns the record of the writes that this process refuses. The first call creates it.
+    pub(super) fn refusals(&mut self, receiver: Option<&Arc<Receiver>>) -> Refusals {
+        let create = || match receiver {
+            Some(receiver) => receiver.refusals(),
+            None => Refusals::without_receiver(&self.env, &mut self.registry),
+        };
+        self.refusals.get_or_insert_with(create).clone()
+    }
+
     /// Returns the handlers, TLS and credentials of the separate write listener, or `None` if there is none.
     pub(super) fn write_front(
         &self,
@@ -67,6 +84,7 @@ impl Build<'_> {
             Some(path) => Web::follow(settings.web_config_file.insert(path.clone()).clone(), &self.files)?,
             None => main.clone(),
         };
+        web.record_refusals_in(receiver.refusals());
         let authenticates = web.access().protections.authenticates();
         super::warn_if_exposed(
             "remote write",

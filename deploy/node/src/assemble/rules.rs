@@ -8,7 +8,10 @@ use bytes::Bytes;
 use cluster::peers::{Destination, Peers as _};
 use config::{Node, Secret, reload};
 use futures::future::BoxFuture;
-use http::{HeaderValue, StatusCode, header::CONTENT_ENCODING};
+use http::{
+    HeaderValue, StatusCode,
+    header::{CONTENT_ENCODING, USER_AGENT},
+};
 use membership::Membership;
 use model::{env::Env, relabel::Relabel, tenant::Tenant};
 use promql::value::VectorSample;
@@ -265,8 +268,9 @@ impl Sink for ReceiverSink {
         Box::pin(async move {
             let mut outcome = Ok(());
             for body in backend::requests(samples) {
-                let headers = [(CONTENT_ENCODING, HeaderValue::from_static("identity"))]
+                let headers = [(CONTENT_ENCODING, "identity"), (USER_AGENT, "narthex-ruler")]
                     .into_iter()
+                    .map(|(name, value)| (name, HeaderValue::from_static(value)))
                     .collect();
                 let request = WriteRequest {
                     headers,

@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, store::services_of, translate, warn_if_exposed};
+use super::{Addresses, Assembly, receive::with_otlp, store::services_of, translate, warn_if_exposed};
 use crate::{
     ops::{
         metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
@@ -20,6 +20,7 @@ use futures::future::BoxFuture;
 use model::env::Env;
 use prometheus_client::registry::Registry;
 use proto::thanos::StoreService;
+use receiver::api::refusals::Refusals;
 use sidecar::{
     api::Prometheus,
     reloader::{Reloader, ReloaderSettings},
@@ -59,6 +60,8 @@ pub(crate) fn assemble_sidecar(
         "add credentials to --web.config.file",
     );
     web.register_metrics(&mut registry);
+    let refusals = Refusals::without_receiver(env, &mut registry);
+    web.record_refusals_in(refusals.clone());
 
     let prometheus = Arc::new(connect(settings, env)?);
     let has_bucket = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
@@ -126,14 +129,17 @@ pub(crate) fn assemble_sidecar(
     let services = GrpcMetrics::register(&mut registry, env).measure(services_of(service, None, env.clone())?);
     let shown = MetricsHandle::of(registry, settings);
     let nodes = Nodes::alone(Role::Sidecar.component(), addresses.grpc, &shown, env, stop);
+    nodes.serve_senders(refusals);
     let router = routes(shown, sidecar.readiness()).merge(nodes.http_routes());
     let router = ui::attach(router, Serves::default(), settings.tenancy.default_tenant()?);
+    let front = Front {
+        router: tenancy::guard(router, &settings.tenancy, &web, env)?,
+        writes: None,
+    };
+    let services = with_otlp(services, &front);
     let assembly = Assembly {
         usage: None,
-        front: Front {
-            router: tenancy::guard(router, &settings.tenancy, &web, env)?,
-            writes: None,
-        },
+        front,
         services: services.into_axum_router().merge(nodes.grpc_routes()).into(),
         web,
         bucket_shown,

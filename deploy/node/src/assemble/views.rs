@@ -24,7 +24,7 @@ const VERSIONS_MAX: usize = 100_000;
 impl Build<'_> {
     /// The routes behind the pages of the web UI.
     pub(super) fn views(
-        &self,
+        &mut self,
         local: &Local,
         reading: &ReadPath,
         membership: Option<&Arc<Membership>>,
@@ -40,6 +40,7 @@ impl Build<'_> {
             gateway: local.gateway.clone(),
             membership: membership.cloned(),
             receiver: receiver.cloned(),
+            refusals: self.refusals(receiver),
             admin_api: self.settings.web_enable_admin_api,
             limits_file: self.settings.tenancy.limits_file.clone(),
         };

@@ -37,8 +37,9 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
         &env,
         stop.clone(),
     );
+    let front = assembly.front.below_prefix(&settings.listeners, &assembly.web);
     tokio::select! {
-        () = server::serve(http, assembly.front.below_prefix(&settings.listeners), assembly.web, env, stop) => Ok(ExitCode::SUCCESS),
+        () = server::serve(http, front, assembly.web, env, stop) => Ok(ExitCode::SUCCESS),
         error = unsafe_setup => Err(error),
     }
 }

@@ -28,7 +28,7 @@ use model::{
     tenant::{Tenant, tenant_of},
 };
 use querier::cluster::Cluster;
-use receiver::Receiver;
+use receiver::{Receiver, api::refusals::Refusals};
 use serde::Serialize;
 use serde_json::json;
 use std::{path::PathBuf, sync::Arc};
@@ -47,6 +47,7 @@ pub(crate) struct Views {
     pub(crate) gateway: Option<Arc<Gateway>>,
     pub(crate) membership: Option<Arc<Membership>>,
     pub(crate) receiver: Option<Arc<Receiver>>,
+    pub(crate) refusals: Refusals,
     pub(crate) admin_api: bool,
     pub(crate) limits_file: Option<PathBuf>,
 }
@@ -55,7 +56,7 @@ impl Views {
     /// Starts answering other nodes' requests, and returns the HTTP routes. A store gateway gets only the node health
     /// route.
     pub(crate) fn serve(self, stop: &CancellationToken) -> Router {
-        senders::serve(&self);
+        senders::serve(&self.cluster, self.refusals.clone(), &self.env);
         tenants::serve(&self, stop);
         let nodes = nodes::Nodes::of_server(&self, stop).http_routes();
         locate::serve(&self);

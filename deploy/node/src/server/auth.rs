@@ -15,6 +15,7 @@ mod tenant;
 mod thanos;
 mod cross_site;
 mod audit;
+mod lost_write;
 mod guard;
 
 pub use crate::server::tls::certificate::Field;
@@ -26,6 +27,7 @@ pub use tenant::Tenancy;
 pub(crate) use {
     cross_site::is_cross_site,
     grant::Caller,
+    lost_write::LostWrite,
     routes::{PAGE_PATHS, RULES_PAGE_PATH, wants_page},
     tenant::{NamedTenants, strip_path_tenant},
     thanos::ThanosReads,

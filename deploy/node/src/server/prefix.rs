@@ -1,6 +1,9 @@
 //! Serves all routes below `--web.route-prefix`.
 
-use super::Front;
+use super::{
+    Front,
+    auth::{LostWrite, Web},
+};
 use crate::settings::ListenerSettings;
 use axum::{
     Router,
@@ -16,12 +19,13 @@ const ROOT_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/metrics"];
 
 impl Front {
     /// Removes the route prefix from each request before the routes see it.
-    pub(crate) fn below_prefix(self, settings: &ListenerSettings) -> Self {
+    pub(crate) fn below_prefix(self, settings: &ListenerSettings, web: &Web) -> Self {
         let prefix = settings.route_prefix().to_owned();
         if prefix.is_empty() {
             return self;
         }
         let home = format!("{}/", settings.external_path().unwrap_or(&prefix));
+        let refusals = web.refusals().cloned();
         let serve = async move |ConnectInfo(peer): ConnectInfo<SocketAddr>, mut request: Request| {
             let (path, whole) = (request.uri().path(), request.uri().path_and_query());
             let below = whole.and_then(|whole| whole.as_str().strip_prefix(&prefix));
@@ -30,14 +34,18 @@ impl Front {
                 .and_then(|rest| rest.parse().ok())
             {
                 Some(uri) => *request.uri_mut() = with_path(request.uri(), uri),
-                None if path == "/" || path == prefix => return Redirect::temporary(&home).into_response(),
                 None if ROOT_PATHS.contains(&path) => {}
                 None => {
-                    return (
-                        StatusCode::NOT_FOUND,
-                        format!("Not found. All routes are below {prefix}/.\n"),
-                    )
-                        .into_response();
+                    let response = if path == "/" || path == prefix {
+                        Redirect::temporary(&home).into_response()
+                    } else {
+                        let text = format!("Not found. All routes are below {prefix}/.\n");
+                        (StatusCode::NOT_FOUND, text).into_response()
+                    };
+                    if let Some((write, refusals)) = LostWrite::of(&request, None).zip(refusals.as_ref()) {
+                        write.record_response(refusals, response.status());
+                    }
+                    return response;
                 }
             }
             self.respond(request, peer).await

@@ -7,6 +7,7 @@
 )]
 
 mod limits;
+mod lost_writes;
 
 use model::sample::FloatSample;
 use proto::{

@@ -74,13 +74,15 @@ fn code(mut responses: &[u8]) -> Option<u16> {
 async fn exchange(bytes: &[u8]) -> (Result<u16, String>, Vec<RemoteWrite>) {
     let (stored, budget) = (Arc::new(Mutex::new(Vec::new())), Budget::new(8 << 20));
     let sink = stored.clone();
+    let env = crate::replicate::tests::env();
+    let refusals = Refusals::without_receiver(&env, &mut Registry::default());
     let writer = Writer {
         take: Arc::new(move |write| {
             sink.lock().unwrap().push(write);
             Box::pin(async { Ok(()) })
         }),
-        metrics: Metrics::default(),
-        env: crate::replicate::tests::env().with_memory(budget.clone()),
+        metrics: Metrics::default().with_refusals(refusals.clone()),
+        env: env.with_memory(budget.clone()),
     };
     let (mut client, server) = tokio::io::duplex(1 << 20);
     client.write_all(bytes).await.unwrap();
@@ -96,6 +98,9 @@ async fn exchange(bytes: &[u8]) -> (Result<u16, String>, Vec<RemoteWrite>) {
     let result = code.ok_or_else(|| format!("{ended:?}"));
     tokio::task::yield_now().await;
     assert_eq!(budget.charged(Consumer::Writes), 0);
+    if let Ok(code) = result {
+        assert_eq!(refusals.senders().list(None, 0).0.len(), usize::from(code == 3));
+    }
     (result, stored.lock().unwrap().clone())
 }
 

@@ -1,6 +1,6 @@
 //! `/api/v1/cluster/nodes` and `/api/v1/cluster/trends`: the health of each process, read from its own metrics.
 
-use super::{Views, success};
+use super::{Views, senders, success};
 use crate::ops::{
     health::{self, Monitor, trends},
     metrics::MetricsHandle,
@@ -8,6 +8,7 @@ use crate::ops::{
 use axum::{Router, extract::State, response::Response, routing::get};
 use model::env::Env;
 use querier::cluster::{Cluster, Outcome, Topic, VIEW_TIMEOUT};
+use receiver::api::refusals::Refusals;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{net::SocketAddr, sync::Arc};
@@ -92,6 +93,11 @@ impl Nodes {
             }
         });
         self
+    }
+
+    /// Also reports the senders that write to this process by mistake.
+    pub(crate) fn serve_senders(&self, refusals: Refusals) {
+        senders::serve(&self.cluster, refusals, &self.env);
     }
 
     pub(crate) fn http_routes(&self) -> Router {

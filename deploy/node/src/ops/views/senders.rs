@@ -2,15 +2,19 @@
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
-use model::time::Timestamp;
-use querier::cluster::Topic;
-use receiver::senders::{REFUSED, Sender, UNAVAILABLE};
+use model::{env::Env, time::Timestamp};
+use querier::cluster::{Cluster, Topic};
+use receiver::{
+    api::refusals::Refusals,
+    senders::{Sender, remedy},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{cmp::Reverse, collections::BTreeMap, future::ready, sync::Arc};
 
-/// The maximum number of senders in a node's reply and in the HTTP response.
-const LISTED_MAX: usize = 2000;
+/// The maximum numbers of senders with a tenant and without one, in a node's reply and in the HTTP response. They are
+/// separate because any caller can add senders without a tenant.
+const LISTED_MAX: [usize; 2] = [2000, 500];
 
 /// Senders with a rejection within this many milliseconds are listed first, then those seen within that time.
 const RECENT_MS: i64 = 5 * 60_000;
@@ -33,19 +37,24 @@ fn rank(sender: &Sender, now: Timestamp) -> impl Ord + use<> {
     (!is_rejected, now - sender.last_seen >= RECENT_MS)
 }
 
-pub(super) fn serve(views: &Views) {
-    let Some(receiver) = views.receiver.clone() else { return };
-    let clock = views.env.clock.clone();
-    views.cluster.serve(move |ListSenders(tenant)| {
-        let (now, mut senders) = (clock.now(), Vec::new());
-        let overflowed = receiver.senders().for_each(now, |sender| {
-            if tenant.as_ref().is_none_or(|tenant| *tenant == sender.tenant) {
-                senders.push(sender.clone());
-            }
-        });
-        let has_more = overflowed || senders.len() > LISTED_MAX;
-        senders.sort_by_key(|sender| rank(sender, now));
-        senders.truncate(LISTED_MAX);
+/// Sorts `senders` by rank and keeps the first [`LISTED_MAX`]. Returns whether any were removed.
+fn keep_first<T>(senders: &mut Vec<T>, sender: impl Fn(&T) -> &Sender, now: Timestamp) -> bool {
+    let (all, mut counts) = (senders.len(), [0; 2]);
+    senders.sort_by_key(|item| rank(sender(item), now));
+    senders.retain(|item| {
+        let kind = usize::from(sender(item).tenant.is_empty());
+        counts[kind] += 1;
+        counts[kind] <= LISTED_MAX[kind]
+    });
+    senders.len() < all
+}
+
+pub(super) fn serve(cluster: &Cluster, refusals: Refusals, env: &Env) {
+    let clock = env.clock.clone();
+    cluster.serve(move |ListSenders(tenant)| {
+        let now = clock.now();
+        let (mut senders, overflowed) = refusals.senders().list(tenant.as_deref(), now);
+        let has_more = keep_first(&mut senders, |sender| sender, now) || overflowed;
         ready(Ok((senders, has_more)))
     });
 }
@@ -70,19 +79,20 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
                 .entry(key)
                 .and_modify(add)
                 .or_insert_with(|| (sender.clone(), Vec::new()));
-            entry.1.push(node.clone());
+            if entry.1.last() != Some(&node) {
+                entry.1.push(node.clone());
+            }
         }
     }
-    if has_more || merged.len() > LISTED_MAX {
+    let (now, mut senders) = (views.env.clock.now(), Vec::from_iter(merged.into_values()));
+    if keep_first(&mut senders, |(sender, _)| sender, now) || has_more {
         warnings.push("there are more senders than can be listed; those with rejections come first".to_owned());
     }
-    let (now, mut senders) = (views.env.clock.now(), Vec::from_iter(merged.into_values()));
-    senders.sort_by_key(|(sender, _)| rank(sender, now));
-    let shown = senders.into_iter().take(LISTED_MAX).map(|(sender, nodes)| {
+    let shown = senders.into_iter().map(|(sender, nodes)| {
         let mut shown = json!(sender);
         shown["nodes"] = nodes.into();
         for (index, rejection) in sender.rejections.iter().enumerate() {
-            shown["rejections"][index]["fix"] = fix(&rejection.reason, &rejection.example).into();
+            shown["rejections"][index]["fix"] = remedy(&rejection.reason, &rejection.example).into();
         }
         shown
     });
@@ -112,62 +122,20 @@ fn absorb(sender: &mut Sender, other: &Sender) {
     }
 }
 
-/// Returns advice on how to fix a rejection with this `reason` and `example` message.
-fn fix(reason: &str, example: &str) -> &'static str {
-    let says = |phrase| example.contains(phrase);
-    match reason {
-        "out_of_order" => {
-            "Raise or unset --write.out-of-order-window (per tenant: out_of_order_window_ms). If two agents send this \
-             series, give each its own external label."
-        }
-        "duplicate_timestamp" => {
-            "Two sources write the same series. Give each agent its own external label, and check that relabelling \
-             keeps series distinct."
-        }
-        "too_old" if says("in seconds") => "Send timestamps in milliseconds.",
-        "too_old" => "Raise or unset --write.out-of-order-window, or lengthen the retention.",
-        "too_far_in_future" => "Correct the sender's clock or timestamp unit, or raise --write.future-max.",
-        "missing_metric_name" => "Keep the label __name__ in the sender's relabelling rules.",
-        "invalid_label" => {
-            "Correct or drop the label, or raise label_name_bytes_max or label_value_bytes_max in --limits.file."
-        }
-        "duplicate_label" => "Send each label name once per series.",
-        "too_many_labels" => "Drop labels at the sender, or raise labels_per_series_max in --limits.file.",
-        "invalid_histogram" => "Correct the exporter: the histogram's count, spans and buckets must agree.",
-        "series_limit" if says(" fastest, by label") => {
-            "Drop or bound the label that the example names. Its series are accepted again once they stop changing and fit."
-        }
-        "series_limit" if says("(series_limits") => "Drop series at the sender, or raise that entry of series_limits.",
-        "series_limit" if says("--memory.limit") => "Drop series at the sender, add memory, or add nodes to the ring.",
-        "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
-        "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
-        "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
-        receiver::MERGED_RESOURCES => {
-            "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \
-             --otlp.promote-resource-attributes. The samples are stored, but mixed."
-        }
-        "invalid_input" => "Correct the line or data point in the example.",
-        REFUSED if says("tenant's limit") => {
-            "Send smaller batches (Prometheus: max_samples_per_send), or raise the request_*_max limit in --limits.file."
-        }
-        REFUSED if says("limit of") => "Send smaller batches, or raise --write.body-bytes-max.",
-        REFUSED => "Check the sender's URL, protocol, compression and tenant against the message.",
-        UNAVAILABLE if says("samples per second") => {
-            "The sender retries. Raise samples_per_second_max in --limits.file."
-        }
-        UNAVAILABLE => "The sender retries. If this persists, check the ring and the nodes' disks.",
-        _ => "",
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use model::verdict::Reason;
+    use super::*;
 
     #[test]
-    fn every_rejection_reason_has_advice_on_how_to_fix_it() {
-        for reason in Reason::ALL {
-            assert_ne!(super::fix(reason.id(), ""), "", "{reason:?}");
-        }
+    fn senders_without_a_tenant_do_not_displace_the_others_from_the_list() {
+        let of = |tenant: &str| {
+            let mut sender = Sender::default();
+            sender.tenant = tenant.to_owned();
+            sender
+        };
+        let mut senders = [vec![of(""); 3000], vec![of("acme"); 2000]].concat();
+        assert!(keep_first(&mut senders, |sender| sender, 0));
+        let count = |tenant| senders.iter().filter(|sender| sender.tenant == tenant).count();
+        assert_eq!([count("acme"), count("")], LISTED_MAX);
     }
 }

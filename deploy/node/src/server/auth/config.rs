@@ -22,12 +22,13 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
+use receiver::api::refusals::Refusals;
 use rustls::ServerConfig;
 use serde::Deserialize;
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 #[derive(Debug, Default, Deserialize)]
@@ -65,6 +66,7 @@ pub struct Access {
 pub struct Web {
     current: RwLock<Arc<Access>>,
     denied: Family<[(&'static str, &'static str); 1], Counter>,
+    refusals: OnceLock<Refusals>,
 }
 
 impl Web {
@@ -80,6 +82,15 @@ impl Web {
             "HTTP requests refused by access control",
             self.denied.clone(),
         );
+    }
+
+    /// Sets where the listener records the writes that it refuses. Only the first call has an effect.
+    pub(crate) fn record_refusals_in(&self, refusals: Refusals) {
+        self.refusals.get_or_init(|| refusals);
+    }
+
+    pub(crate) fn refusals(&self) -> Option<&Refusals> {
+        self.refusals.get()
     }
 
     pub(super) fn denied(&self, reason: Reason) -> Counter {

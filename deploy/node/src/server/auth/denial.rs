@@ -55,7 +55,7 @@ impl Reason {
 
 pub(super) struct Denial {
     pub(super) reason: Reason,
-    text: String,
+    pub(super) text: String,
 }
 
 impl Denial {

@@ -8,6 +8,7 @@ use super::{
     cross_site,
     denial::{Denial, Reason},
     grant::{Caller, Grant, Tenants, selector_of},
+    lost_write::{LostWrite, is_misdirected},
     routes::Permission,
     selector,
     tenant::{self, PathTenant, Tenancy},
@@ -23,7 +24,10 @@ use axum::{
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use config::Secret;
-use model::{env::Spawn, tenant::TENANT_HEADERS};
+use model::{
+    env::Spawn,
+    tenant::{TENANT_HEADERS, Tenant},
+};
 use querier::access::{ENFORCED_HEADER, SELECTOR_HEADER};
 use receiver::api::http::BoundTenant;
 use std::sync::Arc;
@@ -45,6 +49,16 @@ enum Credentials {
     Bearer(Secret),
 }
 
+impl Credentials {
+    /// Returns the user name if the web configuration lists no credentials; a proxy may have checked the password.
+    fn unverified_user(&self, access: &Access) -> Option<&str> {
+        match self {
+            Self::Basic { user, .. } if access.users.is_empty() => Some(user),
+            _ => None,
+        }
+    }
+}
+
 impl Guard {
     /// The middleware function: runs `next` if the request is allowed, and responds with the denial otherwise.
     pub async fn handle(guard: Arc<Self>, mut request: Request, next: Next) -> Response {
@@ -54,11 +68,20 @@ impl Guard {
         let action = permission
             .is_some_and(Permission::is_admin)
             .then(|| Action::new(&request, &grants));
+        let lost = (admitted.is_err() || is_misdirected(&request, permission))
+            .then(|| guard.lost_write(&request, &access, permission, &grants))
+            .flatten()
+            .zip(guard.web.refusals());
         let mut response = match (admitted, action) {
-            (Ok(()), None) => next.run(request).await,
+            (Ok(()), None) => {
+                let response = next.run(request).await;
+                lost.inspect(|(write, refusals)| write.record_response(refusals, response.status()));
+                response
+            }
             (Ok(()), Some(action)) => action.run(request, next).await,
             (Err(denial), action) => {
                 guard.web.denied(denial.reason).inc();
+                lost.inspect(|(write, refusals)| write.record_denial(refusals, &denial));
                 let mut response = match is_influx(&request) {
                     true => denial.into_influx_response(),
                     false => denial.into_response(),
@@ -78,6 +101,45 @@ impl Guard {
         }
         response.headers_mut().extend(access.headers.clone());
         response
+    }
+
+    /// Describes a request that will not reach the receiver, if it carries samples.
+    fn lost_write(
+        &self,
+        request: &Request,
+        access: &Access,
+        permission: Option<Permission>,
+        grants: &[Grant],
+    ) -> Option<Box<LostWrite>> {
+        let mut write = LostWrite::of(request, permission)?;
+        write.tenant = self.proven_tenant(request, access, grants);
+        Some(Box::new(write))
+    }
+
+    /// Returns the tenant of a request if the caller has proved its access to it, in whichever role. A credential for
+    /// one tenant proves that tenant even if the request names another.
+    fn proven_tenant(&self, request: &Request, access: &Access, grants: &[Grant]) -> Option<Tenant> {
+        let is_proven = match self.tenancy.certificate_field {
+            // A grant without tenants is limited by the certificate, which may be missing.
+            Some(_) => grants.iter().any(|grant| grant.tenants != Tenants::Unset),
+            None => !grants.is_empty() || !access.protections.authenticates(),
+        };
+        // Another site's page sends its requests with the credentials of the browser's user.
+        if !is_proven || cross_site::is_cross_site(request) {
+            return None;
+        }
+        let credentials = credentials(request.headers());
+        let implied = grants.iter().find_map(Grant::only_tenant);
+        let named = match self
+            .tenancy
+            .requested(request, credentials.unverified_user(access), false)
+        {
+            Ok(Some(tenants)) => tenants.as_slice().first().cloned(),
+            Ok(None) => Some(implied.unwrap_or(&self.tenancy.default).clone()),
+            Err(_) => None,
+        };
+        let is_allowed = |tenant: &Tenant| grants.iter().all(|grant| grant.check_tenant(tenant).is_ok());
+        named.into_iter().chain(implied.cloned()).find(is_allowed)
     }
 
     /// Decides whether the request is allowed. Fills `grants` with the caller's verified credentials, even if the
@@ -132,12 +194,7 @@ impl Guard {
         if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
         }
-        // If the web configuration lists no credentials, take the user name unverified; a proxy may have checked the
-        // password.
-        let unverified_user = match &credentials {
-            Credentials::Basic { user, .. } if access.users.is_empty() => Some(&**user),
-            _ => None,
-        };
+        let unverified_user = credentials.unverified_user(access);
         if permission == Some(Permission::Authenticated) {
             let named = self.tenancy.requested(request, unverified_user, true).ok().flatten();
             request.extensions_mut().insert(tenant::NamedTenants(named));

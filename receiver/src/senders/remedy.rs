@@ -1,0 +1,83 @@
+//! Advice on each reason for a rejection.
+
+use super::observation::{REFUSED, UNAVAILABLE};
+use crate::resources::MERGED_RESOURCES;
+
+/// Returns advice on how to fix a rejection with this `reason` and `example` message.
+pub fn remedy(reason: &str, example: &str) -> &'static str {
+    let says = |phrase| example.contains(phrase);
+    match reason {
+        "out_of_order" => {
+            "Raise or unset --write.out-of-order-window (per tenant: out_of_order_window_ms). If two agents send this \
+             series, give each its own external label."
+        }
+        "duplicate_timestamp" => {
+            "Two sources write the same series. Give each agent its own external label, and check that relabelling \
+             keeps series distinct."
+        }
+        "too_old" if says("in seconds") => "Send timestamps in milliseconds.",
+        "too_old" => "Raise or unset --write.out-of-order-window, or lengthen the retention.",
+        "too_far_in_future" => "Correct the sender's clock or timestamp unit, or raise --write.future-max.",
+        "missing_metric_name" => "Keep the label __name__ in the sender's relabelling rules.",
+        "invalid_label" => {
+            "Correct or drop the label, or raise label_name_bytes_max or label_value_bytes_max in --limits.file."
+        }
+        "duplicate_label" => "Send each label name once per series.",
+        "too_many_labels" => "Drop labels at the sender, or raise labels_per_series_max in --limits.file.",
+        "invalid_histogram" => "Correct the exporter: the histogram's count, spans and buckets must agree.",
+        "series_limit" if says(" fastest, by label") => {
+            "Drop or bound the label that the example names. If the growth is intended, raise the limit."
+        }
+        "series_limit" if says("(series_limits") => "Drop series at the sender, or raise that entry of series_limits.",
+        "series_limit" if says("--memory.limit") => "Drop series at the sender, add memory, or add nodes to the ring.",
+        "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
+        "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
+        "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
+        MERGED_RESOURCES => {
+            "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \
+             --otlp.promote-resource-attributes. The samples are stored, but mixed."
+        }
+        "invalid_input" => "Correct the line or data point in the example.",
+        REFUSED if says("tenant's limit") => {
+            "Send smaller batches (Prometheus: max_samples_per_send), or raise the request_*_max limit in --limits.file."
+        }
+        REFUSED if says("limit of") => "Send smaller batches, or raise --write.body-bytes-max.",
+        REFUSED if says("tenant id") || says("two tenants") => {
+            "Name one valid tenant: the sender's headers, path and credentials must agree."
+        }
+        REFUSED => "Check the sender's URL, protocol, compression and tenant against the message.",
+        "unauthenticated" => {
+            "Give the sender a current token, password or certificate, or add its credential to the web configuration \
+             file. To rotate a token, list both until every sender has the new one."
+        }
+        "forbidden" if says("another site") => "Send from a server or through a collector, not from a web page.",
+        "forbidden" => {
+            "Give the sender a credential with the role write for its tenant, or correct the tenant that it names."
+        }
+        "wrong_url" => {
+            "Send to a receiver, below its route prefix if it has one: remote write to /api/v1/write, and OTLP to \
+             /v1/metrics. Queriers, query frontends and the other roles take no writes."
+        }
+        "rate_limit" => "The sender retries. Raise rate_limit in the web configuration file.",
+        UNAVAILABLE if says("samples per second") => {
+            "The sender retries. Raise samples_per_second_max in --limits.file."
+        }
+        UNAVAILABLE => "The sender retries. If this persists, check the ring and the nodes' disks.",
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{rejections::UNREADABLE, senders::Cause};
+    use model::verdict::Reason;
+
+    #[test]
+    fn every_rejection_reason_has_advice_on_how_to_fix_it() {
+        let reasons = Reason::ALL.map(Reason::id).into_iter().chain(Cause::ALL.map(Cause::id));
+        for reason in reasons.chain([UNREADABLE, UNAVAILABLE, MERGED_RESOURCES]) {
+            assert_ne!(remedy(reason, ""), "", "{reason}");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! What a node reports about a sender.
+
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The rejections of one sender for one reason.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Rejection {
+    /// The id of a [`model::verdict::Reason`], `invalid_input`, the id of a [`Cause`](super::Cause), or
+    /// [`UNAVAILABLE`](super::UNAVAILABLE).
+    pub reason: String,
+    /// Number of rejected samples, or of requests if whole requests failed.
+    pub count: u64,
+    /// The time of the most recent rejection for this reason.
+    pub last_at: Timestamp,
+    /// The message that the sender received.
+    pub example: String,
+    /// When this node last logged a rejection of this sender for this reason.
+    #[serde(skip)]
+    pub(super) logged_at: Option<Timestamp>,
+}
+
+/// The statistics of one sender, which is identified by its tenant, address, user agent and protocol.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Sender {
+    /// The tenant id. Empty if the request named no valid tenant, or none that the caller has credentials for.
+    pub tenant: String,
+    /// The first address in `X-Forwarded-For`, or else the peer's address. Empty for writes from rule evaluation and
+    /// from Thanos's gRPC API.
+    pub address: String,
+    /// The sender's `User-Agent` header.
+    pub agent: String,
+    /// The protocol, as in the `version` label of the request metrics.
+    pub protocol: String,
+    /// Samples stored per second, over the last one to two minutes.
+    pub samples_per_second: f64,
+    /// How old the last sample of the sender's last request was when it arrived.
+    pub lag_ms: Option<i64>,
+    /// The time at which the sender's last request ended.
+    pub last_seen: Timestamp,
+    /// Number of requests since the node started tracking this sender.
+    pub requests: u64,
+    /// Number of samples stored since the node started tracking this sender.
+    pub samples: u64,
+    /// The sender's rejections by reason, most recent first.
+    pub rejections: Vec<Rejection>,
+}
