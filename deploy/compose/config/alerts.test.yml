@@ -1,5 +1,5 @@
 # narthex tools rules test alerts.test.yml
-# In each test, the alert must fire for the instance "bad" only, and not before its `for` has passed.
+# In each test, the alert must fire for the instance "bad", never for "good", and not before its `for` has passed.
 rule_files: [alerts.yml]
 tests:
   - name: NarthexDown
@@ -45,6 +45,9 @@ tests:
       - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="bad", code="204"}', values: 0+90x90}
       - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="good", code="503"}', values: 0+1x90}
       - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="good", code="204"}', values: 0+99x90}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="good", reason="rate_limit"}', values: 0+1x90}
+      - {series: 'narthex_receiver_write_requests_total{job="narthex", instance="limited", code="204"}', values: 0+90x90}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="limited", reason="rate_limit"}', values: 0+10x90}
     alert_rule_test:
       - {alertname: NarthexWritesFailing, eval_time: 9m}
       - alertname: NarthexWritesFailing
@@ -52,6 +55,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad fails more than 5% of writes, runbook: "docs/runbook.md#narthexwritesfailing"}
+          - exp_labels: {job: narthex, instance: limited, severity: critical}
+            exp_annotations: {summary: limited fails more than 5% of writes, runbook: "docs/runbook.md#narthexwritesfailing"}
   - name: NarthexWritesSlow
     interval: 1m
     input_series:
@@ -71,15 +76,46 @@ tests:
   - name: NarthexSamplesRejected
     interval: 1m
     input_series:
-      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="bad"}', values: 0+1x90}
-      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="good"}', values: 0 5x89}
+      # "bad" has one loss after 20 minutes, "early" had one before its first scrape, and "good" missed some scrapes.
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="bad", reason="too_old"}', values: 0x19 1x70}
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="early", reason="too_old"}', values: 1x90}
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="good", reason="too_old"}', values: 0x90}
+      - {series: 'narthex_receiver_samples_rejected_total{job="narthex", instance="good", reason="out_of_order"}', values: 0 5x9 _x15 5x60}
     alert_rule_test:
-      - {alertname: NarthexSamplesRejected, eval_time: 14m}
       - alertname: NarthexSamplesRejected
-        eval_time: 17m
+        eval_time: 0m
         exp_alerts:
-          - exp_labels: {job: narthex, instance: bad, severity: warning}
-            exp_annotations: {summary: bad keeps rejecting samples, runbook: "docs/runbook.md#narthexsamplesrejected"}
+          - exp_labels: {job: narthex, instance: early, reason: too_old, severity: warning}
+            exp_annotations: {summary: "early has rejected samples: too_old", runbook: "docs/runbook.md#narthexsamplesrejected"}
+      - {alertname: NarthexSamplesRejected, eval_time: 19m}
+      - alertname: NarthexSamplesRejected
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, reason: too_old, severity: warning}
+            exp_annotations: {summary: "bad has rejected samples: too_old", runbook: "docs/runbook.md#narthexsamplesrejected"}
+      - {alertname: NarthexSamplesRejected, eval_time: 27m}
+  - name: NarthexWritesRefused
+    interval: 1m
+    input_series:
+      # "bad" has one loss after 20 minutes, "early" had one before its first scrape, and "good" missed some scrapes.
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="bad", reason="unauthenticated"}', values: 0x19 1x70}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="early", reason="unauthenticated"}', values: 1x90}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="good", reason="unauthenticated"}', values: 0x90}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="good", reason="forbidden"}', values: 0 5x9 _x15 5x60}
+      - {series: 'narthex_writes_refused_total{job="narthex", instance="good", reason="rate_limit"}', values: 0+9x90}
+    alert_rule_test:
+      - alertname: NarthexWritesRefused
+        eval_time: 0m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: early, reason: unauthenticated, severity: warning}
+            exp_annotations: {summary: "early has refused write requests: unauthenticated", runbook: "docs/runbook.md#narthexwritesrefused"}
+      - {alertname: NarthexWritesRefused, eval_time: 19m}
+      - alertname: NarthexWritesRefused
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, reason: unauthenticated, severity: warning}
+            exp_annotations: {summary: "bad has refused write requests: unauthenticated", runbook: "docs/runbook.md#narthexwritesrefused"}
+      - {alertname: NarthexWritesRefused, eval_time: 27m}
   - name: NarthexSeriesExplosion
     interval: 1m
     input_series:

@@ -28,6 +28,8 @@ groups:
           / sum by (job, instance) (rate(narthex_grpc_requests_total{method="RemoteWrite"}[5m])) > 0.05
           or sum by (job, instance) (rate(narthex_capnproto_requests_total{result="unavailable"}[5m]))
           / sum by (job, instance) (rate(narthex_capnproto_requests_total[5m])) > 0.05
+          or sum by (job, instance) (rate(narthex_writes_refused_total{reason="rate_limit"}[5m]))
+          / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05
         for: 10m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} fails more than 5% of writes", runbook: "docs/runbook.md#narthexwritesfailing"}
@@ -39,10 +41,19 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} takes more than 2.5 s for 1% of writes", runbook: "docs/runbook.md#narthexwritesslow"}
       - alert: NarthexSamplesRejected
-        expr: sum by (job, instance) (increase(narthex_receiver_samples_rejected_total[5m])) > 0
-        for: 15m
+        expr: >-
+          sum by (job, instance, reason) (increase(narthex_receiver_samples_rejected_total[5m]) > 0
+          or (narthex_receiver_samples_rejected_total > 0
+          unless last_over_time(narthex_receiver_samples_rejected_total[1h] offset 5m)))
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} keeps rejecting samples", runbook: "docs/runbook.md#narthexsamplesrejected"}
+        annotations: {summary: "{{ $labels.instance }} has rejected samples: {{ $labels.reason }}", runbook: "docs/runbook.md#narthexsamplesrejected"}
+      - alert: NarthexWritesRefused
+        expr: >-
+          sum by (job, instance, reason) (increase(narthex_writes_refused_total{reason!="rate_limit"}[5m]) > 0
+          or (narthex_writes_refused_total{reason!="rate_limit"} > 0
+          unless last_over_time(narthex_writes_refused_total[1h] offset 5m)))
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has refused write requests: {{ $labels.reason }}", runbook: "docs/runbook.md#narthexwritesrefused"}
       - alert: NarthexSeriesExplosion
         expr: max by (job, tenant, metric, label) (narthex_ingest_series_explosion_refusals) > 0
         for: 5m

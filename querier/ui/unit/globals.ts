@@ -5,6 +5,7 @@ process.env.TZ = "Europe/Berlin";
 for (const [name, value] of Object.entries({
   document: { documentElement: { dataset: {} } },
   localStorage: { getItem: () => null, setItem: () => {} },
+  location: { pathname: "/" },
 })) {
   Object.defineProperty(globalThis, name, { value, configurable: true });
 }

@@ -46,6 +46,17 @@ pub(super) fn exploding_label(rig: &Rig) -> Result<()> {
     })
 }
 
+pub(super) fn wrong_url(rig: &Rig) -> Result<()> {
+    let node = rig.node("receive", &[])?;
+    rig.keep_writing(&node);
+    // A single lost request must be enough.
+    rig.fires("NarthexWritesRefused", || {
+        let response = post(&node.launch().url, "/mistyped/api/v1/import/prometheus", "m 1\n")?;
+        ensure!(response.status == 404, "{}", response.text());
+        Ok(())
+    })
+}
+
 pub(super) fn too_little_memory(rig: &Rig) -> Result<()> {
     let limits = rig.file("limits.yml", "process: {active_series_max: 0}")?;
     let node = rig.node(

@@ -21,6 +21,9 @@ export interface Problem {
   isCritical?: boolean;
 }
 
+/** The alerts whose text ends with the reason of a rejection. */
+const LOST_WRITES = ["NarthexSamplesRejected", "NarthexWritesRefused"];
+
 export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): Problem[] {
   const problems: Problem[] = [];
   const add = (page: string, text: string, fix: string) => problems.push({ page, text, fix });
@@ -53,13 +56,16 @@ export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): P
     NarthexUnderReplicated: rings.some((ring) => ring.incomplete || ring.under_replicated.length),
     NarthexPeerUnreachable: down.size > 0,
     NarthexEndpointDown: down.size > 0,
-    NarthexSamplesRejected: byReason.size > 0,
   };
+  const hasSender = (alert: string, text: string) =>
+    LOST_WRITES.includes(alert) && [...byReason.keys()].some((reason) => text.endsWith(`: ${reason}.`));
   for (const { alert = "", severity, text, fix } of nodeProblems(nodes)) {
-    if (!isCovered[alert]) problems.push({ page: "cluster", text, fix, alert, isCritical: severity === "critical" });
+    if (isCovered[alert] || hasSender(alert, text)) continue;
+    problems.push({ page: "cluster", text, fix, alert, isCritical: severity === "critical" });
   }
   for (const [reason, { fix, senders }] of byReason) {
-    const who = (senders.length === 1 && senders[0]?.agent) || plural(senders.length, "sender");
+    const name = senders.length === 1 && [senders[0]?.agent, senders[0]?.address].filter(Boolean).join(" at ");
+    const who = name || plural(senders.length, "sender");
     add("senders", `Writes of ${who} are rejected: ${reason}.`, fix);
   }
   for (const { tenant, series, limits } of tenants) {

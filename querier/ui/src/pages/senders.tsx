@@ -11,6 +11,7 @@ const PROTOCOLS: Labels = {
   otlp: "OTLP",
   text: "Prometheus text",
   influx: "Influx",
+  unknown: "Unknown",
 };
 
 function State({ sender, now }: { sender: Sender; now: number }) {
@@ -59,7 +60,9 @@ export function SendersPage({ session }: { session: Session }) {
                 ? "No sender matches the filter."
                 : !session.hasRing
                   ? "No receiver behind this querier has had a write. For a Prometheus with a sidecar, see its targets on the Rules page."
-                  : "No write has arrived since the nodes started. Requests with wrong credentials are not listed here."
+                  : all
+                    ? "No write has arrived since the nodes started."
+                    : "No write has arrived since the nodes started. Requests with wrong credentials are listed only among the senders of all tenants."
             }
             columns={[
               { title: "State", cell: (sender) => <State sender={sender} now={now} /> },
@@ -68,7 +71,7 @@ export function SendersPage({ session }: { session: Session }) {
                 title: "Address",
                 cell: (sender) => <code title={`Received by ${sender.nodes.join(", ")}`}>{sender.address || "–"}</code>,
               },
-              { title: "Tenant", cell: (sender) => sender.tenant || <span class="muted">invalid</span> },
+              { title: "Tenant", cell: (sender) => sender.tenant || <span class="muted">unknown</span> },
               { title: "Protocol", cell: (sender) => PROTOCOLS[sender.protocol] ?? sender.protocol },
               { title: "Samples/s", numeric: true, cell: (sender) => rate(sender.samplesPerSecond) },
               { title: "Lag", numeric: true, cell: (sender) => (sender.lagMs === null ? "–" : duration(sender.lagMs)) },

@@ -21,7 +21,7 @@ export function Explosions() {
   return (
     <Card title="Contained explosions">
       <p class="muted">
-        A series limit is near, so new series of these metrics are refused. All others are still accepted.
+        A series limit is reached, so new series of these metrics are refused. All others are still accepted.
       </p>
       <Table
         label="Contained explosions"

@@ -49,7 +49,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             code=~\"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded\"}[5m]))\n\
             / sum by (job, instance) (rate(narthex_grpc_requests_total{method=\"RemoteWrite\"}[5m])) > 0.05\n\
             or sum by (job, instance) (rate(narthex_capnproto_requests_total{result=\"unavailable\"}[5m]))\n\
-            / sum by (job, instance) (rate(narthex_capnproto_requests_total[5m])) > 0.05",
+            / sum by (job, instance) (rate(narthex_capnproto_requests_total[5m])) > 0.05\n\
+            or sum by (job, instance) (rate(narthex_writes_refused_total{reason=\"rate_limit\"}[5m]))\n\
+            / sum by (job, instance) (rate(narthex_receiver_write_requests_total[5m])) > 0.05",
         hold: "10m",
         severity: Critical,
         overview: AtOnce,
@@ -68,15 +70,37 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         runbook: "Senders fall behind. If `narthex_ingest_wal_step_seconds` is high, the disk is slow. Otherwise check\n\
             the CPU of this node, and the other members and the network to them.",
     },
+    // The next two fire at once, since a single loss is permanent. The second half of each expression finds losses
+    // from before the first scrape, which `increase` cannot see.
     Condition {
         name: "NarthexSamplesRejected",
-        expr: "sum by (job, instance) (increase(narthex_receiver_samples_rejected_total[5m])) > 0",
-        hold: "15m",
+        expr: "sum by (job, instance, reason) (increase(narthex_receiver_samples_rejected_total[5m]) > 0\n\
+            or (narthex_receiver_samples_rejected_total > 0\n\
+            unless last_over_time(narthex_receiver_samples_rejected_total[1h] offset 5m)))",
+        hold: "",
         severity: Warning,
         overview: AtOnce,
-        summary: "{{ $labels.instance }} keeps rejecting samples",
-        runbook: "These samples are not retried. Query `narthex_receiver_samples_rejected_total` by `reason`, and look\n\
-            the reason up under [Writes](troubleshooting.md#writes).",
+        summary: "{{ $labels.instance }} has rejected samples: {{ $labels.reason }}",
+        runbook: "These samples are lost, because senders do not retry them. The Senders page and the log name the\n\
+            sender, an example and the fix. The reasons are listed under [Writes](troubleshooting.md#writes).",
+    },
+    Condition {
+        name: "NarthexWritesRefused",
+        expr: "sum by (job, instance, reason) \
+            (increase(narthex_writes_refused_total{reason!=\"rate_limit\"}[5m]) > 0\n\
+            or (narthex_writes_refused_total{reason!=\"rate_limit\"} > 0\n\
+            unless last_over_time(narthex_writes_refused_total[1h] offset 5m)))",
+        hold: "",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has refused write requests: {{ $labels.reason }}",
+        runbook: "The samples of these requests are lost, because senders do not retry them. The log and the Senders\n\
+            page of all tenants name the sender and the fix. Correct its credentials (`unauthenticated`), its role\n\
+            or tenant (`forbidden`), its URL (`wrong_url`), or its format or batch size (`request_refused`).\n\
+            \n\
+            Anyone who can reach the listener can cause `unauthenticated` and `wrong_url` by posting to a write\n\
+            path. If the sender is not yours, restrict access to the port. See [Lost\n\
+            writes](troubleshooting.md#lost-writes).",
     },
     Condition {
         name: "NarthexSeriesExplosion",
@@ -87,7 +111,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label \
             {{ $labels.label }}",
         runbook: "A label has a new value in almost every series, such as a user or request id, and the tenant or the\n\
-            node is near its limit. New series of that metric are [refused](tenants.md#series-explosions); other\n\
+            node is at its limit. New series of that metric are [refused](tenants.md#series-explosions); other\n\
             metrics and existing series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
             source, or drop the metric by [relabelling](tenants.md#relabelling). If the growth is intended,\n\
             raise the limit.",

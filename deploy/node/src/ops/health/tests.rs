@@ -45,6 +45,22 @@ fn error_counter_raises_a_problem_from_its_first_value_until_the_rate_window_has
 }
 
 #[test]
+fn a_single_lost_write_is_a_problem_for_five_minutes_and_a_retried_one_is_not() {
+    let refused = |reason: &str| format!("narthex_writes_refused_total{{reason=\"{reason}\"}} 1\n");
+    let lost = refused("forbidden");
+    for minutes in [1, 4] {
+        let texts = problems_after(&vec![&*lost; minutes])
+            .into_iter()
+            .map(|problem| problem.text);
+        assert_eq!(Vec::from_iter(texts), ["it has refused write requests: forbidden."]);
+    }
+    for minutes in [7, 90] {
+        assert_eq!(alerts_after(&vec![&*lost; minutes]), [""; 0]);
+    }
+    assert_eq!(alerts_after(&[&refused("rate_limit")]), [""; 0]);
+}
+
+#[test]
 fn capnproto_writes_raise_the_failing_writes_alert_if_unavailable_but_not_on_conflict() {
     let writes = |result: &str| format!("narthex_capnproto_requests_total{{result=\"{result}\"}} 5\n");
     assert_eq!(alerts_after(&[&writes("unavailable")]), ["NarthexWritesFailing"]);

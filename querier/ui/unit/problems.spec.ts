@@ -1,0 +1,18 @@
+import "./globals";
+import { expect, test } from "@playwright/test";
+import { problemsOf } from "../src/overview/problems";
+
+test("a node's lost writes are listed unless a sender has the same reason", () => {
+  const rejections = [{ reason: "unauthenticated", count: 1, lastAt: 0, example: "", fix: "Replace the token." }];
+  const traffic = { protocol: "1.0", nodes: [], samplesPerSecond: 0, lagMs: null, requests: 1, samples: 0 };
+  const sender = { ...traffic, tenant: "", address: "10.0.0.1", agent: "Prometheus/3", lastSeen: 0, rejections };
+  const problems = [
+    { alert: "NarthexWritesRefused", text: "it has refused write requests: unauthenticated.", fix: "" },
+    { alert: "NarthexSamplesRejected", text: "it has rejected samples: too_old.", fix: "" },
+  ];
+  const facts = { senders: { now: 0, senders: [sender] }, nodes: [{ node: "a", problems }] };
+  expect(problemsOf({ ...facts, tenants: [], rings: [], stores: [] }).map(({ text }) => text)).toEqual([
+    "Node a has rejected samples: too_old.",
+    "Writes of Prometheus/3 at 10.0.0.1 are rejected: unauthenticated.",
+  ]);
+});
