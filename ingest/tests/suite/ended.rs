@@ -263,9 +263,11 @@ async fn ended_series_does_not_count_towards_the_series_limit_but_its_duplicates
     let other = push(&node.ingester, &batch(&[(series(2), &[(NOW, 1.0)])])).await;
     assert!(other.exceptions.is_empty());
     assert_eq!(verdict(&node.ingester, END, 2.0).await, Verdict::Duplicate);
+    assert_eq!(verdict(&node.ingester, END - 1, 2.0).await, Verdict::Written);
+    let third = push(&node.ingester, &batch(&[(series(3), &[(NOW, 1.0)])])).await;
     assert_eq!(
-        verdict(&node.ingester, END - 1, 2.0).await,
-        Verdict::Rejected(Reason::SeriesLimit)
+        third.first_rejection().map(|(_, reason)| reason),
+        Some(Reason::SeriesLimit)
     );
 }
 

@@ -1,7 +1,7 @@
 //! What series limits need to know about a series: when it began, and whether it has ended.
 
 use super::Shard;
-use crate::head::chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, MARK_GONE};
+use crate::head::chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, MARK_GONE, NEVER};
 use model::{sample::is_stale, time::Timestamp};
 
 const MINUTE_MS: i64 = 60_000;
@@ -19,11 +19,14 @@ impl Shard {
         is_gone || hot.last_at < active_from || hot.flags & FLAG_CLOSED != 0
     }
 
-    /// Returns the time of the oldest sample that the series has had since it was created or replayed.
+    /// Returns the time of the oldest sample that the series has had since it was created or replayed, or the end of
+    /// time if the running commit has just created it.
     pub(crate) fn began(&self, row: usize) -> Timestamp {
-        match self.cold[row].began_minute {
-            0 => (self.extent(row).and_then(|(_, span)| span)).map_or(self.hot[row].last_at, |(first, _)| first),
-            minute => i64::from(minute) * MINUTE_MS,
+        let span = self.extent(row).and_then(|(_, span)| span);
+        match (self.cold[row].began_minute, span, self.hot[row].last_at) {
+            (0, None, NEVER) => Timestamp::MAX,
+            (0, None, first) | (0, Some((first, _)), _) => first,
+            (minute, ..) => i64::from(minute) * MINUTE_MS,
         }
     }
 

@@ -17,7 +17,7 @@ use loadtest::{
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// Samples per second that the noisy tenant may send.
@@ -236,30 +236,24 @@ fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<O
     write(&plan, &LedgerWorkload(run), &ledger, &AtomicBool::new(false), &|_| ())
 }
 
-/// With two replicas on three nodes, each node holds two thirds of the series, or all of them while another is down.
-/// Its limit must still cover them after that node returns and after its own restart.
+/// With two replicas on three nodes, each node owns two thirds of the series. Its part of the limit depends neither on
+/// an outage nor on a restart, and the tenant can use the whole limit throughout.
 #[test]
-fn node_share_of_the_series_limit_stays_raised_after_an_outage() -> anyhow::Result<()> {
+fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 2)?;
     limit(&cluster, "bounded", r#"{"active_series_max":3000}"#)?;
     cluster.kill(2)?;
     let taken = new_series(&cluster, 0, 2_400)?;
     assert_eq!((taken.refused, taken.unknown), (0, 0), "{:?}", taken.errors);
-    assert_eq!((share(&cluster, 0)?, share(&cluster, 1)?), (3000.0, 3000.0));
+    let during = share(&cluster, 0)?;
+    assert!((2000.0..2300.0).contains(&during), "{during}");
     cluster.restart(2)?;
-    // Wait until the node has persisted its history of ring sizes, from one node to three, which takes a few seconds.
-    let noted = cluster.nodes[0].launch.data.join("ring-nodes");
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !std::fs::read_to_string(&noted).is_ok_and(|text| text.starts_with("1 ") && text.contains("\n3 ")) {
-        anyhow::ensure!(Instant::now() < deadline, "{} was not written", noted.display());
-        thread::sleep(Duration::from_millis(100));
-    }
     cluster.kill(0)?;
     cluster.restart(0)?;
     cluster.wait_active(3)?;
-    let more = new_series(&cluster, 0, 100)?;
+    let more = new_series(&cluster, 0, 600)?;
     assert_eq!((more.refused, more.unknown), (0, 0), "{:?}", more.errors);
-    assert_eq!(share(&cluster, 0)?, 3000.0);
+    assert_eq!(share(&cluster, 0)?, during);
     Ok(())
 }
 

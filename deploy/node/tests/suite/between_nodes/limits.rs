@@ -85,7 +85,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     for node in [&first, &second] {
         let (status, text) = node.write_series("requests", "user", 0..2000).await;
         assert!(
-            status == 400 && text.starts_with("rejected 1220 of 2000"),
+            status == 400 && text.starts_with("rejected 1020 of 2000"),
             "{status} {text}"
         );
         assert!(
@@ -96,7 +96,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     let senders = first.get("/t/acme/api/v1/senders").await.unwrap();
     assert!(senders.contains(r#"by label \"user\""#), "{senders}");
     let metrics = first.get("/metrics").await.unwrap() + &second.get("/metrics").await.unwrap();
-    assert!(metrics.contains(r#"explosion_refusals{tenant="acme",metric="requests",label="user"} 2440"#));
+    assert!(metrics.contains(r#"explosion_refusals{tenant="acme",metric="requests",label="user"} 2040"#));
     assert_eq!(second.write_series("up", "pod", 20..100).await.0, 204);
     let (status, text) = first.write_series("small", "n", 0..3).await;
     assert!(status == 400 && text.contains("series_limits: 2"), "{status} {text}");
