@@ -19,7 +19,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # Compiles most tests without optimisation. Cargo keeps the workspace's crates of such a build apart from the others.
 QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
 
-.PHONY: help test peers verify checked deny api fix build e2e ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test peers verify checked deny api fix build e2e ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -27,7 +27,7 @@ help: ## list the targets
 test: ## everything that must pass: lints, unit, format, language and end-to-end tests on real peers, and the gate
 	MAKE=$(MAKE) CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
 	./loadtest/install-peers $(S3)
 
 verify: export CARGO_TARGET_DIR := $(abspath $(TARGET)/lint)
@@ -68,7 +68,7 @@ ui: peers build ## all checks and tests of the web UI (needs npm and Chromium; m
 	cd querier/ui && npm ci && npm run check && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --nocapture --test-threads 1
+	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1
 
 upgrade: build ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
 	mkdir -p $(TARGET)/released/$(RELEASED) && git archive $(RELEASED) | tar -x -C $(TARGET)/released/$(RELEASED)
@@ -140,6 +140,9 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
+
+rehearsal: peers build ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour, 4 GiB of memory)
+	$(CARGO) test --release -p loadtest --test suite cluster::rehearsal:: -- --ignored --nocapture
 
 overload: peers build ## a quiet tenant beside one that explodes a label, floods a backlog and reads heavily, on a ring with 512 MiB per node (15 minutes)
 	$(CARGO) run --release -p loadtest --example overload

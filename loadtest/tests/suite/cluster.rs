@@ -27,3 +27,4 @@ mod outages;
 mod cost;
 mod clients;
 mod pushgateway;
+mod rehearsal;

@@ -16,7 +16,12 @@ use std::{
 
 pub(crate) const TENANTS: [&str; 2] = ["acme", "globex"];
 
+/// A further tenant, and its `active_series_max`.
+pub(crate) const LIMITED_TENANT: &str = "initech";
+pub(crate) const SERIES_MAX: u64 = 60;
+
 const RING_FILE: &str = "/etc/ring.json";
+const LIMITS_FILE: &str = "/etc/limits.yml";
 
 const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: recorded, expr: max(m)}]}]";
 
@@ -107,7 +112,8 @@ impl Cluster {
             } else {
                 ""
             };
-            Rc::new(machine(number, Some(Role::Receive), &format!("{RECEIVER_FLAGS} {ring}")).in_zone(zone))
+            let flags = format!("{RECEIVER_FLAGS} --limits.file={LIMITS_FILE} {ring}");
+            Rc::new(machine(number, Some(Role::Receive), &flags).in_zone(zone))
         };
         let receivers = Vec::from_iter(numbers.map(receiver));
         let others = [
@@ -152,6 +158,8 @@ impl Cluster {
         let members = Vec::from_iter(self.members.borrow().iter().map(endpoint));
         let ring = json!([{"hashring": "default", "algorithm": "ketama", "endpoints": members}]);
         machine.configure(RING_FILE, &ring.to_string());
+        let limits = json!({"tenants": {LIMITED_TENANT: {"active_series_max": SERIES_MAX}}});
+        machine.configure(LIMITS_FILE, &limits.to_string());
         for tenant in TENANTS {
             machine.configure(&format!("/etc/rules/{tenant}/rules.yml"), RULES);
             if self.is_drilled {

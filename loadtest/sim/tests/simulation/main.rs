@@ -20,6 +20,7 @@ mod wire;
 mod ledger;
 mod history;
 mod workload;
+mod rollouts;
 mod faults;
 mod operator;
 mod drill;

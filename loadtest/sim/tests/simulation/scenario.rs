@@ -5,6 +5,7 @@ use crate::{
     drill, env, faults,
     machine::{Crash, Machine},
     operator::Operator,
+    rollouts::Rollouts,
     system,
     workload::{Outcome, Query, Tenant, repeat},
     world,
@@ -115,6 +116,7 @@ async fn restart_exited(cluster: &Cluster) {
 async fn drive(operator: &Operator<'_>) -> Result<()> {
     let (cluster, is_reckless) = (operator.cluster, operator.is_reckless);
     let tenants = Vec::from_iter((0..TENANTS.len()).map(|number| Tenant::new(cluster, number)));
+    let rollouts = Rollouts::new(cluster, FAULTS_END);
     let pause_max = world::pick(&[6000, 15_000, 40_000]);
     let trouble = async {
         if cluster.is_drilled {
@@ -129,6 +131,7 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     };
     tokio::try_join!(
         try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END))),
+        rollouts.run(),
         trouble
     )?;
     operator.wait_for_redundancy().await;
@@ -142,6 +145,11 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
             .await?;
         }
     }
+    // A reckless operator may have lost samples.
+    if !is_reckless {
+        rollouts.check_samples().await?;
+    }
+    rollouts.check_limit().await?;
     for machine in cluster.with_role(&[Role::Receive]) {
         if counter(&machine, SAMPLES_FILLED).await > 0 {
             world::trace("holes_filled", machine.ip);

@@ -1,0 +1,63 @@
+//! The parameters of the short and the long form.
+
+use std::time::Duration;
+
+/// The live series, in percent of the tenant's limit.
+pub(super) const USE_PERCENT: usize = 75;
+
+/// The members of the ring, except while it is scaled up.
+pub(super) const MEMBERS: usize = 6;
+pub(super) const MEMBERS_MAX: usize = 9;
+pub(super) const COPIES: usize = 3;
+
+pub(super) const REPLICAS: [&str; 2] = ["a", "b"];
+
+/// The smallest memory limit of `docs/sizing.md`.
+pub(super) const MEMORY_MIB: usize = 256;
+
+/// The series for which `docs/sizing.md` plans such a ring, at 2 GiB per million on each member.
+const PLANNED_SERIES: usize = 1_000_000 * MEMORY_MIB / 2048 * MEMBERS / COPIES;
+
+pub(super) struct Plan {
+    /// The tenant's `active_series_max`.
+    pub(super) series_max: usize,
+    /// The targets of each exporter.
+    pub(super) targets: usize,
+    /// The interval of scrapes and rules.
+    pub(super) interval: Duration,
+    /// The least time from the start of one rollout to the next. A rollout replaces the series of one exporter.
+    pub(super) rollout_period: Duration,
+    /// The run lasts for at least this many rollouts.
+    pub(super) rollouts_min: usize,
+    /// The pause after each query.
+    pub(super) query_pause: Duration,
+    /// `--store.sync-interval`, for which drains and repairs wait.
+    pub(super) sync_interval: Duration,
+}
+
+pub(super) const SHORT: Plan = Plan {
+    series_max: 12_000,
+    targets: 2,
+    interval: Duration::from_secs(4),
+    rollout_period: Duration::from_secs(5),
+    rollouts_min: 6,
+    query_pause: Duration::from_millis(200),
+    sync_interval: Duration::from_secs(5),
+};
+
+pub(super) const LONG: Plan = Plan {
+    series_max: PLANNED_SERIES,
+    targets: 8,
+    interval: Duration::from_secs(15),
+    rollout_period: Duration::from_secs(100),
+    rollouts_min: 8,
+    query_pause: Duration::from_millis(500),
+    sync_interval: Duration::from_secs(60),
+};
+
+impl Plan {
+    /// The live series of one Prometheus between rollouts.
+    pub(super) fn scraped_series(&self) -> usize {
+        self.series_max * USE_PERCENT / 100 / REPLICAS.len()
+    }
+}
