@@ -266,7 +266,8 @@ fn is_shortage(error: &SelectError) -> bool {
 const NO_SOURCE_QUERIED: &str = "no source was queried: no endpoint or ring member is known yet";
 
 /// The warning of a read whose list of ring members was out of date.
-const UNKNOWN_MEMBERS: &str = "the ring has members that this process has not discovered yet, or ring files differ";
+pub(crate) const UNKNOWN_MEMBERS: &str =
+    "the ring has members that this process has not discovered yet, or ring files differ";
 
 /// Prefixes the error with the name of its source.
 fn named(source: &str, error: SelectError) -> SelectError {

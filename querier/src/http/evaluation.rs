@@ -10,6 +10,7 @@ use super::{
 use crate::{
     cluster::{Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
+    fanout::UNKNOWN_MEMBERS,
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
@@ -116,28 +117,27 @@ impl<'a> Evaluation<'a> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
         let limits = &self.api_request.limits;
-        let source = querier.query_source(
-            (&self.api_request.tenants, &self.stores),
-            &self.read_options,
-            &downsampling,
-            limits,
-        );
+        let source = || {
+            let selected = (&self.api_request.tenants, &self.stores[..]);
+            querier.query_source(selected, &self.read_options, &downsampling, limits)
+        };
         let run = || {
+            let source = source();
             let elapsed = querier.env.clock.monotonic().saturating_sub(self.started);
             let query = Query {
                 times,
                 ..self.query.clone()
             };
-            querier.evaluator.run(
-                tenant,
-                &*source,
-                query,
-                (self.timeout.saturating_sub(elapsed), limits),
-                self.observer.as_ref(),
-            )
+            let bounds = (self.timeout.saturating_sub(elapsed), limits);
+            async move {
+                (querier
+                    .evaluator
+                    .run(tenant, &*source, query, bounds, self.observer.as_ref()))
+                .await
+            }
         };
         let mut evaluated = run().await;
-        if lost_a_block(&evaluated) {
+        if sources_changed(&evaluated) {
             drop(evaluated);
             evaluated = run().await;
         }
@@ -232,15 +232,13 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns whether a block was removed while the query read it, here or behind an endpoint. It checks message text,
-/// because StoreAPI carries no error type.
-fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
+/// Returns whether a block was removed or members joined the ring while the query ran, here or behind an endpoint. It
+/// checks message text, because StoreAPI carries no error type.
+fn sources_changed(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
+    let reports_change = |text: &String| text.contains(BLOCK_VANISHED) || text.contains(UNKNOWN_MEMBERS);
     match evaluated {
-        Ok(evaluated) => {
-            let mut warnings = evaluated.result.warnings.iter();
-            warnings.any(|text| text.contains(BLOCK_VANISHED))
-        }
-        Err(error) => error.to_string().contains(BLOCK_VANISHED),
+        Ok(evaluated) => evaluated.result.warnings.iter().any(reports_change),
+        Err(error) => reports_change(&error.to_string()),
     }
 }
 

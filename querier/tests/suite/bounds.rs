@@ -14,7 +14,7 @@ use model::{
     select::SelectError,
 };
 use prometheus_client::{encoding::text::encode, registry::Registry};
-use querier::{Fanout, Policy, Querier, QuerierSettings, http::routes};
+use querier::{Fanout, Policy, Querier, QuerierSettings, Source, fanout::Unqueried, http::routes};
 use serde_json::json;
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -542,6 +542,30 @@ async fn query_is_retried_after_a_corrupt_chunk() {
     let reply = Api::new(source).get("/api/v1/query?query=up").await;
     assert_eq!(reply.json()["data"]["result"].as_array().unwrap().len(), 2);
     assert_eq!(calls.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn query_during_which_members_join_is_repeated_with_them() {
+    let members = |count: usize| {
+        let member = |index| Source::replica(&format!("node-{index}"), ten_minutes().shared());
+        Vec::from_iter((0..count).map(member))
+    };
+    for policy in [Policy::Strict, Policy::Partial] {
+        let fanout = Arc::new(Fanout::new(vec![]).with_policy(policy));
+        fanout.set_sources(members(3), 1);
+        let growing = Arc::downgrade(&fanout);
+        fanout.set_replica_check(move |queried, _| {
+            growing.upgrade().unwrap().set_sources(members(6), 1);
+            Unqueried {
+                replicas: 6 - queried.len(),
+                arriving: 0,
+            }
+        });
+        let api = Api::with(fanout, QuerierSettings::default());
+        let reply = api.get(&format!("/api/v1/query?query=up&time={SECOND}")).await.json();
+        assert_eq!(reply["data"]["result"].as_array().map(Vec::len), Some(2), "{reply}");
+        assert_eq!(reply.get("warnings"), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
