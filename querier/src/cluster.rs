@@ -113,6 +113,12 @@ impl Cluster {
         })
     }
 
+    /// Returns whether a ring member that a read went without after the monotonic time `since` responds again.
+    pub(crate) async fn member_has_returned(&self, since: Duration) -> bool {
+        let checks = self.sets.iter().map(|set| set.has_returned(since));
+        join_all(checks).await.contains(&true)
+    }
+
     /// Sets how this process replies to a topic.
     pub fn serve<T: Topic, F>(&self, handler: impl Fn(T) -> F + Send + Sync + 'static)
     where

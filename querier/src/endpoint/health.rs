@@ -49,6 +49,10 @@ pub(super) struct Health {
     open_until: Duration,
     /// The monotonic time from which a query should recheck the endpoint; `None` while it is healthy.
     recheck_from: Option<Duration>,
+    /// The monotonic time at which a read last went without the endpoint: it was skipped, failed or was given up.
+    pub(super) missed_at: Option<Duration>,
+    /// Whether a query has waited in vain for the endpoint's return, since it was last up.
+    pub(super) is_silent: bool,
 }
 
 /// The description and health of an endpoint, for status pages.
@@ -76,6 +80,7 @@ impl Health {
             self.served();
         }
         self.recheck_from = None;
+        self.is_silent = false;
         self.checked = now;
     }
 

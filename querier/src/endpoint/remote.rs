@@ -42,6 +42,9 @@ use storage::merge::MergedSamples;
 /// How long a query waits when it rechecks a failed endpoint.
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// How long a query whose result is incomplete waits for the return of an endpoint.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A process that serves StoreAPI. Clones share the connection and health state.
 #[derive(Clone)]
 pub struct Endpoint {
@@ -60,6 +63,23 @@ struct Shared {
     view: RwLock<Option<BucketView>>,
     origin: Arc<str>,
     calls: Calls,
+}
+
+/// Records that a read went without the endpoint, unless [`Self::succeed`] is called.
+struct Attempt<'a>(Option<&'a Shared>);
+
+impl Attempt<'_> {
+    fn succeed(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0 {
+            shared.health.write().missed_at = Some(shared.env.clock.monotonic());
+        }
+    }
 }
 
 impl Endpoint {
@@ -113,6 +133,22 @@ impl Endpoint {
             self.shared.refresh_view().await;
         }
         Ok(())
+    }
+
+    /// Returns whether a read went without the endpoint after the monotonic time `since`, although it responds now.
+    pub(super) async fn has_returned(&self, since: Duration) -> bool {
+        let shared = &self.shared;
+        let is_candidate = |health: &Health| health.missed_at >= Some(since) && !health.is_silent;
+        if !is_candidate(&shared.health.read()) {
+            return false;
+        }
+        match select(pin!(shared.client.info()), shared.env.clock.sleep(RETURN_TIMEOUT)).await {
+            Either::Left((outcome, _)) => shared.record_info(outcome).is_ok(),
+            Either::Right(_) => {
+                shared.health.write().is_silent = true;
+                false
+            }
+        }
     }
 
     /// Returns whether the endpoint has described itself as a Thanos component.
@@ -233,11 +269,13 @@ impl Shared {
     /// Returns the last `Info` response. Probes first if there is none yet, or if it came from a Thanos receiver that
     /// announced no labels. Fails if the endpoint is unhealthy.
     async fn info(&self) -> Result<Arc<EndpointInfo>, SelectError> {
+        let attempt = Attempt(Some(self));
         self.recheck().await;
         let health = self.health.read().clone();
         if !quota::current().is_some_and(|lease| health.exempts(lease.tenant())) {
             health.check(self.env.clock.monotonic())?;
         }
+        attempt.succeed();
         match health.info {
             // Probe again if a Thanos receiver has announced no external labels: it announces them only once it has a
             // tenant.
@@ -266,6 +304,7 @@ impl Shared {
     /// Awaits a call, such as opening a stream, whose success does not show that the endpoint is healthy. Only a
     /// failure affects the endpoint's health.
     async fn begin<T>(&self, call: impl Future<Output = Result<T, SelectError>> + Send) -> Result<T, SelectError> {
+        let attempt = Attempt(Some(self));
         let in_time = self.within(async { Ok(call.await) }).await;
         self.calls.count(in_time.as_ref().and_then(Result::as_ref).err());
         let outcome = in_time.inspect_err(|timeout| {
@@ -273,8 +312,9 @@ impl Shared {
             health.failed(timeout, self.env.clock.monotonic());
             quota::current().inspect(|lease| health.was_slow_for(lease.tenant()));
         })?;
-        if let Err(SelectError::Unavailable(_)) = &outcome {
-            self.health.write().returned_error(self.env.clock.monotonic());
+        match &outcome {
+            Err(SelectError::Unavailable(_)) => self.health.write().returned_error(self.env.clock.monotonic()),
+            _ => attempt.succeed(),
         }
         outcome
     }

@@ -2,7 +2,7 @@
 
 use super::{Endpoint, EndpointSettings, EndpointStatus};
 use crate::fanout::{Fanout, Source};
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::join_all, stream};
 use model::{env::Env, external::COPY_LABELS, label::Labels, time::TimeRange};
 use parking_lot::Mutex;
 use proto::grpc::identity::Verifier;
@@ -12,6 +12,7 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 /// The number of endpoints probed concurrently.
@@ -153,6 +154,13 @@ impl EndpointSet {
             .buffer_unordered(PROBES_IN_FLIGHT)
             .collect::<()>()
             .await;
+    }
+
+    /// Returns whether a replica that a read went without after the monotonic time `since` responds again.
+    pub(crate) async fn has_returned(&self, since: Duration) -> bool {
+        let replicas = if self.replicated { self.endpoints() } else { Vec::new() };
+        let checks = replicas.iter().map(|replica| replica.has_returned(since));
+        join_all(checks).await.contains(&true)
     }
 
     pub(super) fn discovery_gaps(&self) -> Vec<String> {

@@ -221,7 +221,7 @@ impl OnFailure for Failures {
         }
         let failed = self
             .uncovered()
-            .map(|(index, error)| format!("source {} failed: {error}", self.sources[*index].name));
+            .map(|(index, error)| format!("source {}{SOURCE_FAILED}{error}", self.sources[*index].name));
         // Check the skipped buckets again, because the other sources that had their data may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
@@ -269,9 +269,12 @@ const NO_SOURCE_QUERIED: &str = "no source was queried: no endpoint or ring memb
 pub(crate) const UNKNOWN_MEMBERS: &str =
     "the ring has members that this process has not discovered yet, or ring files differ";
 
+/// Stands between the name of a source and its error.
+pub(crate) const SOURCE_FAILED: &str = " failed: ";
+
 /// Prefixes the error with the name of its source.
 fn named(source: &str, error: SelectError) -> SelectError {
-    let text = format!("source {source} failed: {error}");
+    let text = format!("source {source}{SOURCE_FAILED}{error}");
     match error {
         SelectError::Limit(_) => SelectError::Limit(text),
         SelectError::Unavailable(_) => SelectError::Unavailable(text),

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     cluster::{Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
-    fanout::UNKNOWN_MEMBERS,
+    fanout::{SOURCE_FAILED, UNKNOWN_MEMBERS},
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
@@ -137,7 +137,10 @@ impl<'a> Evaluation<'a> {
             }
         };
         let mut evaluated = run().await;
-        if sources_changed(&evaluated) {
+        // In a rolling restart, the next member may stop before this process has noticed that the last one is back.
+        if reports(&evaluated, &[BLOCK_VANISHED, UNKNOWN_MEMBERS])
+            || (reports(&evaluated, &[SOURCE_FAILED]) && querier.cluster().member_has_returned(self.started).await)
+        {
             drop(evaluated);
             evaluated = run().await;
         }
@@ -232,13 +235,13 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns whether a block was removed or members joined the ring while the query ran, here or behind an endpoint. It
-/// checks message text, because StoreAPI carries no error type.
-fn sources_changed(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
-    let reports_change = |text: &String| text.contains(BLOCK_VANISHED) || text.contains(UNKNOWN_MEMBERS);
+/// Returns whether the error or a warning names one of the `causes`, which may lie behind an endpoint. It checks message
+/// text, because StoreAPI carries no error type.
+fn reports(evaluated: &Result<Evaluated, EvaluateError>, causes: &[&str]) -> bool {
+    let names_cause = |text: &String| causes.iter().any(|cause| text.contains(cause));
     match evaluated {
-        Ok(evaluated) => evaluated.result.warnings.iter().any(reports_change),
-        Err(error) => reports_change(&error.to_string()),
+        Ok(evaluated) => evaluated.result.warnings.iter().any(names_cause),
+        Err(error) => names_cause(&error.to_string()),
     }
 }
 

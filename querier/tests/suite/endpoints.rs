@@ -1,6 +1,10 @@
 //! Tests endpoints as sources: the StoreAPI client against the server, over real connections on loopback.
 
-use crate::common::{Memory, NOW, Tenants, collect, env};
+use crate::common::{
+    Memory, NOW, Tenants,
+    api::{Api, Status},
+    collect, env,
+};
 use futures::future::BoxFuture;
 use model::{
     label::Labels,
@@ -15,7 +19,10 @@ use proto::{
     grpc::security::Security,
     thanos::{Description, StoreService},
 };
-use querier::{Endpoint, EndpointSet, EndpointSettings, Fanout, Policy, Source, endpoint::selectors_of};
+use querier::{
+    Endpoint, EndpointSet, EndpointSettings, FailureTolerance, Fanout, Policy, Querier, QuerierSettings, Source,
+    cluster::Cluster, endpoint::selectors_of, http::routes,
+};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -526,6 +533,33 @@ async fn queries_detect_that_an_endpoint_has_recovered() {
         assert!(refused < 100, "it is not found");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+#[tokio::test]
+async fn query_finds_that_a_member_is_back_when_the_next_one_has_stopped() {
+    let held = || one(Memory::new().floats(&[("__name__", "m")], &[(NOW, 1.0)]));
+    let [first, second, third] = [serve(held()).await, serve(held()).await, serve(held()).await];
+    let addresses = [&first, &second, &third].map(|server| server.address.to_string());
+    let (env, fanout) = (env(), Arc::new(Fanout::new(vec![])));
+    fanout.set_failure_tolerance(FailureTolerance { now: 1, thin: None });
+    let members = EndpointSet::new(env.clone(), EndpointSettings::default(), "ring", true, fanout.clone());
+    let members = Arc::new(members);
+    members.update(&BTreeSet::from(addresses.clone()));
+    let (settings, status) = (QuerierSettings::default(), Arc::new(Status::default()));
+    let querier = Querier::new(env.clone(), settings, fanout, status, &mut Default::default());
+    querier.set_cluster(Cluster::new(env, "local".to_owned(), vec![members.clone()]));
+    let api = Api {
+        router: routes(querier),
+    };
+    let query = format!("/api/v1/query?query=m&time={}", NOW / 1000);
+
+    drop((first, second));
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    members.probe_all().await;
+    assert_eq!(api.get(&query).await.status, 503);
+    let _first = serve_at(&addresses[0], held(), description(TimeRange::ALL, &[])).await;
+    let reply = api.get(&query).await.json();
+    assert_eq!(reply["data"]["result"][0]["value"][1], "1", "{reply}");
 }
 
 #[tokio::test]

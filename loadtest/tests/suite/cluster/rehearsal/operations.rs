@@ -83,7 +83,9 @@ pub(super) fn rotate_token(site: &Site, pair: &Pair) -> Result<()> {
 }
 
 pub(super) fn back_up(site: &Site) -> Result<()> {
-    let target = json!({"type": "FILESYSTEM", "config": {"directory": site.dir.join("backup")}});
+    let directory = site.dir.join("backup");
+    std::fs::create_dir(&directory)?;
+    let target = json!({"type": "FILESYSTEM", "config": {"directory": directory}});
     put(&site.dir.join("backup.yml"), target)?;
     let arguments = "backup --objstore.config-file=bucket.yml --objstore-backup.config-file=backup.yml";
     site.tool(OPERATOR_TOKEN, arguments).map(drop)
