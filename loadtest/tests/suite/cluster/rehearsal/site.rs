@@ -246,8 +246,11 @@ impl Site {
     pub(super) fn check_background_work(&self) -> Result<()> {
         let (mut api, since) = (strict_api(&self.proxy.plain), now_ms() / 1000 - 60);
         for name in ["verb:requests:rate1m", "job:up", "instance:cpu:rate1m", "ALERTS"] {
-            let result = api.instant(&format!("timestamp({name}) > {since}"), now_ms())?;
-            ensure!(!result.series.is_empty(), "the rules no longer write {name}");
+            until(&format!("the rules write {name}"), || {
+                let result = api.instant(&format!("timestamp({name}) > {since}"), now_ms())?;
+                ensure!(!result.series.is_empty(), "it has no sample after {since}");
+                Ok(())
+            })?;
         }
         until("the compactor has merged blocks", || {
             let written = Metrics::of(&self.compactor)?.sum("narthex_compact_written_bytes_total")?;
