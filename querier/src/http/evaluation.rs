@@ -10,6 +10,7 @@ use super::{
 use crate::{
     cluster::{Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
+    fanout::{SOURCE_FAILED, UNKNOWN_MEMBERS},
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
@@ -116,28 +117,30 @@ impl<'a> Evaluation<'a> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
         let limits = &self.api_request.limits;
-        let source = querier.query_source(
-            (&self.api_request.tenants, &self.stores),
-            &self.read_options,
-            &downsampling,
-            limits,
-        );
+        let source = || {
+            let selected = (&self.api_request.tenants, &self.stores[..]);
+            querier.query_source(selected, &self.read_options, &downsampling, limits)
+        };
         let run = || {
+            let source = source();
             let elapsed = querier.env.clock.monotonic().saturating_sub(self.started);
             let query = Query {
                 times,
                 ..self.query.clone()
             };
-            querier.evaluator.run(
-                tenant,
-                &*source,
-                query,
-                (self.timeout.saturating_sub(elapsed), limits),
-                self.observer.as_ref(),
-            )
+            let bounds = (self.timeout.saturating_sub(elapsed), limits);
+            async move {
+                (querier
+                    .evaluator
+                    .run(tenant, &*source, query, bounds, self.observer.as_ref()))
+                .await
+            }
         };
         let mut evaluated = run().await;
-        if lost_a_block(&evaluated) {
+        // In a rolling restart, the next member may stop before this process has noticed that the last one is back.
+        if reports(&evaluated, &[BLOCK_VANISHED, UNKNOWN_MEMBERS])
+            || (reports(&evaluated, &[SOURCE_FAILED]) && querier.cluster().member_has_returned(self.started).await)
+        {
             drop(evaluated);
             evaluated = run().await;
         }
@@ -232,15 +235,13 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns whether a block was removed while the query read it, here or behind an endpoint. It checks message text,
-/// because StoreAPI carries no error type.
-fn lost_a_block(evaluated: &Result<Evaluated, EvaluateError>) -> bool {
+/// Returns whether the error or a warning names one of the `causes`, which may lie behind an endpoint. It checks message
+/// text, because StoreAPI carries no error type.
+fn reports(evaluated: &Result<Evaluated, EvaluateError>, causes: &[&str]) -> bool {
+    let names_cause = |text: &String| causes.iter().any(|cause| text.contains(cause));
     match evaluated {
-        Ok(evaluated) => {
-            let mut warnings = evaluated.result.warnings.iter();
-            warnings.any(|text| text.contains(BLOCK_VANISHED))
-        }
-        Err(error) => error.to_string().contains(BLOCK_VANISHED),
+        Ok(evaluated) => evaluated.result.warnings.iter().any(names_cause),
+        Err(error) => names_cause(&error.to_string()),
     }
 }
 
