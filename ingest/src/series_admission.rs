@@ -58,6 +58,13 @@ enum Limit {
     Churn,
 }
 
+impl Limit {
+    /// Returns whether the limit applies to all tenants together.
+    fn is_shared(self) -> bool {
+        matches!(self, Self::Process | Self::Memory)
+    }
+}
+
 /// The state of series admission.
 pub(crate) struct SeriesAdmission {
     /// The budget charge for the head's memory.

@@ -4,7 +4,12 @@ mod counts;
 mod containment;
 mod refusal;
 
-use super::{Limit, SeriesAdmission, census::ACTIVE_MS, census::Census, family::group_of, ledger::Ledger};
+use super::{
+    Limit, SeriesAdmission,
+    census::{ACTIVE_MS, Census},
+    family::group_of,
+    ledger::{Ledger, TenantLedger},
+};
 use crate::{
     head::{
         Head,
@@ -115,8 +120,8 @@ pub(crate) struct Gate<'a> {
     pending: (u64, usize),
     /// The slots of the series that this batch ends with a stale marker.
     ending: Vec<u32>,
-    /// Whether the tenant's series, and those of all tenants, were counted for this batch.
-    has_counted: [bool; 2],
+    /// Once the tenant's series, or those of all tenants, were counted exactly for this batch: whether that succeeded.
+    exact: [Option<bool>; 2],
     has_confirmed: bool,
     has_refused: bool,
 }
@@ -144,7 +149,7 @@ impl<'a> Gate<'a> {
             all_bytes: 0,
             pending: (0, 0),
             ending: Vec::new(),
-            has_counted: [false; 2],
+            exact: [None; 2],
             has_confirmed: false,
             has_refused: false,
             admission,
@@ -158,6 +163,7 @@ impl<'a> Gate<'a> {
         let index = head.index.read();
         gate.ledger.follow_tenants(&index);
         gate.ledger.set_delay(gate.batch.id, gate.batch.delay_ms);
+        gate.own().expire(census.monotonic);
         gate.record(&index);
         gate
     }
@@ -166,7 +172,7 @@ impl<'a> Gate<'a> {
         self.admission.budget()
     }
 
-    fn own(&mut self) -> &mut super::ledger::TenantLedger {
+    fn own(&mut self) -> &mut TenantLedger {
         &mut self.ledger.tenants[self.batch.id as usize]
     }
 
@@ -292,20 +298,20 @@ impl<'a> Gate<'a> {
     fn check_limits(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
         let mut freed = [false; 2];
         while let Some(limit) = self.full_limit(unit, false) {
-            let is_shared = matches!(limit, Limit::Process | Limit::Memory);
-            if !self.has_counted[usize::from(is_shared)] {
-                if !self.recount(limit, Freshness::Exact) || self.census.monotonic < self.ledger.settles_at {
-                    self.has_counted[usize::from(is_shared)] = false;
-                    return Some(Decision::Retry(COUNTING));
-                }
+            let scope = usize::from(limit.is_shared());
+            if self.exact[scope].is_none() {
+                self.recount(limit, Freshness::Exact);
                 continue;
+            }
+            if self.exact[scope] == Some(false) || self.census.monotonic < self.ledger.settles_at {
+                return Some(Decision::Retry(COUNTING));
             }
             // The memory of active series is estimated from the average of all, which ended series can distort.
             if limit == Limit::Memory && self.offender_of(unit).is_none() && self.is_reclaimable() {
                 return Some(Decision::Retry(MAKING_ROOM));
             }
             // A limit that was lowered stays exceeded, but the unit has made as much room as it takes.
-            if freed[usize::from(is_shared)] {
+            if freed[scope] {
                 break;
             }
             if !self.make_room(limit, unit, rest) {
@@ -316,7 +322,7 @@ impl<'a> Gate<'a> {
                 let completes = is_started && self.full_limit(unit, true).is_none();
                 return (!completes).then(|| self.refuse(limit, unit));
             }
-            freed[usize::from(is_shared)] = true;
+            freed[scope] = true;
         }
         None
     }

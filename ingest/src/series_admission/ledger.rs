@@ -207,7 +207,7 @@ impl Ledger {
 
 impl TenantLedger {
     pub(super) fn expire(&mut self, now: Duration) {
-        self.offenders.retain(|offender| !offender.is_forgotten(now));
+        self.offenders.retain_mut(|offender| offender.expire(now));
         let period = now.as_secs() / STARTED_PERIOD.as_secs();
         for _ in 0..period
             .saturating_sub(mem::replace(&mut self.started_period, period))

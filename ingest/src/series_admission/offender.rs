@@ -89,8 +89,12 @@ impl Offender {
         }
     }
 
-    pub(super) fn is_forgotten(&self, now: Duration) -> bool {
-        now.saturating_sub(self.seen) >= FORGOTTEN_AFTER
+    /// Drops the list of series to close once it is old. Returns whether the offender is still remembered.
+    pub(super) fn expire(&mut self, now: Duration) -> bool {
+        if now >= self.listed + LISTED_FOR {
+            self.closable = Vec::new();
+        }
+        now.saturating_sub(self.seen) < FORGOTTEN_AFTER
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -100,9 +104,6 @@ impl Offender {
     /// Returns the slots of the newest active series of the growth: one series, or all of a histogram or summary.
     /// Returns none if no series is left. `census` is the number of the tenant's latest census.
     pub(super) fn take_newest(&mut self, head: &Head, tenant: u32, census: u64, now: Duration) -> Vec<u32> {
-        if now >= self.listed + LISTED_FOR {
-            self.closable.clear();
-        }
         let mut slots = Vec::new();
         while slots.is_empty() && self.exhausted_at != Some(census) {
             let Some(group) = self.closable.last().map(|last| last.group) else {

@@ -23,7 +23,7 @@ async fn series_memory_is_charged_by_label_size_and_equally_after_a_restart() {
         assert!(accepted.contains(&found), "{found}");
         node.assert_says("noisy", &["--memory.limit is 8 MiB", "\"requests\""]);
         assert_eq!(node.send("quiet", 0..100, pods).await, 100);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        tokio::time::sleep(2 * MINUTE).await;
         let charged = node.charged();
         assert!((3 * MIB..9 * MIB / 2).contains(&charged), "{charged}");
 

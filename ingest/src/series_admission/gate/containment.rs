@@ -4,6 +4,7 @@ use super::{Activity, Gate, Unit};
 use crate::series_admission::{
     Limit,
     explosion::{Growth, Sample},
+    family::group_of,
     offender::Offender,
 };
 use std::{sync::atomic::Ordering, time::Duration};
@@ -77,6 +78,10 @@ impl Gate<'_> {
             let offenders = own.offenders.iter_mut().rev().filter(|offender| offender.is_confirmed);
             let mut newest = offenders.map(|offender| offender.take_newest(self.head, tenant, own.censuses, now));
             if let Some(slots) = newest.find(|slots| !slots.is_empty()) {
+                // A closed histogram has no missing series to complete.
+                if let Some(group) = group_of(self.head.index.read().texts(slots[0])) {
+                    own.started.iter_mut().for_each(|started| _ = started.remove(&group));
+                }
                 self.ledger.close(self.head, &slots);
                 self.admission.has_closed.store(true, Ordering::Relaxed);
                 self.admission.refusals.closed.inc_by(slots.len() as u64);

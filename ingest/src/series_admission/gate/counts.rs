@@ -3,7 +3,10 @@
 use super::{Gate, Unit};
 use crate::{
     head::chunk::{MARK_ENDED, MARK_INACTIVE},
-    series_admission::{Limit, ledger::Ledger, ledger::SelectorCount},
+    series_admission::{
+        Limit,
+        ledger::{Counted, Ledger, SelectorCount},
+    },
 };
 use model::memory::Consumer;
 use std::{mem, sync::atomic::Ordering, time::Duration};
@@ -100,53 +103,47 @@ impl Gate<'_> {
     /// Counts the series of a limit unless their count is fresh enough. Returns false if that takes too long for a
     /// commit, and leaves it to the background.
     pub(super) fn recount(&mut self, limit: Limit, freshness: Freshness) -> bool {
-        let (id, is_shared) = (self.batch.id, matches!(limit, Limit::Process | Limit::Memory));
-        let (counted, series) = match is_shared {
-            true => (self.ledger.counted, self.all_series),
-            false => (self.own().counted, self.series),
-        };
-        let age = Duration::from_micros(match freshness {
-            Freshness::Recent => 15 * series,
-            Freshness::Exact => series.saturating_sub(ALWAYS_COUNTED),
-        });
-        let counted = counted.filter(|counted| counted.is_exact || freshness == Freshness::Recent);
-        let delay_ms = if is_shared { 0 } else { self.batch.delay_ms };
-        let is_fresh = self.census.is_recent(counted, delay_ms, age)
-            && self
-                .census
-                .is_recent(self.ledger.tenants[id as usize].counted, self.batch.delay_ms, age);
-        if !is_fresh && !self.has_counted[usize::from(is_shared)] {
-            let (census, ledger) = (self.census, &mut *self.ledger);
-            let tenants = if is_shared {
-                0..ledger.tenants.len() as u32
+        let (id, is_exact) = (self.batch.id, freshness == Freshness::Exact);
+        if let Some(is_complete) = self.exact[usize::from(limit.is_shared())] {
+            return is_complete;
+        }
+        let (census, ledger) = (self.census, &mut *self.ledger);
+        let is_fresh = |counted: Option<Counted>, delay_ms: i64, series: u64| {
+            let micros = if is_exact {
+                series.saturating_sub(ALWAYS_COUNTED)
             } else {
-                id..id + 1
+                15 * series
             };
-            for tenant in tenants {
-                let unplaced_max = if freshness == Freshness::Exact { UNPLACED_MAX } else { 0 };
-                let mut exclusive = |step: &mut dyn FnMut(&mut Ledger)| step(ledger);
-                let is_complete = census.count(tenant, unplaced_max, &mut exclusive);
-                let own = &mut ledger.tenants[tenant as usize];
-                own.counted = Some(census.begin(own.delay_ms).exact(is_complete));
-                if !is_complete && freshness == Freshness::Exact {
-                    self.admission.wants_census.store(true, Ordering::Relaxed);
-                    self.admission.attention.notify_one();
-                    return false;
-                }
-            }
-            if is_shared {
-                let is_exact = ledger
-                    .tenants
-                    .iter()
-                    .all(|own| own.counted.is_some_and(|counted| counted.is_exact));
-                ledger.counted = Some(census.begin(0).exact(is_exact));
-            }
-            self.end_series();
+            let counted = counted.filter(|counted| counted.is_exact || !is_exact);
+            census.is_recent(counted, delay_ms, Duration::from_micros(micros))
+        };
+        let counts_all = limit.is_shared() && !is_fresh(ledger.counted, 0, self.all_series);
+        let tenants = match counts_all {
+            true => 0..ledger.tenants.len() as u32,
+            false if is_fresh(ledger.tenants[id as usize].counted, self.batch.delay_ms, self.series) => 0..0,
+            false => id..id + 1,
+        };
+        let mut is_complete = true;
+        for tenant in tenants {
+            let mut exclusive = |step: &mut dyn FnMut(&mut Ledger)| step(ledger);
+            let unplaced_max = if is_exact && is_complete { UNPLACED_MAX } else { 0 };
+            is_complete &= census.count(tenant, unplaced_max, &mut exclusive);
+            let own = &mut ledger.tenants[tenant as usize];
+            own.counted = Some(census.begin(own.delay_ms).exact(is_complete));
         }
-        if freshness == Freshness::Exact && !mem::replace(&mut self.has_counted[usize::from(is_shared)], true) {
+        if counts_all {
+            ledger.counted = Some(census.begin(0).exact(is_complete));
+        }
+        self.end_series();
+        if is_exact {
+            self.exact[usize::from(limit.is_shared())] = Some(is_complete);
             self.count_selectors(|count, max| count.in_head >= max / 2);
+            if !is_complete {
+                self.admission.wants_census.store(true, Ordering::Relaxed);
+                self.admission.attention.notify_one();
+            }
         }
-        true
+        is_complete
     }
 
     /// Stops counting the series that this batch ends, although their stale markers are not appended yet.
