@@ -41,7 +41,7 @@ use partial::PartialHistograms;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 use tokio::sync::Notify;
 
@@ -69,6 +69,8 @@ impl Limit {
 pub(crate) struct SeriesAdmission {
     /// The budget charge for the head's memory.
     pub(crate) charge: Charge,
+    /// The bytes that the head would count against its share if all its series were active.
+    assumed_bytes: AtomicUsize,
     /// The budget charge for exemplars and metadata.
     pub(crate) extras: Charge,
     pub(crate) ledger: Arc<Mutex<Ledger>>,
@@ -100,6 +102,7 @@ impl SeriesAdmission {
             dropped_metadata,
             lost_exemplars,
             charge: env.memory().charge(Consumer::Series),
+            assumed_bytes: AtomicUsize::new(0),
             extras: env.memory().charge(Consumer::Series),
             refusals: metrics::register(registry, &ledger, env),
             notes: RefusalNotes::default(),
@@ -114,6 +117,13 @@ impl SeriesAdmission {
 
     fn budget(&self) -> &Budget {
         self.charge.budget()
+    }
+
+    /// Charges the budget for a head with `series` that take `bytes`.
+    pub(crate) fn set_head(&self, ledger: &Ledger, series: u64, bytes: usize) {
+        self.charge.set(bytes + ledger.footprint.other_bytes);
+        let assumed = bytes + series as usize * ledger.reference_bytes;
+        self.assumed_bytes.store(assumed, Ordering::Relaxed);
     }
 
     /// Returns whether the head may have closed series.
@@ -137,8 +147,8 @@ impl SeriesAdmission {
     /// Returns whether ended series should leave the head early. `has_share` says whether series are limited by their
     /// share of the budget.
     pub(crate) fn needs_room(&self, has_share: bool) -> bool {
-        let budget = self.budget();
-        (has_share && budget.charged(Consumer::Series) > budget.share(Consumer::Series))
+        let (budget, assumed) = (self.budget(), self.assumed_bytes.load(Ordering::Relaxed));
+        (has_share && budget.charged(Consumer::Series).max(assumed) > budget.share(Consumer::Series))
             || self.lasting_bytes() > budget.threshold(Demand::LargeRead)
     }
 

@@ -52,6 +52,7 @@ impl<'s> Step<'s> {
             }
         }
         self.create_admitted(&mut admitted, gate, creation, committed);
+        gate.close_excess();
         self.refuse_closed(gate, creation.resolved, committed);
     }
 

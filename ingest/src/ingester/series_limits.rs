@@ -99,10 +99,15 @@ pub(super) fn save(core: &Core) {
 fn count(core: &Core) {
     let budget = core.env.memory();
     let is_large = budget.charged(Consumer::Series) > budget.share(Consumer::Series) / 2 || core.needs_room();
-    core.count_active(|tenant, has_other_owners| {
-        let name = || core.head.index.read().tenants()[tenant as usize].tenant.clone();
-        has_other_owners || is_large || core.settings.tenant_series_max(&name()) < u64::MAX
-    });
+    let is_limited = |tenant: u32| {
+        let name = core.head.index.read().tenants()[tenant as usize].tenant.clone();
+        core.settings.tenant_series_max(&name) < u64::MAX
+    };
+    core.count_active(|tenant, has_other_owners| has_other_owners || is_large || is_limited(tenant));
+    let tenants = core.committer.lock().tenants.len() as u32;
+    (0..tenants)
+        .filter(|tenant| is_limited(*tenant))
+        .for_each(|tenant| core.contain(tenant));
 }
 
 /// Updates the head's size in the memory budget during replay. Does nothing while replay holds the index lock.

@@ -85,7 +85,7 @@ impl Footprint {
     }
 
     /// Returns the bytes of the series in the head.
-    pub(super) fn series_bytes(&self, index: &Index) -> usize {
+    pub(crate) fn series_bytes(&self, index: &Index) -> usize {
         let (symbols, uses, text_bytes) = index.symbols().counts();
         let mut counts = index.posting_counts();
         // Assume a posting list for each symbol, because new symbols have none until their series are added to the

@@ -165,6 +165,7 @@ impl<'a> Gate<'a> {
         gate.ledger.set_delay(gate.batch.id, gate.batch.delay_ms);
         gate.own().expire(census.monotonic);
         gate.record(&index);
+        gate.follow_limit();
         gate
     }
 
@@ -209,6 +210,7 @@ impl<'a> Gate<'a> {
         if !is_clear {
             return false;
         }
+        self.ledger.shortage = None;
         if self.limit < u64::MAX || self.usage(self.process_kind(), 0, 0) > 0.5 {
             let groups = series.filter_map(|labels| group_of(labels.iter()));
             self.own().started[1].extend(groups);
@@ -262,7 +264,7 @@ impl<'a> Gate<'a> {
                 self.recount(Limit::Tenant, Freshness::Exact);
                 (!self.has_room_to_stand_in(unit)).then_some(Decision::Retry(NO_STAND_IN))
             }
-            _ => (self.check_churn(unit, rest))
+            _ => (self.check_churn(unit))
                 .or_else(|| self.check_limits(unit, rest))
                 .or_else(|| self.check_memory(unit, rest)),
         };
@@ -283,14 +285,11 @@ impl<'a> Gate<'a> {
     }
 
     /// Refuses a unit beyond the bound on churn. If a pattern causes the churn, other series get a second allowance.
-    fn check_churn(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
+    fn check_churn(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         if !self.exceeds_churn(unit, 1) {
             return None;
         }
-        if self.own().offenders.is_empty() {
-            self.search(Limit::Churn, unit, rest);
-        }
-        let is_spared = !self.own().offenders.is_empty() && self.offender_of(unit).is_none();
+        let is_spared = self.is_churning(unit) == Some(false);
         (!is_spared || self.exceeds_churn(unit, 2)).then(|| self.refuse(Limit::Churn, unit))
     }
 
@@ -307,7 +306,7 @@ impl<'a> Gate<'a> {
                 return Some(Decision::Retry(COUNTING));
             }
             // The memory of active series is estimated from the average of all, which ended series can distort.
-            if limit == Limit::Memory && self.offender_of(unit).is_none() && self.is_reclaimable() {
+            if limit == Limit::Memory && self.offender_of(unit).is_none() && self.wants_cut() {
                 return Some(Decision::Retry(MAKING_ROOM));
             }
             // A limit that was lowered stays exceeded, but the unit has made as much room as it takes.
@@ -331,6 +330,7 @@ impl<'a> Gate<'a> {
     fn check_memory(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
         let (budget, now) = (self.budget(), self.census.monotonic);
         if budget.available(Demand::NewSeries) >= unit.bytes {
+            self.ledger.shortage = None;
             return self.is_crowded().then_some(Decision::Retry(MAKING_ROOM));
         }
         self.recount(Limit::Memory, Freshness::Exact);
@@ -410,8 +410,6 @@ impl<'a> Gate<'a> {
     pub(crate) fn record(&mut self, index: &Index) {
         (self.series, self.all_series) = (index.tenant_series(self.batch.id), index.len() as u64);
         (self.all_bytes, self.pending) = (self.ledger.footprint.series_bytes(index), (0, 0));
-        self.admission
-            .charge
-            .set(self.all_bytes + self.ledger.footprint.other_bytes);
+        self.admission.set_head(&self.ledger, self.all_series, self.all_bytes);
     }
 }

@@ -77,7 +77,7 @@ impl<'a> HistogramGate<'a> {
             return Decision::Admit;
         }
         budget.count_refusal(Demand::NewSeries);
-        if fits || self.ledger.is_reclaimable(self.head.0) {
+        if fits || (self.ledger.is_reclaimable(self.head.0) && self.admission.needs_room(self.has_share)) {
             return Decision::Retry(MAKING_ROOM);
         }
         let note = "the node's memory limit for active series is reached (--memory.limit): a histogram has too many new buckets";

@@ -56,7 +56,7 @@ pub(crate) struct Ledger {
     pub(crate) pinned: u64,
     /// The index's count of dropped series when the caches of references were last told to expire their entries.
     pub(crate) dropped_at_expiry: u64,
-    reference_bytes: usize,
+    pub(super) reference_bytes: usize,
     /// The first and the latest time of the current shortage of memory for new series.
     pub(super) shortage: Option<(Duration, Duration)>,
     /// Until when a restarted ring member may not have received the stale markers that it missed.
@@ -98,6 +98,11 @@ pub(super) struct TenantLedger {
     /// The version of the placement that the marks of the tenant's series refer to.
     pub(super) placement: Option<u64>,
     pub(super) offenders: Vec<Offender>,
+    /// The pattern that made the tenant exceed its bound on churn.
+    pub(super) churner: Option<Offender>,
+    /// The tenant's limit at its last batch, and the least by which it has exceeded that limit since it was set.
+    pub(super) limit: u64,
+    pub(super) tolerated: u64,
     pub(super) searched: Option<Searched>,
     pub(super) selectors: Vec<SelectorCount>,
     /// The number of series created, by the two-hour window of their samples.
@@ -208,6 +213,7 @@ impl Ledger {
 impl TenantLedger {
     pub(super) fn expire(&mut self, now: Duration) {
         self.offenders.retain_mut(|offender| offender.expire(now));
+        self.churner.take_if(|churner| !churner.expire(now));
         let period = now.as_secs() / STARTED_PERIOD.as_secs();
         for _ in 0..period
             .saturating_sub(mem::replace(&mut self.started_period, period))

@@ -71,7 +71,7 @@ impl Collector for Explosions {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (now, mut refusals) = (self.1.monotonic(), BTreeMap::<_, u64>::new());
         for tenant in &self.0.lock().tenants {
-            for offender in &tenant.offenders {
+            for offender in tenant.offenders.iter().chain(&tenant.churner) {
                 let key = (tenant.tenant.to_string(), offender.extent.pattern.shown());
                 *refusals.entry(key).or_default() += offender.refusals_at(now).iter().sum::<u64>();
             }

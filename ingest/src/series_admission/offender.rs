@@ -10,8 +10,8 @@ use std::time::Duration;
 /// The length of the periods in which refusals are counted.
 const PERIOD: Duration = Duration::from_secs(120);
 
-/// How long an offender is remembered after the last of its series was refused or closed.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
+/// How long an offender is remembered after the last of its series was refused.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// The maximum length of the list of series to close next, and how long that list is used.
 const LISTED_MAX: usize = 16_384;
@@ -114,7 +114,7 @@ impl Offender {
             while let Some(Closable { number, slot, .. }) = self.closable.pop_if(|last| last.group == group) {
                 if is_active(head, slot, number) {
                     let oldest = self.extent.closed_from.map_or(number, |from| from.min(number));
-                    (self.extent.closed_from, self.seen) = (Some(oldest), now);
+                    self.extent.closed_from = Some(oldest);
                     slots.push(slot);
                 }
             }

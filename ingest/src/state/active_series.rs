@@ -1,7 +1,7 @@
 //! Counts active series outside a commit, which then waits for one short step at a time.
 
 use super::Core;
-use crate::series_admission::{Census, Ledger};
+use crate::series_admission::{Census, Gate, Ledger, NewBatch};
 
 impl Core {
     /// Counts the active series of the tenants that `is_wanted` accepts, given their id and whether this node owns only
@@ -21,6 +21,25 @@ impl Core {
         }
     }
 
+    /// Continues the containment of a tenant, although it may send no new series.
+    pub(crate) fn contain(&self, id: u32) {
+        let committer = self.committer.lock_fair();
+        let tenant = &committer.tenants[id as usize];
+        let batch = NewBatch {
+            tenant: &tenant.tenant,
+            newest: tenant.newest,
+            delay_ms: tenant.delay_ms,
+            id,
+        };
+        let mut gate = Gate::open(
+            &self.series_admission,
+            (&self.head, &self.settings, &*self.env.clock),
+            batch,
+        );
+        gate.hold_containment_if_silent();
+        gate.close_excess();
+    }
+
     /// Updates the charges to the memory budget for the head and for what is remembered of its series.
     pub(crate) fn measure_series(&self) {
         let admission = &self.series_admission;
@@ -37,7 +56,7 @@ impl Core {
         let other_bytes = ends + ledger.expire(self.env.clock.monotonic()) + admission.partial.memory();
         let index = self.head.index.read();
         ledger.footprint.measure(&index, other_bytes);
-        admission.charge.set(ledger.footprint.bytes(&index));
+        admission.set_head(&ledger, index.len() as u64, ledger.footprint.series_bytes(&index));
     }
 
     /// Returns whether ended series should leave the head early to free memory.

@@ -5,7 +5,7 @@ use crate::{
     limited::*,
     support::*,
 };
-use ingest::{OutOfOrderWindows, Ownership, SeriesLimits};
+use ingest::{Ingester, OutOfOrderWindows, Ownership, SeriesLimits};
 use model::{
     admin::Administer as _,
     histogram::Histogram,
@@ -127,8 +127,11 @@ async fn hourly_sender_is_accepted_beside_one_that_replaces_its_series() {
 #[tokio::test(start_paused = true)]
 async fn churn_is_bounded_per_window_and_spares_other_metrics_and_tenants() {
     let node = Node::with_limit(100).await;
+    // An earlier explosion is not blamed for the churn.
+    let keys = |number| labelled("cache_hits", "key", number);
+    assert_eq!(node.send("a", 0..200, keys).await, 100);
     let once = [(NOW - 1, 1.0), (NOW, STALE)];
-    assert_eq!(node.send_samples("a", 0..5000, users, &once).await, 2400);
+    assert_eq!(node.send_samples("a", 0..5000, users, &once).await, 2300);
     node.assert_says("a", &["too fast", "at most 2400", "\"user\""]);
     assert_eq!(node.send("a", 0..100, pods).await, 100);
     assert_eq!(node.send("b", 0..100, users).await, 100);
@@ -161,6 +164,23 @@ async fn node_sized_for_three_times_its_series_drops_nothing_while_all_are_repla
             .len();
         assert!(blocks <= 10, "{blocks} blocks");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ring_member_at_its_memory_limit_removes_ended_series_and_then_refuses() {
+    let mut node = Node::start(8 * MIB, |_| {}).await;
+    node.ingester.shutdown().await;
+    let World {
+        env, settings, bucket, ..
+    } = &node.world;
+    let (labels, registry) = (Default::default(), &mut Default::default());
+    node.ingester = Ingester::open_replica(env.clone(), settings.clone(), labels, bucket.clone(), registry).unwrap();
+    wait_until("the ingester is ready", || node.ingester.is_ready()).await;
+    node.send("a", 0..1200, pods).await;
+    node.end("a", 0..1200, pods).await;
+    let accepted = node.send("a", 0..6000, users).await as u64;
+    assert!((4500..5000).contains(&accepted), "{accepted}");
+    assert_eq!(node.in_head("a"), accepted);
 }
 
 /// A ring in which this node owns the pods whose number is a multiple of the version.

@@ -108,6 +108,20 @@ async fn explosion_stays_contained_after_a_power_loss() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn explosion_stays_contained_through_an_outage_of_its_sender() {
+    let node = Node::with_limit(2000).await;
+    node.send("a", 0..1500, pods).await;
+    assert_eq!(node.send("a", 0..1000, users).await, 500);
+    for _ in 0..30 {
+        node.wait(MINUTE);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    let backlog = [(NOW + 60_000, 1.0)];
+    assert_eq!(node.send_samples("a", 0..1000, users, &backlog).await, 500);
+    assert_eq!(node.send_samples("a", 0..1600, pods, &backlog).await, 1600);
+}
+
+#[tokio::test(start_paused = true)]
 async fn closed_series_is_unknown_by_its_reference() {
     let node = Node::with_limit(100).await;
     let all: Vec<_> = (0..100).map(|number| (users(number), &[(NOW, 1.0)][..])).collect();
@@ -227,4 +241,38 @@ async fn reads_of_a_histogram_that_had_series_refused_warn_also_after_a_power_lo
         assert_eq!(node.warnings("b", "latency_bucket").await, [""; 0]);
         node.restart().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn explosion_that_has_ended_gives_no_room_to_the_next() {
+    let node = Node::with_limit(2000).await;
+    node.send("a", 0..500, pods).await;
+    assert_eq!(node.send("a", 0..3000, users).await, 1500);
+    node.end("a", 400..1500, users).await;
+    let keys = |number| labelled("cache_hits", "key", number);
+    assert_eq!(node.send("a", 0..3000, keys).await, 1100);
+    node.assert_says("a", &["\"cache_hits\"", "\"key\""]);
+    assert_eq!(node.send("a", 0..400, users).await, 400);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explosion_of_a_sender_that_catches_up_is_closed_down_to_the_limit() {
+    let node = Node::with_limit(2000).await;
+    node.send("a", 0..500, pods).await;
+    let late = [(NOW - 6 * 60_000, 1.0)];
+    assert_eq!(node.send_samples("a", 0..8000, users, &late).await, 8000);
+    node.send("a", 0..8000, users).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    node.wait(MINUTE);
+    assert_eq!(node.send("a", 0..8000, users).await, 1500);
+    assert_eq!(node.send("a", 0..500, pods).await, 500);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_tenant_that_explodes_makes_room_for_a_large_one() {
+    let limits = |world: &mut World| world.settings.series_limits = SeriesLimits::new(|_| None, || Some(2000));
+    let node = Node::start(1024 * MIB, limits).await;
+    node.send("large", 0..1200, pods).await;
+    assert_eq!(node.send("small", 0..3000, users).await, 800);
+    assert_eq!(node.send("large", 1200..1300, pods).await, 100);
 }

@@ -17,12 +17,17 @@ const NOW: Timestamp = 1_790_000_000_000;
 /// The test peers' hedge delay, in milliseconds.
 const HEDGE_DELAY_MS: u64 = 1;
 
+/// The least hedge delay with several copies.
+const PATIENCE_MS: u64 = 1000;
+
 /// A test environment: tasks run on the test's runtime, and sleeps complete immediately or never.
 struct TestEnv {
     runtime: tokio::runtime::Handle,
     random: AtomicU64,
     /// Sleeps of up to this many milliseconds complete immediately; longer ones never do.
     instant_sleep_ms: AtomicU64,
+    /// The monotonic time in seconds.
+    seconds: AtomicU64,
     /// Number of running tasks.
     tasks: Arc<AtomicUsize>,
 }
@@ -32,7 +37,7 @@ impl Clock for TestEnv {
         NOW
     }
     fn monotonic(&self) -> Duration {
-        Duration::ZERO
+        Duration::from_secs(self.seconds.load(Ordering::Relaxed))
     }
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         if duration <= Duration::from_millis(self.instant_sleep_ms.load(Ordering::Relaxed)) {
@@ -195,6 +200,7 @@ fn world() -> (Arc<TestEnv>, Env) {
         runtime: tokio::runtime::Handle::current(),
         random: AtomicU64::new(1),
         instant_sleep_ms: AtomicU64::new(0),
+        seconds: AtomicU64::new(0),
         tasks: Arc::default(),
     });
     let env = Env {
@@ -377,24 +383,62 @@ async fn write_fails_without_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreachable_owner_is_replaced_by_a_substitute() {
+async fn unreachable_owner_is_replaced_by_a_substitute_only_after_ten_minutes() {
     let cluster = cluster(5, 3);
     let numbers = cluster.register(40).await;
     cluster.settled(120);
     cluster.remote[0].up.store(false, Ordering::Relaxed);
+    let owned = cluster.remote[0].replica.sample_count();
+    for (step, seconds) in [(1, 0), (2, 599)] {
+        cluster.world.seconds.store(seconds, Ordering::Relaxed);
+        let outcome = cluster.push(&known(&numbers, NOW + step)).await.unwrap();
+        assert_eq!(outcome, WriteOutcome::default());
+    }
+    let before = 120 + 2 * (120 - owned);
+    cluster.settled(before);
+    cluster.world.seconds.store(600, Ordering::Relaxed);
     // The substitutes have never seen these series, so they must be resent with labels.
-    let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
+    let outcome = cluster.push(&known(&numbers, NOW + 3)).await.unwrap();
     assert!(!outcome.unknown.is_empty() && outcome.unknown.len() < 40);
     let again = outcome
         .unknown
         .iter()
         .map(|index| SeriesId::New(labels(*index as usize)));
-    let again = cluster.push(&batch(again, NOW + 1)).await.unwrap();
+    let again = cluster.push(&batch(again, NOW + 3)).await.unwrap();
     assert!(again.unknown.is_empty());
-    cluster.settled(240);
-    let outcome = cluster.push(&known(&numbers, NOW + 2)).await.unwrap();
+    cluster.settled(before + 120);
+    let outcome = cluster.push(&known(&numbers, NOW + 4)).await.unwrap();
     assert_eq!(outcome, WriteOutcome::default());
-    cluster.settled(360);
+    cluster.settled(before + 240);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn owner_that_fails_or_stalls_gets_no_substitute_while_the_others_are_a_quorum() {
+    for stalls in [false, true] {
+        let cluster = cluster(6, 3);
+        cluster.register(60).await;
+        let (owner, mut copies) = (&cluster.remote[0], 180);
+        let per_push = 180 - owner.replica.sample_count();
+        owner.panics.store(true, Ordering::Relaxed);
+        owner.slow.store(stalls, Ordering::Relaxed);
+        for seconds in [1, 5] {
+            cluster.world.seconds.store(seconds, Ordering::Relaxed);
+            cluster.push(&new_series(60, NOW + seconds as i64)).await.unwrap();
+            copies += per_push;
+            cluster.settled(copies);
+        }
+        assert_eq!(cluster.replicator.shared.metrics.substitutes.get(), 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unreachable_owners_are_replaced_at_once_if_the_others_are_no_quorum() {
+    let cluster = cluster(5, 3);
+    cluster.remote[..2]
+        .iter()
+        .for_each(|remote| remote.up.store(false, Ordering::Relaxed));
+    cluster.register(40).await;
+    assert!((81..120).contains(&cluster.copies()), "{}", cluster.copies());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -461,18 +505,21 @@ async fn write_to_a_hanging_node_is_sent_to_a_substitute_after_the_hedge_delay()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_node_is_skipped_while_enough_others_are_available() {
-    let cluster = cluster(4, 2);
+async fn slow_owner_of_the_only_copy_is_skipped_while_enough_others_are_available() {
+    let cluster = cluster(4, 1);
     let slow = &cluster.remote[0];
     slow.slow.store(true, Ordering::Relaxed);
     cluster.register(40).await;
-    cluster.settled(80);
+    cluster.settled(40);
     assert_eq!(slow.replica.sample_count(), 0);
-    // With too few other nodes, the slow one is used.
+    // Without another node, the slow one is used.
+    let remote_only = r#"{"epoch":2,"replication_factor":1,"members":[
+        {"id":2,"address":"n2:1","state":"ACTIVE"},{"id":3,"address":"n3:1","state":"ACTIVE"}]}"#;
+    let ring = Ring::new(Document::from_json(remote_only.as_bytes()).unwrap());
+    cluster.replicator.follow(Arc::new(Placement::Document(ring)), None);
     cluster.remote[1].up.store(false, Ordering::Relaxed);
-    cluster.remote[2].up.store(false, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
-    cluster.settled(160);
+    cluster.settled(80);
     assert_eq!(slow.replica.sample_count(), 40);
 }
 
@@ -518,7 +565,7 @@ async fn partitioned_node_of_three_never_acknowledges() {
         .remote
         .iter()
         .for_each(|remote| remote.hangs.store(true, Ordering::Relaxed));
-    for instant_sleep_ms in [0, HEDGE_DELAY_MS] {
+    for instant_sleep_ms in [0, PATIENCE_MS] {
         cluster
             .world
             .instant_sleep_ms
@@ -608,7 +655,7 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
     // A slow member is not replaced, because both it and its substitute in the same zone might then vote.
-    cluster.world.instant_sleep_ms.store(HEDGE_DELAY_MS, Ordering::Relaxed);
+    cluster.world.instant_sleep_ms.store(PATIENCE_MS, Ordering::Relaxed);
     cluster.remote[1].hangs.store(true, Ordering::Relaxed);
     let batch = new_series(40, NOW + 2);
     let slow = tokio::select! {

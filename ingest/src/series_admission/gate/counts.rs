@@ -14,9 +14,10 @@ use std::{mem, sync::atomic::Ordering, time::Duration};
 /// The fraction of a limit from which series are counted, and admitted one by one.
 pub(super) const NEAR: f64 = 0.9;
 
-/// The fraction by which a limit may be exceeded to complete histograms and summaries, and the least number of series.
-const COMPLETION: f64 = 0.05;
-const COMPLETION_SERIES_MIN: u64 = 64;
+/// Returns by how much a limit may be exceeded to complete histograms and summaries.
+pub(super) fn completion(limit: u64) -> u64 {
+    (limit / 20).max(64)
+}
 
 /// The most series whose owners a census looks up while a commit waits for it.
 const UNPLACED_MAX: usize = 16_384;
@@ -64,9 +65,12 @@ impl Gate<'_> {
 
     /// Returns the limit that has no room for a unit. With `completes`, limits may be exceeded a little.
     pub(super) fn full_limit(&self, unit: &Unit<'_>, completes: bool) -> Option<Limit> {
-        let slack = |max: u64| match completes {
-            true => COMPLETION.max(COMPLETION_SERIES_MIN as f64 / max as f64),
-            false => 0.0,
+        let slack = |max: u64| {
+            if completes {
+                completion(max) as f64 / max as f64
+            } else {
+                0.0
+            }
         };
         let is_full = |limit: &Limit| match limit {
             Limit::Selector => self.full_selector(slack).is_some(),
@@ -98,6 +102,8 @@ impl Gate<'_> {
         if is_near {
             self.recount(self.process_kind(), Freshness::Recent);
         }
+        self.follow_limit();
+        self.end_containment_if_clear();
     }
 
     /// Counts the series of a limit unless their count is fresh enough. Returns false if that takes too long for a

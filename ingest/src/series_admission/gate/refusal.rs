@@ -11,21 +11,34 @@ impl Gate<'_> {
         let (admission, tenant, now) = (self.admission, self.batch.tenant, self.census.monotonic);
         admission.refusals.count(limit, unit.len());
         self.note_partial(unit.series[0], unit.span);
-        let offender = self.offender_of(unit).filter(|_| limit != Limit::Selector);
-        if let Some(position) = offender {
-            self.own().offenders[position].count_refusals(unit.len(), now);
+        let is_first = !mem::replace(&mut self.has_refused, true);
+        let position = self.offender_of(unit);
+        let is_churning = limit == Limit::Churn && self.is_churning(unit) == Some(true);
+        let own = self.own();
+        let (offender, is_member) = match limit {
+            Limit::Selector => (None, false),
+            Limit::Churn => (own.churner.as_mut(), is_churning),
+            _ => {
+                let latest = own.offenders.iter().rposition(|offender| offender.is_confirmed);
+                (position.or(latest).map(|at| &mut own.offenders[at]), position.is_some())
+            }
+        };
+        let mut cause = None;
+        if let Some(offender) = offender {
+            if is_member {
+                offender.count_refusals(unit.len(), now);
+            }
+            cause = is_first.then(|| offender.extent.pattern.to_string());
         }
-        if mem::replace(&mut self.has_refused, true) {
+        if !is_first {
             return Decision::Refuse;
         }
         admission.refusals.count_batch(limit, tenant);
         if limit == Limit::Memory {
             self.budget().count_refusal(Demand::NewSeries);
         }
-        let offenders = &self.ledger.tenants[self.batch.id as usize].offenders;
-        let latest = offenders.iter().rposition(|offender| offender.is_confirmed);
-        let note = match offender.or(latest).filter(|_| limit != Limit::Selector) {
-            Some(position) => format!("{}: {}", self.describe(limit), offenders[position].extent.pattern),
+        let note = match cause {
+            Some(cause) => format!("{}: {cause}", self.describe(limit)),
             None => self.describe(limit),
         };
         admission.notes.set(tenant, Some(&note));
