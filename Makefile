@@ -141,7 +141,7 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
 
-rehearsal: peers build ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour, 4 GiB of memory)
+rehearsal: peers build ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour)
 	$(CARGO) test --release -p loadtest --test suite cluster::rehearsal:: -- --ignored --nocapture
 
 overload: peers build ## a quiet tenant beside one that explodes a label, floods a backlog and reads heavily, on a ring with 512 MiB per node (15 minutes)
