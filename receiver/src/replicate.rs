@@ -7,6 +7,7 @@
 mod ballot;
 mod catalog;
 mod identities;
+mod lone_refusals;
 mod part;
 pub mod quorum;
 mod reachability;
@@ -78,6 +79,7 @@ impl Replicator {
         let shared = Shared {
             catalog: Catalog::new(&*env.rng, series_max, env.memory()),
             notes: RefusalNotes::default(),
+            lone_refusals: Default::default(),
             env,
             local,
             metrics: ReplicationMetrics::new(registry),

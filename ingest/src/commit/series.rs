@@ -96,9 +96,10 @@ impl<'s> Step<'s> {
             }
             let gate = gate.get_or_insert_with(|| self.open_gate(creation.committer));
             let bytes = missing.iter().map(|series| self.bytes_max(series)).sum();
-            let has_closed = missing
-                .iter()
-                .any(|series| creation.resolved[series.position] == TOO_MANY);
+            let has_closed = self.core.series_admission.has_closed()
+                && missing
+                    .iter()
+                    .any(|series| creation.resolved[series.position] == TOO_MANY);
             let labels = missing.iter().map(|series| series.labels);
             match undecided.is_empty() && !has_closed && gate.admit_all(labels, later, bytes) {
                 true => self.create(&missing, gate, creation, committed),

@@ -104,6 +104,9 @@ fn count(core: &Core) {
         core.settings.tenant_series_max(&name) < u64::MAX
     };
     core.count_active(|tenant, has_other_owners| has_other_owners || is_large || is_limited(tenant));
+    if is_large {
+        core.series_admission.ledger.lock().weigh_ended(&core.head);
+    }
     let tenants = core.committer.lock().tenants.len() as u32;
     (0..tenants)
         .filter(|tenant| is_limited(*tenant))

@@ -61,11 +61,12 @@ pub(super) fn for_ended_series(core: &Core) -> BTreeMap<Tenant, Urgency> {
         }
     }
     let total: usize = by_tenant.values().map(|ended| ended.all).sum();
+    let is_worthwhile = (core.series_admission.ledger.lock()).is_worth_a_cut(total as u64, series as u64);
     let mut by_tenant = Vec::from_iter(by_tenant);
     by_tenant.sort_by_key(|(_, ended)| Reverse(ended.all));
     let (mut urgent, mut chosen) = (BTreeMap::new(), 0);
     for (id, ended) in by_tenant {
-        if total <= series / 8 || chosen >= total - total / 4 {
+        if !is_worthwhile || chosen >= total - total / 4 {
             break;
         }
         chosen += ended.all;

@@ -11,7 +11,7 @@ use model::{histogram::Histogram, label::Labels};
 pub(crate) const CHUNK_BYTES: usize = 304;
 
 /// Bytes per series, including its record, identity and shard entries.
-const SERIES_BYTES: usize = CHUNK_BYTES + 144;
+pub(super) const SERIES_BYTES: usize = CHUNK_BYTES + 144;
 
 /// Bytes for a name or value in a series' record, and its share of a posting list.
 const SYMBOL_USE_BYTES: usize = 3;

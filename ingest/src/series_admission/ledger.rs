@@ -3,11 +3,15 @@
 //! A series counts as active until its marks say otherwise, so creating and replaying series needs no bookkeeping, and
 //! the counts are upper bounds until the next [census](super::census).
 
-use super::{footprint::Footprint, offender::Offender};
+use super::{
+    footprint::{Footprint, SERIES_BYTES},
+    offender::Offender,
+};
 use crate::head::{
     Head,
     chunk::{FLAG_CLOSED, Hot, MARK_ENDED, MARK_STAND_IN},
     index::Index,
+    shard::SHARD_SLOTS,
 };
 use hashbrown::HashSet;
 use model::{tenant::Tenant, time::Timestamp};
@@ -23,6 +27,9 @@ const STARTED_PERIOD: Duration = Duration::from_secs(120);
 
 /// The number of two-hour windows whose churn is remembered per tenant.
 const CHURN_WINDOWS_MAX: usize = 16;
+
+/// About how many series are sampled for the size of the ended ones.
+const WEIGHED_MAX: usize = 1024;
 
 /// The series in the head that do not count against limits.
 #[derive(Debug, Default, Clone, Copy)]
@@ -57,6 +64,8 @@ pub(crate) struct Ledger {
     /// The index's count of dropped series when the caches of references were last told to expire their entries.
     pub(crate) dropped_at_expiry: u64,
     pub(super) reference_bytes: usize,
+    /// By what fraction ended series are larger than the average, as of the last census of all tenants.
+    ended_surplus: f64,
     /// The first and the latest time of the current shortage of memory for new series.
     pub(super) shortage: Option<(Duration, Duration)>,
     /// Until when a restarted ring member may not have received the stale markers that it missed.
@@ -191,12 +200,37 @@ impl Ledger {
     /// Estimates the memory of the active series, if the head has `series` that take `bytes`.
     pub(super) fn active_bytes(&self, series: u64, bytes: usize) -> usize {
         let active = series - self.inactive.total();
-        (bytes as f64 * active as f64 / series.max(1) as f64) as usize + active as usize * self.reference_bytes
+        let weight = (active as f64 - self.inactive.ended as f64 * self.ended_surplus).max(0.0);
+        (bytes as f64 * weight / series.max(1) as f64) as usize + active as usize * self.reference_bytes
     }
 
     /// Returns whether enough of the head's `series` have ended for an early cut.
     pub(crate) fn is_reclaimable(&self, series: u64) -> bool {
-        self.inactive.ended.saturating_sub(self.pinned) > series / 8
+        self.is_worth_a_cut(self.inactive.ended.saturating_sub(self.pinned), series)
+    }
+
+    /// Returns whether `ended` of the head's `series` take an eighth of its memory.
+    pub(crate) fn is_worth_a_cut(&self, ended: u64, series: u64) -> bool {
+        ended as f64 * (1.0 + self.ended_surplus) > (series / 8) as f64
+    }
+
+    /// Estimates from a sample how large the ended series are. Those of an explosion can have much longer labels.
+    pub(crate) fn weigh_ended(&mut self, head: &Head) {
+        let (index, mut sums) = (head.index.read(), [(0, 0); 2]);
+        let step = (index.len() / WEIGHED_MAX) | 1;
+        for slot in (0..(head.shards().len() * SHARD_SLOTS) as u32).step_by(step) {
+            let marks = head.with(slot, |shard, row| {
+                shard.series(row, index.number(slot)).map(|hot| hot.marks)
+            });
+            let Some(marks) = marks.flatten() else { continue };
+            let text: usize = index.texts(slot).map(|(name, value)| name.len() + value.len()).sum();
+            let (series, bytes) = &mut sums[usize::from(marks & MARK_ENDED != 0)];
+            (*series, *bytes) = (*series + 1, *bytes + SERIES_BYTES + text);
+        }
+        let [(others, other_bytes), (ended, ended_bytes)] = sums;
+        let average = (other_bytes + ended_bytes) as f64 / f64::from(others + ended);
+        // Without ended series the quotient is not a number, and the surplus is 0.
+        self.ended_surplus = (ended_bytes as f64 / f64::from(ended) / average - 1.0).max(0.0);
     }
 
     /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.

@@ -183,6 +183,17 @@ async fn ring_member_at_its_memory_limit_removes_ended_series_and_then_refuses()
     assert_eq!(node.in_head("a"), accepted);
 }
 
+#[tokio::test(start_paused = true)]
+async fn few_ended_series_with_long_labels_free_their_memory() {
+    let node = Node::start(8 * MIB, |_| {}).await;
+    let long = |number: usize| users(number).with("query", &format!("{number}{}", "x".repeat(5000)));
+    assert_eq!(node.send("a", 0..3500, pods).await, 3500);
+    let stored = node.send("a", 0..500, long).await;
+    assert!((300..450).contains(&stored), "{stored}");
+    node.end("a", 0..stored, long).await;
+    assert_eq!(node.send("a", 3500..6000, pods).await, 2500);
+}
+
 /// A ring in which this node owns the pods whose number is a multiple of the version.
 struct EveryNth(AtomicU64);
 

@@ -19,6 +19,8 @@ pub(crate) struct Ballot {
     diverging: HashMap<u32, Vec<Diverging>>,
     /// Number of undecided series.
     open: usize,
+    /// Whether one replica's refusal of a series decides when another accepts it and the third is missing.
+    pub(super) trusts_lone_refusal: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,6 +63,7 @@ impl Ballot {
             series: vec![SeriesVotes::default(); series],
             diverging: HashMap::new(),
             open: series,
+            trusts_lone_refusal: false,
         }
     }
 
@@ -196,10 +199,7 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
-                // Replicas reach a series limit at different moments. If one refuses the series and another accepts it
-                // while a third is down, report the sample as rejected instead of unavailable: a retry would fail in
-                // the same way and hold back the sender's other series.
-                Decision::Unavailable if sample.reason == Some(Reason::SeriesLimit) => {}
+                Decision::Unavailable if self.trusts_lone_refusal && sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
@@ -448,9 +448,14 @@ mod tests {
     }
 
     #[test]
-    fn split_vote_on_a_series_limit_rejects_the_sample_if_the_third_replica_is_down() {
-        for (reason, is_decided) in [(Reason::SeriesLimit, true), (Reason::TooOld, false)] {
+    fn split_vote_on_a_series_limit_rejects_the_sample_only_if_a_lone_refusal_is_trusted() {
+        for (reason, trusts, is_decided) in [
+            (Reason::SeriesLimit, true, true),
+            (Reason::SeriesLimit, false, false),
+            (Reason::TooOld, true, false),
+        ] {
             let mut ballot = Ballot::new(Rule::new(3), 1);
+            ballot.trusts_lone_refusal = trusts;
             let refusal = WriteOutcome {
                 exceptions: vec![exception(0, 0, Verdict::Rejected(reason))],
                 ..WriteOutcome::default()

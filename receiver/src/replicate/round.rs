@@ -88,6 +88,7 @@ pub(super) struct Round<'a> {
     last_failure: Option<String>,
     /// Whether a node has explained why it refused series.
     is_explained: bool,
+    has_refusal: bool,
 }
 
 impl<'a> Round<'a> {
@@ -121,6 +122,7 @@ impl<'a> Round<'a> {
             voted: SmallVec::new(),
             last_failure: None,
             is_explained: false,
+            has_refusal: false,
             shared,
             view,
             placement,
@@ -386,6 +388,8 @@ impl<'a> Round<'a> {
 
     #[cold]
     fn note_refusal(&mut self, node: NodeIndex) {
+        self.has_refusal = true;
+        self.ballot.trusts_lone_refusal = self.shared.lone_refusals.are_trusted(self.shared.env.clock.monotonic());
         let tenant = &self.batch.tenant;
         let note = match &self.view.replicas[node as usize] {
             Replica::Local => self.shared.local.explain_refusal(tenant),
@@ -551,6 +555,9 @@ impl<'a> Round<'a> {
 impl Drop for Round<'_> {
     /// Moves outstanding pushes to a background task, whether the request completed or was cancelled.
     fn drop(&mut self) {
+        if self.has_refusal && (self.last_failure.is_some() || self.availability.unusable() > 0) {
+            self.shared.lone_refusals.note(self.shared.env.clock.monotonic());
+        }
         let mut rest = mem::take(&mut self.responses);
         if !rest.is_empty() {
             let rest = async move { while rest.next().await.is_some() {} };

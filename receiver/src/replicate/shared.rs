@@ -1,6 +1,6 @@
 //! The state shared by all replication rounds: the local ingester and the catalog of references.
 
-use super::catalog::Catalog;
+use super::{catalog::Catalog, lone_refusals::LoneRefusals};
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
@@ -32,6 +32,7 @@ pub(super) struct Shared {
     pub(super) local_samples: AtomicUsize,
     /// The replicas' explanations for refused series.
     pub(super) notes: RefusalNotes,
+    pub(super) lone_refusals: LoneRefusals,
     /// This process's random id.
     pub(super) process: u64,
     /// Whether a write went to fewer nodes than the replication factor, since this was last cleared.

@@ -138,6 +138,7 @@ impl Gate<'_> {
             own.counted = Some(census.begin(own.delay_ms).exact(is_complete));
         }
         if counts_all {
+            ledger.weigh_ended(self.head);
             ledger.counted = Some(census.begin(0).exact(is_complete));
         }
         self.end_series();
