@@ -210,7 +210,7 @@ impl Step<'_> {
 
     /// Returns the index range in `batch.floats` of the samples of the series at `position`.
     #[inline(always)]
-    fn floats_of(&self, position: usize) -> Range<usize> {
+    pub(super) fn floats_of(&self, position: usize) -> Range<usize> {
         let series = &self.batch.series;
         let end = (series[position].floats_end as usize).min(self.batch.floats.len());
         let begin = position

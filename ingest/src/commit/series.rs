@@ -1,7 +1,7 @@
 //! Resolves the series of a batch that are given by labels: looks them up, and creates new ones that have an acceptable
 //! sample.
 
-use super::{Columns, Committed, NOT_CREATED, Step, TOO_MANY};
+use super::{Committed, NOT_CREATED, Step, TOO_MANY};
 use crate::{
     head::{
         chunk::NEVER,
@@ -189,11 +189,13 @@ impl<'s> Step<'s> {
     }
 
     /// Returns the most memory that a new series needs.
+    #[inline]
     pub(super) fn bytes_max(&self, series: &Missing<'_>) -> usize {
         series_bytes_max(series.labels) + self.histogram_bytes(series.position)
     }
 
     /// Returns the memory needed for the largest histogram of the series at `position`, or 0 if it has none.
+    #[inline(always)]
     fn histogram_bytes(&self, position: usize) -> usize {
         if self.batch.histograms.is_empty() {
             return 0;
@@ -279,10 +281,13 @@ impl<'s> Step<'s> {
     }
 
     /// Returns whether the batch series at `position` has a sample that may start a new series.
+    #[inline]
     fn has_acceptable(&self, position: usize) -> bool {
         let fits = |at: Timestamp| at <= self.acceptable.max && (at >= self.acceptable.min || self.may_backfill(at));
-        let Columns { floats, histograms, .. } = self.columns(position);
-        self.batch.floats[floats].iter().any(|sample| fits(sample.at))
-            || self.batch.histograms[histograms].iter().any(|sample| fits(sample.at))
+        let histograms = || &self.batch.histograms[self.columns(position).histograms];
+        self.batch.floats[self.floats_of(position)]
+            .iter()
+            .any(|sample| fits(sample.at))
+            || histograms().iter().any(|sample| fits(sample.at))
     }
 }

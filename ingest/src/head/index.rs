@@ -194,6 +194,7 @@ impl Index {
     }
 
     /// Returns the hash used to find or create a series.
+    #[inline]
     pub(crate) fn hash(&self, tenant: u32, labels: &Labels) -> u64 {
         let begin = self.seed ^ u64::from(tenant).wrapping_mul(0xa076_1d64_78bd_642f);
         // Hash all the text at once, with the name and value boundaries mixed into the seed. Hashing twenty short
@@ -216,6 +217,7 @@ impl Index {
     }
 
     /// Returns the slot of a series, given its [`Self::hash`].
+    #[inline(always)]
     pub(crate) fn find_hashed(&self, hash: u64, tenant: u32, labels: &Labels) -> Option<u32> {
         self.identities[stripe(hash)].find(hash as u32, |slot| self.is_series(slot, tenant, labels))
     }
