@@ -68,13 +68,13 @@ ui: peers build ## all checks and tests of the web UI (needs npm and Chromium; m
 	cd querier/ui && npm ci && npm run check && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
 
 cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1
+	$(CARGO) test --release --test e2e cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1
 
 upgrade: build ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
 	mkdir -p $(TARGET)/released/$(RELEASED) && git archive $(RELEASED) | tar -x -C $(TARGET)/released/$(RELEASED)
 	cd $(TARGET)/released/$(RELEASED) && $(CARGO) build --release --locked -p node --target-dir target
 	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/$(RELEASED)/target/release/narthex) \
-		$(CARGO) test --release -p loadtest --test suite cluster::upgrade:: -- --include-ignored --nocapture
+		$(CARGO) test --release --test e2e cluster::upgrade:: -- --include-ignored --nocapture
 
 compose: ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
@@ -98,7 +98,7 @@ dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache,
 	$(CARGO) run --release -p loadtest --example dashboard
 
 usage: build ## what the advice on unused metrics saves, and what tracking costs (DASHBOARD is the absolute path of Grafana's Node Exporter Full; five minutes)
-	$(CARGO) test --release -p loadtest --test suite usage:: -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --release --test e2e usage:: -- --ignored --nocapture --test-threads 1
 
 panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics (ten minutes)
 	$(CARGO) run --release -p loadtest -- compare --dashboards --snappy patched --jitter 33 --churn 0.1
@@ -125,10 +125,10 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) bench -p receiver
 
 differential: build ## thousands of generated queries to Narthex and to each installed Prometheus (NARTHEX_PEERS names a folder of newer ones)
-	$(CARGO) test --release -p loadtest --test suite differential:: -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --release --test e2e differential:: -- --ignored --nocapture --test-threads 1
 
 interop: peers build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
-	$(CARGO) test --release -p loadtest --test suite interop:: -- --include-ignored --test-threads 2
+	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
@@ -142,7 +142,7 @@ soak: build ## a whole cluster through 60 block cycles; fails on a lost sample o
 	$(CARGO) run --release -p loadtest --example soak
 
 rehearsal: peers build ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster::rehearsal:: -- --ignored --nocapture
+	$(CARGO) test --release --test e2e cluster::rehearsal:: -- --ignored --nocapture
 
 overload: peers build ## a quiet tenant beside one that explodes a label, floods a backlog and reads heavily, on a ring with 512 MiB per node (15 minutes)
 	$(CARGO) run --release -p loadtest --example overload
@@ -159,14 +159,14 @@ else
 endif
 
 outages: build ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
-	$(CARGO) test --release -p loadtest --test suite cluster::outages:: -- --ignored --nocapture
+	$(CARGO) test --release --test e2e cluster::outages:: -- --ignored --nocapture
 
 alerts: build ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
-	$(CARGO) test --release -p loadtest --test suite --no-run
-	./loadtest/isolated $(CARGO) test --offline --release -p loadtest --test suite alerts:: -- --include-ignored --nocapture --test-threads 5
+	$(CARGO) test --release --test e2e --no-run
+	./loadtest/isolated $(CARGO) test --offline --release --test e2e alerts:: -- --include-ignored --nocapture --test-threads 5
 
 rules-differential: ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
-	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release -p loadtest --test suite rules_differential::
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release --test e2e rules_differential::
 
 planted: ## checks that the simulation catches bugs planted in a copy of the source
 	CARGO=$(CARGO) ./loadtest/sim/plant-bugs $(TARGET)/planted
@@ -175,7 +175,7 @@ model: ## ten thousand random operation sequences on an ingester, against a mode
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model
 
 history: build ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
-	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-100} $(CARGO) test --release -p loadtest --test suite long_term::model::
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-100} $(CARGO) test --release --test e2e long_term::model::
 
 crash: ## power losses, kills, faults and flipped bits by the thousand (an hour or less)
 	NARTHEX_SEEDS=1000 $(CARGO) test --release -p ingest --test crash -- --skip flipped_bit

@@ -2,7 +2,7 @@
 //! reads. The first byte sets the read size.
 #![no_main]
 #[allow(dead_code, reason = "the server uses more of it")]
-#[path = "../../deploy/node/src/server"]
+#[path = "../../src/server"]
 mod server {
     pub(crate) mod request_line;
 }

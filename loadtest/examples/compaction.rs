@@ -4,7 +4,7 @@
 //! writes a bucket that ends at the last midnight UTC.
 #![expect(clippy::disallowed_methods, reason = "a benchmark runs real processes in real time")]
 
-#[path = "../tests/suite/history.rs"]
+#[path = "../../tests/e2e/history.rs"]
 mod history;
 
 use anyhow::{Context, Result, bail, ensure};

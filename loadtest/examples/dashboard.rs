@@ -1,6 +1,6 @@
 //! The CPU time of refreshing a 24-hour dashboard, relative to its first load (`make dashboard`).
 
-#[path = "../tests/suite/history.rs"]
+#[path = "../../tests/e2e/history.rs"]
 mod history;
 
 use anyhow::{Result, ensure};

@@ -3,7 +3,7 @@
 //! With directories of Prometheus blocks as arguments, it compares only the bytes that their samples take.
 #![expect(clippy::disallowed_methods, reason = "a benchmark uses real time and files")]
 
-#[path = "../tests/suite/history.rs"]
+#[path = "../../tests/e2e/history.rs"]
 mod history;
 
 use anyhow::{Context as _, Result, ensure};

@@ -39,7 +39,7 @@ const CRATES: &[(&str, &str, &[&str])] = &[
         &["model", "config", "proto", "storage", "rules"],
     ),
     (
-        "deploy/node",
+        ".",
         "node",
         &[
             "sidecar",
@@ -148,6 +148,7 @@ fn crate_list_matches_workspace_members() {
     let mut members: Vec<&str> = members.split(',').map(|item| item.trim().trim_matches('"')).collect();
     // The fuzz targets are not a library, and may depend on any crate.
     members.retain(|member| !["", "fuzz"].contains(member));
+    members.push(".");
     members.sort_unstable();
     let mut listed: Vec<&str> = CRATES.iter().map(|(folder, ..)| *folder).collect();
     listed.sort_unstable();

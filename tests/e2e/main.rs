@@ -1,0 +1,32 @@
+//! End-to-end tests: real Narthex processes beside real peers.
+
+mod alerts;
+mod bad_input;
+mod charts;
+mod clients;
+mod cluster;
+mod compaction;
+mod crash;
+mod differential;
+mod end_to_end;
+mod equivalence;
+mod features;
+mod frontend;
+mod first_minutes;
+mod full_disk;
+mod health;
+mod history;
+mod import;
+mod interop;
+mod ledger;
+mod long_term;
+mod metrics;
+mod migration;
+mod protocols;
+mod released;
+mod rules;
+mod rules_differential;
+mod sidecar;
+mod split;
+mod thanos_lines;
+mod usage;

@@ -1,0 +1,96 @@
+//! The packages of `deploy/package`, unpacked and run outside the repository.
+
+use anyhow::{Context, Result, ensure};
+use loadtest::harness::{clock::now_ms, http::Client, process::Launch};
+use std::{path::Path, process::Command, time::Duration};
+
+fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("{command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Runs the command of a unit file below `root`, pushes a sample and queries it.
+fn serves(root: &Path, unit: &str) -> Result<()> {
+    let unit = std::fs::read_to_string(root.join(unit))?;
+    let command = unit
+        .lines()
+        .find_map(|line| line.strip_prefix("ExecStart="))
+        .context("no ExecStart")?;
+    let mut words = command.split(' ');
+    let mut launch = Launch::narthex(root)?;
+    launch.binary = root.join(words.next().context("no program")?.trim_start_matches('/'));
+    launch.arguments.retain(|argument| !argument.starts_with("--data.dir"));
+    launch
+        .arguments
+        .extend(words.map(|word| word.replace("=/", &format!("={}/", root.display()))));
+    let server = launch.start()?;
+    let mut client = Client::new(&launch.url, &[], Duration::from_secs(60));
+    assert_eq!(client.post("/api/v1/import/prometheus", "", b"hello 7")?.status, 204);
+    assert_eq!(server.api().instant("hello", now_ms())?.series[0].samples[0].1, 7.0);
+    let reload = unit.lines().find_map(|line| line.strip_prefix("ExecReload="));
+    let mut shell = Command::new("sh");
+    run((shell.args(["-c", reload.context("no ExecReload")?])).env("MAINPID", server.pid().to_string()))?;
+    assert_eq!(server.api().instant("hello", now_ms())?.series.len(), 1);
+    ensure!(root.join("var/lib/narthex").is_dir());
+    Ok(())
+}
+
+#[test]
+fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package"));
+    let built = run(package.arg(env!("CARGO_BIN_EXE_narthex")).arg(dir.path()))?;
+    let mut files = built.lines();
+
+    let (root, tarball) = (dir.path().join("tar"), files.next().context("no tarball")?);
+    let prefix = root.join("usr/local");
+    std::fs::create_dir_all(&prefix)?;
+    run(Command::new("tar")
+        .args(["--strip-components=1", "-xf", tarball, "-C"])
+        .arg(&prefix))?;
+    serves(&root, "usr/local/lib/systemd/system/narthex.service")?;
+
+    let Some(deb) = files.next() else {
+        println!("SKIPPED: there is no dpkg-deb to build the Debian package with");
+        return Ok(());
+    };
+    let root = dir.path().join("deb");
+    run(Command::new("dpkg-deb").args(["--extract", deb]).arg(&root))?;
+    assert!(run(Command::new("dpkg-deb").args(["--field", deb, "Depends"]))?.contains("libc6 (>="));
+    let man = run(Command::new("zcat").arg(root.join("usr/share/man/man1/narthex.1.gz")))?;
+    assert!(
+        man.contains(".TH narthex 1") && man.contains("NARTHEX_DATA_DIR"),
+        "{man}"
+    );
+    // Check that every man page that another one refers to is installed.
+    let all = run(Command::new("sh")
+        .args(["-c", "zcat *.gz"])
+        .current_dir(root.join("usr/share/man/man1")))?;
+    let pages = Vec::from_iter(
+        all.lines()
+            .filter(|line| line.starts_with("narthex\\-") && line.ends_with("(1)")),
+    );
+    ensure!(pages.len() > 20, "{pages:?}");
+    for page in pages {
+        let file = page.replace('\\', "").replace("(1)", ".1.gz");
+        ensure!(
+            root.join("usr/share/man/man1").join(&file).is_file(),
+            "{file} is missing"
+        );
+    }
+    for file in ["alerts.yml", "dashboard.json"] {
+        ensure!(root.join("usr/share/narthex").join(file).is_file(), "{file} is missing");
+    }
+    let complete = "source \"$0\"; COMP_WORDS=(narthex --data.d); COMP_CWORD=1; _narthex narthex --data.d narthex; echo $COMPREPLY";
+    let script = root.join("usr/share/bash-completion/completions/narthex");
+    assert_eq!(
+        run(Command::new("bash").args(["-c", complete]).arg(script))?,
+        "--data.dir\n"
+    );
+    serves(&root, "lib/systemd/system/narthex.service")
+}
