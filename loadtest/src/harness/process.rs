@@ -343,7 +343,7 @@ impl Drop for Server {
 
 /// The binary under test.
 pub fn narthex_binary() -> anyhow::Result<PathBuf> {
-    let binary = match std::env::var_os("NARTHEX_BIN") {
+    let binary = match std::env::var_os("NARTHEX_BIN").or_else(|| std::env::var_os("CARGO_BIN_EXE_narthex")) {
         Some(path) => PathBuf::from(path),
         None => {
             let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
