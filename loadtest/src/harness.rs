@@ -1,6 +1,7 @@
 //! Starts, queries and measures real servers, for tests and benchmarks.
 
 pub mod clock;
+pub mod wait;
 pub mod http;
 pub mod meter;
 pub mod api;

@@ -75,11 +75,8 @@ fn list_of_references() -> Vec<u8> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads the peak memory from /proc")]
 fn peak_memory_of_hostile_bodies_is_bounded() {
-    if reset_peak().is_none() || memory_bytes("VmHWM").is_none() {
-        eprintln!("SKIPPED: this system does not tell the peak of memory");
-        return;
-    }
     let labels = b"\x0a\x0e\x0a\x08__name__\x12\x02up";
     type Make = Box<dyn Fn() -> Vec<u8>>;
     let cases: [(&str, &str, Make); 11] = [

@@ -2,13 +2,14 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::{
-    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+    interop::fleet::{Node, TIMEOUT, bucket},
     sidecar::{certificates, column, get},
 };
 use anyhow::{Result, ensure};
 use loadtest::harness::{
     clock::now_ms,
-    process::{Launch, Server, installed, narthex_binary},
+    process::{Launch, Server, narthex_binary},
+    wait::eventually,
 };
 use serde_json::json;
 use std::{path::Path, process::Command};
@@ -122,10 +123,8 @@ fn a_router_and_a_store_run_without_a_writable_directory() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()> {
-    if !installed("TLS per endpoint", &["/usr/bin/openssl"]) {
-        return Ok(());
-    }
     let ((secure, secure_grpc, dir), (plain, plain_grpc, other)) = (receive()?, receive()?);
     certificates(dir.path())?;
     certificates(other.path())?;
@@ -179,11 +178,9 @@ fn each_endpoint_has_its_own_tls_and_verification_can_be_skipped() -> Result<()>
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn capnproto_replication_flags_use_grpc_and_verify_peers_if_a_ca_is_set() -> Result<()> {
     const CAPNPROTO: &str = "--receive.replication-protocol=capnproto";
-    if !installed("Cap'n Proto lines with TLS", &["/usr/bin/openssl"]) {
-        return Ok(());
-    }
     let authorities = [tempfile::tempdir()?, tempfile::tempdir()?];
     for dir in &authorities {
         certificates(dir.path())?;
@@ -306,7 +303,7 @@ fn traces_go_to_the_otlp_receiver_of_the_tracing_configuration() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0"))?;
     let (address, (sender, exports)) = (listener.local_addr()?, std::sync::mpsc::channel());
-    let collect = async move |uri: axum::http::Uri, headers: axum::http::HeaderMap, body: axum::body::Bytes| {
+    let collect = async move |uri: http::Uri, headers: http::HeaderMap, body: axum::body::Bytes| {
         sender.send((uri.path().to_owned(), headers, body)).unwrap();
         [("grpc-status", "0")]
     };

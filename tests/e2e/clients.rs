@@ -1,4 +1,4 @@
-//! Tests the binary against query API clients: replays of their requests and, if installed, promtool, vmalert and
+//! Tests the binary against query API clients: replays of their requests and promtool, vmalert and
 //! Prometheus itself.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 

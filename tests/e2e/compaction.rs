@@ -7,12 +7,13 @@ use loadtest::harness::{
     clock::now_ms,
     process::{Launch, Server, narthex_binary},
     s3,
+    wait::eventually,
 };
 use serde_json::Value;
 use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tempfile::TempDir;
 
@@ -102,16 +103,6 @@ fn samples(server: &Server, history: History) -> Result<String> {
     })
 }
 
-fn eventually<T>(mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
-            result => return result.context("timed out"),
-        }
-    }
-}
-
 fn id(block: &Value) -> &str {
     block["ulid"].as_str().unwrap()
 }
@@ -138,6 +129,7 @@ fn three_replicas_compact_to_about_the_size_of_one() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs weed"]
 fn two_compactors_share_a_seaweedfs_bucket_and_survive_kills() -> Result<()> {
     let history = History {
         interval_ms: 600_000,
@@ -145,9 +137,7 @@ fn two_compactors_share_a_seaweedfs_bucket_and_survive_kills() -> Result<()> {
         ..history(16, 3)
     };
     let (local, mut remote) = (Site::with(history)?, Site::new()?);
-    let Some(server) = s3::seaweedfs(remote.dir.path())? else {
-        return Ok(());
-    };
+    let server = s3::seaweedfs(remote.dir.path())?.context("SeaweedFS is not installed")?;
     remote.config = server.document.clone();
     local.run(
         "tools bucket replicate",

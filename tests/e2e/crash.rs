@@ -1,6 +1,7 @@
 //! A server that is repeatedly killed under load keeps every acknowledged sample, unchanged and without duplicates.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
+use loadtest::harness::wait::until;
 use loadtest::{
     driver::{
         ledger::{Ledger, LedgerWorkload, Run},
@@ -17,7 +18,7 @@ use loadtest::{
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 const SERIES: usize = 4_000;
@@ -26,7 +27,6 @@ const BATCH: usize = 200;
 const RATE: f64 = 60_000.0;
 /// Samples that must be acknowledged between a restart and the next kill.
 const SAMPLES_PER_ROUND: u64 = 20_000;
-const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn twenty_crashes_under_load_lose_no_acknowledged_sample() -> anyhow::Result<()> {
@@ -125,15 +125,9 @@ fn crash(rounds: u64, before_kill: &dyn Fn(&Server, u64) -> anyhow::Result<()>) 
 }
 
 fn wait_for_samples(server: &Server, ended: &AtomicU64, round: u64) -> anyhow::Result<()> {
-    let (before, deadline) = (ended.load(Ordering::Relaxed), Instant::now() + ROUND_TIMEOUT);
-    while ended.load(Ordering::Relaxed) < before + SAMPLES_PER_ROUND {
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "round {round}: only {} samples acknowledged in {ROUND_TIMEOUT:?}; the log ends:\n{}",
-            ended.load(Ordering::Relaxed) - before,
-            server.log_tail()
-        );
-        thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
+    let goal = ended.load(Ordering::Relaxed) + SAMPLES_PER_ROUND;
+    until("more samples are acknowledged", || {
+        ended.load(Ordering::Relaxed) >= goal
+    })
+    .map_err(|error| error.context(format!("round {round}; the log ends:\n{}", server.log_tail())))
 }

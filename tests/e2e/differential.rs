@@ -21,7 +21,7 @@ use client::{Outcome, QueryClient};
 use compare::{Aspect, differences};
 use dialect::{AGGREGATIONS, Dialect, FUNCTIONS};
 use generate::Generator;
-use loadtest::harness::process::{Launch, PROMETHEUS, Server, installed};
+use loadtest::harness::process::{Launch, PROMETHEUS, Server};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -38,19 +38,15 @@ const NONDETERMINISTIC: &str = "the peer gives another answer when it is asked a
 const UNKNOWN_PRINTED_MAX: usize = 100;
 
 #[test]
+#[ignore = "needs prometheus"]
 fn generated_queries_match_debians_prometheus() -> anyhow::Result<()> {
-    match installed("generated queries beside Debian's Prometheus", &[PROMETHEUS]) {
-        true => run(known::OLD, Path::new(PROMETHEUS), &[], SHORT, SEED),
-        false => Ok(()),
-    }
+    run(known::OLD, Path::new(PROMETHEUS), &[], SHORT, SEED)
 }
 
 #[test]
+#[ignore = "needs NARTHEX_PEERS"]
 fn generated_queries_match_prometheus_3() -> anyhow::Result<()> {
-    match prometheus_3() {
-        Some(binary) => run(known::NEW, &binary, NEW_FEATURES, SHORT, SEED),
-        None => Ok(()),
-    }
+    run(known::NEW, &prometheus_3()?, NEW_FEATURES, SHORT, SEED)
 }
 
 #[test]
@@ -69,16 +65,13 @@ fn thousands_of_generated_queries_match_debians_prometheus() -> anyhow::Result<(
 #[test]
 #[ignore = "takes minutes; `make differential` runs it"]
 fn thousands_of_generated_queries_match_prometheus_3() -> anyhow::Result<()> {
-    match prometheus_3() {
-        Some(binary) => run(
-            known::NEW,
-            &binary,
-            NEW_FEATURES,
-            number("QUERIES", LONG as u64) as usize,
-            number("SEED", SEED),
-        ),
-        None => Ok(()),
-    }
+    run(
+        known::NEW,
+        &prometheus_3()?,
+        NEW_FEATURES,
+        number("QUERIES", LONG as u64) as usize,
+        number("SEED", SEED),
+    )
 }
 
 /// Features that the peer disables by default and that Narthex also supports.
@@ -89,16 +82,11 @@ fn number(name: &str, default: u64) -> u64 {
     value.and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Returns the path of `prometheus-3.14` in the directory `NARTHEX_PEERS`, if present. Other 3.x versions differ in
+/// Returns the path of `prometheus-3.14` in the directory `NARTHEX_PEERS`. Other 3.x versions differ in
 /// results and annotations.
-fn prometheus_3() -> Option<PathBuf> {
-    let name = format!("prometheus-{}", known::NEW);
-    let found = std::env::var_os("NARTHEX_PEERS").map(|peers| Path::new(&peers).join(&name));
-    let found = found.filter(|binary| binary.is_file());
-    if found.is_none() {
-        eprintln!("\n*** SKIPPED: generated queries beside Prometheus 3: no {name} in NARTHEX_PEERS ***\n");
-    }
-    found
+fn prometheus_3() -> anyhow::Result<PathBuf> {
+    let peers = std::env::var("NARTHEX_PEERS").map_err(|error| anyhow::anyhow!("NARTHEX_PEERS: {error}"))?;
+    Ok(Path::new(&peers).join(format!("prometheus-{}", known::NEW)))
 }
 
 /// The results of the comparison with one peer.

@@ -12,7 +12,7 @@ use compare::{Expected, QueryCase, Reply, disagreements, query_all};
 use loadtest::harness::{
     api::{Api, QueryResult, seconds},
     clock::now_ms,
-    process::{Launch, NODE_EXPORTER, PROMETHEUS, PROMTOOL, installed},
+    process::Launch,
 };
 use scene::{Scrapes, ensure_expected, folder, start_prometheus, wait_for_samples};
 use serde::Deserialize;
@@ -24,10 +24,8 @@ const COLLECT_MS: i64 = 40_000;
 const RANGE_MS: i64 = 10_000;
 
 #[test]
+#[ignore = "needs prometheus, promtool, prometheus-node-exporter"]
 fn results_match_prometheus_from_head_and_blocks() -> anyhow::Result<()> {
-    if !installed("Prometheus beside Narthex", &[PROMETHEUS, PROMTOOL, NODE_EXPORTER]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let subdir = |name: &str| folder(dir.path(), name);
     let launch = Launch::narthex(&subdir("narthex")?)?.with("--web.enable-admin-api");

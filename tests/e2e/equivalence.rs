@@ -16,8 +16,8 @@ mod exemplars;
 
 use anyhow::{Context, ensure};
 use data::{DataSet, SELECTORS, promql};
-use deployment::{Deployment, client, cut, eventually, grpc};
-use loadtest::harness::{http::form, process::Server};
+use deployment::{Deployment, client, cut, grpc};
+use loadtest::harness::{http::form, process::Server, wait::eventually};
 use reads::{Responses, api, check_model, read_everything};
 
 fn data_set() -> DataSet {

@@ -6,6 +6,7 @@ use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, narthex_binary},
+    wait::{try_until, until},
 };
 use std::{
     process::Command,
@@ -18,6 +19,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first sample must be accepted within one second of startup and be queryable within two. The best of five
 /// attempts counts, so that other load on the machine does not fail the test.
 #[test]
+#[ignore = "measures the release build: make test-release"]
 fn first_sample_is_queryable_within_two_seconds() -> anyhow::Result<()> {
     let tries: Vec<(Duration, Duration)> = (0..5).map(|_| first_sample()).collect::<anyhow::Result<_>>()?;
     println!("time to the first acknowledgement and to the first answer: {tries:?}");
@@ -38,32 +40,25 @@ fn first_sample() -> anyhow::Result<(Duration, Duration)> {
     let server = launch.spawn()?;
     let mut probe = server.probe();
     let timestamp = now_ms();
-    let deadline = started + Duration::from_secs(30);
-    while probe
-        .push_one("first_sample", timestamp, 42.0)
-        .map_or(0, |response| response.status)
-        != 204
-    {
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "no sample is accepted; the log ends:\n{}",
-            server.log_tail()
-        );
-        thread::sleep(Duration::from_millis(2));
-    }
+    until("a sample is accepted", || {
+        probe
+            .push_one("first_sample", timestamp, 42.0)
+            .is_ok_and(|response| response.status == 204)
+    })?;
     let accepted = started.elapsed();
     let mut api = server.api();
-    loop {
-        let response = api.instant("first_sample", timestamp)?;
-        if let Some(series) = response.series.first() {
-            assert_eq!(series.samples, [(timestamp, 42.0)]);
-            return Ok((accepted, started.elapsed()));
-        }
-        anyhow::ensure!(Instant::now() < deadline, "the accepted sample is not seen");
-    }
+    try_until("the sample is visible", || {
+        Ok(!api.instant("first_sample", timestamp)?.series.is_empty())
+    })?;
+    assert_eq!(
+        api.instant("first_sample", timestamp)?.series[0].samples,
+        [(timestamp, 42.0)]
+    );
+    Ok((accepted, started.elapsed()))
 }
 
 #[test]
+#[ignore = "measures the release build: make test-release"]
 fn idle_server_uses_at_most_60_mib() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let server = Launch::narthex(dir.path())?.start()?;

@@ -1,14 +1,15 @@
 //! The query frontend and the cluster-wide views on real processes, with real Redis and Prometheus.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-use crate::equivalence::deployment::{Deployment, client, cut, eventually, grpc};
+use crate::equivalence::deployment::{Deployment, client, cut, grpc};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         api::seconds,
         clock::now_ms,
         http::{Response, form},
-        process::{Launch, PROMETHEUS, Server, free_port, installed},
+        process::{Launch, Server, free_port},
     },
     workload::wire::AnySeries,
 };
@@ -186,10 +187,8 @@ fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs redis-server, prometheus"]
 fn frontends_share_a_redis_cache_and_keep_working_when_it_stops() -> Result<()> {
-    if !installed("the frontend with Redis", &[REDIS, PROMETHEUS]) {
-        return Ok(());
-    }
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let prometheus = Launch::prometheus(&deployment.dir("prometheus")?, "")?.start()?;
     graph.write(&prometheus, "a", 0..54)?;
@@ -229,13 +228,8 @@ fn frontends_share_a_redis_cache_and_keep_working_when_it_stops() -> Result<()> 
 }
 
 #[test]
+#[ignore = "needs redis-server, prometheus, openssl"]
 fn redis_over_tls_is_shared_only_by_frontends_of_the_same_namespace() -> Result<()> {
-    if !installed(
-        "the frontend with Redis over TLS",
-        &[REDIS, PROMETHEUS, "/usr/bin/openssl"],
-    ) {
-        return Ok(());
-    }
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let prometheus = Launch::prometheus(&deployment.dir("prometheus")?, "")?.start()?;
     graph.write(&prometheus, "a", 0..54)?;

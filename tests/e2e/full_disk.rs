@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 use anyhow::Context;
+use loadtest::harness::wait::eventually_within;
 use loadtest::{
     driver::{
         ledger::{Ledger, LedgerWorkload, METRIC, Run},
@@ -32,22 +33,15 @@ const ROOM_BYTES: u64 = 3 << 20;
 struct Mount(PathBuf);
 
 impl Mount {
-    /// Mounts the file system. Returns `None` if mounting is not permitted.
-    fn new(at: PathBuf, size: &str) -> anyhow::Result<Option<Self>> {
+    /// Mounts the file system.
+    fn new(at: PathBuf, size: &str) -> anyhow::Result<Self> {
         std::fs::create_dir(&at)?;
         let output = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
             .arg(&at)
-            .output();
-        match output {
-            Ok(output) if output.status.success() => Ok(Some(Self(at))),
-            Ok(output) => {
-                let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-                eprintln!("\n*** SKIPPED: the full disk: {why} ***\n");
-                Ok(None)
-            }
-            Err(error) => Err(error).context("run mount"),
-        }
+            .output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(Self(at))
     }
 }
 
@@ -61,11 +55,10 @@ impl Drop for Mount {
 }
 
 #[test]
+#[ignore = "needs tmpfs"]
 fn full_disk_returns_503_and_recovers_without_loss() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let Some(mount) = Mount::new(dir.path().join("disk"), "48m")? else {
-        return Ok(());
-    };
+    let mount = Mount::new(dir.path().join("disk"), "48m")?;
     let mut launch = Launch::narthex(dir.path())?;
     let data = mount.0.join("data");
     for argument in &mut launch.arguments {
@@ -180,19 +173,16 @@ fn wait_for(
     mut happened: impl FnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<Duration> {
     let started = Instant::now();
-    while !happened().with_context(|| format!("while waiting for {what}"))? {
-        anyhow::ensure!(
-            server.is_alive()?,
-            "the server died while waiting for {what}:\n{}",
-            server.log_tail()
-        );
-        anyhow::ensure!(
-            started.elapsed() < timeout,
-            "no {what} within {timeout:?}; the log ends:\n{}",
-            server.log_tail()
-        );
-        thread::sleep(Duration::from_millis(20));
-    }
+    let outcome = eventually_within(timeout, || match happened() {
+        Ok(false) if server.is_alive()? => anyhow::bail!("it has not happened"),
+        result => Ok(result),
+    });
+    let context = || format!("while waiting for {what}; the log ends:\n{}", server.log_tail());
+    anyhow::ensure!(
+        outcome.flatten().with_context(context)?,
+        "the server died {}",
+        context()
+    );
     Ok(started.elapsed())
 }
 

@@ -1,9 +1,9 @@
 //! Tests what a process reports and serves when one of its components is damaged.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-use crate::interop::fleet::{bucket, eventually};
+use crate::interop::fleet::bucket;
 use anyhow::{Result, ensure};
-use loadtest::harness::{clock::now_ms, process::Launch};
+use loadtest::harness::{clock::now_ms, process::Launch, wait::eventually};
 use std::{fs, process::Command};
 
 #[test]

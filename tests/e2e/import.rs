@@ -7,7 +7,7 @@ use loadtest::{
     harness::{
         clock::now_ms,
         http::{Client, form},
-        process::{Launch, PROMETHEUS, PROMTOOL, Server, installed, narthex_binary},
+        process::{Launch, PROMTOOL, Server, narthex_binary},
     },
     workload::wire::AnySeries,
 };
@@ -94,10 +94,8 @@ fn samples(launch: &Launch) -> Result<BTreeMap<String, Vec<(i64, f64)>>> {
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool"]
 fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
-    if !installed("the import after deletions", &[PROMETHEUS, PROMTOOL]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let ((source, begin), narthex) = (prometheus(dir.path())?, Launch::narthex(&dir.path().join("n"))?);
     std::fs::create_dir(dir.path().join("n"))?;
@@ -145,10 +143,8 @@ fn import_omits_samples_that_prometheus_deleted_or_discarded() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool"]
 fn import_after_a_sidecar_adds_only_the_head_with_the_same_labels_and_file_owner() -> Result<()> {
-    if !installed("the import after a sidecar", &[PROMETHEUS, PROMTOOL]) {
-        return Ok(());
-    }
     let (dir, service) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ((source, begin), narthex) = (prometheus(dir.path())?, Launch::narthex(service.path())?);
     let block = add_block(&source.data, &["a"], begin)?;
@@ -193,10 +189,8 @@ fn import_after_a_sidecar_adds_only_the_head_with_the_same_labels_and_file_owner
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn stray_timestamp_adds_only_one_block_and_a_missing_wal_segment_is_reported() -> Result<()> {
-    if !installed("the import of an unusual WAL", &[PROMETHEUS]) {
-        return Ok(());
-    }
     let (dir, service) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let ((source, begin), narthex) = (prometheus(dir.path())?, Launch::narthex(service.path())?);
     // Set up the directory as Kubernetes mounts a volume, where the service has write access through its group.

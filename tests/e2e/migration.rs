@@ -11,7 +11,7 @@ use loadtest::harness::{
     clock::now_ms,
     http::{Client, Url},
     probe::Probe,
-    process::{Launch, PROMETHEUS, PROMTOOL, free_port, installed},
+    process::{Launch, free_port},
 };
 use serde_json::json;
 use std::{
@@ -44,10 +44,8 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool"]
 fn thanos_receive_directory_is_imported_once_and_left_intact() -> Result<()> {
-    if !installed("the import of a Thanos directory", &[PROMETHEUS, PROMTOOL]) {
-        return Ok(());
-    }
     let (dir, (bucket_dir, bucket)) = (tempfile::tempdir()?, bucket()?);
     let (tsdb, mut tenant) = (dir.path().join("thanos"), Prometheus::with_config(&json!({}))?);
     tenant.launch.data = tsdb.join("acme");
@@ -145,10 +143,8 @@ fn remote_write_listener_serves_only_writes_and_applies_thanos_limits() -> Resul
 }
 
 #[test]
+#[ignore = "needs openssl, curl"]
 fn the_tls_flags_of_thanos_protect_every_path_to_the_data() -> Result<()> {
-    if !installed("Thanos's TLS flags", &["/usr/bin/openssl", CURL]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     certificates(dir.path())?;
     let flags = |prefix: &str, ca: &str| {

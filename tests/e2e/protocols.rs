@@ -11,29 +11,21 @@ use loadtest::harness::{
     process::Launch,
 };
 use serde_json::{Value, json};
-use std::{io::ErrorKind, process::Command};
+use std::process::Command;
 
 const JSON: &str = "Content-Type: application/json\r\n";
 
 /// A Python with the clients of OpenTelemetry and InfluxDB, which `make peers` installs.
 const PYTHON: &str = "python-with-clients";
 
-/// Runs a script of this directory; `false` if the clients are not installed.
-fn python(script: &str, arguments: &[&str], token: &str) -> Result<bool> {
+/// Runs a script of this directory.
+fn python(script: &str, arguments: &[&str], token: &str) -> Result<()> {
     let mut command = Command::new(PYTHON);
     command.arg(format!("{}/tests/e2e/protocols/{script}", env!("CARGO_MANIFEST_DIR")));
     command.env("OTEL_EXPORTER_OTLP_HEADERS", format!("authorization=Bearer%20{token}"));
-    match command.args(arguments).env("no_proxy", "127.0.0.1").output() {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            println!("SKIPPED: no {PYTHON} in PATH");
-            Ok(false)
-        }
-        output => {
-            let output = output?;
-            ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            Ok(true)
-        }
-    }
+    let output = command.args(arguments).env("no_proxy", "127.0.0.1").output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
 }
 
 fn post(launch: &Launch, path: &str, headers: &str, body: &[u8]) -> Result<Response> {
@@ -157,6 +149,7 @@ const SDK_SERIES: [&str; 10] = [
 ];
 
 #[test]
+#[ignore = "needs python-with-clients"]
 fn the_opentelemetry_sdk_exports_over_http_and_grpc() -> Result<()> {
     let node = with_tokens(
         &["http", "grpc", "internal"],
@@ -168,9 +161,7 @@ fn the_opentelemetry_sdk_exports_over_http_and_grpc() -> Result<()> {
         ("grpc", "delta", format!("grpc://{address}")),
         ("internal", "cumulative", format!("grpc://{}", node.grpc)),
     ] {
-        if !python("otel_sdk.py", &[temporality, &target], token)? {
-            return Ok(());
-        }
+        python("otel_sdk.py", &[temporality, &target], token)?;
         assert_eq!(latest(launch, token)?, SDK_SERIES, "{target}");
         let exemplars = get(launch, "/api/v1/query_exemplars", "http_requests_total", token)?;
         assert_eq!(exemplars[0]["exemplars"][0]["labels"]["span_id"], "0000000000000def");
@@ -188,15 +179,15 @@ fn the_opentelemetry_sdk_exports_over_http_and_grpc() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs python-with-clients"]
 fn writes_of_the_official_influxdb_client_are_stored() -> Result<()> {
     let node = with_tokens(&["influx"], &[])?;
     let url = format!("http://{}", node.launch.url.authority);
-    if python("influx_client.py", &[&url, "influx"], "")? {
-        let fields = [("celsius", "21.5"), ("raining", "1"), ("stations", "3")];
-        let expected = fields.map(|(field, value)| {
-            ["False", "True"].map(|gzip| format!("weather_{field} city=São Paulo, SP db=home gzip={gzip} {value}"))
-        });
-        assert_eq!(latest(&node.launch, "influx")?, expected.as_flattened());
-    }
+    python("influx_client.py", &[&url, "influx"], "")?;
+    let fields = [("celsius", "21.5"), ("raining", "1"), ("stations", "3")];
+    let expected = fields.map(|(field, value)| {
+        ["False", "True"].map(|gzip| format!("weather_{field} city=São Paulo, SP db=home gzip={gzip} {value}"))
+    });
+    assert_eq!(latest(&node.launch, "influx")?, expected.as_flattened());
     Ok(())
 }

@@ -4,7 +4,9 @@
 //! - `data.tar.gz`: data directories left by SIGKILL. `one` is a single node; `ring-0` to `ring-2` are a ring with three
 //!   copies over `ring-bucket`. They hold blocks, a checkpoint, WAL, out-of-order samples, native histograms and two
 //!   tenants. From 0.2.0 on, `aged` has compacted and downsampled blocks, a deletion request and a stored rule group.
-//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged` returns.
+//!   From 0.3.0 on, `extras` has a start timestamp, columnar blocks, an exemplar, metadata, a usage record and a
+//!   Pushgateway group, and `backup` is a backup of it.
+//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged` and `extras` return.
 //! - `surface.txt`: flags, routes and metric names.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
@@ -13,14 +15,10 @@ use loadtest::harness::{
     api::Api,
     clock::now_ms,
     process::{Launch, Server, narthex_binary},
+    wait::{eventually, try_until},
 };
 use serde_json::Value;
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
 
 /// The fixture of one release.
 struct Release {
@@ -39,7 +37,12 @@ const V0_2: Release = Release {
     answers: include_str!("released/b38ed0a/answers.json"),
     surface: include_str!("released/b38ed0a/surface.txt"),
 };
-const RELEASES: [Release; 2] = [V0_1, V0_2];
+const V0_3: Release = Release {
+    commit: "2fc654d",
+    answers: include_str!("released/2fc654d/answers.json"),
+    surface: include_str!("released/2fc654d/surface.txt"),
+};
+const RELEASES: [Release; 3] = [V0_1, V0_2, V0_3];
 const QUERY: &str = r#"{job="kept"}[1d]"#;
 const RING: [&str; 3] = ["127.0.0.1:21801", "127.0.0.1:21811", "127.0.0.1:21821"];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -76,15 +79,10 @@ fn launch(dir: &Path, name: &str) -> anyhow::Result<Launch> {
     let home = dir.join(format!("{name}-home"));
     std::fs::create_dir(&home)?;
     std::fs::rename(dir.join(name), home.join("data"))?;
-    loop {
-        let launch = Launch::narthex(&home)?;
-        if !RING.iter().any(|address| launch.command_line().contains(address)) {
-            return Ok(launch
-                .with("--web.enable-admin-api")
-                .with("--rule.enable-api")
-                .with("--enable-feature=search-api"));
-        }
-    }
+    Ok(Launch::narthex(&home)?
+        .with("--web.enable-admin-api")
+        .with("--rule.enable-api")
+        .with("--enable-feature=search-api"))
 }
 
 /// Checks that the first query response without warnings equals the one that the release recorded.
@@ -98,14 +96,8 @@ fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Res
             &[("THANOS-TENANT".to_owned(), tenant.clone())],
             TIMEOUT,
         );
-        let started = Instant::now();
-        let data = loop {
-            match api.call::<Value>("/api/v1/query", &parameters) {
-                Ok((data, _)) => break data,
-                Err(error) => ensure!(started.elapsed() < TIMEOUT, "{error:#}\n{}", server.log_tail()),
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        };
+        let (data, _) =
+            eventually(|| api.call::<Value>("/api/v1/query", &parameters)).with_context(|| server.log_tail())?;
         assert_eq!(&data["result"], expected, "{} {setup}, tenant {tenant}", release.commit);
     }
     Ok(())
@@ -113,11 +105,10 @@ fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Res
 
 /// Writes a sample and cuts the head, then checks that every route and metric of `release` still exists.
 fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
-    let (now, started) = (now_ms(), Instant::now());
-    while server.probe().push_one("upgraded", now, 1.0)?.status != 204 {
-        ensure!(started.elapsed() < TIMEOUT, "writes fail\n{}", server.log_tail());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let now = now_ms();
+    try_until("writes succeed", || {
+        Ok(server.probe().push_one("upgraded", now, 1.0)?.status == 204)
+    })?;
     server.api().call::<Value>("/api/v1/admin/cut", &[])?;
     let unknown = server.api().get("/config/v1/no_such_route")?;
     assert_eq!(unknown.status, 404);
@@ -156,13 +147,11 @@ fn check_single_node(release: &Release) -> anyhow::Result<()> {
     check_results(release, &launch.start()?, "one")
 }
 
-#[test]
-fn upgrade_keeps_compacted_blocks_deletions_and_stored_rules() -> anyhow::Result<()> {
-    let dir = unpack(&V0_2)?;
-    let server = launch(dir.path(), "aged")?.start()?;
-    let answers: Value = serde_json::from_str(V0_2.answers)?;
-    let time = (answers["aged_time"].as_i64().context("aged_time")? + 2 * 86_400).to_string();
-    let expected = &answers["aged"];
+/// Compares the sums of `setup` at each resolution, and returns all that was recorded for it.
+fn check_sums(release: &Release, server: &Server, setup: &str) -> anyhow::Result<Value> {
+    let mut answers: Value = serde_json::from_str(release.answers)?;
+    let time = (answers[format!("{setup}_time")].as_i64().context("the time")? + 2 * 86_400).to_string();
+    let expected = answers[setup].take();
     for resolution in ["0s", "5m", "1h"] {
         let parameters = [
             ("query", "sum_over_time(old[3d])"),
@@ -173,6 +162,67 @@ fn upgrade_keeps_compacted_blocks_deletions_and_stored_rules() -> anyhow::Result
         let (data, _) = server.api().call::<Value>("/api/v1/query", &parameters)?;
         assert_eq!(data["result"], expected[resolution], "resolution {resolution}");
     }
+    Ok(expected)
+}
+
+fn check_extras(server: &Server) -> anyhow::Result<()> {
+    let expected = check_sums(&V0_3, server, "extras")?;
+    for (name, path) in [
+        ("exemplars", "/api/v1/query_exemplars?query=seen_total&start=0"),
+        ("metadata", "/api/v1/metadata?metric=seen_total"),
+    ] {
+        let response: Value = serde_json::from_slice(&server.api().get(path)?.body)?;
+        assert_eq!(response["data"], expected[name], "{response}");
+    }
+    Ok(())
+}
+
+#[test]
+fn upgrade_keeps_columnar_blocks_exemplars_metadata_and_pushgateway_groups() -> anyhow::Result<()> {
+    let dir = unpack(&V0_3)?;
+    let server = launch(dir.path(), "extras")?
+        .with("--pushgateway.interval=500ms")
+        .start()?;
+    check_extras(&server)?;
+    try_until("the stored group is written again", || {
+        Ok(server.api().instant("batch_rows == 42", now_ms())?.series.len() == 1)
+    })
+}
+
+#[test]
+fn released_backup_can_be_restored() -> anyhow::Result<()> {
+    let dir = unpack(&V0_3)?;
+    let bucket = |name: &str| {
+        format!(
+            "{{type: FILESYSTEM, config: {{directory: {:?}}}}}",
+            dir.path().join(name)
+        )
+    };
+    let target = format!("--objstore.config={}", bucket("restored"));
+    std::fs::create_dir(dir.path().join("restored"))?;
+    let output = Command::new(narthex_binary()?)
+        .args([
+            "tools",
+            "restore",
+            &target,
+            "--objstore-backup.config",
+            &bucket("backup"),
+        ])
+        .current_dir(dir.path())
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    check_extras(&Launch::narthex(dir.path())?.with(&target).start()?)
+}
+
+#[test]
+fn upgrade_keeps_compacted_blocks_deletions_and_stored_rules() -> anyhow::Result<()> {
+    RELEASES[1..].iter().try_for_each(check_aged)
+}
+
+fn check_aged(release: &Release) -> anyhow::Result<()> {
+    let dir = unpack(release)?;
+    let server = launch(dir.path(), "aged")?.start()?;
+    let expected = check_sums(release, &server, "aged")?;
     assert_eq!(
         server.api().get("/config/v1/rules")?.text(),
         expected["rules"].as_str().context("rules")?

@@ -2,18 +2,19 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use anyhow::{Context, ensure};
+use loadtest::harness::wait::until;
 use loadtest::{
     harness::{
         clock::now_ms,
         http::{Client, Response, form},
-        process::{Launch, PROMETHEUS, Server, installed, narthex_binary},
+        process::{Launch, Server, narthex_binary},
     },
     workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 pub(crate) const ALERTMANAGER: &str = "/usr/bin/prometheus-alertmanager";
@@ -75,15 +76,6 @@ fn metric(server: &Server, name: &str) -> f64 {
         .unwrap()
 }
 
-pub(crate) fn wait(what: &str, mut holds: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while !holds() {
-        ensure!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
-}
-
 /// Returns whether the recorded series `name` has at least `count` samples, exactly one second apart and reaching the
 /// present.
 fn is_gapless(server: &Server, name: &str, count: usize) -> bool {
@@ -131,10 +123,8 @@ pub(crate) fn firing(alertmanager: &Server) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs prometheus, prometheus-alertmanager"]
 fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> {
-    if !installed("alerts beside Prometheus", &[PROMETHEUS, ALERTMANAGER]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let rules = file(dir, "rules.yml", ALERTS);
@@ -153,7 +143,7 @@ fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> 
     let narthex = narthex
         .with(&format!("--alertmanagers.url=http://{}", ours.url.authority))
         .start()?;
-    wait("Prometheus finds its Alertmanager", || {
+    until("Prometheus finds its Alertmanager", || {
         call(&prometheus, "GET", "/api/v1/alertmanagers", "", "")
             .text()
             .contains("/api/v2/alerts")
@@ -172,12 +162,12 @@ fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> 
 
     // Our Alertmanager is down at first, so the alerts must wait in the queue.
     push(1234.5, 98765.0);
-    wait("sending has failed", || {
+    until("sending has failed", || {
         metric(&narthex, "narthex_notifier_errors_total") > 0.0
     })?;
     let ours = ours.start()?;
     for (remaining, next) in [(2, (1.0, 98765.0)), (1, (1.0, 1.0)), (0, (1.0, 1.0))] {
-        wait(&format!("{remaining} alerts fire"), || {
+        until(&format!("{remaining} alerts fire"), || {
             firing(&ours).len() == remaining && firing(&theirs).len() == remaining
         })?;
         assert_eq!(firing(&ours), firing(&theirs));
@@ -187,10 +177,8 @@ fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> 
 }
 
 #[test]
+#[ignore = "needs prometheus-alertmanager"]
 fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Result<()> {
-    if !installed("failover of rules", &[ALERTMANAGER]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let alertmanager = alertmanager(&home(dir, "alertmanager"))?.start()?;
@@ -234,7 +222,7 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
             .collect::<Vec<_>>()
     };
     let is_spread = |owned: Vec<usize>| owned.iter().sum::<usize>() == 12 && owned.iter().all(|count| *count < 12);
-    wait("each group has one owner and fires", || {
+    until("each group has one owner and fires", || {
         is_spread(owned(&nodes)) && firing(&alertmanager).len() == 12
     })?;
     let listed = |path: &str, key: &str| {
@@ -244,7 +232,7 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
             json["data"]["groupNextToken"].as_str().map(str::to_owned),
         )
     };
-    wait("one member reports all alerts", || {
+    until("one member reports all alerts", || {
         listed("/api/v1/alerts", "alerts")
             .0
             .iter()
@@ -273,7 +261,7 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
     let victim = (0..3).max_by_key(|index| owned(&nodes)[*index]).unwrap();
     nodes.remove(victim).kill()?;
     let killed = now_ms();
-    wait("the survivors continue every group", || {
+    until("the survivors continue every group", || {
         assert_eq!(firing(&alertmanager).len(), 12);
         let fresh = format!(
             "count(timestamp(ALERTS{{alertstate='firing'}}) > {})",
@@ -328,15 +316,15 @@ fn standalone_ruler_keeps_its_remote_write_queue_across_a_kill() -> anyhow::Resu
             .with(&format!("--remote-write.config-file={remote}")),
     );
     let first = sending.start()?;
-    wait("three requests are queued", || {
+    until("three requests are queued", || {
         metric(&first, "narthex_rule_remote_write_queue_bytes") >= 3.0 * 4096.0
     })?;
     let killed = now_ms();
     first.kill()?;
     let (target, second) = (target.start()?, sending.start()?);
     let queued = format!("count_over_time(output[5m] @ {})", killed as f64 / 1000.0);
-    wait("the queue is sent", || value(&target, &queued) >= Some(3.0))?;
-    wait("the other ruler stores its output", || {
+    until("the queue is sent", || value(&target, &queued) >= Some(3.0))?;
+    until("the other ruler stores its output", || {
         value(&storing, "output") == Some(21.0)
     })?;
     assert_eq!(
@@ -378,7 +366,7 @@ fn rules_are_reloaded_and_kept_per_tenant() -> anyhow::Result<()> {
         "name: bad\nrules:\n- {record: a, expr: 'sum('}\n",
     );
     assert!(status == 400 && error.contains("line 3"), "{error}");
-    wait("both rules run", || {
+    until("both rules run", || {
         number(&server, "acme", "scalar(from_file) + from_api") == Some(3.0)
     })?;
     assert_eq!(
@@ -397,11 +385,11 @@ fn rules_are_reloaded_and_kept_per_tenant() -> anyhow::Result<()> {
         refused.text()
     );
     let failed = now_ms() as f64 / 1000.0;
-    wait("the old rule still runs", || {
+    until("the old rule still runs", || {
         number(&server, "acme", "timestamp(from_file)") > Some(failed + 1.0)
     })?;
     write(&format!("groups:\n- {}", group("renamed", 5)));
-    wait("the change applies by itself", || {
+    until("the change applies by itself", || {
         number(&server, "acme", "renamed").is_some() && number(&server, "acme", "from_file").is_none()
     })?;
 
@@ -416,7 +404,7 @@ fn rules_are_reloaded_and_kept_per_tenant() -> anyhow::Result<()> {
         api(&server, "acme", "GET", "/team%2Fa/from_api", ""),
         (200, group("from_api", 2))
     );
-    wait("both groups are loaded", || {
+    until("both groups are loaded", || {
         metric(&server, "narthex_rule_groups_owned") == 2.0
     })?;
     assert_eq!(

@@ -9,11 +9,12 @@
 
 use crate::differential::chance::Rng;
 use anyhow::{Context, Result, ensure};
+use loadtest::harness::wait::eventually_within;
 use loadtest::{
     harness::{
         clock::now_ms,
         http::{Client, form},
-        process::{Launch, PROMETHEUS, Server, installed},
+        process::{Launch, Server},
     },
     workload::wire::AnySeries,
 };
@@ -136,16 +137,6 @@ fn metric(server: &Server, name: &str) -> Result<f64> {
         .sum())
 }
 
-fn wait(limit: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    let deadline = now_ms() + limit.as_millis() as i64;
-    loop {
-        match check() {
-            Err(_) if now_ms() < deadline => std::thread::sleep(Duration::from_millis(500)),
-            outcome => return outcome,
-        }
-    }
-}
-
 /// Returns the rule results at the end of each slot (evaluation interval), except in the slots where the servers may
 /// legitimately differ.
 fn recorded(server: &Server, start: i64) -> Result<BTreeSet<String>> {
@@ -180,7 +171,7 @@ fn alertmanager(runtime: &tokio::runtime::Runtime) -> Result<(String, Posted)> {
         Posted::default(),
     );
     let (address, log) = (listener.local_addr()?.to_string(), posted.clone());
-    let receive = async move |uri: axum::http::Uri, body: String| {
+    let receive = async move |uri: http::Uri, body: String| {
         let alerts: Vec<Value> = serde_json::from_str(&body).unwrap();
         let sender = uri.path().split('/').nth(1).unwrap().to_owned();
         (log.lock().unwrap().entry(sender).or_default()).extend(alerts.into_iter().map(|alert| (now_ms(), alert)));
@@ -273,7 +264,7 @@ fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers
     let separate = (separate.with(&format!("--remote-write.config-file={}", remote_write.display()))).start()?;
     let built_in = ruler("built-in", "built-in")?.start()?;
     ring.iter_mut().try_for_each(|member| member.wait_ready(TIMEOUT))?;
-    wait(TIMEOUT, || {
+    eventually_within(TIMEOUT, || {
         let owned = ring.iter().map(|member| metric(member, "narthex_rule_groups_owned"));
         ensure!(
             owned.sum::<Result<f64>>()? == 2.0 * GROUPS as f64,
@@ -366,7 +357,7 @@ fn run(seed: u64) -> Result<bool> {
     reach(SLOTS);
     std::thread::sleep(Duration::from_secs(1));
 
-    let outcome = wait(Duration::from_secs(10), || {
+    let outcome = eventually_within(Duration::from_secs(10), || {
         let (series, alerts) = (
             recorded(&prometheus, start)?,
             notifications(&posted, "prometheus", start),
@@ -396,10 +387,8 @@ fn run(seed: u64) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn generated_rule_groups_give_the_same_results_as_in_prometheus() -> Result<()> {
-    if !installed("generated rules beside Prometheus", &[PROMETHEUS]) {
-        return Ok(());
-    }
     for seed in 0..std::env::var("NARTHEX_SEEDS").map_or(Ok(1), |count| count.parse())? {
         let agrees = || run(seed).with_context(|| format!("seed {seed}"));
         ensure!(agrees()? || agrees()?, "seed {seed}: the machine was too slow twice");

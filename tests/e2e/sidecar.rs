@@ -1,13 +1,14 @@
 //! Sidecars beside real Prometheus servers.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-use crate::interop::fleet::{Node, TIMEOUT, bucket, eventually};
+use crate::interop::fleet::{Node, TIMEOUT, bucket};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,
         http::{Client, form},
-        process::{Launch, PROMETHEUS, PROMTOOL, installed},
+        process::{Launch, PROMTOOL},
     },
     workload::wire::AnySeries,
 };
@@ -178,10 +179,8 @@ pub(crate) fn certificates(dir: &Path) -> Result<(String, [String; 4])> {
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool, openssl"]
 fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
-    if !installed("two sites with sidecars", &[PROMETHEUS, PROMTOOL, OPENSSL]) {
-        return Ok(());
-    }
     let (keys, (bucket_dir, bucket)) = (tempfile::tempdir()?, bucket()?);
     let (server, client) = certificates(keys.path())?;
     let store = Node::narthex(Some("store"))?.start(&[&bucket, &server, "--store.sync-interval=1s"])?;
@@ -279,10 +278,8 @@ fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn sidecar_returns_series_complete_and_sorted_whatever_their_labels() -> Result<()> {
-    if !installed("reads through a sidecar", &[PROMETHEUS]) {
-        return Ok(());
-    }
     let mut prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"cluster": "eu"}}}))?;
     prometheus.launch = prometheus.launch.with("--storage.remote.read-max-bytes-in-frame=200");
     let server = prometheus.launch.start()?;
@@ -353,10 +350,8 @@ fn sidecar_returns_series_complete_and_sorted_whatever_their_labels() -> Result<
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool"]
 fn sidecar_uploads_resume_from_the_state_file_and_after_failures() -> Result<()> {
-    if !installed("uploads of a sidecar", &[PROMETHEUS, PROMTOOL]) {
-        return Ok(());
-    }
     let prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"site": "eu"}}}))?.uncompacted();
     let (bucket_dir, bucket) = bucket()?;
     let add = |age: i64| prometheus.add_block(now_ms() - age * HOUR_MS, 1);
@@ -418,10 +413,8 @@ fn sidecar_uploads_resume_from_the_state_file_and_after_failures() -> Result<()>
 }
 
 #[test]
+#[ignore = "needs prometheus, promtool"]
 fn sidecar_writes_its_state_file_first_and_uploads_blocks_for_the_default_tenant() -> Result<()> {
-    if !installed("the tenant of a sidecar's blocks", &[PROMETHEUS, PROMTOOL]) {
-        return Ok(());
-    }
     let prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"site": "eu"}}}))?.uncompacted();
     let (bucket_dir, bucket) = bucket()?;
     let block = prometheus.add_block(now_ms() - 10 * HOUR_MS, 1)?;
@@ -444,10 +437,8 @@ fn sidecar_writes_its_state_file_first_and_uploads_blocks_for_the_default_tenant
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn sidecar_exits_with_advice_without_external_labels_or_with_local_compaction() -> Result<()> {
-    if !installed("unsafe set-ups", &[PROMETHEUS]) {
-        return Ok(());
-    }
     let (_dir, bucket) = bucket()?;
     for (labels, remedy) in [
         (json!({}), "global.external_labels"),
@@ -464,10 +455,8 @@ fn sidecar_exits_with_advice_without_external_labels_or_with_local_compaction() 
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn prometheus_is_reloaded_when_its_files_change() -> Result<()> {
-    if !installed("the reloader", &[PROMETHEUS]) {
-        return Ok(());
-    }
     let prometheus = Prometheus::with_config(&json!({}))?;
     let path = |name: &str| prometheus.dir.path().join(name);
     let template = |site: &str| {

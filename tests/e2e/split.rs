@@ -12,16 +12,12 @@ use compare::{Expected, QueryCase, disagreements, query_all};
 use loadtest::harness::{
     api::QueryResult,
     clock::now_ms,
-    process::{Launch, NODE_EXPORTER, PROMETHEUS, Server, installed},
+    process::{Launch, Server},
     s3::{self, Bucket},
+    wait::try_until,
 };
 use scene::{Scrapes, ensure_expected, folder, start_prometheus, wait_for_samples};
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, path::Path, thread, time::Duration};
 
 /// How long samples are collected before the cut, and again after it.
 const COLLECT: Duration = Duration::from_secs(30);
@@ -29,8 +25,6 @@ const COLLECT: Duration = Duration::from_secs(30);
 const RANGE_MS: i64 = 10_000;
 /// The furthest that a query looks back: `RANGE_MS` plus its longest range selector.
 const REACH_MS: i64 = 24_000;
-/// Timeout for the querier to rediscover its sources.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// All processes of the deployment.
 struct Deployment {
@@ -44,10 +38,8 @@ struct Deployment {
 }
 
 #[test]
+#[ignore = "needs prometheus, prometheus-node-exporter, weed"]
 fn split_deployment_fed_by_an_ha_pair_returns_the_same_results_as_one_prometheus() -> anyhow::Result<()> {
-    if !installed("a pair of Prometheus before a ring", &[PROMETHEUS, NODE_EXPORTER]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let mut deployment = Deployment::start(dir.path())?;
     println!("the bucket is {}", deployment.bucket.name);
@@ -180,15 +172,9 @@ impl Deployment {
     /// source causes no warning that could be polled.
     fn settle(&self, at: i64) -> anyhow::Result<()> {
         thread::sleep(Duration::from_secs(3));
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let result = self.instant("count(up)", at)?;
-            if result.warnings.is_empty() {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "answers stay marked: {:?}", result.warnings);
-            thread::sleep(Duration::from_millis(200));
-        }
+        try_until("responses have no warning", || {
+            Ok(self.instant("count(up)", at)?.warnings.is_empty())
+        })
     }
 
     /// Makes every receiver cut and upload its head.

@@ -2,10 +2,11 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::interop::{
-    fleet::{Node, TIMEOUT, bucket, eventually},
+    fleet::{Node, TIMEOUT, bucket},
     swap::{data, send},
 };
 use anyhow::{Context as _, Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         api::seconds,

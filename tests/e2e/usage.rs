@@ -4,8 +4,9 @@
 mod measures;
 mod safety;
 
-use crate::equivalence::deployment::{Deployment, client, eventually, grpc};
+use crate::equivalence::deployment::{Deployment, client, grpc};
 use anyhow::{Context as _, Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,

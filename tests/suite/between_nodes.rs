@@ -9,6 +9,10 @@
 mod limits;
 mod lost_writes;
 
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::until_async,
+};
 use model::sample::FloatSample;
 use proto::{
     compression::snappy,
@@ -17,29 +21,18 @@ use proto::{
 use serde_json::Value;
 use std::{
     fs::{File, read_to_string},
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    process::{Command, Stdio},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// A process that is killed when dropped.
 struct Node {
-    child: Child,
+    child: Process,
     http: SocketAddr,
     grpc: SocketAddr,
     log: PathBuf,
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 impl Node {
@@ -55,14 +48,8 @@ impl Node {
         };
         let log = dir.join(format!("{name}.log"));
         let data = dir.join(name);
-        let child = Command::new(env!("CARGO_BIN_EXE_narthex"))
-            .args([role, "--data.dir", data.to_str().unwrap(), "--endpoint.interval=1s"])
-            .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-            .args(flags)
-            .stdout(Stdio::null())
-            .stderr(File::create(&log).unwrap())
-            .spawn()
-            .unwrap();
+        let mut command = narthex_command(&[role, "--endpoint.interval=1s"], &data, http, grpc);
+        let child = Process::spawn(command.args(flags).stderr(File::create(&log).unwrap())).unwrap();
         Self { child, http, grpc, log }
     }
 
@@ -111,7 +98,7 @@ impl Node {
     }
 
     async fn until_log_says(&self, phrase: &str) {
-        eventually(phrase, || async {
+        until_async(phrase, || async {
             read_to_string(&self.log).is_ok_and(|log| log.contains(phrase))
         })
         .await;
@@ -133,14 +120,6 @@ pub(crate) fn client() -> reqwest::Client {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(20));
     builder.build().unwrap()
-}
-
-async fn eventually<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) {
-    let begun = Instant::now();
-    while !holds().await {
-        assert!(begun.elapsed() < Duration::from_secs(60), "waited too long: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 fn openssl(dir: &Path, arguments: &str) -> bool {
@@ -174,27 +153,25 @@ fn config(dir: &Path, file: &str, own: &str, trusts: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn ring_over_tls_works_and_rejects_untrusted_peers() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    if !["ours", "theirs"].iter().all(|name| authority(dir, name)) {
-        eprintln!("SKIPPED: no openssl to make certificates with");
-        return;
-    }
+    assert!(["ours", "theirs"].iter().all(|name| authority(dir, name)));
     let secure = config(dir, "grpc.yml", "ours", "ours");
     let first = Node::start(dir, "first", None, &[&secure, "--cluster.replication-factor=2"]);
     let join = format!("--cluster.join={}", first.grpc);
-    eventually("the ring already exists", || async { first.reached().await == 1 }).await;
+    until_async("the ring already exists", || async { first.reached().await == 1 }).await;
     let second = Node::start(dir, "second", None, &[&secure, &join]);
     for node in [&first, &second] {
-        eventually("both are there", || async { node.reached().await == 2 }).await;
+        until_async("both are there", || async { node.reached().await == 2 }).await;
     }
     assert_eq!(first.write("a").await, 204);
-    eventually("the second got its copy", || async { first.sent().await > 0.0 }).await;
+    until_async("the second got its copy", || async { first.sent().await > 0.0 }).await;
     // A query on the second node must also read from the first; without partial responses it fails if the first is
     // unreachable.
     let query_path = "/api/v1/query?query=a&partial_response=false";
-    eventually("the answer is whole", || async {
+    until_async("the answer is whole", || async {
         second
             .get(query_path)
             .await
@@ -217,7 +194,7 @@ async fn ring_over_tls_works_and_rejects_untrusted_peers() {
     drop(second);
     // The reverse case: a TLS node tries to join a plain-text ring.
     let clear = Node::start(dir, "clear", None, &[]);
-    eventually("the other ring is founded", || async { clear.reached().await == 1 }).await;
+    until_async("the other ring is founded", || async { clear.reached().await == 1 }).await;
     let join = format!("--cluster.join={}", clear.grpc);
     let third = Node::start(dir, "third", None, &[&secure, &join]);
     third.until_log_says("it does not use TLS").await;
@@ -225,15 +202,13 @@ async fn ring_over_tls_works_and_rejects_untrusted_peers() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn querier_presents_a_client_certificate_to_its_endpoints() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    if !["ours", "theirs"].iter().all(|name| authority(dir, name)) {
-        eprintln!("SKIPPED: no openssl to make certificates with");
-        return;
-    }
+    assert!(["ours", "theirs"].iter().all(|name| authority(dir, name)));
     let receiver = Node::start(dir, "receiver", None, &[&config(dir, "grpc.yml", "ours", "ours")]);
-    eventually("a sample is taken", || async { receiver.write("a").await == 204 }).await;
+    until_async("a sample is taken", || async { receiver.write("a").await == 204 }).await;
     let querier = |name: &str, own: Option<&str>, trusts: &str| {
         let file = |name: &str, kind: &str| format!("{}/{name}{kind}", dir.display());
         let mut flags = vec![
@@ -250,7 +225,7 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
     };
     let response = async |node: &Node| node.get("/api/v1/query?query=a").await.unwrap_or_default();
     let known = querier("known", Some("ours"), "ours");
-    eventually("the endpoint answers", || async {
+    until_async("the endpoint answers", || async {
         let response = response(&known).await;
         response.contains("\"a\"") && !response.contains("warnings")
     })
@@ -263,7 +238,7 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
         ("wary", Some("ours"), "theirs"),
     ] {
         let refused = querier(name, own, trusts);
-        eventually(name, || async {
+        until_async(name, || async {
             let Some((is_good, text)) = refused.response("/api/v1/query?query=a").await else {
                 return false;
             };
@@ -277,18 +252,16 @@ async fn querier_presents_a_client_certificate_to_its_endpoints() {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn certificates_are_reloaded_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    if !["old", "new"].iter().all(|name| authority(dir, name)) {
-        eprintln!("SKIPPED: no openssl to make certificates with");
-        return;
-    }
+    assert!(["old", "new"].iter().all(|name| authority(dir, name)));
     let secure = config(dir, "grpc.yml", "old", "old");
     let first = Node::start(dir, "first", None, &[&secure, "--cluster.replication-factor=2"]);
     let join = format!("--cluster.join={}", first.grpc);
     let second = Node::start(dir, "second", None, &[&secure, &join]);
-    eventually("both are there", || async { first.reached().await == 2 }).await;
+    until_async("both are there", || async { first.reached().await == 2 }).await;
     // Both nodes read this file. An invalid version leaves the settings unchanged.
     std::fs::write(dir.join("grpc.yml"), "tls_server_config: {cert_file: nowhere.pem}\n").unwrap();
     first
@@ -301,9 +274,9 @@ async fn certificates_are_reloaded_without_a_restart() {
     // Existing connections survive the reload, so restart a node to force new ones. They work only if both nodes use
     // the new CA, as client and as server.
     let second = Node::start(dir, "second", Some(second), &[&secure, &join]);
-    eventually("the first is reached", || async { second.reached().await == 2 }).await;
+    until_async("the first is reached", || async { second.reached().await == 2 }).await;
     let sent = first.sent().await;
-    eventually("the second is reached", || async {
+    until_async("the second is reached", || async {
         first.write("a").await == 204 && first.sent().await > sent
     })
     .await;

@@ -6,56 +6,50 @@
 
 mod configuration;
 
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::until,
+};
 use std::{
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
-    process::{Child, Command, Output, Stdio},
-    time::{Duration, Instant},
+    process::{Command, Output, Stdio},
+    time::Duration,
 };
 
 const NARTHEX: &str = env!("CARGO_BIN_EXE_narthex");
 
 /// A server process that is killed when dropped.
 struct Server {
-    child: Child,
+    child: Process,
     http: SocketAddr,
 }
 
 impl Server {
     /// Runs a command that listens on `http`, and waits until it is ready.
     fn started_by(command: &mut Command, http: SocketAddr) -> Self {
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let server = Server { child, http };
-        let begun = Instant::now();
-        while !request(http, "GET", "/-/ready").is_some_and(|response| response.starts_with("HTTP/1.1 200")) {
-            assert!(begun.elapsed() < Duration::from_secs(20), "not ready after 20 s");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let server = Server {
+            child: Process::spawn(command).unwrap(),
+            http,
+        };
+        server.wait_ready();
         server
     }
-}
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    fn wait_ready(&self) {
+        let is_ok = |response: String| response.starts_with("HTTP/1.1 200");
+        until("it is ready", || {
+            request(self.http, "GET", "/-/ready").is_some_and(is_ok)
+        })
+        .unwrap();
     }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 /// Starts a process on free ports and waits until it is ready.
 fn start(data: &Path, flags: &[&str]) -> Server {
     let (http, grpc) = (free_address(), free_address());
-    let mut command = Command::new(NARTHEX);
-    command
-        .args(["--data.dir", data.to_str().unwrap()])
-        .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-        .args(flags);
-    Server::started_by(&mut command, http)
+    Server::started_by(&mut narthex_command(flags, data, http, grpc), http)
 }
 
 /// Sends a request without a body; `None` if the connection fails.
@@ -183,33 +177,18 @@ fn version_index_page_and_metrics_have_the_expected_content() {
 fn server_runs_and_stops_cleanly_with_closed_stdout_and_stderr() {
     let data = tempfile::tempdir().unwrap();
     let (http, grpc) = (free_address(), free_address());
-    let child = Command::new(NARTHEX)
-        .args(["--data.dir", data.path().to_str().unwrap(), "--log.level", "debug"])
-        .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut command = narthex_command(&["--log.level=debug"], data.path(), http, grpc);
+    let child = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap();
     let mut server = Server { child, http };
     drop((server.child.stdout.take(), server.child.stderr.take()));
-    let begun = Instant::now();
-    while !request(http, "GET", "/-/ready").is_some_and(|response| response.starts_with("HTTP/1.1 200")) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "not ready after 20 s");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    server.wait_ready();
     let stopped = Command::new("kill")
         .arg(server.child.id().to_string())
         .status()
         .unwrap();
     assert!(stopped.success());
-    let begun = Instant::now();
-    let status = loop {
-        if let Some(status) = server.child.try_wait().unwrap() {
-            break status;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(20), "SIGTERM does not end it");
-        std::thread::sleep(Duration::from_millis(20));
-    };
+    until("it has ended", || server.child.try_wait().unwrap().is_some()).unwrap();
+    let status = server.child.wait().unwrap();
     assert!(status.success(), "{status}");
 }
 
@@ -269,6 +248,7 @@ fn tools_find_the_process_and_bucket_from_the_environment() {
 
 /// Checks that the systemd unit is well-formed, and that its command starts with settings from the environment.
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_unit_is_valid_and_its_command_starts() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
@@ -278,14 +258,12 @@ fn systemd_unit_is_valid_and_its_command_starts() {
         .replace("/var/lib/narthex", data.to_str().unwrap());
     let path = dir.path().join("narthex.service");
     std::fs::write(&path, &unit).unwrap();
-    match Command::new("systemd-analyze")
+    let output = Command::new("systemd-analyze")
         .args(["verify", "--recursive-errors=no"])
         .arg(&path)
         .output()
-    {
-        Ok(output) => assert!(output.status.success(), "{}", text(&output.stderr)),
-        Err(_) => eprintln!("SKIPPED: there is no systemd-analyze to check the service with"),
-    }
+        .unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
 
     let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
     let mut words = command.split(' ');

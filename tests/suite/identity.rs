@@ -5,19 +5,24 @@
     reason = "a test that starts processes and waits for them"
 )]
 
-use loadtest::harness::{clock::now_ms, http::Url, probe::Probe};
+use loadtest::harness::{
+    clock::now_ms,
+    http::Url,
+    probe::Probe,
+    process::{Process, free_address, narthex_command},
+    wait::until,
+};
 use std::{
     fs::File,
     io::{Read as _, Write as _},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    process::Command,
 };
 
 /// A receiver process that is killed when dropped.
 struct Node {
-    child: Child,
+    _child: Process,
     http: SocketAddr,
 }
 
@@ -33,35 +38,21 @@ impl Node {
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
-
 /// Starts a receiver with data and log in `dir`, and waits until it is ready.
 fn start(dir: &Path, name: &str, grpc: SocketAddr, join: Option<SocketAddr>) -> Node {
     let node = launch(dir, name, grpc, join.as_slice());
-    eventually("it is ready", || node.is_ready());
+    until("it is ready", || node.is_ready()).unwrap();
     node
 }
 
 fn launch(dir: &Path, name: &str, grpc: SocketAddr, join: &[SocketAddr]) -> Node {
     let http = free_address();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_narthex"));
+    let mut command = narthex_command(&["receive"], &dir.join(name), http, grpc);
     command
-        .args(["receive", "--data.dir", dir.join(name).to_str().unwrap()])
-        .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
         .args(join.iter().map(|member| format!("--cluster.join={member}")))
-        .stdout(Stdio::null())
         .stderr(File::create(dir.join(format!("{name}.log"))).unwrap());
     Node {
-        child: command.spawn().unwrap(),
+        _child: Process::spawn(&mut command).unwrap(),
         http,
     }
 }
@@ -75,19 +66,12 @@ fn get(address: SocketAddr, path: &str) -> String {
     response
 }
 
-fn eventually(what: &str, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "waited too long: {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 fn until_log_says(dir: &Path, name: &str, phrase: &str) {
     let log = dir.join(format!("{name}.log"));
-    eventually(phrase, || {
+    until(phrase, || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.contains(phrase))
-    });
+    })
+    .unwrap();
 }
 
 /// Counts the occurrences of `text` in the node's ring JSON.
@@ -103,22 +87,24 @@ fn bootstrap_node_that_lost_its_disk_detects_the_surviving_ring() {
     let founder = start(dir, "founder", founder_grpc, None);
     let other = start(dir, "other", other_grpc, Some(founder_grpc));
     let _third = start(dir, "third", free_address(), Some(founder_grpc));
-    eventually("all decide on the ring", || {
+    until("all decide on the ring", || {
         count_in_ring(&other, "\"voter\":true") == 3
-    });
+    })
+    .unwrap();
     drop(founder);
     std::fs::remove_dir_all(dir.join("founder")).unwrap();
     let founder = launch(dir, "founder", founder_grpc, &[]);
     until_log_says(dir, "founder", "bootstrapped a ring of its own");
-    eventually("it is not ready any more", || !founder.is_ready());
+    until("it is not ready any more", || !founder.is_ready()).unwrap();
     assert_eq!(
         founder.write(),
         503,
         "readers of the ring that lives on would not find it"
     );
-    eventually("an answer says what it lacks", || {
+    until("an answer says what it lacks", || {
         get(founder.http, "/api/v1/query?query=up").contains("the address of another ring's member")
-    });
+    })
+    .unwrap();
     assert_eq!(other.write(), 204);
 }
 
@@ -132,9 +118,10 @@ fn bootstrap_node_that_lost_its_disk_rejoins_given_the_full_join_list() {
     let first = start(0);
     until_log_says(dir, "first", "will bootstrap the ring once");
     let others = [start(1), start(2)];
-    eventually("all decide on one ring", || {
+    until("all decide on one ring", || {
         others.iter().all(|node| count_in_ring(node, "\"voter\":true") == 3) && first.is_ready()
-    });
+    })
+    .unwrap();
 
     drop(first);
     std::fs::remove_dir_all(dir.join("first")).unwrap();
@@ -147,9 +134,10 @@ fn bootstrap_node_that_lost_its_disk_rejoins_given_the_full_join_list() {
         .arg(format!("http://{}", others[0].http))
         .output();
     assert!(removed.unwrap().status.success());
-    eventually("it is back", || {
+    until("it is back", || {
         count_in_ring(&others[1], "\"ACTIVE\"") == 3 && first.is_ready()
-    });
+    })
+    .unwrap();
 }
 
 #[test]
@@ -159,7 +147,7 @@ fn a_copy_of_a_data_directory_does_not_displace_the_running_original() {
     let (first_grpc, second_grpc) = (free_address(), free_address());
     let first = start(dir, "first", first_grpc, None);
     let second = start(dir, "second", second_grpc, Some(first_grpc));
-    eventually("both are there", || count_in_ring(&first, "\"ACTIVE\"") == 2);
+    until("both are there", || count_in_ring(&first, "\"ACTIVE\"") == 2).unwrap();
     drop(second);
     let copied = Command::new("cp")
         .arg("-r")

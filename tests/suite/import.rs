@@ -5,61 +5,41 @@
     reason = "a test that starts processes and waits for them"
 )]
 
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::{eventually, until},
+};
 use model::env::Fs as _;
 use std::{
     collections::BTreeSet,
     io::{Read as _, Write as _},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     path::{Path, PathBuf},
-    process::{Child, Command, Output, Stdio},
-    time::{Duration, Instant},
+    process::{Command, Output},
+    time::Duration,
 };
 use storage::disk::Disk;
 
 const NARTHEX: &str = env!("CARGO_BIN_EXE_narthex");
 
 /// A server process that is killed when dropped.
-struct Server(Child, String);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string()
+struct Server {
+    _child: Process,
+    http: std::net::SocketAddr,
 }
 
 impl Server {
     fn start(data: &Path) -> Self {
         let (http, grpc) = (free_address(), free_address());
-        let child = Command::new(NARTHEX)
-            .args(["--data.dir", data.to_str().unwrap()])
-            .args(["--http.address", &http, "--grpc.address", &grpc])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let server = Self(child, http);
-        let begun = Instant::now();
-        while !server
-            .get("/-/ready")
-            .is_some_and(|response| response.starts_with("HTTP/1.1 200"))
-        {
-            assert!(begun.elapsed() < Duration::from_secs(60), "not ready after a minute");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let _child = Process::spawn(&mut narthex_command(&[], data, http, grpc)).unwrap();
+        let server = Self { _child, http };
+        let is_ok = |response: String| response.starts_with("HTTP/1.1 200");
+        until("it is ready", || server.get("/-/ready").is_some_and(is_ok)).unwrap();
         server
     }
 
     fn get(&self, path: &str) -> Option<String> {
-        let mut stream = TcpStream::connect(&self.1).ok()?;
+        let mut stream = TcpStream::connect(self.http).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(60))).ok()?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").ok()?;
         let mut response = String::new();
@@ -115,8 +95,7 @@ fn imported_prometheus_data_is_queryable() {
         );
 
         let server = Server::start(dir.path());
-        let begun = Instant::now();
-        loop {
+        eventually(|| {
             // The fixtures end in November 2023.
             let query =
                 "/api/v1/query?query=sum(count_over_time(%7B__name__%3D~%22.%2B%22%7D%5B2d%5D))&time=1700100000";
@@ -126,16 +105,14 @@ fn imported_prometheus_data_is_queryable() {
                 .as_str()
                 .map(|text| text.parse::<u64>().unwrap());
             // One sample is a stale marker, which is stored and not counted.
-            if found.is_some_and(|found| found + 1 == imported_samples(&first)) {
-                break;
-            }
-            assert!(
-                begun.elapsed() < Duration::from_secs(60),
-                "{version}: {found:?} of {} samples: {body}",
-                imported_samples(&first)
+            let imported = imported_samples(&first);
+            anyhow::ensure!(
+                found == Some(imported - 1),
+                "{version}: {found:?} of {imported} samples: {body}"
             );
-            std::thread::sleep(Duration::from_millis(100));
-        }
+            Ok(())
+        })
+        .unwrap();
     }
 }
 

@@ -8,14 +8,10 @@ use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, Server, free_port},
+    wait::eventually,
 };
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -132,23 +128,11 @@ fn client(server: &Server) -> Client {
     Client::new(&server.launch().url, &[], TIMEOUT)
 }
 
-fn eventually(mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
-            result => return result,
-        }
-    }
-}
-
 #[test]
+#[ignore = "needs kubectl"]
 fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()> {
     let base = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/kubernetes");
-    let Ok(rendered) = Command::new("kubectl").args(["kustomize", base]).output() else {
-        println!("SKIPPED: no kubectl in PATH");
-        return Ok(());
-    };
+    let rendered = Command::new("kubectl").args(["kustomize", base]).output()?;
     ensure!(
         rendered.status.success(),
         "{}",

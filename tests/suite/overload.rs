@@ -1,6 +1,7 @@
 //! Sends every route its most expensive valid requests, many at once, to processes with little memory.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -306,21 +307,15 @@ fn client(server: &Server, tenant: &str) -> Client {
 
 /// Repeats a request while it gets 503, and returns the body of the successful response.
 fn send_until_accepted(server: &Server, tenant: &str, path: &str, request: &Request) -> String {
-    let began = Instant::now();
-    loop {
+    eventually(|| {
         let path = format!("{path}{}", request.query);
         let response = client(server, tenant).send(request.method, &path, request.headers, &request.body);
         let response = response.unwrap();
-        if response.status < 300 {
-            return response.text();
-        }
-        assert!(
-            response.status == 503 && began.elapsed() < TIMEOUT,
-            "{path}: {}",
-            response.text()
-        );
-        thread::sleep(Duration::from_millis(100));
-    }
+        anyhow::ensure!(response.status != 503, "{path}: {}", response.text());
+        assert!(response.status < 300, "{path}: {}", response.text());
+        Ok(response.text())
+    })
+    .unwrap()
 }
 
 /// Whether a response shows that the request was valid: it succeeded, or was refused at a limit.

@@ -41,6 +41,7 @@ fn serves(root: &Path, unit: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs dpkg-deb"]
 fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package"));
@@ -55,10 +56,7 @@ fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<
         .arg(&prefix))?;
     serves(&root, "usr/local/lib/systemd/system/narthex.service")?;
 
-    let Some(deb) = files.next() else {
-        println!("SKIPPED: there is no dpkg-deb to build the Debian package with");
-        return Ok(());
-    };
+    let deb = files.next().context("no Debian package")?;
     let root = dir.path().join("deb");
     run(Command::new("dpkg-deb").args(["--extract", deb]).arg(&root))?;
     assert!(run(Command::new("dpkg-deb").args(["--field", deb, "Depends"]))?.contains("libc6 (>="));

@@ -4,31 +4,23 @@
     reason = "a test that starts processes and waits for them"
 )]
 
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::until,
+};
 use serde_json::Value;
 use std::{
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// A server process that is killed when dropped.
 struct Server {
-    child: Child,
+    _child: Process,
     http: SocketAddr,
     grpc: SocketAddr,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 /// Starts a process and waits until it is ready.
@@ -39,24 +31,12 @@ fn start(role: &[&str], data: &Path, flags: &[&str]) -> Server {
 /// Starts a process and waits until `/-/ready` returns the status `readiness`.
 fn start_until(readiness: &str, role: &[&str], data: &Path, flags: &[&str]) -> Server {
     let (http, grpc) = (free_address(), free_address());
-    let child = Command::new(env!("CARGO_BIN_EXE_narthex"))
-        .args(role)
-        .args(["--data.dir", data.to_str().unwrap()])
-        .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-        .args(flags)
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
-    let server = Server { child, http, grpc };
-    let begun = Instant::now();
+    let _child = Process::spawn(narthex_command(role, data, http, grpc).args(flags)).unwrap();
+    let server = Server { _child, http, grpc };
     let expected = format!("HTTP/1.1 {readiness}");
-    while !request(http, "GET", "/-/ready", &[], b"").is_some_and(|response| response.starts_with(&expected)) {
-        assert!(
-            begun.elapsed() < Duration::from_secs(30),
-            "{role:?} does not say {readiness} after 30 s"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let responds =
+        || request(http, "GET", "/-/ready", &[], b"").is_some_and(|response| response.starts_with(&expected));
+    until(&format!("{role:?} responds with {readiness}"), responds).unwrap();
     server
 }
 
@@ -227,7 +207,8 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     // Read from both the store gateway and the all-in-one process. Samples that are in the head and in the bucket must
     // appear once.
     std::fs::write(&list, format!("['{}', '{}']", store.grpc, all.grpc)).unwrap();
-    std::thread::sleep(Duration::from_millis(900));
+    let stores = || get_json(&historian, "/api/v1/stores").to_string();
+    until("the file is loaded", || stores().contains(&all.grpc.to_string())).unwrap();
     assert_equal_results(&all, &historian, now);
 
     // A dead endpoint gives a warning, and fails a query that forbids partial responses.
@@ -253,13 +234,12 @@ fn deletion_is_applied_on_all_replicas() {
         &[admin, "--cluster.join", &seed],
     );
     let now = now_ms();
-    let until = Instant::now() + Duration::from_secs(20);
     // Repeat the write until the second member has copies: series written before it joined are only on the first.
-    while get_json(&second, "/api/v1/status/tsdb")["data"]["headStats"]["numSeries"] != 50 {
-        assert!(Instant::now() < until, "the second member has no copies");
+    until("the second member has copies", || {
         write(&first, now);
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        get_json(&second, "/api/v1/status/tsdb")["data"]["headStats"]["numSeries"] == 50
+    })
+    .unwrap();
 
     let order = "/api/v1/admin/tsdb/delete_series?match[]=requests_total";
     let response = request(second.http, "POST", order, &[], b"").unwrap();
@@ -306,11 +286,7 @@ fn deletion_hides_uploaded_samples_on_all_members_at_once() {
         let count = |member| get_json(member, "/api/v1/query?query=count_over_time(m[1d])+or+vector(0)");
         [&first, &second].map(|member| count(member)["data"]["result"][0]["value"][1].take())
     };
-    let until = Instant::now() + Duration::from_secs(20);
-    while counts() != ["8", "8"] {
-        assert!(Instant::now() < until, "{:?}", counts());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    until("both members read the block", || counts() == ["8", "8"]).unwrap();
     post(&second, "/api/v1/admin/tsdb/delete_series?match[]=m", "", 204);
     assert_eq!(counts(), ["0", "0"]);
 }

@@ -9,6 +9,10 @@ mod access;
 mod backfill;
 mod selectors;
 
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::until_async,
+};
 use model::sample::FloatSample;
 use proto::{
     compression::snappy,
@@ -16,30 +20,19 @@ use proto::{
 };
 use reqwest::{Client, RequestBuilder, StatusCode};
 use std::{
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::atomic::{AtomicUsize, Ordering},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// A server process that is killed when dropped.
 struct Server {
-    child: Child,
+    _child: Process,
     address: SocketAddr,
     scheme: &'static str,
     client: Client,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 fn client() -> reqwest::ClientBuilder {
@@ -49,33 +42,20 @@ fn client() -> reqwest::ClientBuilder {
 
 async fn start(data: &Path, flags: &[&str], scheme: &'static str, client: Client) -> Server {
     let (http, grpc) = (free_address(), free_address());
-    let child = Command::new(env!("CARGO_BIN_EXE_narthex"))
-        .args(flags)
-        .args(["--data.dir", data.join("data").to_str().unwrap()])
-        .args(["--http.address", &http.to_string(), "--grpc.address", &grpc.to_string()])
-        .stderr(std::fs::File::create(data.join("log")).unwrap())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut command = narthex_command(flags, &data.join("data"), http, grpc);
+    let _child = Process::spawn(command.stderr(std::fs::File::create(data.join("log")).unwrap())).unwrap();
     let server = Server {
-        child,
+        _child,
         address: http,
         scheme,
         client,
     };
-    let begun = Instant::now();
-    loop {
+    until_async("it is ready", || async {
         let response = server.client.get(server.url("/-/ready")).send().await;
-        if response.is_ok_and(|response| response.status().is_success()) {
-            return server;
-        }
-        assert!(
-            begun.elapsed() < Duration::from_secs(60),
-            "not ready: {:?}",
-            std::fs::read_to_string(data.join("log"))
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        response.is_ok_and(|response| response.status().is_success())
+    })
+    .await;
+    server
 }
 
 fn now() -> i64 {
@@ -304,15 +284,6 @@ fn walk(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Polls until `holds` is true, and panics after 20 s.
-async fn eventually<F: Future<Output = bool>>(what: &str, holds: impl Fn() -> F) {
-    let begun = Instant::now();
-    while !holds().await {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 #[tokio::test]
 async fn limits_and_relabel_rules_reload_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -351,12 +322,12 @@ async fn limits_and_relabel_rules_reload_without_a_restart() {
         "tenants: {small: {active_series_max: 3, label_value_bytes_max: 10}}\n",
     )
     .unwrap();
-    eventually("the limit is raised", || async { status(small("c")).await == 204 }).await;
+    until_async("the limit is raised", || async { status(small("c")).await == 204 }).await;
     assert_eq!(status(small("a_name_that_is_long")).await, 400);
     // An invalid limits file leaves the previous limits in force.
     std::fs::write(&limits, "tenants: {small: {active_series_max: many}}\n").unwrap();
     std::fs::write(&rules, "[]").unwrap();
-    eventually("the rule is gone", || async {
+    until_async("the rule is gone", || async {
         assert_eq!(status(server.write("drop_me")).await, 204);
         !server
             .series("default-tenant", "drop_me", |request| request)
@@ -365,7 +336,7 @@ async fn limits_and_relabel_rules_reload_without_a_restart() {
     })
     .await;
     assert_eq!(status(small("d")).await, 400);
-    eventually("the metrics tell of the mistake", || async {
+    until_async("the metrics tell of the mistake", || async {
         let shown = metrics().await;
         shown.contains("narthex_config_last_reload_successful{file=\"limits\"} 0")
             && shown.contains("narthex_config_last_reload_successful{file=\"relabelling\"} 1")
@@ -374,7 +345,7 @@ async fn limits_and_relabel_rules_reload_without_a_restart() {
     // Test the process-wide limit.
     std::fs::write(&limits, "process: {active_series_max: 1}\n").unwrap();
     let tries = AtomicUsize::new(0);
-    eventually("the process is full", || {
+    until_async("the process is full", || {
         // Use a new series each time, because existing series are still accepted.
         let name = format!("new{}", tries.fetch_add(1, Ordering::Relaxed));
         let request = server.write(&name);
@@ -432,6 +403,7 @@ fn certificate(dir: &Path, name: &str, subject: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn client_certificate_determines_the_tenant() {
     let dir = tempfile::tempdir().unwrap();
     let made = [
@@ -439,13 +411,10 @@ async fn client_certificate_determines_the_tenant() {
         ("one", "/O=acme/CN=one"),
         ("hostile", "/CN=a.b\\/.."),
     ];
-    if !made
-        .iter()
-        .all(|(name, subject)| certificate(dir.path(), name, subject))
-    {
-        eprintln!("SKIPPED: no openssl to make certificates with");
-        return;
-    }
+    assert!(
+        made.iter()
+            .all(|(name, subject)| certificate(dir.path(), name, subject))
+    );
     let text = "tls_server_config:\n  cert_file: server.pem\n  key_file: server.key\n  client_ca_file: ca.pem\n  client_auth_type: VerifyClientCertIfGiven\n";
     let web = file(dir.path(), "web.yml", text);
     let with = |name: Option<&str>| {

@@ -392,15 +392,17 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs disk-statistics"]
     fn written_files_are_kept_out_of_the_page_cache() {
         let dir = tempfile::tempdir().unwrap();
         let (path, bytes) = (dir.path().join("image"), vec![7; 20 << 20]);
         let write = |file: &mut dyn File| bytes.chunks(300_000).try_for_each(|piece| file.append(piece));
         write_atomically(&Disk, &path, write).unwrap();
-        let Some(before) = io_counter("read_bytes: ").filter(|_| io_counter("write_bytes: ") >= Some(bytes.len()))
-        else {
-            return eprintln!("SKIPPED: {} is on no disk whose traffic is told", dir.path().display());
-        };
+        assert!(
+            io_counter("write_bytes: ") >= Some(bytes.len()),
+            "the temporary directory is not on a disk"
+        );
+        let before = io_counter("read_bytes: ").unwrap();
         assert!(Disk.read(&path).unwrap() == bytes);
         let read = io_counter("read_bytes: ").unwrap() - before;
         assert!(read > bytes.len() / 2, "all but {read} bytes were in the page cache");

@@ -13,7 +13,8 @@ use anyhow::{Context, bail, ensure};
 use std::{
     fs::OpenOptions,
     io,
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::atomic::{AtomicU16, Ordering},
@@ -57,8 +58,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// A single Narthex process with its data in `dir/data`. The binary is `NARTHEX_BIN` if set, otherwise
-    /// `target/release/narthex`.
+    /// A single Narthex process with its data in `dir/data`. It runs [`narthex_binary`].
     pub fn narthex(dir: &Path) -> anyhow::Result<Self> {
         let grpc = free_port()?;
         let mut launch = Self::new("narthex", narthex_binary()?, dir, "/-/ready", "/api/v1/write")?;
@@ -210,9 +210,7 @@ impl Launch {
             .args(&self.arguments)
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command
-            .spawn()
-            .with_context(|| format!("start {}", self.command_line()))?;
+        let child = Process::spawn(&mut command).with_context(|| format!("start {}", self.command_line()))?;
         Ok(Server {
             child,
             launch: self.clone(),
@@ -222,7 +220,7 @@ impl Launch {
 
 /// A running server, killed when dropped.
 pub struct Server {
-    child: Child,
+    child: Process,
     launch: Launch,
 }
 
@@ -333,15 +331,49 @@ impl Server {
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Errors only mean that the process has already been reaped.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+/// A child process, killed when dropped. For tests that need more control over the command than [`Launch`] gives.
+#[derive(Debug)]
+pub struct Process(Child);
+
+impl Process {
+    /// Starts `command`.
+    pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        command.spawn().map(Self)
     }
 }
 
-/// The binary under test.
+impl Deref for Process {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.0
+    }
+}
+
+impl DerefMut for Process {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.0
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Errors only mean that the process has already been reaped.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Returns the command that runs the binary under test with `arguments`, on the given data directory and addresses.
+pub fn narthex_command(arguments: &[&str], data: &Path, http: SocketAddr, grpc: SocketAddr) -> Command {
+    let mut command = Command::new(narthex_binary().expect("the binary is built"));
+    command.args(arguments).arg("--data.dir").arg(data);
+    command.args([format!("--http.address={http}"), format!("--grpc.address={grpc}")]);
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+/// The binary under test: `NARTHEX_BIN`, or the one that `cargo test` has built, or else `target/release/narthex`.
 pub fn narthex_binary() -> anyhow::Result<PathBuf> {
     let binary = match std::env::var_os("NARTHEX_BIN").or_else(|| std::env::var_os("CARGO_BIN_EXE_narthex")) {
         Some(path) => PathBuf::from(path),
@@ -384,8 +416,9 @@ pub fn newer_peer(name: &str) -> Option<PathBuf> {
 /// different offset. A port is probed by connecting rather than binding, because a child that another thread spawns at
 /// that moment would briefly inherit the listener.
 pub fn free_port() -> anyhow::Result<u16> {
-    const FIRST: u16 = 12_000;
-    const COUNT: u16 = 20_000;
+    // The stored rings of the released-data test have fixed ports below this one.
+    const FIRST: u16 = 22_000;
+    const COUNT: u16 = 10_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     for _ in 0..COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -398,7 +431,12 @@ pub fn free_port() -> anyhow::Result<u16> {
     bail!("no port between {FIRST} and {} is free on 127.0.0.1", FIRST + COUNT)
 }
 
-/// Returns whether all `programs` are installed. If not, prints a notice that the test is skipped.
+/// Returns a loopback address with a [`free_port`]. Panics if there is none.
+pub fn free_address() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], free_port().expect("a port is free")))
+}
+
+#[doc(hidden)]
 pub fn installed(description: &str, programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs
         .iter()

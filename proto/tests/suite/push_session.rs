@@ -480,12 +480,9 @@ async fn paused_peer_counts_as_down_and_its_series_refs_stay_valid_after_it_resu
         .unwrap_err();
     assert!(begun.elapsed() < Duration::from_secs(3), "{error}");
     until("it counts as down", || !client.is_up()).await;
-    let begun = Instant::now();
-    client
-        .push(&one(SeriesId::Known(number), NOW + 2), NOW)
-        .await
-        .unwrap_err();
-    assert!(begun.elapsed() < Duration::from_millis(100));
+    let batch = one(SeriesId::Known(number), NOW + 2);
+    let at_once = futures::FutureExt::now_or_never(client.push(&batch, NOW));
+    assert!(matches!(at_once, Some(Err(_))), "{at_once:?}");
 
     hold.send_replace(false);
     until("it is back", || client.is_up()).await;

@@ -376,6 +376,7 @@ mod tests {
 
     /// Parses responses recorded from a Thanos querier and writes them again; the text must be identical.
     #[test]
+    #[ignore = "needs NARTHEX_SHARED"]
     #[expect(clippy::disallowed_methods, reason = "recorded answers are read from disk")]
     fn recorded_thanos_responses_are_reproduced_exactly() {
         let shared = std::env::var("NARTHEX_SHARED")
@@ -404,11 +405,7 @@ mod tests {
                 compared += 1;
             }
         }
-        if compared == 0 {
-            eprintln!("SKIPPED: no recorded answers below {shared}; set NARTHEX_SHARED");
-        } else {
-            assert!(compared > 100, "only {compared} answers compared");
-        }
+        assert!(compared > 100, "only {compared} responses compared");
     }
 
     /// Returns the value of a recorded response; `None` if it is not a query result or has histograms, whose spans are

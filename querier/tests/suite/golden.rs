@@ -122,15 +122,16 @@ const KNOWN_DOWNSAMPLED_DIFFERENCES: &[(&[&str], Option<f64>, &str)] = &[
 /// The relative tolerance for floats.
 const TOLERANCE: f64 = 1e-9;
 
-fn golden() -> Option<PathBuf> {
+fn golden() -> PathBuf {
     let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared");
     let path = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
     let path = path.join("golden/thanos-bucket");
-    if path.is_dir() {
-        return Some(path);
-    }
-    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", path.display());
-    None
+    assert!(
+        path.is_dir(),
+        "no golden bucket at {}; set NARTHEX_SHARED",
+        path.display()
+    );
+    path
 }
 
 /// A wall clock fixed at 2026-11-01T00:00:00Z, later than the markers in the buckets.
@@ -150,7 +151,7 @@ impl Clock for AfterRecording {
     }
 }
 
-async fn router(golden: &Path, bucket: (&str, Columnar), scratch: &Path) -> Option<axum::Router> {
+async fn router(golden: &Path, bucket: (&str, Columnar), scratch: &Path) -> axum::Router {
     router_with(golden, bucket, scratch, QuerierSettings::default()).await
 }
 
@@ -159,21 +160,16 @@ async fn router_with(
     (bucket, columnar): (&str, Columnar),
     scratch: &Path,
     querier: QuerierSettings,
-) -> Option<axum::Router> {
+) -> axum::Router {
     let archive = golden.join(format!("{bucket}.tar.xz"));
-    match Command::new("tar")
+    let status = Command::new("tar")
         .arg("xJf")
         .arg(&archive)
         .arg("-C")
         .arg(scratch)
         .status()
-    {
-        Ok(status) => assert!(status.success(), "unpack {}", archive.display()),
-        Err(error) => {
-            eprintln!("SKIPPED: tar cannot be run: {error}");
-            return None;
-        }
-    }
+        .unwrap();
+    assert!(status.success(), "unpack {}", archive.display());
     let env = Env {
         fs: Arc::new(Disk),
         clock: Arc::new(AfterRecording(crate::common::env().clock)),
@@ -191,7 +187,7 @@ async fn router_with(
     gateway.sync().await.unwrap();
     let fanout = Arc::new(Fanout::new(vec![("bucket".to_owned(), Arc::new(gateway))]));
     let status = Arc::new(Status::default());
-    Some(routes(Querier::new(env, querier, fanout, status, &mut registry)))
+    routes(Querier::new(env, querier, fanout, status, &mut registry))
 }
 
 /// Returns the recorded request as a URL, with `dedup=true` replaced by Thanos's algorithm, `penalty`.
@@ -294,17 +290,14 @@ async fn distance_from_raw(router: &axum::Router, recorded: &Value, tolerance: f
 }
 
 #[tokio::test]
+#[ignore = "needs NARTHEX_SHARED"]
 async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampled_data() {
-    let (Some(golden), scratch) = (golden(), tempfile::tempdir().unwrap()) else {
-        return;
-    };
+    let (golden, scratch) = (golden(), tempfile::tempdir().unwrap());
     let settings = QuerierSettings {
         use_start_timestamps: true,
         ..QuerierSettings::default()
     };
-    let Some(router) = router_with(&golden, ("compacted", Columnar::None), scratch.path(), settings).await else {
-        return;
-    };
+    let router = router_with(&golden, ("compacted", Columnar::None), scratch.path(), settings).await;
     let run = async |function: &str, resolution: &str| {
         let query = format!("query={function}(http_requests_total%5B6h%5D)&max_source_resolution={resolution}");
         get_json(
@@ -328,17 +321,16 @@ async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampl
 }
 
 #[tokio::test]
+#[ignore = "needs NARTHEX_SHARED"]
 async fn thanos_buckets_give_the_responses_recorded_from_thanos() {
-    let Some(golden) = golden() else { return };
+    let golden = golden();
     let read = |name: &str| -> Value { serde_json::from_slice(&std::fs::read(golden.join(name)).unwrap()).unwrap() };
     let recorded = read("queries.json");
     let mut faults = Vec::new();
     let cases = Columnar::CASES.map(|columnar| ["raw", "compacted", "vertical"].map(|bucket| (bucket, columnar)));
     for (bucket, columnar) in cases.concat() {
         let scratch = tempfile::tempdir().unwrap();
-        let Some(router) = router(&golden, (bucket, columnar), scratch.path()).await else {
-            return;
-        };
+        let router = router(&golden, (bucket, columnar), scratch.path()).await;
         let (mut equal, mut kept, mut total) = (0, 0, 0);
         for entry in recorded.as_array().unwrap() {
             if entry["bucket"] != bucket {

@@ -11,35 +11,31 @@ use std::{
     process::Command,
 };
 
-/// Returns the golden data directory. If it is missing, prints a skip notice and returns `None`.
-fn golden() -> Option<PathBuf> {
+/// Returns the golden data directory.
+fn golden() -> PathBuf {
     let beside = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared");
     let path = std::env::var_os("NARTHEX_SHARED").map_or_else(beside, PathBuf::from);
     let path = path.join("golden/thanos-bucket");
-    if path.is_dir() {
-        return Some(path);
-    }
-    eprintln!("SKIPPED: no golden bucket at {}; set NARTHEX_SHARED", path.display());
-    None
+    assert!(
+        path.is_dir(),
+        "no golden bucket at {}; set NARTHEX_SHARED",
+        path.display()
+    );
+    path
 }
 
 /// Unpacks a golden bucket. Returns the temporary directory and the bucket's path in it.
-fn unpack(name: &str) -> Option<(tempfile::TempDir, PathBuf)> {
-    let archive = golden()?.join(format!("{name}.tar.xz"));
+fn unpack(name: &str) -> (tempfile::TempDir, PathBuf) {
+    let archive = golden().join(format!("{name}.tar.xz"));
     let dir = tempfile::tempdir().unwrap();
-    match Command::new("tar")
+    let status = Command::new("tar")
         .arg("xJf")
         .arg(&archive)
         .arg("-C")
         .arg(dir.path())
         .status()
-    {
-        Ok(status) => assert!(status.success(), "unpack {}", archive.display()),
-        Err(error) => {
-            eprintln!("SKIPPED: tar cannot be run: {error}");
-            return None;
-        }
-    }
+        .unwrap();
+    assert!(status.success(), "unpack {}", archive.display());
     let bucket = dir.path().join(name);
-    Some((dir, bucket))
+    (dir, bucket)
 }

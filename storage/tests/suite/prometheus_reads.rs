@@ -239,33 +239,15 @@ fn check(binary: &Path, kinds: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn the_installed_prometheus_reads_our_blocks() {
-    let installed = Path::new("/usr/bin/prometheus");
-    match installed.exists() {
-        // Range selectors in 2.42 return the same histogram for every sample of a series, so test floats only.
-        true => check(installed, &[]),
-        false => eprintln!("SKIPPED: no Prometheus is installed"),
-    }
+    // Range selectors in 2.42 return the same histogram for every sample of a series, so test floats only.
+    check(Path::new("/usr/bin/prometheus"), &[]);
 }
 
 #[test]
-fn newer_prometheus_versions_read_our_blocks() {
-    let unpacked: Vec<PathBuf> = std::env::var("NARTHEX_PEERS")
-        .ok()
-        .and_then(|peers| Disk.list(Path::new(&peers)).ok().map(|entries| (peers, entries)))
-        .map(|(peers, entries)| {
-            let binary = |name: &str| Path::new(&peers).join(name).join("usr/bin/prometheus");
-            entries
-                .iter()
-                .map(|entry| binary(&entry.name))
-                .filter(|path| path.exists())
-                .collect()
-        })
-        .unwrap_or_default();
-    if unpacked.is_empty() {
-        eprintln!("SKIPPED: NARTHEX_PEERS names no folder with unpacked Prometheus packages");
-    }
-    for binary in unpacked {
-        check(&binary, &["integer", "float", "custom"]);
-    }
+#[ignore = "needs NARTHEX_PEERS"]
+fn prometheus_3_reads_our_blocks() {
+    let binary = PathBuf::from(std::env::var("NARTHEX_PEERS").unwrap()).join("prometheus-3.14");
+    check(&binary, &["integer", "float", "custom"]);
 }

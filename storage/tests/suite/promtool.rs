@@ -23,15 +23,11 @@ use ulid::Ulid;
 
 type Stored = BTreeMap<Labels, Vec<(i64, f64)>>;
 
-/// Runs promtool. If it is not installed, prints a skip notice and returns `None`.
-fn promtool(arguments: &[&str]) -> Option<Output> {
-    match Command::new("promtool").args(arguments).output() {
-        Ok(output) => Some(output),
-        Err(error) => {
-            eprintln!("SKIPPED: promtool cannot be run: {error}");
-            None
-        }
-    }
+fn promtool(arguments: &[&str]) -> Output {
+    Command::new("promtool")
+        .args(arguments)
+        .output()
+        .expect("promtool is installed")
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -115,6 +111,7 @@ fn bits(value: f64) -> u64 {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_reads_our_blocks() {
     let dir = tempfile::tempdir().unwrap();
     let start = 1_700_006_400_000;
@@ -129,9 +126,7 @@ fn promtool_reads_our_blocks() {
     // promtool expects a complete data directory, including `wal`.
     Disk.create_dir(&dir.path().join("wal")).unwrap();
     let folder = dir.path().to_str().unwrap();
-    let Some(dump) = promtool(&["tsdb", "dump", folder]) else {
-        return;
-    };
+    let dump = promtool(&["tsdb", "dump", folder]);
     assert!(dump.status.success(), "{}", text(&dump.stderr));
     let mut dumped: BTreeMap<String, Vec<(i64, u64)>> = BTreeMap::new();
     for line in text(&dump.stdout).lines() {
@@ -149,7 +144,7 @@ fn promtool_reads_our_blocks() {
     for (labels, samples) in &expected {
         assert_eq!(&dumped[labels], samples, "{labels}");
     }
-    let analyzed = promtool(&["tsdb", "analyze", folder, &meta.ulid.to_string()]).unwrap();
+    let analyzed = promtool(&["tsdb", "analyze", folder, &meta.ulid.to_string()]);
     let report = text(&analyzed.stdout);
     assert!(analyzed.status.success(), "{}", text(&analyzed.stderr));
     for line in [
@@ -160,7 +155,7 @@ fn promtool_reads_our_blocks() {
     ] {
         assert!(report.contains(line), "{line:?} is not in {report}");
     }
-    let listed = promtool(&["tsdb", "list", folder]).unwrap();
+    let listed = promtool(&["tsdb", "list", folder]);
     let row = text(&listed.stdout);
     let count = meta.stats.num_samples.to_string();
     assert!(
@@ -181,6 +176,7 @@ fn go_text(labels: &Labels) -> String {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn reads_blocks_written_by_promtool() {
     let dir = tempfile::tempdir().unwrap();
     let mut exposition = String::from("# TYPE requests counter\n");
@@ -221,7 +217,7 @@ fn reads_blocks_written_by_promtool() {
         input.to_str().unwrap(),
         blocks.to_str().unwrap(),
     ];
-    let Some(made) = promtool(&arguments) else { return };
+    let made = promtool(&arguments);
     assert!(made.status.success(), "{}", text(&made.stderr));
     let mut found: BTreeMap<Labels, Vec<(i64, u64)>> = BTreeMap::new();
     let mut opened = 0;

@@ -136,12 +136,9 @@ fn open_metrics() -> String {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn our_blocks_are_no_larger_than_promtool_blocks() {
     let promtool = Path::new("/usr/bin/promtool");
-    if !promtool.exists() {
-        eprintln!("SKIPPED: no promtool is installed");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let (input, output) = (dir.path().join("input"), dir.path().join("blocks"));
     Disk.create(&input).unwrap().append(open_metrics().as_bytes()).unwrap();

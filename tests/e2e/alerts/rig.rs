@@ -1,6 +1,7 @@
 //! A Prometheus that scrapes the processes of a scenario and evaluates the alerts.
 
 use anyhow::{Context, Result, ensure};
+use loadtest::harness::wait::eventually_within;
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -11,15 +12,7 @@ use loadtest::{
     workload::wire::AnySeries,
 };
 use serde_json::{Value, json};
-use std::{
-    cell::RefCell,
-    collections::BTreeSet,
-    fs,
-    path::PathBuf,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{cell::RefCell, collections::BTreeSet, fs, path::PathBuf, sync::Arc, thread, time::Duration};
 use tempfile::TempDir;
 
 pub(super) const SHIPPED: &str = include_str!("../../../deploy/compose/config/alerts.yml");
@@ -55,9 +48,6 @@ impl Rig {
         let dir = tempfile::tempdir()?;
         let mixin = std::env::var("THANOS_ALERTS").ok();
         let mixin = mixin.map(|path| fs::read_to_string(&path).context(path)).transpose()?;
-        if mixin.is_none() {
-            eprintln!("\n*** SKIPPED: the Thanos mixin: THANOS_ALERTS does not name its alerts.yaml ***\n");
-        }
         let shorten = |line: &str| match line.trim_start().starts_with("for: ") {
             true => format!("{}for: 2s\n", line.split("for: ").next().unwrap()),
             false => format!("{line}\n"),
@@ -236,14 +226,8 @@ impl Rig {
     }
 }
 
-pub(super) fn eventually<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => thread::sleep(Duration::from_secs(1)),
-            result => return result,
-        }
-    }
+pub(super) fn eventually<T>(attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    eventually_within(TIMEOUT, attempt)
 }
 
 /// Writes a sample of the metric `name` for each of `users`.

@@ -4,7 +4,7 @@ use crate::clients::{Fleet, SAMPLES};
 use anyhow::ensure;
 use loadtest::harness::{
     http::{Client, form},
-    process::{Launch, PROMETHEUS, Server, installed},
+    process::{Launch, Server},
 };
 use model::{matcher::MatchOp, time::TimeRange};
 use proto::{
@@ -152,6 +152,7 @@ fn read_remotely(server: &Server, fleet: &Fleet) -> anyhow::Result<(Vec<String>,
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn prometheus_started_on_a_snapshot_returns_the_same_results() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[ADMIN_FLAG])?;
@@ -162,9 +163,6 @@ fn prometheus_started_on_a_snapshot_returns_the_same_results() -> anyhow::Result
     ensure!(!name.is_empty(), "{json}");
     let snapshot = fleet.server.launch().data.join("snapshots").join(name);
     ensure!(snapshot.is_dir(), "{} is not there", snapshot.display());
-    if !installed("a Prometheus on a snapshot", &[PROMETHEUS]) {
-        return Ok(());
-    }
     let home = dir.path().join("prometheus");
     std::fs::create_dir(&home)?;
     let prometheus = start_on(&home, &snapshot)?;

@@ -1,18 +1,12 @@
 //! Tests `/federate` with real Prometheus servers.
 
 use crate::clients::{Fleet, remote_read::each_prometheus};
-use anyhow::bail;
 use loadtest::harness::process::Launch;
-use std::{
-    path::{Path, PathBuf},
-    thread::sleep,
-    time::Duration,
-};
-
-/// Maximum number of polls, 200 ms apart, for the scraped samples to appear.
-const POLLS_MAX: usize = 150;
+use loadtest::harness::wait::eventually;
+use std::path::{Path, PathBuf};
 
 #[test]
+#[ignore = "needs prometheus"]
 fn prometheus_federation_scrapes_the_newest_floats_histograms_and_utf8_names() -> anyhow::Result<()> {
     each_prometheus(&[], scraped_by).map(drop)
 }
@@ -45,18 +39,14 @@ fn scraped_by(fleet: &Fleet, binary: PathBuf, dir: &Path) -> anyhow::Result<()> 
     ] {
         let expected = ours.range(original, at, at, 15_000)?.series;
         assert!(!expected.is_empty(), "{original}");
-        let mut polls = 0;
-        loop {
+        eventually(|| {
             let found = theirs.range(scraped, at, at, 15_000)?.series;
-            if format!("{found:?}") == format!("{expected:?}") {
-                break;
-            }
-            polls += 1;
-            if polls == POLLS_MAX {
-                bail!("{scraped}: {found:?} instead of {expected:?}");
-            }
-            sleep(Duration::from_millis(200));
-        }
+            anyhow::ensure!(
+                format!("{found:?}") == format!("{expected:?}"),
+                "{scraped}: {found:?} instead of {expected:?}"
+            );
+            Ok(())
+        })?;
     }
     Ok(())
 }

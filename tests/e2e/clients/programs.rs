@@ -4,13 +4,13 @@ use crate::clients::Fleet;
 use anyhow::{Context, ensure};
 use loadtest::harness::{
     api::seconds,
-    process::{Launch, PROMTOOL, free_port, installed},
+    process::{Launch, PROMTOOL, free_port},
+    wait::try_until,
 };
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// Debian's vmalert.
@@ -18,10 +18,7 @@ const VMALERT: &str = "/usr/bin/vmalert";
 
 /// Returns Debian's promtool and any newer one under `NARTHEX_PEERS`.
 fn promtools() -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    if installed("queries by promtool", &[PROMTOOL]) {
-        found.push(PathBuf::from(PROMTOOL));
-    }
+    let mut found = vec![PathBuf::from(PROMTOOL)];
     let peers = std::env::var_os("NARTHEX_PEERS").map(PathBuf::from);
     let folders = peers.and_then(|peers| std::fs::read_dir(peers).ok());
     let newer = folders.into_iter().flatten().flatten();
@@ -40,6 +37,7 @@ fn run(program: &Path, arguments: &[&str]) -> anyhow::Result<(bool, String)> {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_query_commands_return_the_expected_results() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
@@ -88,10 +86,8 @@ groups:
 "#;
 
 #[test]
+#[ignore = "needs vmalert"]
 fn vmalert_evaluates_rules_and_writes_results_back() -> anyhow::Result<()> {
-    if !installed("rules by vmalert", &[VMALERT]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let fleet = Fleet::start(dir.path(), &[])?;
     // The second run restores alert state from what the first wrote.
@@ -135,9 +131,8 @@ fn start_vmalert(fleet: &Fleet, dir: &Path) -> anyhow::Result<loadtest::harness:
 /// Waits until recorded series and alerts newer than this call appear.
 fn wait_for_rules(fleet: &Fleet) -> anyhow::Result<()> {
     let since = loadtest::harness::clock::now_ms();
-    let deadline = Instant::now() + Duration::from_secs(30);
     let mut api = fleet.server.api();
-    loop {
+    try_until("the results of rules come back", || {
         let now = loadtest::harness::clock::now_ms();
         let fresh = |query: &str| format!("{query} and timestamp({query}) > {}", seconds(since));
         let recorded = api.instant(&fresh("job:up:sum{source=\"vmalert\",job=\"node\"}"), now)?;
@@ -147,13 +142,6 @@ fn wait_for_rules(fleet: &Fleet) -> anyhow::Result<()> {
         )?;
         let states = api.instant("ALERTS_FOR_STATE{alertname=\"Requests\"}", now)?;
         let sum = recorded.series.first().and_then(|series| series.samples.first());
-        if sum.is_some_and(|(_, value)| *value == 2.0) && alerts.series.len() == 2 && states.series.len() == 2 {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "the results of rules do not come back: {recorded:?} {alerts:?} {states:?}"
-        );
-        thread::sleep(Duration::from_millis(200));
-    }
+        Ok(sum.is_some_and(|(_, value)| *value == 2.0) && alerts.series.len() == 2 && states.series.len() == 2)
+    })
 }

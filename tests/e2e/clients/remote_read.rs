@@ -4,7 +4,7 @@ use crate::clients::Fleet;
 use anyhow::{Context, ensure};
 use loadtest::harness::{
     api::QueryResult,
-    process::{Launch, PROMETHEUS, installed},
+    process::{Launch, PROMETHEUS},
 };
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -14,12 +14,8 @@ const PEERS: &str = "NARTHEX_PEERS";
 
 /// Returns Debian's Prometheus and any newer one under `NARTHEX_PEERS`.
 fn prometheus_binaries() -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    if installed("reading by a Prometheus", &[PROMETHEUS]) {
-        found.push(PathBuf::from(PROMETHEUS));
-    }
+    let mut found = vec![PathBuf::from(PROMETHEUS)];
     let Some(peers) = std::env::var_os(PEERS).map(PathBuf::from) else {
-        eprintln!("\n*** SKIPPED: reading by a newer Prometheus: {PEERS} names no folder ***\n");
         return found;
     };
     let folders = std::fs::read_dir(&peers).into_iter().flatten().flatten();
@@ -37,11 +33,8 @@ fn prometheus_binaries() -> Vec<PathBuf> {
 pub(crate) fn each_prometheus(
     arguments: &[&str],
     work: fn(&Fleet, PathBuf, &Path) -> anyhow::Result<()>,
-) -> anyhow::Result<Option<(Fleet, TempDir)>> {
+) -> anyhow::Result<(Fleet, TempDir)> {
     let binaries = prometheus_binaries();
-    if binaries.is_empty() {
-        return Ok(None);
-    }
     let dir = tempfile::tempdir()?;
     let ours = dir.path().join("narthex");
     std::fs::create_dir(&ours)?;
@@ -52,17 +45,16 @@ pub(crate) fn each_prometheus(
         let shown = binary.display().to_string();
         work(&fleet, binary, &home).with_context(|| format!("with {shown}"))?;
     }
-    Ok(Some((fleet, dir)))
+    Ok((fleet, dir))
 }
 
 /// An external label of both the server and the reading Prometheus, which strips it from results.
 const REGION: &str = "--label=region=eu";
 
 #[test]
+#[ignore = "needs prometheus"]
 fn prometheus_queries_over_remote_read_match_direct_queries() -> anyhow::Result<()> {
-    let Some((fleet, _dir)) = each_prometheus(&[REGION], read_by)? else {
-        return Ok(());
-    };
+    let (fleet, _dir) = each_prometheus(&[REGION], read_by)?;
     let metrics = fleet.server.api().get("/metrics")?.text();
     let served = "narthex_querier_requests_total{handler=\"/api/v1/read\",code=\"200\"}";
     assert!(metrics.contains(served), "nothing was read:\n{metrics}");

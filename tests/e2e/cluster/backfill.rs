@@ -1,7 +1,8 @@
 //! Tests that a ring accepts backfill of any age alongside live writes, unless an out-of-order window is configured.
 
-use crate::cluster::ring::{Cluster, TIMEOUT};
+use crate::cluster::ring::Cluster;
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::{eventually, try_until};
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -9,20 +10,18 @@ use loadtest::{
     },
     workload::wire::AnySeries,
 };
-use std::time::{Duration, Instant};
 
 const HOUR: i64 = 3_600_000;
 
 /// Writes one sample of each of 20 series, retrying on 503. Returns the status.
 fn write(server: &Server, name: &str, at: i64) -> Result<u16> {
     let series = |i: usize| AnySeries::new(&[("__name__", name), ("i", &i.to_string())], &[(at, 1.0)]);
-    let started = Instant::now();
-    loop {
-        match server.probe().push(&(0..20).map(series).collect::<Vec<_>>())?.status {
-            503 if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
-            status => return Ok(status),
-        }
-    }
+    let mut status = 0;
+    try_until("the write is not delayed", || {
+        status = server.probe().push(&(0..20).map(series).collect::<Vec<_>>())?.status;
+        Ok(status != 503)
+    })?;
+    Ok(status)
 }
 
 #[test]
@@ -43,13 +42,7 @@ fn backfill_is_replicated_and_survives_a_crash_of_every_node() -> Result<()> {
     // The third node missed half of the writes, so its query must read them from the other nodes.
     let server = cluster.nodes[2].server.as_ref().expect("the node runs");
     let query = "sum(count_over_time(live[1y])) == 480 and sum(count_over_time(site[1y])) == 240";
-    let started = Instant::now();
-    let complete = loop {
-        match server.api().with("partial_response", "false").instant(query, now + 100) {
-            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
-            response => break response?,
-        }
-    };
+    let complete = eventually(|| server.api().with("partial_response", "false").instant(query, now + 100))?;
     ensure!(complete.series.len() == 1, "samples are missing\n{}", cluster.logs());
     Ok(())
 }

@@ -3,34 +3,32 @@
 use super::ring::{Cluster, Node};
 use anyhow::{Result, ensure};
 use loadtest::harness::http::{Client, form};
+use loadtest::harness::{process::Process, wait::eventually_within};
 use serde_json::Value;
 use std::{
-    io::{BufRead as _, BufReader, ErrorKind, Write as _},
+    io::{BufRead as _, BufReader, Write as _},
     process::{Command, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// Waits until a query has one result with this value.
 pub(super) fn expect(node: &Node, query: &str, expected: u32) -> Result<()> {
-    let (path, began) = (format!("/api/v1/query?{}", form(&[("query", query)])), Instant::now());
-    loop {
+    let path = format!("/api/v1/query?{}", form(&[("query", query)]));
+    eventually_within(Duration::from_secs(10), || {
         let response = Client::new(&node.launch.url, &[], Duration::from_secs(30)).send("GET", &path, "", b"")?;
         let result = serde_json::from_slice::<Value>(&response.body)?["data"]["result"].take();
-        if result[1].is_null() && result[0]["value"][1] == expected.to_string().as_str() {
-            return Ok(());
-        }
         ensure!(
-            began.elapsed().as_secs() < 10,
+            result[1].is_null() && result[0]["value"][1] == expected.to_string().as_str(),
             "{query} is not {expected}: {}",
             response.text()
         );
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        Ok(())
+    })
 }
 
 /// Makes the clients push 15 rounds, whose values add up to 120. One node is killed during rounds 6 to 10 and misses
-/// the remaining rounds. Returns `None` if the clients are not installed.
-fn write_through_a_kill() -> Result<Option<Cluster>> {
+/// the remaining rounds.
+fn write_through_a_kill() -> Result<Cluster> {
     let mut cluster = Cluster::start_with(
         3,
         3,
@@ -44,13 +42,7 @@ fn write_through_a_kill() -> Result<Option<Cluster>> {
     command
         .args(cluster.nodes.iter().map(|node| node.http().to_string()))
         .env("no_proxy", "127.0.0.1");
-    let mut clients = match command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            println!("SKIPPED: no python-with-clients in PATH");
-            return Ok(None);
-        }
-        clients => clients?,
-    };
+    let mut clients = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
     let (mut input, output) = (clients.stdin.take().unwrap(), clients.stdout.take().unwrap());
     let mut done = BufReader::new(output).lines();
     writeln!(input, "5\n5\n5")?;
@@ -61,14 +53,13 @@ fn write_through_a_kill() -> Result<Option<Cluster>> {
         done.last().transpose()?.as_deref() == Some("15") && clients.wait()?.success(),
         "the clients failed"
     );
-    Ok(Some(cluster))
+    Ok(cluster)
 }
 
 #[test]
+#[ignore = "needs python-with-clients"]
 fn totals_pushed_by_python_clients_stay_exact_when_a_node_is_killed() -> Result<()> {
-    let Some(mut cluster) = write_through_a_kill()? else {
-        return Ok(());
-    };
+    let mut cluster = write_through_a_kill()?;
     let check_groups = |node: &Node| {
         let since = loadtest::harness::clock::now_ms() as f64 / 1000.0 + 1.0;
         expect(node, &format!("count(timestamp(pushed_total) > {since})"), 2)?;

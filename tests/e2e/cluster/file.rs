@@ -6,11 +6,8 @@ use crate::cluster::{
     ring::{Cluster, Load, Node, grpc_of, under_load},
 };
 use loadtest::harness::process::Launch;
-use std::{
-    path::Path,
-    thread,
-    time::{Duration, Instant},
-};
+use loadtest::harness::wait::{try_until, until};
+use std::{path::Path, thread, time::Duration};
 
 const COPIES: usize = 3;
 
@@ -86,24 +83,19 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
         );
         // First write an invalid ring file, which must be ignored, and then a valid one, which must be loaded.
         let file = |number: usize| cluster.dir.path().join(format!("node{number}/ring.json"));
+        let log = || cluster.nodes[0].server.as_ref().expect("the node runs").log();
+        let logged = log().len();
         std::fs::write(file(0), r#"[{"endpoints": ["a:1"], "algorithm": "ketama"}]"#)?;
-        thread::sleep(Duration::from_secs(3));
+        until("the invalid file is reported", || log()[logged..].contains("ring.json"))?;
         progress.wait(5_000)?;
         for number in 0..2 {
             write_file(&file(number), &addresses, 4)?;
         }
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while metric(cluster, "narthex_ring_file_hash ")?
-            .iter()
-            .any(|hash| *hash != hashes[2])
-        {
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "the file is not followed\n{}",
-                cluster.logs()
-            );
-            thread::sleep(Duration::from_millis(100));
-        }
+        try_until("the file is loaded", || {
+            Ok(metric(cluster, "narthex_ring_file_hash ")?
+                .iter()
+                .all(|hash| *hash == hashes[2]))
+        })?;
         progress.wait(5_000)
     })?;
     let stored: f64 = metric(&cluster, "narthex_ingest_samples_written_total ")?.iter().sum();

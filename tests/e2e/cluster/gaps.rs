@@ -6,6 +6,7 @@ use crate::cluster::{
     ring::{Cluster, Node, TIMEOUT, grpc_of},
 };
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -16,24 +17,10 @@ use loadtest::{
     workload::wire::{AnySeries, Protocol},
 };
 use serde_json::{Value, json};
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::path::Path;
 
 pub(super) const SERIES: usize = 60;
 const LOST: &str = "no longer reads the disks";
-
-/// Retries until `attempt` succeeds.
-pub(super) fn eventually<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(Duration::from_millis(100)),
-            result => return result,
-        }
-    }
-}
 
 pub(super) fn server(cluster: &Cluster, number: usize) -> &Server {
     cluster.nodes[number].server.as_ref().expect("the node runs")

@@ -8,25 +8,12 @@ use loadtest::harness::{
     clock::now_ms,
     http::{Client, form},
     process::Launch,
+    wait::eventually,
 };
-use std::{
-    ops::Range,
-    thread,
-    time::{Duration, Instant},
-};
+use std::ops::Range;
 
 const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 const FILLED: &str = "narthex_ingest_samples_filled_total";
-
-fn eventually(mut check: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => thread::sleep(Duration::from_millis(100)),
-            result => return result,
-        }
-    }
-}
 
 fn headers(tenant: &str) -> [(String, String); 1] {
     [("X-Scope-OrgID".to_owned(), tenant.to_owned())]

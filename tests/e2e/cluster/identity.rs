@@ -2,9 +2,7 @@
 //! addresses, and different buckets.
 
 use crate::cluster::{
-    gaps::{
-        SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
-    },
+    gaps::{SERIES, bucket_flag, count, file_ring, launch, server, wait_for_records, wait_for_voters, write},
     ring::{Cluster, TIMEOUT, grpc_of},
     wires::Wires,
 };
@@ -13,6 +11,7 @@ use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, Server, free_port},
+    wait::eventually,
 };
 use std::{
     process::Command,

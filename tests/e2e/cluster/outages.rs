@@ -2,12 +2,13 @@
 
 use crate::{
     cluster::{balancer::Balancer, ring::tools_ring},
-    rules::{ALERTMANAGER, alertmanager, call, file, firing, home, wait},
+    rules::{alertmanager, call, file, firing, home},
 };
 use anyhow::{Context as _, ensure};
 use loadtest::harness::{
-    process::{Launch, NODE_EXPORTER, PROMETHEUS, Server, installed},
+    process::{Launch, Server},
     s3,
+    wait::until,
 };
 use std::{
     collections::BTreeSet,
@@ -53,16 +54,9 @@ fn start_ring(dir: &Path, flags: &[String]) -> anyhow::Result<Vec<Server>> {
 /// Checks that alerts arrive during a bucket outage and then a zone outage. The bucket is down for `outage` before a
 /// target fails, and each alert must keep firing for `hold`.
 fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> anyhow::Result<()> {
-    if !installed("alerts through outages", &[PROMETHEUS, ALERTMANAGER, NODE_EXPORTER]) {
-        return Ok(());
-    }
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
-    let bucket = s3::any(&home(dir, "s3"))?;
-    if bucket.name == "folder" {
-        eprintln!("SKIPPED alerts through outages: a directory cannot be taken down");
-        return Ok(());
-    }
+    let bucket = s3::seaweedfs(&home(dir, "s3"))?.context("SeaweedFS is not installed")?;
     let alertmanager = alertmanager(&home(dir, "alertmanager"))?.start()?;
     let flags = [
         "--cluster.replication-factor=3".to_owned(),
@@ -114,7 +108,7 @@ fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> 
         let (killed, earlier) = (Instant::now(), expected.clone());
         target.kill()?;
         expected.insert(job.to_owned());
-        wait(&format!("the alert on {job} arrives"), || {
+        until(&format!("the alert on {job} arrives"), || {
             let found = down(&alertmanager);
             assert!(found.is_superset(&earlier), "an alert resolved falsely: {found:?}");
             found == expected
@@ -138,6 +132,7 @@ fn alerts_keep_firing(outage: Duration, hold: Duration, sync_interval: &str) -> 
 }
 
 #[test]
+#[ignore = "needs prometheus, prometheus-alertmanager, prometheus-node-exporter, weed"]
 fn alerts_reach_alertmanager_during_a_bucket_outage_and_a_zone_outage() -> anyhow::Result<()> {
     alerts_keep_firing(Duration::from_secs(9), Duration::from_secs(2), "1s")
 }

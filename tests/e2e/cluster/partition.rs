@@ -2,14 +2,12 @@
 //! nodes recover when the partition heals.
 
 use crate::cluster::{
-    ring::{Cluster, Load, TIMEOUT, under_load},
+    ring::{Cluster, Load, under_load},
     wires::Wires,
 };
 use loadtest::harness::clock::now_ms;
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use loadtest::harness::wait::until;
+use std::time::{Duration, Instant};
 
 const SAMPLES: u64 = 10_000;
 
@@ -25,10 +23,10 @@ fn acknowledges(cluster: &Cluster, number: usize) -> bool {
 
 fn until_all_acknowledge(cluster: &Cluster) -> anyhow::Result<Duration> {
     let begun = Instant::now();
-    while !(0..3).all(|number| acknowledges(cluster, number)) {
-        anyhow::ensure!(begun.elapsed() < TIMEOUT, "writes do not come back\n{}", cluster.logs());
-        thread::sleep(Duration::from_millis(100));
-    }
+    until("writes come back", || {
+        (0..3).all(|number| acknowledges(cluster, number))
+    })
+    .map_err(|error| error.context(cluster.logs()))?;
     Ok(begun.elapsed())
 }
 

@@ -1,22 +1,49 @@
 //! Tests series placement in a ring of real processes: it is balanced, and a new node takes only its share.
 
 use crate::cluster::ring::{Cluster, Load, write_again};
-use loadtest::harness::process::Server;
+use anyhow::ensure;
+use loadtest::harness::{process::Server, wait::eventually};
 
 const SERIES: usize = 20_000;
 
-/// Series in the head of each node.
-fn series(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
-    let running = cluster.nodes.iter().filter_map(|node| node.server.as_ref());
-    running.map(in_head).collect()
+/// The value of a metric on each node.
+fn metric(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<f64>> {
+    let read = |server: &Server| {
+        let text = server.api().get("/metrics")?.text();
+        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(line.unwrap_or_default().parse()?)
+    };
+    cluster
+        .nodes
+        .iter()
+        .filter_map(|node| node.server.as_ref())
+        .map(read)
+        .collect()
 }
 
-fn in_head(server: &Server) -> anyhow::Result<f64> {
-    let text = server.api().get("/metrics")?.text();
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("narthex_ingest_series "));
-    Ok(line.unwrap_or_default().trim().parse()?)
+/// Writes new series and returns how many each node got.
+///
+/// An owner that stalls for a second gets a stand-in, whose copies would distort the shares. Such a round is repeated.
+fn shares(cluster: &Cluster) -> anyhow::Result<Vec<f64>> {
+    let load = Load {
+        series: SERIES,
+        batch: 1_000,
+        ..Load::default()
+    };
+    let created = || metric(cluster, "narthex_ingest_series_created_total");
+    let counter = |name: &str| metric(cluster, &format!("narthex_receiver_replication_{name}_total"));
+    let stand_ins = || anyhow::Ok([counter("hedges")?, counter("substitutes")?]);
+    eventually(|| {
+        let (before, stand_ins_before) = (created()?, stand_ins()?);
+        write_again(cluster, &load, 2, 1)?;
+        ensure!(stand_ins()? == stand_ins_before, "a stand-in was used");
+        let shares = Vec::from_iter(created()?.iter().zip(before).map(|(now, before)| now - before));
+        ensure!(
+            shares.iter().sum::<f64>() == SERIES as f64,
+            "not each series is stored once: {shares:?}"
+        );
+        Ok(shares)
+    })
 }
 
 fn imbalance(series: &[f64]) -> f64 {
@@ -27,21 +54,10 @@ fn imbalance(series: &[f64]) -> f64 {
 #[test]
 fn new_node_takes_an_even_share_of_series() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 1)?;
-    let load = Load {
-        series: SERIES,
-        batch: 1_000,
-        ..Load::default()
-    };
-    write_again(&cluster, &load, 2, 1)?;
-    let before = series(&cluster)?;
+    let before = shares(&cluster)?;
     cluster.join(1)?;
     cluster.wait_active(4)?;
-    // A new run has new series, which are spread over all four nodes.
-    write_again(&cluster, &load, 2, 1)?;
-    let all = series(&cluster)?;
-    let fresh: Vec<f64> = (0..4)
-        .map(|node| all[node] - before.get(node).copied().unwrap_or_default())
-        .collect();
+    let fresh = shares(&cluster)?;
     let moved = fresh[3] / SERIES as f64;
     println!(
         "{SERIES} series: on three nodes {before:?}, off by up to {:.1} %; on four {fresh:?}, off by up to {:.1} %, the newcomer has {:.1} %",

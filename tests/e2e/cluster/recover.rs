@@ -2,12 +2,13 @@
 //! a write quorum. After a permanent loss, `narthex tools ring recover` lets one survivor continue and others join it.
 
 use crate::cluster::ring::{Cluster, tools_ring};
-use loadtest::harness::{api::seconds, clock::now_ms, process::Launch};
-use std::{
-    path::Path,
-    thread,
-    time::{Duration, Instant},
+use loadtest::harness::{
+    api::seconds,
+    clock::now_ms,
+    process::Launch,
+    wait::{eventually, try_until},
 };
+use std::path::Path;
 
 fn recover(data: &Path) -> anyhow::Result<(bool, String)> {
     tools_ring(&["recover", "--data.dir", &data.display().to_string()])
@@ -16,15 +17,11 @@ fn recover(data: &Path) -> anyhow::Result<(bool, String)> {
 /// Retries a ring change until it succeeds, since a restarted member needs a moment to become leader.
 fn change(launch: &Launch, arguments: &[&str]) -> anyhow::Result<()> {
     let url = format!("http://{}", launch.url.authority);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
+    eventually(|| {
         let (done, output) = tools_ring(&[arguments, &["--server", &url]].concat())?;
-        if done {
-            return Ok(());
-        }
-        anyhow::ensure!(Instant::now() < deadline, "{arguments:?}: {output}");
-        thread::sleep(Duration::from_millis(200));
-    }
+        anyhow::ensure!(done, "{arguments:?}: {output}");
+        Ok(())
+    })
 }
 
 fn push(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<u16> {
@@ -35,13 +32,10 @@ fn push(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<u16> {
 /// Waits until a query to the given node returns the series.
 fn wait_for(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<()> {
     let server = cluster.nodes[number].server.as_ref().expect("the node runs");
-    let deadline = Instant::now() + Duration::from_secs(10);
     let path = format!("/api/v1/query?query={name}&time={}", seconds(now_ms()));
-    while !server.api().get(&path)?.text().contains(name) {
-        anyhow::ensure!(Instant::now() < deadline, "node {number} has no {name}");
-        thread::sleep(Duration::from_millis(50));
-    }
-    Ok(())
+    try_until(&format!("node {number} has {name}"), || {
+        Ok(server.api().get(&path)?.text().contains(name))
+    })
 }
 
 #[test]

@@ -17,10 +17,7 @@ mod operations;
 mod compare;
 
 use anyhow::{Context, Result, ensure};
-use loadtest::harness::{
-    process::{PROMETHEUS, installed},
-    s3::{self, Bucket},
-};
+use loadtest::harness::s3::{self, Bucket};
 use observe::{Stop, all, step, until};
 use pair::Pair;
 use plan::Plan;
@@ -90,21 +87,19 @@ fn run(plan: &Plan, dir: &Path, bucket: &Bucket) -> Result<()> {
 }
 
 fn rehearse(plan: &Plan) -> Result<()> {
-    let programs = [PROMETHEUS, proxy::HAPROXY, site::OPENSSL, &site::faketime_library()];
-    if !installed("the rehearsal", &programs) {
-        return Ok(());
-    }
+    ensure!(
+        Path::new(&site::faketime_library()).exists(),
+        "libfaketime is not installed"
+    );
     let dir = tempfile::tempdir()?;
     let home = dir.path().join("s3");
     std::fs::create_dir(&home)?;
-    let Some(bucket) = s3::seaweedfs(&home)? else {
-        eprintln!("SKIPPED: no weed in PATH");
-        return Ok(());
-    };
+    let bucket = s3::seaweedfs(&home)?.context("SeaweedFS is not installed")?;
     run(plan, dir.path(), &bucket).with_context(|| format!("logs and data are in {}", dir.keep().display()))
 }
 
 #[test]
+#[ignore = "needs prometheus, haproxy, openssl, libfaketime, weed"]
 fn ordinary_operation_drops_no_sample() -> Result<()> {
     rehearse(&plan::SHORT)
 }

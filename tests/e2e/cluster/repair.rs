@@ -2,13 +2,11 @@
 //! replacement.
 
 use crate::cluster::{
-    gaps::{
-        SERIES, bucket_flag, count, eventually, file_ring, launch, server, wait_for_records, wait_for_voters, write,
-    },
+    gaps::{SERIES, bucket_flag, count, file_ring, launch, server, wait_for_records, wait_for_voters, write},
     ring::{Cluster, Load, Node, TIMEOUT, under_load},
 };
 use anyhow::{Result, ensure};
-use loadtest::harness::{clock::now_ms, http::Client, process::Server};
+use loadtest::harness::{clock::now_ms, http::Client, process::Server, wait::eventually};
 
 /// Restarts a member on an empty disk.
 fn replace_disk(cluster: &mut Cluster, number: usize, by_consensus: bool) -> Result<()> {

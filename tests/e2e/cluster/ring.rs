@@ -2,6 +2,7 @@
 
 use crate::cluster::{balancer::Balancer, wires::Wires};
 use anyhow::{Context, ensure};
+use loadtest::harness::wait::{eventually, until};
 use loadtest::{
     driver::{
         ledger::{Ledger, LedgerWorkload, Run},
@@ -183,21 +184,13 @@ impl Cluster {
 
     /// Waits until `holds` is true for the ring as seen by every running node.
     pub(crate) fn wait(&self, what: &str, holds: impl Fn(&serde_json::Value) -> bool) -> anyhow::Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
         let running = || self.nodes.iter().filter(|node| node.server.is_some());
-        while !running().all(|node| node.ring().is_ok_and(|ring| holds(&ring))) {
-            if Instant::now() > deadline {
-                let rings: Vec<String> = running()
-                    .map(|node| {
-                        node.ring()
-                            .map_or_else(|error| error.to_string(), |ring| ring.to_string())
-                    })
-                    .collect();
-                anyhow::bail!("waited too long until {what}:\n{}\n{}", rings.join("\n"), self.logs());
-            }
-            thread::sleep(Duration::from_millis(50));
-        }
-        Ok(())
+        let check = |node: &Node| {
+            let ring = node.ring()?;
+            ensure!(holds(&ring), "{} sees {ring}", node.grpc);
+            Ok(())
+        };
+        eventually(|| running().try_for_each(check)).with_context(|| format!("waited until {what}\n{}", self.logs()))
     }
 
     pub(crate) fn kill(&mut self, number: usize) -> anyhow::Result<()> {
@@ -325,16 +318,10 @@ pub(crate) struct Progress<'a>(&'a AtomicU64);
 impl Progress<'_> {
     /// Waits until requests with `samples` more samples have completed.
     pub(crate) fn wait(&self, samples: u64) -> anyhow::Result<()> {
-        let (before, deadline) = (self.0.load(Ordering::Relaxed), Instant::now() + TIMEOUT);
-        while self.0.load(Ordering::Relaxed) < before + samples {
-            ensure!(
-                Instant::now() < deadline,
-                "only {} of {samples} samples acknowledged in {TIMEOUT:?}",
-                self.0.load(Ordering::Relaxed) - before
-            );
-            thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
+        let goal = self.0.load(Ordering::Relaxed) + samples;
+        until("more samples are acknowledged", || {
+            self.0.load(Ordering::Relaxed) >= goal
+        })
     }
 }
 

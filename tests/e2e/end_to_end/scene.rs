@@ -6,15 +6,12 @@ use anyhow::ensure;
 use loadtest::harness::{
     api::Api,
     process::{Launch, Server},
+    wait::try_until,
 };
 use std::{
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-
-/// Timeout for samples to arrive.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a subdirectory.
 pub(crate) fn folder(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
@@ -66,20 +63,12 @@ pub(crate) fn start_prometheus(
 
 /// Waits until `selector` matches two series and both have samples after `at`.
 pub(crate) fn wait_for_samples(api: &mut Api, selector: &str, at: i64) -> anyhow::Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    try_until("the samples arrive", || {
         let result = api.instant(&format!("timestamp({selector})"), at + 1_500)?;
         let newest = result.series.iter().map(|series| series.samples[0].1 * 1000.0);
         let newest: Vec<f64> = newest.collect();
-        if newest.len() == 2 && newest.iter().all(|&timestamp| timestamp > at as f64) {
-            return Ok(());
-        }
-        ensure!(
-            Instant::now() < deadline,
-            "samples do not arrive: {newest:?}, want {at}"
-        );
-        thread::sleep(Duration::from_millis(200));
-    }
+        Ok(newest.len() == 2 && newest.iter().all(|&timestamp| timestamp > at as f64))
+    })
 }
 
 /// Returns two cases per query: an instant query at `at`, and a range query over the preceding `range_ms` with a 1 s

@@ -2,10 +2,11 @@
 
 use super::{
     Reference,
-    deployment::{Deployment, cut, eventually},
+    deployment::{Deployment, cut},
 };
 use anyhow::ensure;
 use loadtest::harness::process::narthex_binary;
+use loadtest::harness::wait::eventually;
 use std::process::{Child, Command, Stdio};
 
 pub(super) fn compact(deployment: &Deployment, delete_delay: &str, flags: &[&str]) -> anyhow::Result<Child> {

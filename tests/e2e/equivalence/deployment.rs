@@ -1,14 +1,12 @@
 //! Starts the processes of a read path, all with the same external labels and one bucket.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use loadtest::harness::{
     http::Client,
     process::{Launch, Server},
+    wait::eventually,
 };
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Duration};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -122,15 +120,4 @@ pub(crate) fn cut(server: &Server) -> anyhow::Result<()> {
         .api()
         .call::<serde_json::Value>("/api/v1/admin/cut", &[])
         .map(drop)
-}
-
-/// Retries `check` until it passes.
-pub(crate) fn eventually(check: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
-            result => return result.context("timed out"),
-        }
-    }
 }

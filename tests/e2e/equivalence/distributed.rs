@@ -3,10 +3,11 @@
 
 use super::{
     Reference,
-    deployment::{Deployment, cut, eventually, grpc},
+    deployment::{Deployment, cut, grpc},
 };
 use anyhow::ensure;
 use loadtest::harness::process::Server;
+use loadtest::harness::wait::eventually;
 
 /// The sum of a counter over some processes.
 fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyhow::Result<f64> {

@@ -2,10 +2,10 @@
 
 use super::{
     compaction::{compact, finish},
-    deployment::{Deployment, client, cut, eventually},
+    deployment::{Deployment, client, cut},
 };
 use anyhow::{Context, ensure};
-use loadtest::harness::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server, wait::eventually};
 use model::{
     label::Labels,
     metadata::Metadata,

@@ -2,12 +2,13 @@
 
 use crate::equivalence::{
     data_set,
-    deployment::{Deployment, client, cut, eventually, grpc},
+    deployment::{Deployment, client, cut, grpc},
     reads::api,
     wait_until_complete,
 };
 use anyhow::ensure;
 use loadtest::harness::process::Server;
+use loadtest::harness::wait::eventually;
 use serde_json::{Value, json};
 
 fn values(server: &Server, tenant: &str, name: &str, selector: &str) -> anyhow::Result<Value> {

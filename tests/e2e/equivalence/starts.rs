@@ -1,12 +1,13 @@
 //! Start timestamps give the same results on every read path.
 
 use super::{
-    deployment::{Deployment, client, cut, eventually, grpc},
+    deployment::{Deployment, client, cut, grpc},
     reads::api,
     wait_until_complete,
 };
 use anyhow::ensure;
 use loadtest::harness::process::Server;
+use loadtest::harness::wait::eventually;
 use serde_json::json;
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -4,11 +4,12 @@
 use crate::{
     compaction::history,
     history::History,
-    interop::fleet::{Node, TIMEOUT, eventually},
+    interop::fleet::{Node, TIMEOUT},
     long_term::site::{Site, damage, post},
 };
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::api::Api;
+use loadtest::harness::wait::eventually;
 use model::tenant::DEFAULT_TENANT;
 use std::collections::BTreeMap;
 

@@ -2,9 +2,10 @@
 
 use super::{
     data::Data,
-    fleet::{Node, TIMEOUT, eventually},
+    fleet::{Node, TIMEOUT},
 };
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{probe::Probe, process::narthex_binary},
     workload::wire::Protocol,

@@ -3,10 +3,11 @@
 use crate::{
     compaction::history,
     history::History,
-    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+    interop::fleet::{Node, TIMEOUT, bucket},
 };
 use anyhow::{Result, ensure};
 use loadtest::harness::api::Api;
+use loadtest::harness::wait::eventually;
 
 const HOUR_MS: i64 = 3_600_000;
 

@@ -1,7 +1,8 @@
 //! One small data set, and the results that every read path must return for it.
 
-use crate::interop::fleet::{Node, TIMEOUT, eventually};
+use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         api::{Api, seconds},

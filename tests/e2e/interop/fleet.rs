@@ -6,24 +6,10 @@ use loadtest::harness::{
     process::{Launch, Server, free_port, newer_peer},
 };
 use serde_json::json;
-use std::{
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Duration};
 use tempfile::TempDir;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Retries `check` until it passes. Thanos discovers endpoints and blocks after it reports readiness.
-pub(crate) fn eventually(mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match check() {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(250)),
-            result => return result,
-        }
-    }
-}
 
 fn peer(name: &str) -> Result<PathBuf> {
     let plain = std::env::var_os("NARTHEX_PEERS").map(|folder| PathBuf::from(folder).join(name));

@@ -1,13 +1,11 @@
 //! Sidecars and rulers of each program behind the querier of the other.
 
 use crate::{
-    interop::{
-        data::Data,
-        fleet::{Node, eventually},
-    },
+    interop::{data::Data, fleet::Node},
     sidecar::{Prometheus, RULES, check_inventory, column, get},
 };
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use serde_json::json;
 
 fn check_fleet(querier: Node, component: impl Fn(&str) -> Result<Node>) -> Result<()> {

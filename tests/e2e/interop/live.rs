@@ -2,13 +2,13 @@
 
 use crate::interop::{
     data::Data,
-    fleet::{Node, TIMEOUT, bucket, eventually},
+    fleet::{Node, TIMEOUT, bucket},
     replay::{self, RECORDED, Recorder},
     swap,
 };
 use crate::long_term::downsampled;
 use anyhow::{Result, ensure};
-use loadtest::harness::{clock::now_ms, http::Client, probe::Probe};
+use loadtest::harness::{clock::now_ms, http::Client, probe::Probe, wait::eventually};
 use serde_json::{Value, json};
 use std::path::Path;
 

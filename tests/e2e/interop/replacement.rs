@@ -2,9 +2,10 @@
 
 use crate::{
     cluster::balancer::Balancer,
-    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+    interop::fleet::{Node, TIMEOUT, bucket},
 };
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     driver::{
         ledger::{Ledger, LedgerWorkload, Run},

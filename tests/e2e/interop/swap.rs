@@ -2,10 +2,11 @@
 //! puts them back. Only the binaries change, and all results must stay the same.
 
 use crate::{
-    interop::fleet::{Node, TIMEOUT, bucket, eventually},
+    interop::fleet::{Node, TIMEOUT, bucket},
     sidecar::Prometheus,
 };
 use anyhow::{Context as _, Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         api::seconds,

@@ -3,10 +3,10 @@
 use super::site::{Site, damage, get, post, server_flag, write};
 use crate::{
     compaction::history,
-    equivalence::deployment::{Deployment, client, cut, eventually},
+    equivalence::deployment::{Deployment, client, cut},
 };
 use anyhow::{Context, Result, ensure};
-use loadtest::harness::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server, wait::eventually};
 use serde_json::{Value, json};
 
 const DAY: i64 = 86_400_000;

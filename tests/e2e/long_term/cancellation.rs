@@ -4,8 +4,9 @@
     reason = "the tests inspect and obstruct real directories"
 )]
 
-use crate::equivalence::deployment::{Deployment, client, cut, eventually};
+use crate::equivalence::deployment::{Deployment, client, cut};
 use anyhow::{Context as _, Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,

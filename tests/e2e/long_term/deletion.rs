@@ -1,7 +1,8 @@
 //! `delete_series` on uploaded data.
 
-use crate::equivalence::deployment::{Deployment, client, cut, eventually};
+use crate::equivalence::deployment::{Deployment, client, cut};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{clock::now_ms, probe::compress, process::Server},
     workload::wire::Protocol,

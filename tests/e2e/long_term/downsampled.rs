@@ -1,8 +1,8 @@
 //! Four days of history, of which the first two exist only at 1h, read through every path.
 
-use crate::interop::fleet::{Node, bucket, eventually};
+use crate::interop::fleet::{Node, bucket};
 use anyhow::{Result, ensure};
-use loadtest::harness::{api::seconds, http::form};
+use loadtest::harness::{api::seconds, http::form, wait::eventually};
 use model::{
     histogram::{Histogram, Span},
     label::Labels,

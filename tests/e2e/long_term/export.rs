@@ -4,8 +4,9 @@ use super::{
     downsampled::write_stream,
     site::{Site, damage, get, output_of, post, server_flag},
 };
-use crate::equivalence::deployment::{client, cut, eventually};
+use crate::equivalence::deployment::{client, cut};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -21,7 +22,6 @@ use model::{
 use proto::remote_write::encode::{Points, V1Encoder};
 use std::{
     fs,
-    io::ErrorKind,
     path::Path,
     process::{Command, Stdio},
     sync::Arc,
@@ -99,6 +99,7 @@ fn write_samples(node: &Server) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs python-with-clients"]
 fn exports_agree_with_promql_and_can_be_pushed_back() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let (dir, site) = (temporary.path(), Site::new(temporary.path(), "a")?);
@@ -143,13 +144,11 @@ fn exports_agree_with_promql_and_can_be_pushed_back() -> Result<()> {
     python
         .args([dir.join("parquet"), dir.join("csv")])
         .args(sum["result"][0]["value"][1].as_str());
-    match python.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn() {
-        Err(error) if error.kind() == ErrorKind::NotFound => println!("SKIPPED: no python-with-clients in PATH"),
-        child => assert_eq!(
-            output_of(child?)?,
-            ODD_VALUES.map(|value| format!("{:016x}\n", value.to_bits())).concat()
-        ),
-    }
+    let child = python.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    assert_eq!(
+        output_of(child?)?,
+        ODD_VALUES.map(|value| format!("{:016x}\n", value.to_bits())).concat()
+    );
     Ok(())
 }
 
@@ -158,7 +157,7 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
     let (data, out) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let (dir, site) = (out.path(), Site::new(data.path(), "a")?);
     write_stream(&site.bucket, 1, &[("tenant_id", "acme"), ("replica", "a")], 3000..3100)?;
-    write_stream(&site.bucket, 2, &[("tenant_id", "acme"), ("replica", "b")], 3300..3400)?;
+    write_stream(&site.bucket, 2, &[("tenant_id", "acme"), ("replica", "b")], 4000..4100)?;
     write_stream(&site.bucket, 3, &[("tenant_id", "damaged")], 0..0)?;
     for (block, meta) in site.live_blocks()? {
         if meta["thanos"]["labels"]["tenant_id"] == "damaged" {
@@ -166,7 +165,7 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
         }
     }
     // The limit makes the tool divide its requests.
-    let node = site.launch()?.with("--store.chunks-max=20").start()?;
+    let node = site.launch()?.with("--store.chunks-max=100").start()?;
     eventually(|| get(&node, "acme", "labels").map(drop))?;
     // The raw samples begin at 1700179200.
     for source in [site.flag("objstore"), server_flag(&node)] {
@@ -190,9 +189,9 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
             let report = export(
                 data.path(),
                 &source,
-                &format!("--tenant=acme --format=csv -o file --end=1700222400 {flag}"),
+                &format!("--tenant=acme --format=csv -o file {flag}"),
             )?;
-            assert!(report.contains("exported 2160 samples of 3 series"), "{report}");
+            assert!(report.contains("exported 8640 samples of 3 series"), "{report}");
         }
     }
     Ok(())

@@ -4,11 +4,11 @@
 use super::site::{Site, damage, get, output_of, post, server_flag, write};
 use crate::{differential::chance::Rng, equivalence::deployment::cut};
 use anyhow::{Context, Result, ensure};
-use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server};
+use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server, wait::eventually_within};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use tempfile::TempDir;
 
@@ -424,14 +424,11 @@ impl World {
             }
             anyhow::Ok(())
         };
-        let deadline = Instant::now() + Duration::from_secs(20);
-        loop {
-            std::thread::sleep(Duration::from_millis(150));
-            match TENANTS.into_iter().try_for_each(check_tenant) {
-                Err(_) if Instant::now() < deadline => {}
-                checked => return checked,
-            }
-        }
+        // Let the gateway sync first, or the check could pass on the state before the step.
+        std::thread::sleep(Duration::from_millis(150));
+        eventually_within(Duration::from_secs(20), || {
+            TENANTS.into_iter().try_for_each(check_tenant)
+        })
     }
 }
 

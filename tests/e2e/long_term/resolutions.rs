@@ -1,8 +1,9 @@
 //! Queries return the same results as over raw samples, wherever each resolution is stored and after the compactor has
 //! added backfill or merged HA replicas.
 
-use crate::interop::fleet::{Node, TIMEOUT, bucket, eventually};
+use crate::interop::fleet::{Node, TIMEOUT, bucket};
 use anyhow::{Result, ensure};
+use loadtest::harness::wait::eventually;
 use loadtest::{
     harness::{
         api::{Api, seconds},

@@ -143,10 +143,7 @@ fn otlp_is_translated_as_in_prometheus() -> Result<()> {
         let [ours, theirs] = nodes
             .each_ref()
             .map(|node| format!("http://{}{path}", node.launch.url.authority));
-        ensure!(
-            python("otel_sdk.py", &[temporality, &ours, &theirs], "none")?,
-            "run `make peers`"
-        );
+        python("otel_sdk.py", &[temporality, &ours, &theirs], "none")?;
         if number == 0 {
             assert_eq!(latest(&nodes[1].launch, "")?, SDK_SERIES);
         }

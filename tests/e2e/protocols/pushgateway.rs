@@ -6,6 +6,7 @@ use super::{latest, with_tokens};
 use crate::interop::fleet::TIMEOUT;
 use anyhow::Result;
 use loadtest::harness::http::Client;
+use loadtest::harness::wait::eventually;
 
 /// A request's tenant, method, grouping key, headers and body, and the expected response status.
 type Step<'a> = (&'a str, &'a str, &'a str, &'a str, &'a [u8], u16);
@@ -73,14 +74,16 @@ fn pushed_text_histogram_without_an_inf_bucket_gets_one() -> Result<()> {
     let headers = "Authorization: Bearer a\r\nContent-Encoding: UTF-8\r\n";
     let response = Client::new(&node.launch.url, &[], TIMEOUT).post("/metrics/job/j", headers, body)?;
     assert_eq!(response.status, 200, "{}", response.text());
-    std::thread::sleep(std::time::Duration::from_millis(5));
     let buckets = [
         "h_bucket job=j k=1 le=+Inf 2",
         "h_bucket job=j le=+Inf 4",
         "h_bucket job=j le=1 1",
     ];
-    assert_eq!(latest(&node.launch, "a")?[..3], buckets);
-    Ok(())
+    eventually(|| {
+        let found = latest(&node.launch, "a")?;
+        anyhow::ensure!(found.iter().take(3).eq(buckets), "{found:?}");
+        Ok(())
+    })
 }
 
 #[test]

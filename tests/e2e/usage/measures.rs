@@ -1,13 +1,14 @@
 //! What the advice saves on real data, and what tracking costs (`make usage`).
 
 use super::{TIMEOUT, file_flag, get, query, section, tool, write};
-use crate::equivalence::deployment::{Deployment, eventually};
+use crate::equivalence::deployment::Deployment;
 use anyhow::{Context as _, Result, ensure};
 use loadtest::harness::{
     api::Series,
     clock::now_ms,
     meter::cpu_time,
     process::{Launch, Server},
+    wait::eventually,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, thread::sleep, time::Duration};

@@ -1,9 +1,10 @@
 //! Advice must not break what has not been read yet, or what exists already.
 
 use super::{advice, file_flag, get, query, report, row, write};
-use crate::equivalence::deployment::{Deployment, client, eventually};
+use crate::equivalence::deployment::{Deployment, client};
 use anyhow::{Result, ensure};
 use loadtest::harness::clock::now_ms;
+use loadtest::harness::wait::eventually;
 use serde_json::json;
 
 #[test]

@@ -2,6 +2,7 @@
 //! enforces them.
 
 use super::*;
+use loadtest::harness::wait::until_async;
 use serde_json::json;
 
 impl Node {
@@ -54,7 +55,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     let first = Node::start(dir, "first", None, &[]);
     let join = format!("--cluster.join={}", first.grpc);
     let second = Node::start(dir, "second", None, &[&join]);
-    eventually("the ring has two members", || async {
+    until_async("the ring has two members", || async {
         first.reached().await == 2 && second.reached().await == 2
     })
     .await;
@@ -69,7 +70,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     });
     let (status, text) = second.set_limits(json!({"tenant": "acme", "limits": limits})).await;
     assert_eq!(status, 200, "{text}");
-    eventually("the other member has the limits", || async {
+    until_async("the other member has the limits", || async {
         first.limits().await == limits
     })
     .await;
@@ -106,16 +107,16 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     second.child.kill().unwrap();
     second.child.wait().unwrap();
     let first = Node::start(dir, "first", Some(first), &[]);
-    eventually("the limits survive a restart", || async {
+    until_async("the limits survive a restart", || async {
         first.limits().await == limits
     })
     .await;
     let second = Node::start(dir, "second", Some(second), &[&join]);
-    eventually("the limits are cleared", || async {
+    until_async("the limits are cleared", || async {
         first.reached().await == 2 && first.set_limits(json!({"tenant": "acme"})).await.0 == 200
     })
     .await;
-    eventually("on both members", || async {
+    until_async("on both members", || async {
         second.reached().await == 2 && second.limits().await.is_null()
     })
     .await;

@@ -2,6 +2,7 @@
 //! another node, and only to those who may see it.
 
 use super::*;
+use loadtest::harness::wait::until_async;
 use reqwest::{Method, RequestBuilder};
 
 const WEB: &str = "bearer_tokens:
@@ -32,7 +33,7 @@ fn grpc(node: &Node, path: &str, agent: &str) -> RequestBuilder {
 
 impl Node {
     async fn when_ready(self) -> Self {
-        eventually("the node is ready", || async { self.get("/-/ready").await.is_some() }).await;
+        until_async("the node is ready", || async { self.get("/-/ready").await.is_some() }).await;
         self
     }
 
@@ -148,7 +149,7 @@ async fn every_lost_write_is_shown_on_another_member_and_only_to_its_tenant_and_
     );
     all.extend(["o//unauthenticated", "p//forbidden", "thanos-receive//request_refused"]);
 
-    eventually("the other member lists them", || async {
+    until_async("the other member lists them", || async {
         !second
             .rejections("/api/v1/cluster/senders", "operator")
             .await
@@ -175,7 +176,7 @@ async fn every_lost_write_is_shown_on_another_member_and_only_to_its_tenant_and_
         problems.push(format!("it has refused write requests: {reason}."));
     }
     problems.push("it has rejected samples: invalid_input.".to_owned());
-    eventually("the problems are listed", || async {
+    until_async("the problems are listed", || async {
         second.losses("").await == problems
     })
     .await;

@@ -49,7 +49,7 @@ impl axum::serve::Listener for Secure {
 }
 
 /// Creates a CA, a server certificate for 127.0.0.1 and a client certificate. Returns false without openssl.
-fn certificates(dir: &Path) -> bool {
+fn certificates(dir: &Path) {
     let new = "req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     let sign = "x509 -req -CA ca.pem -CAkey ca.key -CAcreateserial -days 2";
     let steps = [
@@ -65,10 +65,7 @@ fn certificates(dir: &Path) -> bool {
         let openssl = openssl.args(step.split(' ')).current_dir(dir).stderr(Stdio::null());
         openssl.status().is_ok_and(|status| status.success())
     });
-    if !made {
-        eprintln!("SKIPPED: no openssl to make certificates with");
-    }
-    made
+    assert!(made, "openssl failed");
 }
 
 /// Starts a server with the certificate in `dir`. With `requires_client_cert`, clients need one from the same CA.
@@ -101,11 +98,10 @@ async fn refusal(document: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn private_ca_is_trusted_only_when_configured() {
     let dir = tempfile::tempdir().unwrap();
-    if !certificates(dir.path()) {
-        return;
-    }
+    certificates(dir.path());
     let server = secure(dir.path(), false).await;
     let authority = dir.path().join("ca.pem");
     let trusting = format!(
@@ -120,11 +116,10 @@ async fn private_ca_is_trusted_only_when_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn client_certificate_is_sent_to_a_store_that_requires_one() {
     let dir = tempfile::tempdir().unwrap();
-    if !certificates(dir.path()) {
-        return;
-    }
+    certificates(dir.path());
     let server = secure(dir.path(), true).await;
     let document = |more: &str| {
         let authority = dir.path().join("ca.pem");
@@ -164,6 +159,7 @@ async fn client_certificate_is_sent_to_a_store_that_requires_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn a_self_signed_certificate_is_trusted_only_if_listed_and_for_its_name() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["store", "other"] {

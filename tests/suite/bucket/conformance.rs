@@ -189,29 +189,27 @@ async fn mock_s3_server_passes_the_conformance_suite() {
     assert!(server.requests() > 1000);
 }
 
-/// Starts a server of this kind, if installed, and runs the suite on its bucket.
+/// Starts a server of this kind and runs the suite on its bucket.
 async fn run_on(kind: Kind) {
     let dir = tempfile::tempdir().unwrap();
-    match s3::start(kind, dir.path()).unwrap() {
-        Some(bucket) => run(bucket.name, open(&bucket.document)).await,
-        None => {
-            let (variable, program) = kind.program();
-            eprintln!("SKIPPED: there is no {program} in PATH; {variable} may name it");
-        }
-    }
+    let bucket = s3::start(kind, dir.path()).unwrap().expect("the server is installed");
+    run(bucket.name, open(&bucket.document)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs moto_server"]
 async fn moto_s3_server_passes_the_conformance_suite() {
     run_on(Kind::Moto).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs garage"]
 async fn garage_s3_server_passes_the_conformance_suite() {
     run_on(Kind::Garage).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs s3s-fs"]
 async fn s3s_server_passes_the_conformance_suite() {
     run_on(Kind::S3s).await;
 }
@@ -219,11 +217,10 @@ async fn s3s_server_passes_the_conformance_suite() {
 /// SeaweedFS verifies signatures and checksums, so this test also covers the bucket settings that change how requests
 /// are built.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs weed"]
 async fn seaweedfs_server_passes_the_conformance_suite() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(bucket) = s3::seaweedfs(dir.path()).unwrap() else {
-        return eprintln!("SKIPPED: there is no weed in PATH; NARTHEX_WEED may name it");
-    };
+    let bucket = s3::seaweedfs(dir.path()).unwrap().expect("SeaweedFS is installed");
     run(bucket.name, open(&bucket.document)).await;
     let fields = "prefix: 'a~é b', config: {list_objects_version: v1, part_size: 8MiB, put_user_metadata: {team: a}, ";
     run("seaweedfs, v1", open(&bucket.document.replace("config: {", fields))).await;

@@ -6,15 +6,15 @@
 
 use crate::bucket::{
     server::S3,
-    world::{Process, SAMPLES, SERIES, env, gateway, open, put_thousand_blocks, reqwest_client},
+    world::{SAMPLES, SERIES, env, gateway, open, put_thousand_blocks, reqwest_client},
+};
+use loadtest::harness::{
+    process::{Process, free_address, narthex_command},
+    wait::until_async,
 };
 use model::{env::Fs, matcher::Matcher, select::SelectRequest, tenant::Tenant, time::TimeRange};
 use proto::thanos::StoreClient;
-use std::{
-    path::Path,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{path::Path, time::Duration};
 use storage::disk::Disk;
 
 /// The size of the store gateway's memory cache.
@@ -42,32 +42,19 @@ struct Running {
 
 impl Running {
     async fn start(role: &str, dir: &Path, args: &[&str]) -> Self {
-        let free = || {
-            let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-            socket.local_addr().unwrap().to_string()
-        };
-        let (http, grpc) = (free(), free());
-        let process = Command::new(env!("CARGO_BIN_EXE_narthex"))
-            .arg(role)
-            .args(["--data.dir", &dir.join(role).to_string_lossy()])
-            .args(["--http.address", &http, "--grpc.address", &grpc])
-            .args(args)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let (process, clock) = (Process(process), env().clock);
+        let (http, grpc, clock) = (free_address(), free_address(), env().clock);
+        let process = Process::spawn(narthex_command(&[role], &dir.join(role), http, grpc).args(args)).unwrap();
+        let (http, grpc) = (http.to_string(), grpc.to_string());
         let (begun, url) = (clock.monotonic(), format!("http://{http}/-/ready"));
         let client = reqwest_client();
-        while !client
-            .get(&url)
-            .send()
-            .await
-            .is_ok_and(|response| response.status().is_success())
-        {
-            assert!(clock.monotonic() - begun < TIMEOUT, "{role} never got ready");
-            clock.sleep(Duration::from_millis(5)).await;
-        }
+        until_async("it is ready", || async {
+            client
+                .get(&url)
+                .send()
+                .await
+                .is_ok_and(|response| response.status().is_success())
+        })
+        .await;
         let took = clock.monotonic() - begun;
         Self {
             process,
@@ -80,7 +67,7 @@ impl Running {
     /// Returns the peak resident memory in bytes.
     fn peak(&self) -> usize {
         let status = Disk
-            .read(Path::new(&format!("/proc/{}/status", self.process.0.id())))
+            .read(Path::new(&format!("/proc/{}/status", self.process.id())))
             .unwrap();
         let status = String::from_utf8(status).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();

@@ -1,6 +1,7 @@
 //! Validation, precedence and reloading of settings.
 
 use super::*;
+use loadtest::harness::{process::free_address, wait::until};
 use std::fs;
 
 pub(super) const ANY_PORTS: [&str; 2] = ["--http.address=127.0.0.1:0", "--grpc.address=127.0.0.1:0"];
@@ -18,17 +19,6 @@ pub(super) fn outcome(command: &mut Command) -> (bool, String) {
     (output.status.success(), text(&output.stdout) + &text(&output.stderr))
 }
 
-pub(super) fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(
-            start.elapsed() < Duration::from_secs(60),
-            "timed out waiting for {what}"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Starts a server with `c.yml` of `dir`, logging to `log`.
 pub(super) fn serve(dir: &Path, arguments: &[&str]) -> Server {
     let (http, log) = (free_address(), fs::File::create(dir.join("log")).unwrap());
@@ -36,12 +26,7 @@ pub(super) fn serve(dir: &Path, arguments: &[&str]) -> Server {
     command
         .args(arguments)
         .args(["--config.file=c.yml", ANY_PORTS[1], &format!("--http.address={http}")]);
-    let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-    let server = Server { child, http };
-    wait_for("readiness", || {
-        request(http, "GET", "/-/ready").is_some_and(|response| response.starts_with("HTTP/1.1 200"))
-    });
-    server
+    Server::started_by(command.stdout(log.try_clone().unwrap()).stderr(log), http)
 }
 
 /// Sends a request; `headers` are complete lines.
@@ -162,7 +147,7 @@ fn reloads_reject_emptied_and_truncated_files() {
         write("rules.yml", rules);
         for file in ["limits", "relabelling"] {
             let metric = format!("narthex_config_last_reload_successful{{file=\"{file}\"}} {applied}");
-            wait_for(&metric, || send(&server, "GET /metrics", "", "").contains(&metric));
+            until(&metric, || send(&server, "GET /metrics", "", "").contains(&metric)).unwrap();
         }
     }
 }

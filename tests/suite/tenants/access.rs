@@ -2,9 +2,10 @@
 //! protection.
 
 use super::{Server, body, certificate, client, file, start, status, web_config};
+use loadtest::harness::wait::until_async;
 use node::server::auth::{Permission, ROUTES};
 use reqwest::{Client, Method, RequestBuilder};
-use std::{path::Path, process::Command, time::Duration};
+use std::{path::Path, process::Command};
 
 const TLS: &str = "tls_server_config:
   cert_file: server.pem
@@ -45,13 +46,7 @@ fn get(server: &Server, path: &str) -> RequestBuilder {
 }
 
 async fn wait_for_log(dir: &Path, phrase: &str) {
-    for _ in 0..600 {
-        if read(dir, "log").contains(phrase) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("{phrase:?} is not in {}", read(dir, "log"));
+    until_async(phrase, || async { read(dir, "log").contains(phrase) }).await;
 }
 
 /// Returns whether `docs/security.md` grants `permission` on `tenant` to a credential with this `role` and these
@@ -304,7 +299,7 @@ async fn reload_applies_revocations_but_rejects_files_that_widen_access() {
         (426, 503)
     );
     file(dir, "web.yml", &kept);
-    super::eventually("the token is revoked", || async {
+    until_async("the token is revoked", || async {
         status(server.write("m").bearer_auth("revoked")).await == 401
     })
     .await;

@@ -1,6 +1,7 @@
 //! Tests label-based access. Every name and value that only the other team has contains `hidden`.
 
-use super::{Server, body, client, eventually, file, now, start, status, web_config};
+use super::{Server, body, client, file, now, start, status, web_config};
+use loadtest::harness::wait::until_async;
 use model::{
     label::Labels,
     matcher::MatchOp,
@@ -221,7 +222,7 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     );
     // This member knows no credentials.
     let second = node(dir, "second", &flags([&*join, "--cluster.replication-factor=1"])).await;
-    eventually("the second member has joined", || async {
+    until_async("the second member has joined", || async {
         members(&first).await[1]["state"] == "ACTIVE"
     })
     .await;
@@ -238,7 +239,7 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     assert_eq!(status(push.bearer_auth("all").body("hidden_push 1\n")).await, 200);
     for member in [&first, &second] {
         let sum = "sum({__name__=~'shared|.*_metric'})";
-        eventually("all series are read", || async {
+        until_async("all series are read", || async {
             value(member, "all", sum).await == "303"
         })
         .await;
@@ -297,7 +298,7 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     )
     .await;
     let sum = "sum(shared{team='a'})";
-    eventually("both members are read", || async {
+    until_async("both members are read", || async {
         value(&labelled, "all", sum).await == "101"
     })
     .await;
@@ -328,7 +329,7 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     }
     file(dir, "web.yml", &web_config(&WEB.replace("\"a\"", "\"hidden-b\"")));
     for server in [&first, &checking] {
-        eventually("the selector changes", || async {
+        until_async("the selector changes", || async {
             value(server, "a", "shared").await == "100"
         })
         .await;
@@ -490,7 +491,7 @@ async fn every_protocol_writes_only_matching_series_even_if_others_are_cached() 
         &web_config(&WEB.replace(", selector: '{site=\"us\"}'", "")),
     );
     let log = || std::fs::read_to_string(dir.join("node/log")).unwrap();
-    eventually("the reload is refused", || async {
+    until_async("the reload is refused", || async {
         log().contains("removing selector")
     })
     .await;

@@ -18,6 +18,7 @@ fn comparable(expr: Expr) -> Expr {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn script_expressions_round_trip_through_the_printer() {
     let mut count = 0;
     for (name, text) in shared::scripts() {

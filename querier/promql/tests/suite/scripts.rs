@@ -23,11 +23,10 @@ fn project_scripts_pass() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn prometheus_scripts_pass() {
     let scripts = shared::scripts();
-    if scripts.is_empty() {
-        return;
-    }
+    assert!(!scripts.is_empty());
     let (mut passed, mut failed) = (0, 0);
     let mut details = String::new();
     eprintln!("{:24} {:>6} {:>6}", "script", "passed", "failed");

@@ -2,19 +2,13 @@
 
 use std::path::PathBuf;
 
-/// Returns the name and text of each script, or nothing if the scripts are not available.
+/// Returns the name and text of each script.
 #[expect(clippy::disallowed_methods, reason = "tests read their data themselves")]
 pub(crate) fn scripts() -> Vec<(String, String)> {
     let sibling = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../../shared");
     let root = std::env::var_os("NARTHEX_SHARED").map_or(sibling, PathBuf::from);
     let directory = root.join("promqltest/dev");
-    let Ok(entries) = std::fs::read_dir(&directory) else {
-        eprintln!(
-            "SKIPPED: no scripts in {}; set NARTHEX_SHARED to their location",
-            directory.display()
-        );
-        return Vec::new();
-    };
+    let entries = std::fs::read_dir(&directory).expect("NARTHEX_SHARED has the scripts");
     let mut scripts: Vec<(String, String)> = entries
         .filter_map(|entry| {
             let path = entry.ok()?.path();

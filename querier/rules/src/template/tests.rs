@@ -468,7 +468,7 @@ fn random_templates_are_rejected_or_expand_within_the_limits() {
         "Format", "Add", "AddDate", "Round", "Truncate", "Sub", "Abs", "Unix", "arg0", "Labels",
     ];
     let (seeds, rng) = (
-        std::env::var("NARTHEX_SEEDS").map_or(8000, |seeds| seeds.parse().unwrap()),
+        std::env::var("NARTHEX_SEEDS").map_or(20_000, |seeds| seeds.parse().unwrap()),
         Seeded(7.into()),
     );
     let pick = |from: &[&'static str]| from[rng.next_u64() as usize % from.len()];

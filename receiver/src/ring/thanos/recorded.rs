@@ -16,19 +16,17 @@ use std::path::PathBuf;
 mod measured;
 mod tenants;
 
-/// Returns the directory of recordings, if it exists.
-fn recordings() -> Option<PathBuf> {
+/// Returns the directory of recordings.
+fn recordings() -> PathBuf {
     let shared = std::env::var_os("NARTHEX_SHARED").map(PathBuf::from);
     let shared = shared.unwrap_or_else(|| PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../shared")));
     let folder = shared.join("golden/thanos-hashring");
-    if !folder.is_dir() {
-        eprintln!(
-            "SKIPPED: no recordings of Thanos in {}; set NARTHEX_SHARED",
-            folder.display()
-        );
-        return None;
-    }
-    Some(folder)
+    assert!(
+        folder.is_dir(),
+        "no recordings of Thanos in {}; set NARTHEX_SHARED",
+        folder.display()
+    );
+    folder
 }
 
 /// Reads one JSON Lines recording.
@@ -117,8 +115,9 @@ fn series(folder: &std::path::Path) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn series_and_section_hashes_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("series and sections", 0);
     for line in lines(&folder, "series.jsonl") {
         tally.same(
@@ -141,8 +140,9 @@ fn series_and_section_hashes_match_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn ketama_ring_digests_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("whole rings", 0);
     let digest = |ring: &Ketama, entries: &[Entry<'_>], shown: usize| {
         let mut sum = Sha256::new();
@@ -181,8 +181,9 @@ fn ketama_ring_digests_match_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn placements_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("placements", 0);
     let hashes = series(&folder);
     let rings: HashMap<String, Value> = lines(&folder, "rings.jsonl")
@@ -236,8 +237,9 @@ fn check_through_ring_file(line: &Value, ring: &Value, hashes: &[u64], tally: &m
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn node_and_replica_counts_that_fail_in_thanos_are_rejected() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("nodes and copies", 0);
     let zero = hash_of_series_zero(&folder);
     for line in lines(&folder, "getn_errors.jsonl")
@@ -275,8 +277,9 @@ fn hash_of_series_zero(folder: &std::path::Path) -> u64 {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn zone_layouts_that_hang_thanos_are_rejected() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("zone layouts", 0);
     for line in lines(&folder, "az_termination.jsonl") {
         let mut endpoints = Vec::new();
@@ -304,8 +307,9 @@ fn zone_layouts_that_hang_thanos_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn random_numbers_and_shard_seeds_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("random numbers", 0);
     for line in lines(&folder, "go_rand.jsonl") {
         let mut random = GoRandom::new(line["seed"].as_i64().unwrap());
@@ -325,8 +329,9 @@ fn random_numbers_and_shard_seeds_match_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn shuffle_shard_members_and_placements_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("shuffle sharding", 0);
     let hashes = lines(&folder, "series.jsonl");
     for line in lines(&folder, "shuffle_sharding.jsonl") {

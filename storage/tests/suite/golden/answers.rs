@@ -198,7 +198,7 @@ impl RecordedQuery {
 }
 
 fn recorded_queries(bucket: &str) -> Vec<RecordedQuery> {
-    let Some(golden) = golden() else { return Vec::new() };
+    let golden = golden();
     let all = read_json(&golden.join("queries.json"));
     let ours = all.as_array().unwrap().iter().filter(|query| query["bucket"] == bucket);
     let read = |query: &Value| {
@@ -270,13 +270,14 @@ fn selected_labels(select: &dyn Select, selectors: Vec<Vec<Matcher>>, range: Tim
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn gateway_results_match_recorded_thanos_responses() {
     Columnar::CASES.into_iter().for_each(replay_all);
 }
 
 fn replay_all(columnar: Columnar) {
     for (name, partial, downsampled) in [("raw", 1, 0), ("compacted", 1, 5)] {
-        let Some((dir, bucket)) = unpack(name) else { return };
+        let (dir, bucket) = unpack(name);
         let mut settings = GatewaySettings::new(dir.path().join("cache"));
         // The responses were recorded without a deletion marks delay.
         settings.deletion_marks_delay = Duration::ZERO;

@@ -48,8 +48,9 @@ struct Compared {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn reencoded_chunks_are_byte_identical() {
-    let Some((_dir, bucket)) = unpack("raw") else { return };
+    let (_dir, bucket) = unpack("raw");
     let mut compared = Compared::default();
     for block in raw_blocks(&bucket) {
         each_series(&block, |labels, chunks| {
@@ -135,8 +136,9 @@ fn compare_histograms(encoded: &HistogramChunk, bytes: &[u8], context: &str) -> 
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn meta_stats_match_block_contents() {
-    let Some((_dir, bucket)) = unpack("raw") else { return };
+    let (_dir, bucket) = unpack("raw");
     for block in raw_blocks(&bucket) {
         let (mut series, mut chunks, mut floats, mut histograms) = (0, 0, 0, 0);
         each_series(&block, |_, refs| {

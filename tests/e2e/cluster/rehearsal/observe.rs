@@ -1,7 +1,7 @@
 //! Waits for conditions, reads metrics, and reports progress and failures.
 
 use anyhow::{Context, Result, ensure};
-use loadtest::harness::{clock::now_ms, process::Server};
+use loadtest::harness::{clock::now_ms, process::Server, wait::eventually_within};
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     thread,
@@ -14,14 +14,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Retries `attempt` until it succeeds.
-pub(super) fn until<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if started.elapsed() < TIMEOUT => thread::sleep(POLL),
-            result => return result.with_context(|| format!("waited {TIMEOUT:?} until {what}")),
-        }
-    }
+pub(super) fn until<T>(what: &str, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    eventually_within(TIMEOUT, attempt).with_context(|| format!("waited until {what}"))
 }
 
 /// Fails with every error of `results`.

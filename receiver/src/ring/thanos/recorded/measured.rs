@@ -65,8 +65,9 @@ fn numbers(text: &str) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn distribution_of_a_million_series_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("spread of a million series", 0);
     let hashes = hashes();
     let mut known: HashMap<String, Vec<Vec<usize>>> = HashMap::new();
@@ -142,8 +143,9 @@ fn spread(name: &str, copies: usize, hashes: &[u64]) -> Vec<Vec<usize>> {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn series_moved_by_joins_and_leaves_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("moves of a million series", 0);
     let hashes = hashes();
     for line in lines(&folder, "measured.jsonl")
@@ -236,8 +238,9 @@ fn positions_moved(rings: &[Rings; 2], hashes: &[u64]) -> f64 {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn shuffle_shard_balance_and_membership_changes_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("shards of tenants", 0);
     for line in lines(&folder, "measured.jsonl")
         .iter()
@@ -291,8 +294,9 @@ fn shuffle_shard_balance_and_membership_changes_match_thanos() {
 
 /// Thanos crashes when sharded rings are built a second time, or when two share a name. Narthex must accept both cases.
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn sharded_hashrings_may_be_built_twice_and_may_have_the_same_name() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("reloads", 0);
     for line in lines(&folder, "shuffle_reload.jsonl") {
         let case = text(&line, "case");
@@ -316,8 +320,9 @@ fn sharded_hashrings_may_be_built_twice_and_may_have_the_same_name() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn config_hash_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("hashes of files", 0);
     for line in lines(&folder, "config.jsonl") {
         if let Some(theirs) = line["config_hash_metric"].as_u64() {

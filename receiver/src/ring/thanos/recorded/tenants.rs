@@ -3,8 +3,9 @@
 use super::*;
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn glob_matching_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("globs", 0);
     let lines = lines(&folder, "globs.jsonl");
     let tried = lines.iter().find(|line| line["tenants_tried"].is_array()).unwrap();
@@ -22,8 +23,9 @@ fn glob_matching_matches_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn hashring_selection_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("tenant choices", 0);
     for line in lines(&folder, "tenant_matching.jsonl") {
         let case = text(&line, "case");
@@ -72,8 +74,9 @@ fn hashring_selection_matches_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn external_labels_match_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("external labels", 0);
     for line in lines(&folder, "external_labels.jsonl") {
         let mut rings = line["rings"].clone();
@@ -98,8 +101,9 @@ fn external_labels_match_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn taking_the_tenant_from_a_label_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("split tenants", 0);
     let endpoints: Vec<String> = (0..5).map(|node| format!("rcv-{node}:10901")).collect();
     let file = serde_json::json!([{"endpoints": endpoints, "algorithm": "ketama"}]).to_string();
@@ -133,8 +137,9 @@ fn taking_the_tenant_from_a_label_matches_thanos() {
 }
 
 #[test]
+#[ignore = "needs NARTHEX_SHARED"]
 fn ring_file_parsing_matches_thanos() {
-    let Some(folder) = recordings() else { return };
+    let folder = recordings();
     let mut tally = Tally("files", 0);
     // Cases that only Thanos accepts: invalid addresses and duplicate keys.
     let refused = [
