@@ -12,13 +12,10 @@ COPY . .
 COPY --from=ui /ui/dist /ui
 ENV NARTHEX_UI_DIST=/ui
 ARG NARTHEX_COMMIT
-# Static linking omits the unused parts of glibc. Folding identical code needs LLD, which Rust uses only on x86-64.
-RUN cargo rustc --profile image --locked -p node --bin narthex -- \
-        -C target-feature=+crt-static -C link-arg=-Wl,-z,pack-relative-relocs \
-        $([ "$(uname -m)" != x86_64 ] || echo -C link-arg=-Wl,--icf=all,-O2) \
+RUN cargo rustc --release --locked -p node --bin narthex -- -C target-feature=+crt-static \
     && mkdir -p /image/etc/ssl/certs /image/data /image/tmp \
     && chmod 1777 /image/data /image/tmp \
-    && strip -o /image/narthex target/image/narthex \
+    && strip -o /image/narthex target/release/narthex \
     && cp -L /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ \
     && echo 'narthex:x:65532:65532::/data:/narthex' > /image/etc/passwd
 

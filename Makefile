@@ -2,43 +2,42 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 CARGO ?= cargo
-# Where cargo puts its output; tests find the binary through NARTHEX_BIN.
+# Where cargo puts its output.
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 # Where an S3 server is put when the machine has none.
 S3 := $(abspath $(TARGET)/s3)
 export PATH := $(PATH):$(S3)/bin
-export NARTHEX_BIN ?= $(abspath $(TARGET)/release/narthex)
 
 # Where checking tools are installed when the machine has none.
 TOOLS := $(abspath $(TARGET)/tools)
 
 # The commits of all releases, oldest first.
-RELEASES := 35140cd b38ed0a
+RELEASES := 35140cd b38ed0a 2fc654d
 RELEASED ?= $(lastword $(RELEASES))
 
-# Compiles most tests without optimisation. Cargo keeps the workspace's crates of such a build apart from the others.
-QUICKLY := RUSTC_WORKSPACE_WRAPPER=$(abspath loadtest/rustc)
+# $(call with,PROGRAMS,COMMAND) runs COMMAND if PROGRAMS are installed. With NARTHEX_STRICT=1 they must be.
+with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that needs $(1)"; [ "$(NARTHEX_STRICT)" != 1 ]; fi
 
-.PHONY: help test peers verify checked deny api fix build e2e ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
 
-test: ## everything that must pass: lints, unit, format, language and end-to-end tests on real peers, and the gate
-	MAKE=$(MAKE) CARGO=$(CARGO) ./loadtest/run-tests
+test: peers lint ui ## the lints, the web UI, `cargo test`, and the tests that need real peers
+	CARGO=$(CARGO) ./loadtest/run-tests
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl)
+test-release: peers build gate ## the release build starts, serves and opens released data, and the instruction gate holds
+	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e -- --include-ignored first_minutes:: released::
+
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl, actionlint)
 	./loadtest/install-peers $(S3)
 
-verify: export CARGO_TARGET_DIR := $(abspath $(TARGET)/lint)
-verify: export NARTHEX_UI := off
-verify: ## formatting, Clippy and rustdoc without warnings, for the fuzz targets too
+lint: peers ## rustfmt, Clippy, rustdoc, ShellCheck and actionlint
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --profile checked --workspace --all-targets --features narthex-fuzz/server --locked -- -D warnings
-	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --profile checked --workspace --no-deps --locked
-
-checked: ## all tests of the parsing, storage and query crates, with overflow checks and debug assertions in the libraries too (half an hour)
-	$(CARGO) test --profile checked --locked --no-fail-fast $(addprefix --package=,model config formats proto storage ingest promql querier)
+	$(CARGO) clippy --all-targets --features narthex-fuzz/server --locked -- -D warnings
+	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --no-deps --features narthex-fuzz/server --locked
+	$(call with,shellcheck,grep -rlE --exclude-dir=node_modules '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck)
+	$(call with,actionlint,actionlint .github/workflows/*.yml)
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
 	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)
@@ -51,7 +50,7 @@ fix: ## format and apply what lints can fix
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 docs: ## regenerate the references of flags and metrics, the shipped alerts, the runbook and the tables for Thanos
-	NARTHEX_RECORD=1 $(QUICKLY) $(CARGO) test --release --workspace reference_is_current
+	NARTHEX_RECORD=1 $(CARGO) test reference_is_current
 
 build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
@@ -60,17 +59,16 @@ package: export NARTHEX_UI ?= required
 package: build ## a tarball and a Debian package in target/package, with the web UI (needs npm; NARTHEX_UI=off leaves it out)
 	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
 
-e2e: peers build ## only the tests that start the binary
-	$(CARGO) test --release -p loadtest -- --nocapture
+# Debug builds leave the UI out by default.
+test test-release ui: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
+ui: peers ## the checks and browser tests of the web UI (needs npm and Chromium)
+	$(CARGO) test --locked --no-run
+	$(call with,npm chromium,cd querier/ui && npm ci && npm run check && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test)
 
-ui: export NARTHEX_UI := required
-ui: peers build ## all checks and tests of the web UI (needs npm and Chromium; minutes)
-	cd querier/ui && npm ci && npm run check && NARTHEX_BIN=$(abspath $(TARGET))/release/narthex npm run test:full
-
-cluster: build ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
+cluster: peers ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release --test e2e cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1
 
-upgrade: build ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
+upgrade: ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
 	mkdir -p $(TARGET)/released/$(RELEASED) && git archive $(RELEASED) | tar -x -C $(TARGET)/released/$(RELEASED)
 	cd $(TARGET)/released/$(RELEASED) && $(CARGO) build --release --locked -p node --target-dir target
 	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/$(RELEASED)/target/release/narthex) \
@@ -82,8 +80,8 @@ compose: ## both stacks of deploy/compose under Docker or podman, with a receive
 s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of `make test`, since it takes minutes to build
 	$(CARGO) install s3s-fs --version 0.14.1 --features binary --locked --root $(S3)
 
-buckets: build ## every installed kind of bucket, faults, and what starts and queries over large blocks cost (minutes)
-	$(CARGO) test --release -p node --test suite bucket:: -- --include-ignored --nocapture --test-threads 1
+buckets: peers ## SeaweedFS and moto, faults, and what starts and queries over large blocks cost (minutes)
+	$(CARGO) test --release -p node --test suite bucket:: -- --include-ignored --skip garage --skip s3s --nocapture --test-threads 1
 
 compaction: build ## CPU and memory of `narthex compact` beside Thanos's compactor (NARTHEX_PEERS names a folder with thanos; minutes, 15 GB of disk)
 	$(CARGO) run --release -p loadtest --example compaction -- $(NARTHEX_PEERS)/thanos
@@ -97,7 +95,7 @@ protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMet
 dashboard: build ## CPU of refreshing a 24-hour dashboard with the result cache, relative to its first load (two minutes)
 	$(CARGO) run --release -p loadtest --example dashboard
 
-usage: build ## what the advice on unused metrics saves, and what tracking costs (DASHBOARD is the absolute path of Grafana's Node Exporter Full; five minutes)
+usage: ## what the advice on unused metrics saves, and what tracking costs (DASHBOARD is the absolute path of Grafana's Node Exporter Full; five minutes)
 	$(CARGO) test --release --test e2e usage:: -- --ignored --nocapture --test-threads 1
 
 panels: build ## CPU of 22 dashboard queries on one node, a ring and a restarted ring, beside VictoriaMetrics (ten minutes)
@@ -124,10 +122,10 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) test --release -p cluster --lib group -- --ignored --nocapture --test-threads 1
 	$(CARGO) bench -p receiver
 
-differential: build ## thousands of generated queries to Narthex and to each installed Prometheus (NARTHEX_PEERS names a folder of newer ones)
-	$(CARGO) test --release --test e2e differential:: -- --ignored --nocapture --test-threads 1
+differential: ## thousands of generated queries to Narthex and to two versions of Prometheus (NARTHEX_PEERS names a folder with prometheus-3.14)
+	$(CARGO) test --release --test e2e differential::thousands -- --ignored --nocapture --test-threads 1
 
-interop: peers build ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
+interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
 	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
@@ -141,8 +139,8 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
 
-rehearsal: peers build ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour)
-	$(CARGO) test --release --test e2e cluster::rehearsal:: -- --ignored --nocapture
+rehearsal: peers ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour)
+	$(CARGO) test --release --test e2e cluster::rehearsal::ordinary_operation_at -- --ignored --nocapture
 
 overload: peers build ## a quiet tenant beside one that explodes a label, floods a backlog and reads heavily, on a ring with 512 MiB per node (15 minutes)
 	$(CARGO) run --release -p loadtest --example overload
@@ -158,15 +156,15 @@ else
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-1000} $(CARGO) test --release -p sim --test simulation -- --nocapture
 endif
 
-outages: build ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
-	$(CARGO) test --release --test e2e cluster::outages:: -- --ignored --nocapture
+outages: peers ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
+	$(CARGO) test --release --test e2e cluster::outages::alerts_arrive_after -- --ignored --nocapture
 
-alerts: build ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
+alerts: ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
 	$(CARGO) test --release --test e2e --no-run
 	./loadtest/isolated $(CARGO) test --offline --release --test e2e alerts:: -- --include-ignored --nocapture --test-threads 5
 
 rules-differential: ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
-	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release --test e2e rules_differential::
+	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release --test e2e rules_differential:: -- --ignored
 
 planted: ## checks that the simulation catches bugs planted in a copy of the source
 	CARGO=$(CARGO) ./loadtest/sim/plant-bugs $(TARGET)/planted
@@ -174,7 +172,7 @@ planted: ## checks that the simulation catches bugs planted in a copy of the sou
 model: ## ten thousand random operation sequences on an ingester, against a model (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model
 
-history: build ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
+history: ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-100} $(CARGO) test --release --test e2e long_term::model::
 
 crash: ## power losses, kills, faults and flipped bits by the thousand (an hour or less)

@@ -1,11 +1,9 @@
 import { defineConfig } from "@playwright/test";
 
 export default defineConfig({
-  // `npm test` runs the first two, which must stay within a minute and must not depend on an idle machine.
   projects: [
     { name: "unit", testDir: "unit" },
-    { name: "core", testDir: "e2e", grep: /@core/ },
-    { name: "rest", testDir: "e2e", grepInvert: /@core/ },
+    { name: "e2e", testDir: "e2e" },
   ],
   workers: 1,
   timeout: 120_000,

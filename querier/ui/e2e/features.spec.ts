@@ -1,5 +1,4 @@
 // Independent tests on a ring and on a querier over two sidecars, which hold the same scrapes.
-// `npm test` runs those tagged @core, and `make ui` all.
 
 import { readFileSync } from "node:fs";
 import { expect, type Page } from "@playwright/test";
@@ -7,7 +6,6 @@ import { MARKUP } from "./application";
 import { audit, button, region, row, stat, test } from "./browser";
 import { Cluster, LIMITED, OPERATOR, READER } from "./cluster";
 
-const CORE = { tag: "@core" };
 
 let cluster: Cluster;
 const urls = { ring: "", sidecars: "" };
@@ -54,7 +52,7 @@ for (const setup of ["ring", "sidecars"] as const) {
     const open = (page: Page, path: string) => visit(page, `${urls[setup]}/${path}`);
     const core = setup === "ring" ? CORE : {};
 
-    test("every page opens, and together they load less than 300 kB", CORE, async ({ page }) => {
+    test("every page opens, and together they load less than 300 kB", async ({ page }) => {
       const pages = {
         Overview: "Query latency",
         Query: "Enter an expression",
@@ -330,7 +328,7 @@ test("a contained explosion leads to its label and its growth", async ({ page })
   await expect(stat(page, "Growth").locator("strong")).toHaveText(`+${series - 7}`);
 });
 
-test("a deletion needs a preview and a confirmation, and can be cancelled", CORE, async ({ page }) => {
+test("a deletion needs a preview and a confirmation, and can be cancelled", async ({ page }) => {
   await cluster.push("acme", "test", [`visits{user="${MARKUP}"} 1`, 'visits{user="bob"} 1']);
   const left = async () => (await (await cluster.call("t/acme/api/v1/query?query=visits")).json()).data.result.length;
   await visit(page, `${urls.ring}/#/deletions?tenant=acme`);
@@ -386,7 +384,7 @@ test("a reader cannot open the deletions, and a phone has a menu", async ({ page
   await expect(page.getByRole("navigation")).toBeHidden();
 });
 
-test("a credential with a selector sees only its series, and no denied route is called", CORE, async ({ page }) => {
+test("a credential with a selector sees only its series, and no denied route is called", async ({ page }) => {
   await visit(page, `${urls.ring}/`, LIMITED);
   await expect(page.getByRole("navigation").getByRole("link")).toHaveText(["Query", "Usage"]);
   await expect(page.getByRole("banner")).toContainText('{owner="db"}');
@@ -430,7 +428,7 @@ test("a running query is cancelled after a confirmation", async ({ page }) => {
   }
 });
 
-test("behind a proxy that sets the tenant, a deletion names that tenant", CORE, async ({ page }) => {
+test("behind a proxy that sets the tenant, a deletion names that tenant", async ({ page }) => {
   await page.route("**/api/**", (route) =>
     route.continue({ headers: { ...route.request().headers(), "x-scope-orgid": "proxied" } }),
   );
