@@ -339,7 +339,7 @@ pub fn serve_rpc(
             tracing::error!(%error, "the gRPC server stopped");
         }
     };
-    env.spawn.task("grpc", Box::pin(serve));
+    env.spawn.service("grpc", Box::pin(serve));
 }
 
 #[cfg(test)]

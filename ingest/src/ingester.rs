@@ -218,7 +218,7 @@ impl Ingester {
             start_up(start, &rounds, wal_dir).await;
             rounds.run().await;
         };
-        core.env.spawn.task("ingest", Box::pin(background));
+        core.env.spawn.service("ingest", Box::pin(background));
         series_limits::follow_head(&core);
         let tenants = AllTenants(Arc::clone(&core));
         Ok(Arc::new(Self {
@@ -628,7 +628,7 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
     let wal = Wal::new(log, writer, replayed.segments, durable, policy, metrics);
     core.env
         .spawn
-        .task("wal", Box::pin(Arc::clone(&wal).run(core.env.clone())));
+        .service("wal", Box::pin(Arc::clone(&wal).run(core.env.clone())));
     if is_partial {
         maintenance.replace_log(&wal).await;
     }

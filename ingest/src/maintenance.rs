@@ -180,7 +180,7 @@ impl Maintenance {
             drop(future::select(Box::pin(work), Box::pin(cancel.changed())).await);
             drop((slot, sender));
         };
-        self.core.env.spawn.task("bucket", Box::pin(task));
+        self.core.env.spawn.service("ingest-bucket", Box::pin(task));
         future::select(receiver, self.core.env.clock.sleep(BUCKET_WAIT)).await;
     }
 
@@ -212,7 +212,7 @@ impl Maintenance {
     pub(crate) async fn run(self: Arc<Self>) {
         if let Some(wal) = self.core.wal() {
             let spilling = Arc::clone(&self).keep_spilling(Arc::clone(wal));
-            self.core.env.spawn.task("spill", Box::pin(spilling));
+            self.core.env.spawn.service("spill", Box::pin(spilling));
             let (_guard, this) = (self.round_lock.lock().await, Arc::clone(&self));
             self.spawn_bucket_work(&self.checking, async move { this.follow_bucket(true).await })
                 .await;
@@ -335,7 +335,7 @@ impl Maintenance {
             // A caller that was cancelled learns the outcome by repeating its request.
             let _ = sender.send(outcome);
         };
-        self.core.env.spawn.task("admin", Box::pin(task));
+        self.core.env.spawn.service("ingest-admin", Box::pin(task));
         receiver.await.map_err(|_| "the task was interrupted".into())
     }
 

@@ -49,7 +49,7 @@ pub(super) fn follow_readiness(is_ready: IsReady, env: &Env, stop: CancellationT
         // Keep the sender alive until shutdown, or late subscribers would see a closed channel.
         stop.cancelled().await;
     };
-    env.spawn.task("readiness", Box::pin(follow));
+    env.spawn.service("readiness", Box::pin(follow));
     ready
 }
 
@@ -90,7 +90,7 @@ pub(super) fn follow_writes(
             }
         }
     };
-    env.spawn.task("write-readiness", Box::pin(follow));
+    env.spawn.service("write-readiness", Box::pin(follow));
     ready
 }
 
@@ -122,6 +122,6 @@ pub(super) fn follow_bucket(
             tokio::select! { () = clock.sleep(pause) => {}, () = stop.cancelled() => return }
         }
     };
-    env.spawn.task("gateway-sync", Box::pin(follow));
+    env.spawn.service("gateway-sync", Box::pin(follow));
     synced
 }

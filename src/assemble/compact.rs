@@ -170,7 +170,7 @@ fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration
     let task = async move {
         stop.run_until_cancelled(passes).await;
     };
-    env.spawn.task("compactor", Box::pin(task));
+    env.spawn.service("compactor", Box::pin(task));
 }
 
 fn log_pass(report: &Report, last: &Report) {

@@ -138,5 +138,5 @@ pub(super) fn watch_members(
             }
         }
     };
-    env.spawn.task("member labels", Box::pin(check));
+    env.spawn.service("member-labels", Box::pin(check));
 }

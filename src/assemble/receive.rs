@@ -162,7 +162,7 @@ impl Build<'_> {
         let run = self.stop.clone().run_until_cancelled_owned(gateway.clone().run());
         self.env
             .spawn
-            .task("pushgateway", Box::pin(async { run.await.unwrap_or_default() }));
+            .service("pushgateway", Box::pin(async { run.await.unwrap_or_default() }));
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 

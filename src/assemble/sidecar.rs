@@ -77,7 +77,7 @@ pub(crate) fn assemble_sidecar(
     let spawn = |name, task: BoxFuture<'static, ()>| {
         let task = stop.clone().run_until_cancelled_owned(task);
         env.spawn
-            .task(name, Box::pin(async move { task.await.unwrap_or_default() }));
+            .service(name, Box::pin(async move { task.await.unwrap_or_default() }));
     };
     if let Some(reloader) = reloader(settings, env, &mut registry)? {
         spawn("reloader", Box::pin(reloader.run(prometheus)));

@@ -70,7 +70,7 @@ impl Build<'_> {
                 env.clock.sleep(flags.usage_cost_interval).await;
             }
         });
-        self.env.spawn.task("team-costs", Box::pin(async { _ = work.await }));
+        self.env.spawn.service("team-costs", Box::pin(async { _ = work.await }));
     }
 }
 

@@ -72,7 +72,7 @@ impl Monitor {
                 }
             }
         };
-        env.spawn.task("health", Box::pin(sample));
+        env.spawn.service("health", Box::pin(sample));
         monitor
     }
 

@@ -80,7 +80,7 @@ pub(super) fn follow_head(core: &Arc<Core>) {
             }
         }
     };
-    core.env.spawn.task("series-memory", Box::pin(follow));
+    core.env.spawn.service("series-memory", Box::pin(follow));
 }
 
 pub(super) async fn blocking(core: &Arc<Core>, work: fn(&Core)) {

@@ -99,7 +99,7 @@ impl SettingsFiles {
                 last_seen = found;
             }
         };
-        self.env.spawn.task("watch-file", Box::pin(watch));
+        self.env.spawn.service("watch-file", Box::pin(watch));
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ pub mod memory;
 pub mod testing;
 
 use crate::{memory::Budget, time::Timestamp};
-use futures::future::BoxFuture;
+use futures::{channel::oneshot, future::BoxFuture};
 use std::{io, ops::Deref, path::Path, sync::Arc, time::Duration};
 
 /// A component's access to the clock, randomness, the file system and background tasks.
@@ -63,12 +63,23 @@ pub trait Rng: Send + Sync {
 
 /// Runs work in the background.
 pub trait Spawn: Send + Sync {
-    /// Spawns an asynchronous task.
+    /// Spawns an asynchronous task. A panic ends only that task.
     fn task(&self, name: &str, task: BoxFuture<'static, ()>);
 
     /// Spawns a task that serves a query. Writes take priority over it when CPU is scarce.
     fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
         self.task(name, task);
+    }
+
+    /// Spawns a task that its component cannot work without, such as a loop that lives as long as the component. In
+    /// production, a panic in it, or in blocking work that it awaits, stops the process. Returning is an orderly end.
+    fn service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.task(name, task);
+    }
+
+    /// Like [`Self::service`], at the priority of queries.
+    fn query_service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.question(name, task);
     }
 
     /// Runs blocking or CPU-heavy work on a thread reserved for such work. The future completes when the work is done.
@@ -80,12 +91,36 @@ pub trait Spawn: Send + Sync {
         self.blocking(name, work)
     }
 
-    /// Starts a dedicated thread for long-lived work. The work must return when its owner is dropped.
+    /// Starts a dedicated thread, supervised like a [`Self::service`]. The work must return when its owner is dropped.
     fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 
     /// Returns the memory budget shared by all spawned work; unlimited by default. See [`Env::memory`].
     fn memory(&self) -> &Arc<Budget> {
         Budget::unlimited()
+    }
+}
+
+impl dyn Spawn + '_ {
+    /// Returns the output of `work`, run by [`Spawn::blocking`], or `None` if it panicked or the process is stopping.
+    pub async fn run_blocking<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.blocking(name, Box::new(move || drop(sender.send(work())))).await;
+        receiver.await.ok()
+    }
+
+    /// Like [`Self::run_blocking`], for [`Spawn::background`].
+    pub async fn run_background<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = oneshot::channel();
+        self.background(name, Box::new(move || drop(sender.send(work())))).await;
+        receiver.await.ok()
     }
 }
 
@@ -99,6 +134,14 @@ impl Spawn for Budgeted {
 
     fn question(&self, name: &str, task: BoxFuture<'static, ()>) {
         self.0.question(name, task);
+    }
+
+    fn service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.0.service(name, task);
+    }
+
+    fn query_service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.0.query_service(name, task);
     }
 
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {

@@ -200,7 +200,7 @@ impl PushClient {
             counts: PushClientCounts::default(),
         });
         let keep = keep_open(Arc::downgrade(&shared), Arc::clone(&env.clock));
-        env.spawn.task("push-client", Box::pin(keep));
+        env.spawn.service("push-client", Box::pin(keep));
         Self { shared }
     }
 

@@ -481,14 +481,14 @@ pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delays between retries of a request.
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Runs `task` in the background until `stop` is cancelled.
+/// Runs `task` as a service until `stop` is cancelled.
 pub(crate) fn spawn(
     env: &Env,
     name: &str,
     stop: tokio_util::sync::CancellationToken,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    env.spawn.question(
+    env.spawn.query_service(
         name,
         Box::pin(async move { stop.run_until_cancelled(task).await.unwrap_or_default() }),
     );

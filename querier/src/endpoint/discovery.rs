@@ -513,7 +513,7 @@ pub fn follow(
             tokio::select! { () = clock.sleep(interval) => {}, () = stop.cancelled() => return }
         }
     };
-    env.spawn.task("endpoints", Box::pin(follow));
+    env.spawn.service("endpoints", Box::pin(follow));
     first_round
 }
 

@@ -84,7 +84,7 @@ impl Tracker {
             };
             join(stop.run_until_cancelled(tracker.keep_saving()), share).await;
         };
-        self.env.spawn.task("usage", Box::pin(work));
+        self.env.spawn.service("usage", Box::pin(work));
     }
 
     /// Saves and shares the last reads. Call it after the last request; without it, the record gets a gap.

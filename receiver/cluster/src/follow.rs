@@ -61,7 +61,7 @@ impl Follower {
             detours: Arc::default(),
             is_muted: Arc::default(),
         };
-        spawn.task(
+        spawn.service(
             "cluster-follower",
             Box::pin(follow(network, seeds, sender, Arc::downgrade(&failed_rounds))),
         );

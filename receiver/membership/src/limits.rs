@@ -92,7 +92,7 @@ impl LimitBook {
             let follow = shared.follow(follower.peers(), None, || follower.document());
             stop.run_until_cancelled(follow).await;
         };
-        env.spawn.task("ring-limits", Box::pin(follow));
+        env.spawn.service("ring-limits", Box::pin(follow));
     }
 
     fn layers(&self, tenant: &Tenant) -> Layers {

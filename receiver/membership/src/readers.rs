@@ -61,7 +61,7 @@ pub fn follow(
         .clone()
         .follow_history(fanout.clone(), fetched.clone(), env.clone());
     let until_stop = stop.clone().run_until_cancelled_owned(history);
-    env.spawn.task("ring-history", Box::pin(until_stop.map(drop)));
+    env.spawn.service("ring-history", Box::pin(until_stop.map(drop)));
     let follow = async move {
         let mut changes = Changes::of(&ring);
         loop {
@@ -81,7 +81,7 @@ pub fn follow(
             }
         }
     };
-    env.spawn.task("members", Box::pin(follow));
+    env.spawn.service("members", Box::pin(follow));
     first_round
 }
 

@@ -73,7 +73,7 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
     let task =
         stop.clone()
             .run_until_cancelled_owned(take_snapshots(ingester.clone(), snapshots.clone(), clock.clone()));
-    views.env.spawn.task("churn", Box::pin(async { _ = task.await }));
+    views.env.spawn.service("churn", Box::pin(async { _ = task.await }));
     let (counted, spawn) = (ingester.clone(), views.env.spawn.clone());
     let report = Arc::new(move |only: Option<String>| {
         let mut rates: HashMap<String, f64> = HashMap::new();

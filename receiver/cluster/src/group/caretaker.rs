@@ -63,7 +63,7 @@ pub(super) fn start(inner: &Arc<Inner>, mut stop: watch::Receiver<bool>, spawn: 
             }
         }
     };
-    spawn.task("cluster-caretaker", Box::pin(task));
+    spawn.service("cluster-caretaker", Box::pin(task));
 }
 
 /// Runs one reconciliation step. Returns `None` if the group has stopped, otherwise an optional delay before the next

@@ -113,7 +113,7 @@ pub(super) fn start(deletions: &Arc<Deletions>, stop: CancellationToken) {
     }
     let this = Arc::clone(deletions);
     let follow = async move { stop.run_until_cancelled(this.follow()).await.unwrap_or_default() };
-    deletions.env.spawn.task("deletions", Box::pin(follow));
+    deletions.env.spawn.service("deletions", Box::pin(follow));
 }
 
 impl Deletions {

@@ -74,7 +74,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     let task = async move {
         tokio::select! { () = Box::pin(check.run()) => {}, () = save => {}, () = stop.cancelled() => {} }
     };
-    membership.env.spawn.task("ring-admission", Box::pin(task));
+    membership.env.spawn.service("ring-admission", Box::pin(task));
 }
 
 struct Check {

@@ -156,7 +156,7 @@ impl Membership {
                 .follow(&*peers, Some(current.group.id()), || current.document());
             stop.run_until_cancelled(follow).await;
         };
-        self.env.spawn.task("ring-limits", Box::pin(follow));
+        self.env.spawn.service("ring-shared-limits", Box::pin(follow));
     }
 
     pub(crate) fn shared_limits(&self) -> Option<Arc<SharedLimits>> {

@@ -40,7 +40,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         };
         tokio::select! { _ = work => {}, () = stop.cancelled() => {} }
     };
-    membership.env.spawn.task("ring-custody", Box::pin(task));
+    membership.env.spawn.service("ring-custody", Box::pin(task));
 }
 
 impl Membership {

@@ -187,7 +187,7 @@ impl Membership {
         let task = async move {
             stop.run_until_cancelled(node.fill_when_due(&passes, &failures)).await;
         };
-        self.env.spawn.task("ring-holes", Box::pin(task));
+        self.env.spawn.service("ring-holes", Box::pin(task));
     }
 
     async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {

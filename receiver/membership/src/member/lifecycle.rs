@@ -46,7 +46,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         // Stop the lifecycle task if this node turns out to occupy the address of another ring's member.
         tokio::select! { () = lifecycle.run() => {}, () = lifecycle.watch_misplaced() => {}, () = stop.cancelled() => {} }
     };
-    membership.env.spawn.task("ring-life", Box::pin(task));
+    membership.env.spawn.service("ring-life", Box::pin(task));
 }
 
 struct Lifecycle {

@@ -70,7 +70,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         let work = async { tokio::join!(node.watch_copies(), node.repair_when_due(sync_interval)) };
         stop.run_until_cancelled(work).await;
     };
-    membership.env.spawn.task("ring-repair", Box::pin(task));
+    membership.env.spawn.service("ring-repair", Box::pin(task));
 }
 
 impl Membership {

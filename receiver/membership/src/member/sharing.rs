@@ -58,7 +58,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         let work = async { tokio::join!(node.watch_buckets(), node.watch_writers(writers)) };
         stop.run_until_cancelled(work).await;
     };
-    membership.env.spawn.task("ring-sharing", Box::pin(task));
+    membership.env.spawn.service("ring-sharing", Box::pin(task));
 }
 
 fn named<'a>(addresses: impl Iterator<Item = &'a String>) -> Option<String> {

@@ -146,7 +146,7 @@ impl Membership {
                 join_all(polls.map(|(address, tenants)| this.poll_rates(&*peers, address, tenants))).await;
             }
         });
-        self.env.spawn.task("ring-rates", Box::pin(async { _ = poll.await }));
+        self.env.spawn.service("ring-rates", Box::pin(async { _ = poll.await }));
     }
 
     /// Handles a request of space-separated tenant ids, and returns each tenant's cluster-wide sample rate as a JSON
