@@ -1,6 +1,8 @@
 //! Injected time, randomness, files and tasks: everything that differs between production, tests and simulation.
 
+#[cfg(feature = "testing")]
 pub mod memory;
+#[cfg(feature = "testing")]
 pub mod testing;
 
 use crate::{memory::Budget, time::Timestamp};
