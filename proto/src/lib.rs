@@ -19,6 +19,8 @@ pub mod exposition;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 #[cfg(feature = "grpc")]
+pub mod peer;
+#[cfg(feature = "grpc")]
 pub mod thanos;
 
 // Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.

@@ -9,6 +9,8 @@ pub(crate) mod cardinality;
 mod metrics;
 mod partial;
 
+pub use proto::peer::Topic;
+
 use crate::{
     endpoint::{Endpoint, EndpointSet, EndpointStatus},
     fanout::{Fanout, Policy, Source},
@@ -21,7 +23,7 @@ use futures::{
 use model::{env::Env, matcher::Matcher, time::TimeRange};
 use parking_lot::RwLock;
 use proto::grpc::inspect::{self, InspectError};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
     collections::{HashMap, HashSet},
@@ -34,15 +36,7 @@ use std::{
 const HOPS_MAX: u8 = 4;
 
 /// How long a request for a cluster-wide view waits for each process to reply.
-pub const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A request that processes serve for each other.
-pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The topic's name on the wire.
-    const NAME: &'static str;
-    /// The reply of one process.
-    type Reply: Serialize + DeserializeOwned + Send;
-}
+pub const VIEW_TIMEOUT: Duration = proto::peer::TIMEOUT;
 
 /// The outcome of a request to one process.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -13,7 +13,6 @@ use axum::{
     response::Response,
     routing::post,
 };
-use ingest::Labelled;
 use membership::{
     Membership,
     deletions::{DeletionSettings, Deletions},
@@ -23,7 +22,6 @@ use receiver::{
     Receiver,
     api::{otlp, refusals::Refusals},
     pushgateway::Pushgateway,
-    reach::GrpcPeers,
 };
 use std::sync::Arc;
 use tower::ServiceExt as _;
@@ -120,7 +118,6 @@ impl Build<'_> {
         );
         let membership = membership.await?;
         if let Some(gateway) = &local.gateway {
-            membership.set_bucket_deleter(gateway.deleting_after(Arc::new(Labelled(ingester.clone()))));
             let (is_enabled, delay) = (self.settings.web_enable_admin_api, self.settings.compact.delete_delay);
             let deletions = Deletions::start(
                 (membership.clone(), ingester.clone(), gateway.clone()),
@@ -136,8 +133,6 @@ impl Build<'_> {
         }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
-        let peers = GrpcPeers::verified(self.security.clone(), membership.verifier());
-        membership.share_limits(Arc::new(peers), self.stop.clone());
         membership.follow(&self.settings.base, self.stop.clone());
         if self.settings.cluster_fill_holes {
             membership.fill_holes(self.stop.clone(), &mut self.registry);
@@ -166,14 +161,14 @@ impl Build<'_> {
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 
-    /// Sets up the ring-wide running totals that convert OTLP deltas to cumulative values. Returns their gRPC routes.
-    pub(super) fn connect_deltas(&self, local: &Local, membership: &Arc<Membership>, receiver: &Receiver) -> Router {
+    /// Sets up the ring-wide running totals that convert OTLP deltas to cumulative values.
+    pub(super) fn connect_deltas(&self, local: &Local, membership: &Arc<Membership>, receiver: &Receiver) {
         let Some(ingester) = local.ingester.clone() else {
-            return Router::new();
+            return;
         };
         let bucket = local.gateway.clone().map(|gateway| gateway as _);
         let parts = (membership.clone(), ingester, bucket);
-        membership::deltas::connect(receiver.totals(), parts, self.security.clone(), self.env.clone())
+        _ = membership::deltas::connect(receiver.totals(), parts, self.security.clone(), self.env.clone());
     }
 
     /// Builds the receiver.

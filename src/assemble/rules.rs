@@ -5,7 +5,7 @@ use crate::ops::metrics::dns;
 use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules, rules::CONCURRENCY_DEFAULT};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use cluster::peers::{Destination, Peers as _};
+use proto::peer::Method;
 use config::{Node, Secret, reload};
 use futures::future::BoxFuture;
 use http::{
@@ -16,7 +16,7 @@ use membership::Membership;
 use model::{env::Env, relabel::Relabel, tenant::Tenant};
 use promql::value::VectorSample;
 use querier::Querier;
-use receiver::{Receiver, WriteRequest, replicate::transport::GrpcPeers};
+use receiver::{Receiver, WriteRequest};
 use rules::{
     backend::{self, Failure, Sink, Source},
     client::{Endpoints, EndpointsBuilder},
@@ -217,7 +217,6 @@ impl Build<'_> {
         );
         let peers = RingPeers {
             membership: membership.clone(),
-            transport: GrpcPeers::verified(self.security.clone(), membership.verifier()),
         };
         let parts = RulerParts {
             context: Context {
@@ -247,13 +246,7 @@ impl Build<'_> {
         // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
-        let offered = Arc::downgrade(&ruler);
-        membership.serve(REQUEST_PREFIX, move |request| {
-            offered
-                .upgrade()
-                .map(|ruler| ruler.respond(request))
-                .unwrap_or_default()
-        });
+(membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
         self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
         Ok(ruler)
     }
@@ -292,9 +285,10 @@ impl Sink for ReceiverSink {
     }
 }
 
+const RULE_GROUPS: Method = Method::new("rule-groups");
+
 struct RingPeers {
     membership: Arc<Membership>,
-    transport: GrpcPeers,
 }
 
 impl Peers for RingPeers {
@@ -312,7 +306,7 @@ impl Peers for RingPeers {
     }
 
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        let response = self.transport.send(Destination { id: None, address }, request);
-        Box::pin(async move { response.await.ok() })
+let tenant = request.slice(REQUEST_PREFIX.len()..);
+Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, tenant).await.ok() })
     }
 }

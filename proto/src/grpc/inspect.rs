@@ -3,17 +3,13 @@
 
 use super::{
     identity::Verified,
-    raw::{Raw, RawResponse, unary},
-    unary::{UnaryClient, UnaryHandler},
-};
+unary::{self, MESSAGE_BYTES_MAX, UnaryClient, UnaryHandler, respond},};
 use axum::{Router, routing::post};
 use bytes::Bytes;
-use http::uri::PathAndQuery;
-use tonic::{Code, Request, Status, body::Body, client::Grpc};
+use tonic::Code;
 
 const PATH: &str = "/narthex.v1.Inspect/Call";
 
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The reason an inspect call to another process failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,13 +29,7 @@ pub fn routes(handler: UnaryHandler) -> Router {
 
 /// Like `routes`, for a method at `path`. Call it with [`UnaryClient::call`](super::unary::UnaryClient::call).
 pub fn route(path: &'static str, handler: UnaryHandler) -> Router {
-    let serve = async move |request: http::Request<axum::body::Body>| {
-        let handle = Box::new(move |payload| -> RawResponse {
-            let response = handler(payload);
-            Box::pin(async move { response.await.map_err(Status::invalid_argument) })
-        });
-        unary(request.map(Body::new), MESSAGE_BYTES_MAX, handle).await
-    };
+let serve = move |request| respond(request, MESSAGE_BYTES_MAX, move |payload| Some(handler(payload)));
     Router::new().route(path, post(serve))
 }
 
@@ -51,23 +41,13 @@ impl UnaryClient {
     /// Calls the method at `path`, which the process at `address` serves with [`route`]. There is no timeout; drop the
     /// future to cancel.
     pub async fn call(&self, address: &str, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
-        let channel = self.channel(address);
-        call_path(
-            channel.map_err(|error| InspectError::Failed(error.to_string()))?,
-            path,
-            payload,
-        )
-        .await
+call_path(self.channel(address).map_err(InspectError::Failed)?, path, payload).await
     }
 }
 
 async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
-    let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let ready = grpc.ready().await;
-    ready.map_err(|error| InspectError::Failed(super::causes(&error)))?;
-    let response = grpc.unary(Request::new(payload), PathAndQuery::from_static(path), Raw);
-    match response.await {
-        Ok(response) => Ok(response.into_inner()),
+match unary::call(channel, path, payload, MESSAGE_BYTES_MAX).await {
+Ok(response) => Ok(response),
         Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),
         Err(status) => Err(InspectError::Failed(super::describe_status(&status))),
     }

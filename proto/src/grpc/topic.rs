@@ -1,4 +1,4 @@
-//! The unary methods that ring members serve for each other.
+//! The unary methods by which ring members of releases up to 0.3.0 call each other.
 
 /// Selects the unary method that a request between ring members calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,7 +11,7 @@ pub enum Topic {
 
 impl Topic {
     /// Path of the method.
-    pub(super) const fn path(self) -> &'static str {
+    pub(crate) const fn path(self) -> &'static str {
         match self {
             Topic::Ring => "/narthex.v1.Members/Ask",
             Topic::Deletion => "/narthex.v1.Members/Delete",

@@ -1,4 +1,4 @@
-//! Unary calls with opaque payloads, for everything that ring members exchange except samples.
+//! Unary calls with opaque payloads, which carry the [requests between nodes](crate::peer).
 
 use super::{
     identity::{Verified, Verifier},
@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     convert::Infallible,
     sync::Arc,
     task::{Context, Poll},
@@ -18,6 +18,9 @@ use std::{
 use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
 
 pub use super::topic::Topic;
+
+/// Maximum size of a request or response between nodes. It leaves room for the largest ring document.
+pub const MESSAGE_BYTES_MAX: usize = 17 << 20;
 
 /// Maximum number of cached channels. It is larger than the number of members of any ring.
 const CHANNELS_MAX: usize = 1_000;
@@ -41,6 +44,8 @@ pub type UnaryHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, St
 pub struct UnaryClient {
     security: Security,
     channels: Mutex<HashMap<String, Verified>>,
+    /// The addresses at which an earlier release has responded.
+    pub(crate) older: Mutex<HashSet<String>>,
     verifier: Option<Arc<dyn Verifier>>,
     message_bytes_max: usize,
 }
@@ -51,7 +56,7 @@ impl UnaryClient {
         Self {
             security,
             channels: Mutex::default(),
-            verifier: None,
+            older: Mutex::default(), verifier: None,
             message_bytes_max,
         }
     }
@@ -65,44 +70,55 @@ impl UnaryClient {
 
     /// Sends a request to the node at `address`. There is no timeout; drop the future to cancel.
     pub async fn request(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
-        let channel = self.channel(address)?;
-        if topic == Topic::Deletion && self.verifier.is_some() {
-            let checked = channel.clone().ping().await.map_err(UnaryError::Unreachable)?;
-            checked.map_err(UnaryError::Unreachable)?;
-        }
-        let mut grpc = Grpc::new(channel)
-            .max_decoding_message_size(self.message_bytes_max)
-            .max_encoding_message_size(self.message_bytes_max);
-        grpc.ready()
-            .await
-            .map_err(|error| UnaryError::Unreachable(super::causes(&error)))?;
-        let response = grpc
-            .unary(Request::new(payload), PathAndQuery::from_static(topic.path()), Raw)
-            .await;
-        match response {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status) if status.code() == Code::InvalidArgument => {
-                Err(UnaryError::Refused(status.message().to_owned()))
-            }
-            Err(status) => Err(UnaryError::Unreachable(super::describe_status(&status))),
-        }
-    }
+let response = self.post(address, topic.path(), payload, topic == Topic::Deletion);
+response.await.map_err(|status| match status.code() {
+Code::InvalidArgument => UnaryError::Refused(status.message().to_owned()),
+_ => UnaryError::Unreachable(super::describe_status(&status)),
+})
+}
 
-    pub(super) fn channel(&self, address: &str) -> Result<Verified, UnaryError> {
+/// Calls the method at `path`. With `pings`, the verifier must first accept the response to a ping.
+pub(crate) async fn post(&self, address: &str, path: &str, payload: Bytes, pings: bool) -> Result<Bytes, Status> {
+let channel = self.channel(address).map_err(Status::unavailable)?;
+if pings && self.verifier.is_some() {
+channel.clone().ping().await.flatten().map_err(Status::unavailable)?;
+}
+call(channel, path, payload, self.message_bytes_max).await
+}
+
+pub(super) fn channel(&self, address: &str) -> Result<Verified, String> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
         if channels.len() >= CHANNELS_MAX {
-            channels.clear();
+            channels.clear(); self.older.lock().clear();
         }
-        let mut channel = Verified::new(super::channel(address, &self.security).map_err(UnaryError::Unreachable)?);
+        let mut channel = Verified::new(super::channel(address, &self.security)?);
         if let Some(verifier) = &self.verifier {
             channel = channel.by(address, Arc::clone(verifier));
         }
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
+}
+
+pub(super) async fn call(channel: Verified, path: &str, payload: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
+let mut grpc = Grpc::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max);
+let ready = grpc.ready().await;
+ready.map_err(|error| Status::unavailable(super::causes(&error)))?;
+Ok(grpc.unary(Request::new(payload), path, Raw).await?.into_inner())
+}
+
+/// Serves one call. `handle` returns `None` for a request that this process does not support.
+pub(crate) async fn respond(request: axum::extract::Request, bytes_max: usize,
+handle: impl Fn(Bytes) -> Option<BoxFuture<'static, Result<Bytes, String>>> + Send + Sync + 'static) -> http::Response<Body> {
+let handle = move |payload| -> RawResponse {
+let response = handle(payload).ok_or_else(|| Status::unimplemented("no such method"));
+Box::pin(async { response?.await.map_err(Status::invalid_argument) })
+};
+unary(request.map(Body::new), bytes_max, Box::new(handle)).await
 }
 
 /// The gRPC service that dispatches each request to the [`UnaryHandler`] of its topic.
@@ -141,13 +157,8 @@ impl Service<http::Request<Body>> for MembersService {
             return Box::pin(unimplemented());
         };
         let (handler, bytes_max) = (Arc::clone(handler), self.message_bytes_max);
-        Box::pin(async move {
-            let raw_handler = Box::new(move |payload| -> RawResponse {
-                let response = handler(payload);
-                Box::pin(async move { response.await.map_err(Status::invalid_argument) })
-            });
-            Ok(unary(request, bytes_max, raw_handler).await)
-        })
+let request = request.map(axum::body::Body::new);
+Box::pin(async move { Ok(respond(request, bytes_max, move |payload| Some(handler(payload))).await) })
     }
 }
 

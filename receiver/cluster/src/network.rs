@@ -5,7 +5,7 @@
 use crate::{
     document::Document,
     member::MemberId,
-    peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
+    peers::{CONSENSUS, Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
     store::TypeConfig,
 };
 use model::env::within;
@@ -72,8 +72,10 @@ impl Network {
             ring,
             request,
         })?;
-        match within(&*self.clock, limit, self.peers.send(to, envelope)).await {
-            Some(reply) => decode(&reply?),
+        match within(&*self.clock, limit, self.peers.call(to, CONSENSUS, envelope)).await {
+            Some(Ok(reply)) => decode(&reply),
+Some(Err(proto::peer::Error::Refused(reason))) => Err(PeerError::Refused(reason)),
+Some(Err(error)) => Err(PeerError::Unreachable(error.to_string())),
             None => Err(PeerError::Unreachable(format!("no response within {limit:?}"))),
         }
     }

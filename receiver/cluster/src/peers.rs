@@ -5,6 +5,9 @@
 //! that inherited an address could follow another ring's leader. Messages are JSON, since traffic is low and JSON is
 //! readable in traces.
 
+use std::sync::Arc;
+use proto::peer::{self, Client, Method, legacy};
+use model::env::Clock;
 use crate::{
     document::{Command, Document, DocumentError},
     member::MemberId,
@@ -22,7 +25,11 @@ use openraft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Maximum message size in either direction: the largest document plus 1 MiB.
-pub const MESSAGE_BYTES_MAX: usize = crate::document::DOCUMENT_BYTES_MAX + (1 << 20);
+pub const MESSAGE_BYTES_MAX: usize = peer::MESSAGE_BYTES_MAX;
+const _: () = assert!(MESSAGE_BYTES_MAX >= crate::document::DOCUMENT_BYTES_MAX + (1 << 20));
+
+/// The method that carries the Raft group's messages.
+pub const CONSENSUS: Method = Method::new("consensus");
 
 /// The recipient of a message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,8 +54,25 @@ pub enum PeerError {
 /// A transport to other members. Requests to one member may run concurrently and be reordered. Dropping the future
 /// cancels the request.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a request and returns the response.
-    fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
+    /// Sends a request in the [form of earlier releases](legacy), and returns the response.
+fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
+
+/// Calls `method`. The default supports only the methods that [`Self::send`] can carry.
+fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
+let response = legacy::ring_request(method, request).map(|request| self.send(to, request));
+Box::pin(async {
+let response = response.ok_or(peer::Error::Unsupported)?.await;
+response.map_err(|error| match error {
+PeerError::Unreachable(reason) => peer::Error::Unreachable(reason),
+PeerError::Refused(reason) => peer::Error::Refused(reason),
+})
+})
+}
+}
+
+/// Returns a client that sends its requests through `peers`.
+pub fn client(peers: Arc<dyn Peers>, clock: Arc<dyn Clock>) -> Client {
+Client::new(clock, move |address, method, request| peers.call(Destination { id: None, address }, method, request))
 }
 
 /// A request with its addressing information.

@@ -1,9 +1,9 @@
-//! Forwards series deletions to every member of the ring.
+//! Deletions without an id, as releases up to 0.2.0 forward them. This release sends those of [`crate::deletions`].
 //!
 //! A member that is unreachable or refuses keeps its copies; the response names that member, and the request can be
 //! repeated. A member that uses a different bucket than the caller also deletes the series from that bucket.
 
-use crate::peer;
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use model::{
     admin::{AdminError, Administer, Deleted},
@@ -12,7 +12,7 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::grpc::unary::{Topic, UnaryClient, UnaryHandler};
+use proto::{grpc::unary::UnaryClient, peer::{Client, Handlers, Method, Topic}};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -22,6 +22,9 @@ use std::{
 
 /// Timeout for another member's response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The name of the topic of [`crate::deletions`].
+pub(crate) const WITH_ID: &str = "deletions";
 
 /// A deletion request forwarded to another member as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,18 +36,18 @@ pub(crate) struct ForwardedDeletion {
     max: i64,
     /// Whether to delete from the member's bucket too.
     #[serde(default)]
-    bucket: bool,
+pub(crate) bucket: bool,
 }
 
-/// A probe that reads only the `action` key of a JSON message. Only the messages of [`crate::deletions`] have that key.
-#[derive(Deserialize)]
-struct Tagged {
-    action: Option<String>,
+impl Topic for ForwardedDeletion {
+const NAME: &'static str = "delete-series";
+const METHOD: Method = Method::new(Self::NAME).with_timeout(RESPONSE_TIMEOUT).destructive();
+type Reply = DeletionResult;
 }
 
 /// A member's response to a forwarded deletion.
 #[derive(Debug, Serialize, Deserialize)]
-struct DeletionResult {
+pub(crate) struct DeletionResult {
     series: u64,
     unreached: Vec<String>,
     /// Whether the deletion included the member's bucket. Always false from older versions.
@@ -53,7 +56,7 @@ struct DeletionResult {
 }
 
 impl ForwardedDeletion {
-    pub(crate) fn new(tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange) -> Self {
+    pub(crate) fn new(tenant: &Tenant, selectors: &[Vec<Matcher>], range: TimeRange, bucket: bool) -> Self {
         let written = |matcher: &Matcher| {
             let operator = matcher.op.as_str().to_owned();
             (operator, matcher.name.to_string(), matcher.value.to_string())
@@ -64,7 +67,7 @@ impl ForwardedDeletion {
             selectors: selectors.collect(),
             min: range.min,
             max: range.max,
-            bucket: false,
+            bucket,
         }
     }
 
@@ -85,41 +88,38 @@ impl ForwardedDeletion {
     }
 }
 
-/// Returns the handler for deletions forwarded by other members. It deletes from `own`, or through `with_bucket` if the
-/// request includes the bucket, and rejects the request unless `allowed`. Deletions with an id, and their
-/// cancellations, go to `with_id`.
-pub(crate) fn handler(
-    own: Arc<dyn Administer>,
-    with_bucket: Arc<OnceLock<Arc<dyn Administer>>>,
-    with_id: Arc<OnceLock<UnaryHandler>>,
-    allowed: bool,
-) -> UnaryHandler {
-    Arc::new(move |request| {
-        if let Some(respond) = with_id.get()
-            && serde_json::from_slice::<Tagged>(&request).is_ok_and(|tagged| tagged.action.is_some())
-        {
-            return respond(request);
-        }
-        let (own, with_bucket) = (own.clone(), with_bucket.get().cloned());
-        Box::pin(async move {
-            if !allowed {
-                return Err("it runs without --web.enable-admin-api".to_owned());
-            }
-            let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
-            let with_bucket = with_bucket.filter(|_| deletion.bucket);
-            let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(own));
-            let (tenant, selectors, range) = deletion.read()?;
-            tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
-            let deleted = own.delete_series(&tenant, selectors, range).await;
-            let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
-            let result = serde_json::to_vec(&DeletionResult {
-                series,
-                unreached,
-                bucket,
-            });
-            result.map(Into::into).map_err(|error| error.to_string())
-        })
-    })
+/// Applies the deletions that other members forward.
+pub(crate) struct Deleter {
+own: Arc<dyn Administer>,
+/// Deletes from this node and then from its bucket.
+pub(crate) with_bucket: OnceLock<Arc<dyn Administer>>,
+is_allowed: bool,
+}
+
+impl Deleter {
+/// Serves deletions, including those with an id unless [`crate::deletions`] takes them over.
+pub(crate) fn serve(own: Arc<dyn Administer>, is_allowed: bool, handlers: &Handlers) -> Arc<Self> {
+let deleter = Arc::new(Self { own, with_bucket: OnceLock::new(), is_allowed });
+for method in [ForwardedDeletion::METHOD, Method::new(WITH_ID)] {
+handlers.serve_bytes(method, &deleter, Self::respond);
+}
+deleter
+}
+
+async fn respond(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
+if !self.is_allowed {
+return Err("it runs without --web.enable-admin-api".to_owned());
+}
+let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
+let with_bucket = self.with_bucket.get().filter(|_| deletion.bucket);
+let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(&self.own));
+let (tenant, selectors, range) = deletion.read()?;
+tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
+let deleted = own.delete_series(&tenant, selectors, range).await;
+let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
+let result = serde_json::to_vec(&DeletionResult { series, unreached, bucket });
+result.map(Into::into).map_err(|error| error.to_string())
+}
 }
 
 /// A callback that returns the addresses of the other nodes that may hold replicas.
@@ -138,13 +138,6 @@ pub struct ForwardingAdmin {
 }
 
 impl ForwardingAdmin {
-    /// Sends an encoded deletion to the member at `address` and returns its response.
-    async fn forward(&self, address: &str, deletion: Vec<u8>) -> Result<DeletionResult, String> {
-        let pending = self.asker.request(address, Topic::Deletion, deletion.into());
-        let response = peer::with_timeout(&*self.env.clock, RESPONSE_TIMEOUT, pending).await?;
-        serde_json::from_slice(&response.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
-    }
-
     /// Deletes locally and on all other members. Members in `separate` may have another bucket, and delete from it too.
     pub(crate) async fn delete(
         &self,
@@ -153,18 +146,16 @@ impl ForwardingAdmin {
         range: TimeRange,
         separate: &BTreeSet<String>,
     ) -> Result<Deleted, AdminError> {
-        let deletion = |bucket| {
-            let deletion = ForwardedDeletion {
-                bucket,
-                ..ForwardedDeletion::new(tenant, &selectors, range)
-            };
-            serde_json::to_vec(&deletion).map_err(|error| AdminError::Unavailable(error.to_string()))
-        };
-        let encoded = [deletion(false)?, deletion(true)?];
+let grpc = Arc::clone(&self.asker);
+let client = Client::new(self.env.clock.clone(), move |address, method, request| {
+let grpc = Arc::clone(&grpc);
+Box::pin(async move { grpc.send(&address, method, request).await })
+});
+let requests = [false, true].map(|bucket| ForwardedDeletion::new(tenant, &selectors, range, bucket));
         let mut deleted = self.own.delete_series(tenant, selectors, range).await?;
         let others = (self.others)();
-        let body_for = |address| encoded[usize::from(separate.contains(address))].clone();
-        let responses = join_all(others.iter().map(|address| self.forward(address, body_for(address)))).await;
+        let body_for = |address| &requests[usize::from(separate.contains(address))];
+        let responses = join_all(others.iter().map(|address| client.call(address, body_for(address)))).await;
         for (address, response) in others.iter().zip(responses) {
             match response {
                 // Members hold replicas of the same series, so report the maximum count rather than the sum.
@@ -226,7 +217,7 @@ mod tests {
         let sent = serde_json::to_vec(&ForwardedDeletion::new(
             &tenant,
             &selectors,
-            TimeRange::new(-5, i64::MAX),
+            TimeRange::new(-5, i64::MAX), false
         ))
         .unwrap();
         let deletion: ForwardedDeletion = serde_json::from_slice(&sent).unwrap();

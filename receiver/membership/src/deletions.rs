@@ -8,10 +8,9 @@
 mod messages;
 mod catch_up;
 
-use crate::{deletion::RESPONSE_TIMEOUT, member::Membership, peer, readers::Ring};
-use cluster::peers::MESSAGE_BYTES_MAX;
+use crate::{deletion::{ForwardedDeletion, RESPONSE_TIMEOUT}, member::Membership, readers::Ring};
 use futures::future::{BoxFuture, join_all};
-use ingest::Ingester;
+use ingest::{Ingester, Labelled};
 use messages::{Message, Outcome};
 use model::{
     admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, DeletionStatus},
@@ -22,7 +21,7 @@ use model::{
     time::TimeRange,
 };
 use prometheus_client::registry::Registry;
-use proto::grpc::{security::Security, unary::UnaryClient};
+use proto::grpc::security::Security;
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
@@ -73,7 +72,6 @@ pub struct Deletions {
     membership: Arc<Membership>,
     ingester: Arc<Ingester>,
     gateway: Arc<Gateway>,
-    client: UnaryClient,
     catch_up: catch_up::State,
 }
 
@@ -83,14 +81,15 @@ impl Deletions {
     pub fn start(
         (membership, ingester, gateway): (Arc<Membership>, Arc<Ingester>, Arc<Gateway>),
         settings: DeletionSettings,
-        security: Security,
+        _: Security,
         env: Env,
         stop: CancellationToken,
         registry: &mut Registry,
     ) -> Arc<Self> {
+let with_bucket = || gateway.deleting_after(Arc::new(Labelled(ingester.clone())));
+membership.deleter.with_bucket.get_or_init(with_bucket);
         let deletions = Arc::new_cyclic(|this| Self {
             this: this.clone(),
-            client: UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()),
             catch_up: catch_up::State::new(registry),
             env,
             settings,
@@ -99,7 +98,7 @@ impl Deletions {
             gateway,
         });
         if deletions.settings.is_enabled {
-            messages::serve(&deletions);
+            deletions.membership.handlers.serve(&deletions, Self::respond);
         }
         catch_up::start(&deletions, stop);
         deletions
@@ -117,7 +116,8 @@ impl Deletions {
         timeout: Duration,
         work: impl Future<Output = Result<T, String>>,
     ) -> impl Future<Output = Result<T, String>> {
-        futures::FutureExt::map(peer::with_timeout(&*self.env.clock, timeout, work), Result::flatten)
+        let describe = move |result: Option<_>| result.ok_or_else(|| format!("no response within {timeout:?}"))?;
+futures::FutureExt::map(model::env::within(&*self.env.clock, timeout, work), describe)
     }
 
     /// Runs `work` to completion even if the client disconnects.
@@ -203,14 +203,15 @@ impl Deletions {
         restored.ok().flatten().map(|undo| undo.is_complete)
     }
 
-    async fn delete_everywhere(&self, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
+    async fn delete_everywhere(&self, tenant: &Tenant, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
         let earlier = self.earlier_attempt(&request).await;
         let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
         let id = request.id();
+let selectors = request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
         let mut deleted = self.ingester.apply_deletion(&request).await?;
         let message = |bucket| Message::Delete {
             request: request.clone(),
-            bucket,
+plain: ForwardedDeletion::new(tenant, selectors, request.requested_range(), bucket),
         };
         let mut readers = Vec::new();
         for (address, is_separate, outcome) in self.forward(message).await {
@@ -411,7 +412,8 @@ impl Administer for Deletions {
         purge: bool,
     ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
         let request = self.new_request(tenant, &selectors, range, purge);
-        Box::pin(self.detached(async move |this| this.delete_everywhere(request).await))
+        let tenant = tenant.clone();
+Box::pin(self.detached(async move |this| this.delete_everywhere(&tenant, request).await))
     }
 
     fn cancel_deletion<'a>(

@@ -9,7 +9,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use ingest::Ingester;
 use model::{
-    env::Env,
+    env::{Env, within},
     label::Labels,
     memory::{Consumer, Demand},
     push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
@@ -19,13 +19,9 @@ use model::{
 };
 use parking_lot::Mutex;
 use proto::{
-    grpc::{
-        inspect::{self, InspectError},
-        security::Security,
-        unary::UnaryClient,
-    },
+grpc::security::Security, peer::{Error, Method},
     push::{
-        ClientMessage, MESSAGE_BYTES_MAX, Name, PushRequest, PushWriter, Sent, ServerMessage, Written,
+        ClientMessage, Name, PushRequest, PushWriter, Sent, ServerMessage, Written,
         read_client_message, read_server_message, write_outcome,
     },
 };
@@ -40,11 +36,10 @@ use std::{
     time::Duration,
 };
 
-const ADD_PATH: &str = "/narthex.v1.Deltas/Add";
-const LOOK_UP_PATH: &str = "/narthex.v1.Deltas/LookUp";
+const ADD: Method = Method::new("deltas-add");
+const LOOK_UP: Method = Method::new("deltas-look-up");
 
-/// Timeouts for forwarding deltas and for looking up totals. Their sum is below the 10 s after which SDKs give up.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for looking up totals. Together with that of [`ADD`], it is below the 10 s after which SDKs give up.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a lookup waits for the remaining members once enough have responded.
@@ -61,16 +56,16 @@ const BUSY: &[u8] = &[0xff; 4];
 /// Upper estimate of a decoded message's size in memory, as a multiple of its encoded size.
 const EXPANSION: usize = 8;
 
-/// Coordinates `totals` with the other members, and returns the gRPC routes that they call. `bucket` holds the samples
-/// of members that have left.
+/// Coordinates `totals` with the other members. `bucket` holds the samples of members that have left. The returned
+/// router is empty: [`Membership::services`] serves the requests.
 pub fn connect(
     totals: &Arc<Totals>,
     (membership, ingester, bucket): (Arc<Membership>, Arc<Ingester>, Option<Arc<dyn SelectTenants>>),
-    security: Security,
+    _: Security,
     env: Env,
 ) -> Router {
     let members = Arc::new(Members {
-        client: UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()),
+totals: Arc::downgrade(totals),
         placement: Mutex::default(),
         unsupported: Once::new(),
         membership,
@@ -79,18 +74,17 @@ pub fn connect(
         env,
     });
     totals.join(members.clone());
-    let add = (members.clone(), totals.clone());
-    let add = move |request| Box::pin(add.0.clone().serve_add(add.1.clone(), request)) as BoxFuture<'_, _>;
-    let totals = totals.clone();
-    let look_up = move |request| Box::pin(members.clone().serve_look_up(totals.clone(), request)) as BoxFuture<'_, _>;
-    inspect::route(ADD_PATH, Arc::new(add)).merge(inspect::route(LOOK_UP_PATH, Arc::new(look_up)))
+let handlers = &members.membership.handlers;
+handlers.serve_bytes(ADD, &members, Members::serve_add);
+handlers.serve_bytes(LOOK_UP, &members, Members::serve_look_up);
+Router::new()
 }
 
 struct Members {
+totals: Weak<Totals>,
     membership: Arc<Membership>,
     ingester: Arc<Ingester>,
     bucket: Option<Arc<dyn SelectTenants>>,
-    client: UnaryClient,
     env: Env,
     /// The most recently seen placement, and a generation number that identifies it.
     placement: Mutex<(Weak<Placement>, u64)>,
@@ -148,10 +142,6 @@ fn unavailable(reason: String) -> PushError {
 }
 
 impl Members {
-    fn within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
-        model::env::within(&*self.env.clock, timeout, future)
-    }
-
     /// Reserves memory for handling a peer's request, and returns the reservation. Fails if memory is short or this
     /// node currently refuses reads.
     fn admit(&self, request: &[u8]) -> Result<impl Send + use<>, String> {
@@ -163,7 +153,7 @@ impl Members {
         charged.map(|()| charge).map_err(|error| error.to_string())
     }
 
-    async fn serve_add(self: Arc<Self>, totals: Arc<Totals>, mut request: Bytes) -> Result<Bytes, String> {
+    async fn serve_add(self: Arc<Self>, mut request: Bytes) -> Result<Bytes, String> {
         let (_, is_alone) = self.generation();
         if is_alone && !self.membership.from_file {
             // A standalone node cannot replicate running totals, so they must be coordinated by the router in front of
@@ -171,6 +161,7 @@ impl Members {
             return Err("a standalone node does not coordinate the deltas of others".to_owned());
         }
         let _charge = self.admit(&request)?;
+let totals = self.totals.upgrade().ok_or("it is shutting down")?;
         let PushRequest { batch, received, .. } = take_framed(&mut request)?;
         let fingerprints = Vec::from_iter(std::iter::from_fn(|| request.try_get_u64().ok().map(Fingerprint)));
         let mut response = Vec::new();
@@ -182,8 +173,9 @@ impl Members {
         Ok(response.into())
     }
 
-    async fn serve_look_up(self: Arc<Self>, totals: Arc<Totals>, request: Bytes) -> Result<Bytes, String> {
+    async fn serve_look_up(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
         let _charge = self.admit(&request)?;
+let totals = self.totals.upgrade().ok_or("it is shutting down")?;
         let wanted = decode(&request)?.batch;
         let Some(cached) = totals.hand_over(&wanted) else {
             return Ok(Bytes::from_static(BUSY));
@@ -206,7 +198,8 @@ impl Members {
     async fn read_bucket(&self, wanted: &WriteBatch) -> Option<WriteBatch> {
         let source = self.bucket.as_ref()?.tenant(&wanted.tenant);
         let external = self.ingester.visible_labels(&wanted.tenant);
-        self.within(LOOK_UP_TIMEOUT / 3, read_totals(&*source, &external, wanted))
+        let read = read_totals(&*source, &external, wanted);
+within(&*self.env.clock, LOOK_UP_TIMEOUT / 3, read)
             .await?
             .ok()
     }
@@ -215,10 +208,10 @@ impl Members {
     async fn read_member(&self, address: &str, requests: &[(usize, Bytes)]) -> Result<Option<Vec<WriteBatch>>, String> {
         let mut all = Vec::new();
         for (first, request) in requests {
-            let mut response = match self.client.call(address, LOOK_UP_PATH, request.clone()).await {
+            let mut response = match self.membership.client.send(address, LOOK_UP, request.clone()).await {
                 Ok(response) if response == BUSY => return Ok(None),
                 Ok(response) => response,
-                Err(InspectError::Unsupported) => {
+                Err(Error::Unsupported) => {
                     self.unsupported.call_once(|| {
                         tracing::warn!(
                             address,
@@ -227,7 +220,7 @@ impl Members {
                     });
                     break;
                 }
-                Err(InspectError::Failed(reason)) => return Err(format!("{address}: {reason}")),
+                Err(reason) => return Err(format!("{address}: {reason}")),
             };
             while !response.is_empty() {
                 let mut found = take_framed(&mut response)?.batch;
@@ -343,8 +336,7 @@ impl DeltaRing for Members {
                 fingerprints[first..written.next]
                     .iter()
                     .for_each(|one| request.put_u64(one.0));
-                let call = self.client.call(address, ADD_PATH, request.into());
-                let response = self.within(FORWARD_TIMEOUT, call).await?.ok()?;
+                let response = self.membership.client.send(address, ADD, request.into()).await.ok()?;
                 let Ok(ServerMessage::Outcome { result, .. }) = read_server_message(&response) else {
                     return None;
                 };

@@ -1,8 +1,8 @@
 //! The tenant limits that [`Limits`] has no field for: query limits, the exemplar limit, and series limits per
 //! selector.
 //!
-//! Operators configure them together with the other limits. Internally they are separate, because older members would
-//! drop them from the ring document; see [`shared`].
+//! Operators configure them together with the other limits. Internally they are separate, because [`Limits`] cannot gain
+//! fields. A ring keeps them in a section of its document; see [`shared`].
 
 pub(crate) mod shared;
 
@@ -25,39 +25,41 @@ use std::{
 const LIST_ENTRIES_MAX: usize = 100;
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// The names of all limits that can be set for a tenant, basic and extended.
-pub(crate) static KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
-    let extended = [
-        "query_range_max_ms",
-        "query_series_max",
-        "query_bytes_max",
-        "query_timeout_ms",
-        "blocked_queries",
-        "series_limits",
-        "exemplars_max",
-    ];
-    Limits::KEYS.into_iter().chain(extended).collect()
-});
+/// Declares the extended limits for the limits file, the ring API and the ring document.
+macro_rules! extended_limits {
+    ($($(#[$doc:meta])* $key:ident: $value:ty,)*) => {
+        /// The names of all limits that can be set for a tenant, basic and extended.
+        pub(crate) static KEYS: LazyLock<Vec<&str>> =
+            LazyLock::new(|| Limits::KEYS.into_iter().chain([$(stringify!($key)),*]).collect());
 
-/// The extended limits as an operator writes them. `None` means not set; 0 or an empty list means no limit.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Spec {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    query_range_max_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    query_series_max: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    query_bytes_max: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    query_timeout_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    blocked_queries: Option<Vec<BlockedSpec>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    series_limits: Option<Vec<SelectorSpec>>,
+        /// The extended limits as an operator writes them. `None` means not set; 0 or an empty list means no limit.
+        #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+        pub(crate) struct Spec {
+            $($(#[$doc])* #[serde(skip_serializing_if = "Option::is_none")] $key: Option<$value>,)*
+        }
+
+        impl Spec {
+            /// Reads the value of `key` from `map`. Returns false if it is not an extended limit.
+            fn read<'de, A: MapAccess<'de>>(&mut self, key: &str, map: &mut A) -> Result<bool, A::Error> {
+                match key {
+                    $(stringify!($key) => self.$key = map.next_value()?,)*
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            }
+        }
+    };
+}
+
+extended_limits! {
+    query_range_max_ms: u64,
+    query_series_max: u64,
+    query_bytes_max: u64,
+    query_timeout_ms: u64,
+    blocked_queries: Vec<BlockedSpec>,
+    series_limits: Vec<SelectorSpec>,
     /// Maximum number of exemplars in each node's head. Unlike in the other limits, 0 means that none are kept.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    exemplars_max: Option<u64>,
+    exemplars_max: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -209,13 +211,7 @@ impl<'de> Visitor<'de> for AllLimits {
         let (mut basic, spec) = (serde_json::Map::new(), &mut self.extended);
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
-                "query_range_max_ms" => spec.query_range_max_ms = map.next_value()?,
-                "query_series_max" => spec.query_series_max = map.next_value()?,
-                "query_bytes_max" => spec.query_bytes_max = map.next_value()?,
-                "query_timeout_ms" => spec.query_timeout_ms = map.next_value()?,
-                "blocked_queries" => spec.blocked_queries = map.next_value()?,
-                "series_limits" => spec.series_limits = map.next_value()?,
-                "exemplars_max" => spec.exemplars_max = map.next_value()?,
+key if spec.read(key, &mut map)? => {}
                 "shard_size" => drop(basic.insert(key, map.next_value::<Option<u32>>()?.into())),
                 _ => drop(basic.insert(key, map.next_value::<Option<u64>>()?.into())),
             }

@@ -7,7 +7,6 @@
 #![warn(missing_docs)]
 
 pub mod settings;
-mod peer;
 mod extended_limits;
 pub mod deletion;
 pub mod member;
@@ -18,6 +17,7 @@ pub mod deletions;
 pub mod limits;
 pub mod deltas;
 pub mod pushgateway;
+mod compat;
 
 pub use member::Membership;
 pub use settings::{RingSettings, ToRingSettings};

@@ -24,6 +24,8 @@ mod deletion_names;
 mod sharing;
 mod writers;
 mod gossip;
+mod gate;
+mod limits;
 mod file;
 mod custody;
 mod repair;
@@ -36,8 +38,10 @@ pub use file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
 pub(crate) use gossip::{Fetched, fetch_history};
 pub use identity::follower_verifier;
 
+use gate::{CountingSink, Gate};
+use proto::peer::{Client, Handlers};
 use crate::{
-    deletion,
+    deletion::Deleter,
     settings::{RingSettings, ToRingSettings},
 };
 use anyhow::{Context, bail};
@@ -47,19 +51,17 @@ use cluster::{
     group::{Group, GroupEnv, GroupSettings},
     limits::Limits,
     member::{Member, MemberId, State, check_address},
-    peers::{MESSAGE_BYTES_MAX, Peers},
+    peers::{CONSENSUS, client},
 };
 use config::{reload::SettingsFiles, role::Role};
 use current::Current;
-use futures::future::BoxFuture;
 use gossip::Gossip;
 use heartbeat::{Admission, Heartbeats};
 use identity::MemberVerifier;
 use ingest::{Ingester, Labelled};
 use model::{
-    admin::Administer,
-    env::{Clock, Env},
-    push::{Push, PushError, WriteBatch, WriteOutcome},
+    env::Env,
+    push::Push,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -69,7 +71,6 @@ use proto::grpc::{
     Routes,
     push_server::PushService,
     security::Security,
-    unary::{MembersService, Topic, UnaryHandler},
 };
 use receiver::{
     replicate::Replicator,
@@ -77,7 +78,7 @@ use receiver::{
     ring::{NodeIndex, Placement, placement::Ring},
 };
 use std::{
-    net::SocketAddr,
+io, net::SocketAddr, path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
@@ -106,11 +107,6 @@ pub(crate) const STALE_RING: &str = "no member of the ring responds, so the list
 /// Warning reported by a node that is not [admitted](admission) yet.
 const UNCHECKED: &str = "this process is checking with its ring that its data directory is not a copy";
 
-/// Prefix that identifies requests about Pushgateway groups on the ring's gRPC method.
-pub(crate) const GROUPS_PREFIX: &[u8] = b"pushgateway/1:";
-
-type Served = (&'static [u8], Box<dyn Fn(&[u8]) -> bytes::Bytes + Send>);
-
 /// This process's view of its ring and its role in it.
 pub struct Membership {
     /// The sink that replicates writes to the ring.
@@ -123,9 +119,13 @@ pub struct Membership {
     pub from_file: bool,
     /// Metrics of the listener that receives Cap'n Proto replication from Thanos receivers.
     pub capnproto_metrics: receiver::api::capnproto::Metrics,
+/// Sends requests to other members, and checks that each response comes from the member at that address.
+pub client: Client,
+/// The requests that this node serves for others.
+pub handlers: Arc<Handlers>,
     ingester: Arc<Ingester>,
     /// This node's bucket, used to check whether other members read the same one.
-    bucket: OwnBucket,
+    bucket: Arc<OwnBucket>,
     /// Tracks the newest known ring document. `None` without a Raft group.
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
@@ -140,8 +140,8 @@ pub struct Membership {
     verifier: Arc<MemberVerifier>,
     readiness: readiness::Readiness,
     sharing: sharing::Sharing,
-    /// A transport that does not verify the responder's identity.
-    peers: Arc<dyn Peers>,
+/// A client that accepts a response from whichever process has the address.
+unverified: Client,
     security: Security,
     repair: repair::Repair,
     /// Whether the first round of gossip has finished.
@@ -161,95 +161,10 @@ pub struct Membership {
     /// The reason why this process is permanently excluded from the ring, if it is.
     shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
-    /// Handlers that other components registered on the ring's gRPC method, each with its request prefix.
-    served: Arc<Mutex<Vec<Served>>>,
-    /// Handles requests about Pushgateway groups.
-    groups: Arc<OnceLock<UnaryHandler>>,
-    /// Handles deletions forwarded by other members.
-    deleter: UnaryHandler,
-    /// The handler that deletes series from this node and then from its bucket.
-    bucket_deleter: Arc<OnceLock<Arc<dyn Administer>>>,
-    /// The handler for forwarded deletions that have an id, and for their cancellations.
-    deletion_handler: Arc<OnceLock<UnaryHandler>>,
+pub(crate) deleter: Arc<Deleter>,
     /// Whether this data directory has been in a ring with other members.
     had_peers: bool,
     env: Env,
-}
-
-/// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
-/// last block cut.
-struct Gate {
-    ingester: Arc<Ingester>,
-    shut: AtomicBool,
-    /// Set while this process is not [admitted](admission) to the ring. Writes are rejected meanwhile.
-    held: AtomicBool,
-    /// Whether another node has pushed to this one.
-    has_remote_writes: AtomicBool,
-}
-
-impl Gate {
-    fn is_open(&self) -> bool {
-        !self.shut.load(Ordering::Acquire) && !self.held.load(Ordering::Acquire)
-    }
-
-    fn refusal(&self) -> Option<&'static str> {
-        if self.shut.load(Ordering::Acquire) {
-            Some("this node is draining or no longer a member of the ring")
-        } else if self.held.load(Ordering::Acquire) && self.ingester.is_ready() {
-            Some(UNCHECKED)
-        } else if self.ingester.is_disk_hanging() {
-            Some("the write-ahead log is waiting for the disk; check whether the disk is hanging")
-        } else {
-            None
-        }
-    }
-}
-
-impl Push for Gate {
-    fn push<'a>(
-        &'a self,
-        batch: &'a WriteBatch,
-        received: Timestamp,
-    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        if let Some(reason) = self.refusal() {
-            return Box::pin(async move {
-                Err(PushError::Unavailable {
-                    reason: reason.to_owned(),
-                    retry_after: Duration::from_secs(1),
-                })
-            });
-        }
-        self.ingester.push(batch, received)
-    }
-
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
-        self.ingester.explain_refusal(tenant)
-    }
-}
-
-/// The sink for writes from other nodes: counts their samples per tenant and forwards them through `Gate` to the
-/// ingester.
-struct CountingSink {
-    gate: Arc<Gate>,
-    usage: Arc<Usage>,
-    clock: Arc<dyn Clock>,
-}
-
-impl Push for CountingSink {
-    fn push<'a>(
-        &'a self,
-        batch: &'a WriteBatch,
-        received: Timestamp,
-    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        let samples = batch.floats.len() + batch.histograms.len();
-        self.usage.count(&batch.tenant, samples, self.clock.monotonic());
-        self.gate.has_remote_writes.store(true, Ordering::Relaxed);
-        self.gate.push(batch, received)
-    }
-
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
-        self.gate.explain_refusal(tenant)
-    }
 }
 
 impl Membership {
@@ -285,21 +200,16 @@ impl Membership {
             true => None,
             false => Some(open_group(settings, security, env, registry).await?),
         };
-        let (own, bucket_deleter) = (Arc::new(Labelled(ingester.clone())), Arc::default());
-        let deletion_handler = Arc::default();
-        let deleter = deletion::handler(
-            own,
-            Arc::clone(&bucket_deleter),
-            Arc::clone(&deletion_handler),
-            settings.web_enable_admin_api,
-        );
+let handlers = Arc::<Handlers>::default();
+let own = Arc::new(Labelled(ingester.clone()));
+let deleter = Deleter::serve(own, settings.web_enable_admin_api, &handlers);
         let dir = &settings.data_dir;
         let current = group
             .clone()
             .map(|group| Current::open(group, &dir.join(RING_DIR), env));
-        let peers: Arc<dyn Peers> = Arc::new(GrpcPeers::new(security.clone()));
+        let unverified = client(Arc::new(GrpcPeers::new(security.clone())), env.clock.clone());
         let file_address = settings.ring_file.as_ref().map(|_| address.clone());
-        let gossip = Gossip::open(dir, file_address, Arc::clone(&peers), env)?;
+        let gossip = Gossip::open(dir, file_address, unverified.clone(), env)?;
         // A data directory that was never in a ring with other nodes cannot duplicate another running member's, so it
         // is admitted without a check.
         let had_peers = match &group {
@@ -319,9 +229,10 @@ impl Membership {
         let help = "1 if this process serves no samples because its data directory duplicates a ring member's";
         registry.register("narthex_ring_duplicate_member", help, duplicate.clone());
         let members = Arc::new(GrpcPeers::verified(security.clone(), verifier.clone()));
+let client = client(members, env.clock.clone());
         let membership = Arc::new(Self {
             replicator,
-            bucket: OwnBucket::new(group.as_ref(), &ingester, members, settings, env),
+            bucket: OwnBucket::new(group.as_ref(), &ingester, client.clone(), settings, env).into(),
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
             heartbeats: Heartbeats::open(dir, admission, env),
@@ -332,7 +243,7 @@ impl Membership {
             readiness: readiness::Readiness::new(registry),
             capnproto_metrics: receiver::api::capnproto::Metrics::new(registry),
             sharing: sharing::Sharing::new(registry),
-            peers,
+unverified, client, handlers,
             security: security.clone(),
             repair: repair::Repair::new(registry),
             has_gossiped: AtomicBool::new(false),
@@ -351,15 +262,12 @@ impl Membership {
             gate,
             shut_out: OnceLock::new(),
             usage: Arc::default(),
-            served: Arc::default(),
-            groups: Arc::default(),
-            deleter,
-            bucket_deleter,
-            deletion_handler,
+deleter,
             had_peers,
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
+membership.serve_ring();
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
             None => membership.begin(settings).await,
@@ -393,61 +301,36 @@ impl Membership {
             (None, Some(_)) => Err(standalone.to_owned()),
             (None, None) => Ok(()),
         });
-        let routes = Routes::default().add_service(push);
-        let has_ring = self.has_ring();
-        let responders = (self.group.clone(), self.bucket.clone(), self.gossip.clone());
-        let served = self.served.clone();
-        let (gate, process) = (self.gate.clone(), self.replicator.process());
-        let groups = self.groups.clone();
-        let handler: UnaryHandler = Arc::new(move |request| {
-            if let Some(respond) = groups.get().filter(|_| request.starts_with(GROUPS_PREFIX)) {
-                return respond(request.slice(GROUPS_PREFIX.len()..));
-            }
-            if let Some((prefix, respond)) = served.lock().iter().find(|(prefix, _)| request.starts_with(prefix)) {
-                return Box::pin(std::future::ready(Ok(respond(&request[prefix.len()..]))));
-            }
-            if has_ring && request.starts_with(holes::PREFIX) {
-                return Box::pin(holes::respond(gate.clone(), process, request));
-            }
-            let responders = has_ring.then(|| responders.clone());
-            Box::pin(async move {
-                let (group, bucket, gossip) = responders.ok_or(standalone)?;
-                if let Some(result) = bucket.respond(&request).await {
-                    return result;
-                }
-                let founder = group.as_ref().and_then(|group| group.document().founder);
-                if let Some(response) = gossip.respond(&request, founder) {
-                    return Ok(response);
-                }
-                let group = group.ok_or(standalone)?;
-                group.respond(&request).await.map_err(|error| error.to_string())
-            })
-        });
-        let handlers = [(Topic::Ring, handler), (Topic::Deletion, self.deleter.clone())];
-        routes.add_service(MembersService::new(handlers, MESSAGE_BYTES_MAX))
-    }
+let routes = Routes::default().add_service(push).into_axum_router();
+routes.merge(self.handlers.clone().routes()).into()
+}
+
+fn serve_ring(self: &Arc<Self>) {
+let handlers = &self.handlers;
+handlers.serve_bytes(CONSENSUS, self, async |node, request| {
+let group = node.group.as_ref().ok_or(node.no_group_reason())?;
+group.respond(&request).await.map_err(|error| error.to_string())
+});
+if self.has_ring() {
+self.bucket.serve(handlers);
+handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
+handlers.serve(self, async |node, report| Ok(node.gossip.respond(report, node.founder())));
+handlers.serve_bytes(holes::METHOD, self, holes::respond);
+}
+}
 
     /// Starts the background tasks that follow the ring and drive this node's lifecycle, until `stop` is cancelled.
     pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
             let settings = &settings.to_ring_settings();
-            let node = Arc::downgrade(self);
-            self.serve(heartbeat::PREFIX, move |request| {
-                let response = node.upgrade().map(|node| node.respond_to_heartbeat(request));
-                response.unwrap_or_default()
-            });
+self.share_rates(stop.clone());
+self.replicate_limits(stop.clone());
             admission::start(self, settings, stop.clone());
             sharing::start(self, settings, stop.clone());
             repair::start(self, settings, stop.clone());
             custody::start(self, settings, stop.clone());
             lifecycle::start(self, settings, stop);
         }
-    }
-
-    /// Registers `respond` as the handler for requests on the ring's gRPC method that begin with `prefix`. Older
-    /// versions refuse such requests.
-    pub fn serve(&self, prefix: &'static [u8], respond: impl Fn(&[u8]) -> bytes::Bytes + Send + 'static) {
-        self.served.lock().push((prefix, Box::new(respond)));
     }
 
     /// Whether this node currently stores samples, as a member or standalone.
@@ -462,20 +345,6 @@ impl Membership {
         let mut members = document.iter().flat_map(|document| document.present());
         let own = members.find(|member| Some(member.id) == self.id());
         own.map_or(&self.address, |member| &member.address).clone()
-    }
-
-    /// Sets the handler that deletes series from this node and then from its bucket. It serves requests from members
-    /// that use another bucket.
-    pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
-        self.bucket_deleter.get_or_init(|| deleter);
-    }
-
-    pub(crate) fn serve_deletions(&self, handler: UnaryHandler) {
-        self.deletion_handler.get_or_init(|| handler);
-    }
-
-    pub(crate) fn serve_groups(&self, handler: UnaryHandler) {
-        self.groups.get_or_init(|| handler);
     }
 
     pub(crate) fn had_peers(&self) -> bool {
@@ -555,7 +424,7 @@ impl Membership {
     /// Estimates the tenant's samples per second accepted by other nodes, from what they replicate to this one.
     pub fn taken_elsewhere(&self, tenant: &Tenant) -> f64 {
         let (copies, nodes) = self.copies_and_nodes();
-        self.usage.per_second(tenant, self.monotonic()) * (nodes as f64 / copies.min(nodes).max(1) as f64)
+        self.usage.replicated.per_second(tenant, self.monotonic()) * (nodes as f64 / copies.min(nodes).max(1) as f64)
     }
 
     /// Returns the time before which samples may have fewer replicas than the ring file specifies.
@@ -644,6 +513,14 @@ impl Membership {
             group.shutdown().await;
         }
     }
+}
+
+/// Replaces a file atomically, in a blocking task called `name`.
+async fn replace_file(name: &'static str, path: &Path, bytes: Vec<u8>, env: &Env) -> io::Result<()> {
+let (fs, path, (sender, result)) = (env.fs.clone(), path.to_owned(), tokio::sync::oneshot::channel());
+let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
+env.spawn.blocking(name, Box::new(write)).await;
+result.await.map_err(|_| io::ErrorKind::Interrupted)?
 }
 
 /// Up to `limit` of `peers`, chosen at random.
@@ -735,39 +612,6 @@ fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<
         bail!("gRPC listens on {listening}, which other nodes cannot connect to: set --cluster.advertise HOST:PORT");
     }
     Ok(format!("127.0.0.1:{}", listening.port()))
-}
-
-// Aliases that keep previously released public names compiling.
-impl Membership {
-    #[doc(hidden)]
-    #[inline]
-    pub fn hindrance(&self) -> Option<&'static str> {
-        self.unavailable_reason()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn no_group(&self) -> &'static str {
-        self.no_group_reason()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn near(&self) -> Arc<dyn Push> {
-        self.replica_sink()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn file_thin_until(&self) -> Timestamp {
-        self.file_under_replicated_until()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn away(&self) -> usize {
-        self.unreachable_count()
-    }
 }
 
 #[cfg(test)]

@@ -2,49 +2,41 @@
 
 use crate::member::Membership;
 use bytes::Bytes;
-use cluster::peers::MESSAGE_BYTES_MAX;
 use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{matcher::Matcher, tenant::Tenant};
 use prometheus_client::registry::Registry;
-use proto::grpc::{
-    security::Security,
-    unary::{Topic, UnaryClient},
-};
+use proto::{grpc::security::Security, peer::Method};
 use receiver::{
     Receiver,
     pushgateway::{Erasures, Members, Pushgateway, Settings, View},
     replicate::quorum::Rule,
 };
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 use storage::bucket::DeletionState;
+
+/// The Pushgateway applies a shorter timeout to each kind of request.
+const METHOD: Method = Method::new("pushgateway").with_timeout(Duration::from_secs(60));
 
 /// Loads the Pushgateway groups and starts handling the other members' requests for them.
 pub fn open(
     settings: Settings,
     (membership, ingester, receiver): (Arc<Membership>, Arc<Ingester>, Arc<Receiver>),
-    security: Security,
+    _: Security,
     registry: &mut Registry,
 ) -> io::Result<Arc<Pushgateway>> {
-    let client = Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(membership.verifier()));
     let ring = Ring {
         membership: membership.clone(),
         ingester,
-        client,
     };
     let gateway = Pushgateway::open(settings, receiver, Arc::new(ring), registry)?;
-    let served = Arc::downgrade(&gateway);
-    membership.serve_groups(Arc::new(move |request| {
-        let gateway = served.upgrade();
-        Box::pin(async move { gateway.ok_or("it is shutting down")?.respond(request).await })
-    }));
+membership.handlers.serve_bytes(METHOD, &gateway, Pushgateway::respond);
     Ok(gateway)
 }
 
 struct Ring {
     membership: Arc<Membership>,
     ingester: Arc<Ingester>,
-    client: Arc<UnaryClient>,
 }
 
 impl Members for Ring {
@@ -66,13 +58,10 @@ impl Members for Ring {
     }
 
     fn send(&self, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
-        let (client, address) = (self.client.clone(), address.to_owned());
-        let request = [crate::member::GROUPS_PREFIX, &request].concat().into();
+        let (client, address) = (self.membership.client.clone(), address.to_owned());
         Box::pin(async move {
-            client
-                .request(&address, Topic::Ring, request)
-                .await
-                .map_err(|error| error.to_string())
+let response = client.send(&address, METHOD, request).await;
+response.map_err(|error| error.to_string())
         })
     }
 

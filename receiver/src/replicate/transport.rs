@@ -2,6 +2,7 @@
 
 mod thanos;
 
+use proto::peer::{self, Method};
 use super::{Connect, Peer};
 use crate::ring::Placement;
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use std::{
 };
 use thanos::{MixedPeer, ThanosPeer};
 
-/// The gRPC transport for the Raft group's messages.
+/// The gRPC transport for requests between nodes.
 #[derive(Debug)]
 pub struct GrpcPeers {
     client: Arc<UnaryClient>,
@@ -53,6 +54,11 @@ impl GrpcPeers {
 }
 
 impl Peers for GrpcPeers {
+fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
+let client = Arc::clone(&self.client);
+Box::pin(async move { client.send(&to.address, method, request).await })
+}
+
     fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let client = Arc::clone(&self.client);
         Box::pin(async move {

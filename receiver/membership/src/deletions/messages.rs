@@ -1,13 +1,12 @@
-//! The JSON messages that members exchange about deletions, on the gRPC method that earlier releases also use.
+//! The JSON messages that members exchange about deletions.
 //!
-//! Those releases read a [`Message::Delete`] as a deletion without an id, and reject the other messages.
+//! Releases up to 0.2.0 read a [`Message::Delete`] as a deletion without an id, and reject the other messages.
 
 use super::{Deletions, text};
-use crate::deletion::ForwardedDeletion;
+use crate::deletion::{ForwardedDeletion, WITH_ID};
 use model::{admin::Cancellation, tenant::Tenant, time::Timestamp};
-use proto::grpc::unary::Topic;
+use proto::peer::{Method, Topic};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use std::{sync::Arc, time::Duration};
 use storage::bucket::{Decision, DeletionRequest, DeletionState};
 use xxhash_rust::xxh3::Xxh3;
@@ -15,8 +14,10 @@ use xxhash_rust::xxh3::Xxh3;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Message {
-    /// Applies a deletion to the recipient's head and, if `bucket` is set, to its bucket too.
-    Delete { request: DeletionRequest, bucket: bool },
+    /// Applies a deletion to the recipient's head and, if `plain.bucket` is set, to its bucket too.
+Delete { request: DeletionRequest,
+#[serde(flatten)]
+plain: ForwardedDeletion },
     /// Makes the recipient read the deletion requests in its bucket now.
     Sync,
     /// Cancels a deletion in the recipient's head and, if `bucket` is set, in its bucket too.
@@ -50,54 +51,26 @@ pub(super) struct Outcome {
     pub(super) digest: u64,
 }
 
-impl Message {
-    fn encode(&self) -> Result<Vec<u8>, String> {
-        let mut json = serde_json::to_value(self).map_err(text)?;
-        if let (Self::Delete { request, .. }, Value::Object(members)) = (self, &mut json) {
-            let tenant = Tenant::new(request.tenant()).map_err(text)?;
-            let order = ForwardedDeletion::new(&tenant, request.matchers().map_err(text)?, request.requested_range());
-            if let Value::Object(order) = serde_json::to_value(order).map_err(text)? {
-                for (key, value) in order {
-                    members.entry(key).or_insert(value);
-                }
-            }
-        }
-        serde_json::to_vec(&json).map_err(text)
-    }
-}
-
-pub(super) fn serve(deletions: &Arc<Deletions>) {
-    let this = Arc::downgrade(deletions);
-    deletions.membership.serve_deletions(Arc::new(move |bytes| {
-        let this = this.upgrade();
-        Box::pin(async move {
-            let message = serde_json::from_slice(&bytes).map_err(text)?;
-            let outcome = this.ok_or("it is shutting down")?.respond(message).await?;
-            serde_json::to_vec(&outcome).map(Into::into).map_err(text)
-        })
-    }));
+impl Topic for Message {
+const NAME: &'static str = WITH_ID;
+const METHOD: Method = Method::new(Self::NAME).destructive();
+type Reply = Outcome;
 }
 
 impl Deletions {
     pub(super) async fn send(&self, address: &str, message: &Message, timeout: Duration) -> Result<Outcome, String> {
-        let bytes = message.encode()?.into();
-        let call = async { self.client.request(address, Topic::Deletion, bytes).await.map_err(text) };
-        match self.within(timeout, call).await {
-            Ok(response) => serde_json::from_slice(&response).map_err(text),
-            Err(reason) if reason.starts_with("missing field `tenant`") => Err("it runs an earlier release".to_owned()),
-            Err(reason) if reason.starts_with("unknown variant") => Err("it runs an earlier release".to_owned()),
-            Err(reason) => Err(reason),
-        }
-    }
+let outcome = self.membership.client.call_within(address, message, timeout).await;
+outcome.map_err(text)
+}
 
-    async fn respond(&self, message: Message) -> Result<Outcome, String> {
+pub(super) async fn respond(self: Arc<Self>, message: Message) -> Result<Outcome, String> {
         let mut outcome = Outcome {
             recorded: true,
             ..Outcome::default()
         };
         match message {
-            Message::Delete { request, bucket } => {
-                let (id, tenant) = (request.id(), request.tenant());
+            Message::Delete { request, plain } => {
+let (id, tenant, bucket) = (request.id(), request.tenant(), plain.bucket);
                 tracing::info!(deletion = %id, tenant, "deleting series at the request of another member");
                 let deleted = self.ingester.apply_deletion(&request).await.map_err(text)?;
                 (outcome.series, outcome.unreached, outcome.bucket) = (deleted.series, deleted.unreached, bucket);
@@ -172,21 +145,21 @@ mod tests {
         let request = request.with_cancellation_until(9);
         let delete = Message::Delete {
             request: request.clone(),
-            bucket: true,
+plain: ForwardedDeletion::new(&tenant, &selectors, request.requested_range(), true),
         };
-        let bytes = delete.encode().unwrap();
+        let bytes = serde_json::to_vec(&delete).unwrap();
         let order = serde_json::to_value(serde_json::from_slice::<ForwardedDeletion>(&bytes).unwrap()).unwrap();
         let expected = serde_json::json!({
             "tenant": "a", "selectors": [[["=", "job", "x"]]], "min": 1, "max": i64::MAX, "bucket": true
         });
         assert_eq!(order, expected);
         let read: Message = serde_json::from_slice(&bytes).unwrap();
-        assert!(matches!(read, Message::Delete { request, bucket: true } if request.cancellable_until() == Some(9)));
+        assert!(matches!(read, Message::Delete { request, plain } if plain.bucket && request.cancellable_until() == Some(9)));
         let cancel = Message::Cancel {
             request,
             decision: Decision::cancel(5, Default::default()),
             bucket: true,
         };
-        assert!(serde_json::from_slice::<ForwardedDeletion>(&cancel.encode().unwrap()).is_err());
+        assert!(serde_json::from_slice::<ForwardedDeletion>(&serde_json::to_vec(&cancel).unwrap()).is_err());
     }
 }

@@ -1,14 +1,12 @@
-//! Replicates extended limits among the members of a consensus ring, and to the processes that follow it.
+//! This process's copy of a consensus ring's extended limits.
 //!
-//! Older members drop unknown fields of the ring document, so these limits travel beside it. Each tenant's entry has a
-//! version, and the highest wins. The member that receives a change sends it to all others, and every process also
-//! polls, which covers members that were down or are upgraded later. Older members refuse the requests.
+//! Each tenant's entry has a version, and the highest wins, whether it comes from the ring document's section or from
+//! a peer. Peers are the source for processes outside the Raft group, and in a ring with releases that drop sections.
 
 use super::{ExtendedLimits, Spec};
-use crate::peer;
+use proto::peer::{Client, Method, Topic};
 use anyhow::{Context, ensure};
-use bytes::Bytes;
-use cluster::{document::Document, member::MemberId, peers::Peers};
+use cluster::{document::Document, member::MemberId, sections::{self, EDITS_BYTES_MAX, Edit, Sections, Version}};
 use futures::future::join_all;
 use model::{env::Env, tenant::Tenant};
 use parking_lot::{Mutex, RwLock};
@@ -22,14 +20,13 @@ use std::{
     time::Duration,
 };
 
-/// Prefix that identifies requests about extended limits among the other requests on the ring's gRPC method.
-pub(crate) const PREFIX: &[u8] = b"limits:";
+/// The name of the section in the ring document.
+pub(crate) const SECTION: &str = "limits";
 
 /// The key of the default entry; no tenant has this id.
 pub(crate) const DEFAULT: &str = "";
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum total size of all entries as JSON, in bytes.
 const BYTES_MAX: usize = 4 << 20;
@@ -37,9 +34,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// The extended limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
-    /// Orders changes to the entry: a time in milliseconds that rises with each change, then the id of the member that
-    /// received the change.
-    version: (i64, u64),
+version: Version,
     /// The limits, kept as JSON so that keys added by newer releases are preserved.
     limits: Map<String, Value>,
 }
@@ -48,12 +43,18 @@ type Entries = BTreeMap<String, Entry>;
 
 /// The JSON form of a request, a response and the saved file.
 #[derive(Default, Serialize, Deserialize)]
-struct Message {
+pub(crate) struct Message {
     founder: Option<MemberId>,
     /// A hash of the versions of all the sender's entries.
     digest: u64,
     /// The entries being sent. A response has none if the requester's digest equals the responder's.
     entries: Entries,
+}
+
+impl Topic for Message {
+const NAME: &'static str = "limits";
+const METHOD: Method = Method::new(Self::NAME).with_timeout(POLL_INTERVAL);
+type Reply = Self;
 }
 
 #[derive(Default)]
@@ -128,63 +129,80 @@ impl SharedLimits {
         Ok(())
     }
 
-    /// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
-    pub(crate) async fn set(
-        &self,
-        (key, spec): (&str, &Spec),
-        author: MemberId,
-        members: Members<'_>,
-    ) -> anyhow::Result<Vec<String>> {
-        let before = self.state.read().entries.get(key).map(|entry| entry.version.0);
-        if before.is_none() && *spec == Spec::default() {
-            return Ok(Vec::new());
-        }
-        let at = self.env.clock.now().max(before.unwrap_or(0).saturating_add(1));
-        let entry = Entry {
-            version: (at, author.get()),
-            limits: spec.to_json(),
-        };
-        let entries = Entries::from([(key.to_owned(), entry)]);
-        self.merge(entries.clone());
-        let saved = self.save();
-        let silent = self.exchange(members, entries).await;
-        saved.map(|()| silent)
-    }
+/// Returns the version for a change of the entry `key`, which is higher than the known one.
+pub(crate) fn next_version(&self, key: &str, author: MemberId) -> Version {
+let after = self.version(key).map_or(0, |(at, _)| at.saturating_add(1));
+(self.env.clock.now().max(after), author.get())
+}
 
-    /// Fetches the entries of `members`.
-    pub(crate) async fn fetch(&self, members: Members<'_>) {
-        self.exchange(members, Entries::new()).await;
-    }
+/// Whether `spec` clears an entry that does not exist.
+pub(crate) fn stays_unset(&self, key: &str, spec: &Spec) -> bool {
+self.version(key).is_none() && *spec == Spec::default()
+}
 
-    /// Polls the members for their entries in round-robin order. Never returns.
-    pub(crate) async fn follow(&self, peers: &dyn Peers, own: Option<MemberId>, document: impl Fn() -> Arc<Document>) {
-        for round in 0_usize.. {
-            let document = document();
-            let mut members = Members::of(&document, own, Some(peers));
-            if !members.addresses.is_empty() {
-                members.addresses = vec![members.addresses.swap_remove(round % members.addresses.len())];
-                self.fetch(members).await;
-            }
-            // Poll faster until the ring is known, which is normally just after startup.
-            let pause = POLL_INTERVAL / if document.epoch == 0 { 10 } else { 1 };
-            self.env.clock.sleep(pause).await;
-        }
-    }
+fn version(&self, key: &str) -> Option<Version> {
+self.state.read().entries.get(key).map(|entry| entry.version)
+}
 
-    /// Handles a peer's request. The response is empty if the request is invalid or cannot be stored.
-    pub(crate) fn respond(&self, request: &[u8], founder: Option<MemberId>) -> Bytes {
-        let request = serde_json::from_slice::<Message>(request).ok();
-        let Some(request) = request.filter(|request| request.founder == founder) else {
-            return Bytes::new();
-        };
-        if !request.entries.is_empty() {
-            self.merge(request.entries);
-            if self.save().is_err() {
-                return Bytes::new();
-            }
-        }
-        to_json(&self.message(founder, Some(request.digest))).into()
-    }
+/// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
+pub(crate) async fn set(&self, (key, spec): (&str, &Spec), author: MemberId, members: Members<'_>) -> anyhow::Result<Vec<String>> {
+let (version, limits) = (self.next_version(key, author), spec.to_json());
+let entries = Entries::from([(key.to_owned(), Entry { version, limits })]);
+self.merge(entries.clone());
+let saved = self.save();
+let silent = self.exchange(members, entries).await;
+saved.map(|()| silent)
+}
+
+/// Applies the entries of the ring document. Returns false if one must be fetched from a peer, because the
+/// document holds only its version.
+pub(crate) fn adopt(&self, sections: &Sections) -> bool {
+let mut is_complete = true;
+for (key, &sections::Entry { version, ref value, .. }) in sections.entries(SECTION) {
+if self.version(key) < Some(version) {
+match value.as_object().cloned() {
+Some(limits) => self.merge([(key.clone(), Entry { version, limits })].into()),
+None => is_complete = false,
+}
+}
+}
+self.save_or_log();
+is_complete
+}
+
+/// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. Of an entry that is
+/// too large for one, only the version is stored.
+pub(crate) fn missing_from(&self, sections: &Sections) -> Vec<Edit> {
+let (mut edits, mut bytes) = (Vec::new(), 0);
+for (key, entry) in &self.state.read().entries {
+if sections.version(SECTION, key) < Some(entry.version) {
+let import = |value| Edit::import(SECTION, key, entry.version, value);
+let whole = Some(import(entry.limits.clone().into())).filter(|edit| edit.bytes() <= EDITS_BYTES_MAX);
+let edit = whole.unwrap_or_else(|| import(Value::Null));
+bytes += edit.bytes();
+if bytes > EDITS_BYTES_MAX { break; }
+edits.push(edit);
+}
+}
+edits
+}
+
+/// Fetches the entries of `members`. Returns whether all responded.
+pub(crate) async fn fetch(&self, members: Members<'_>) -> bool {
+self.exchange(members, Entries::new()).await.is_empty()
+}
+
+/// Handles a peer's request.
+pub(crate) fn respond(&self, request: Message, founder: Option<MemberId>) -> Result<Message, String> {
+if request.founder != founder {
+return Err("it belongs to another ring".to_owned());
+}
+if !request.entries.is_empty() {
+self.merge(request.entries);
+self.save().map_err(|error| format!("{error:#}"))?;
+}
+Ok(self.message(founder, Some(request.digest)))
+}
 
     /// Builds a message with all entries, or with none if the recipient's `digest` shows that it already has them.
     fn message(&self, founder: Option<MemberId>, digest: Option<u64>) -> Message {
@@ -199,34 +217,31 @@ impl SharedLimits {
 
     /// Sends `entries` to `members` and merges their responses. Returns the addresses that did not respond validly.
     async fn exchange(&self, members: Members<'_>, entries: Entries) -> Vec<String> {
-        let Some(peers) = members.peers else {
-            return members.addresses;
-        };
         let (founder, digest) = (members.founder, self.state.read().digest);
         let message = Message {
             founder,
             digest,
             entries,
         };
-        let request = Bytes::from([PREFIX, &to_json(&message)].concat());
         let addresses = members.addresses.iter();
-        let requests = addresses.map(|address| peer::request(peers, address, request.clone(), TIMEOUT, &self.env));
+        let requests = addresses.map(|address| members.client.call(address, &message));
         let responses = join_all(requests).await;
         let mut silent = Vec::new();
         for (address, response) in members.addresses.into_iter().zip(responses) {
-            match response
-                .ok()
-                .and_then(|bytes| serde_json::from_slice::<Message>(&bytes).ok())
-            {
-                Some(response) if response.founder == founder => self.merge(response.entries),
+match response {
+Ok(response) if response.founder == founder => self.merge(response.entries),
                 _ => silent.push(address),
             }
         }
-        if let Err(error) = self.save() {
-            tracing::debug!("{error:#}; retrying at the next poll");
-        }
-        silent
-    }
+self.save_or_log();
+silent
+}
+
+fn save_or_log(&self) {
+if let Err(error) = self.save() {
+tracing::debug!("{error:#}; retrying in the next round");
+}
+}
 
     fn merge(&self, entries: Entries) {
         for (key, entry) in entries {
@@ -266,21 +281,28 @@ impl SharedLimits {
 
 /// The members to contact.
 pub(crate) struct Members<'a> {
-    peers: Option<&'a dyn Peers>,
+    client: &'a Client,
     founder: Option<MemberId>,
     addresses: Vec<String>,
 }
 
 impl<'a> Members<'a> {
     /// Returns all members of `document` that are not GONE, other than `except`.
-    pub(crate) fn of(document: &Document, except: Option<MemberId>, peers: Option<&'a dyn Peers>) -> Self {
+    pub(crate) fn of(document: &Document, except: Option<MemberId>, client: &'a Client) -> Self {
         let members = document.present().filter(|member| Some(member.id) != except);
         Self {
-            peers,
+        client,
             founder: document.founder,
             addresses: members.map(|member| member.address.clone()).collect(),
         }
     }
+
+/// Keeps only the member whose turn it is in this round of polling.
+pub(crate) fn in_round(mut self, round: usize) -> Self {
+let index = round.checked_rem(self.addresses.len());
+self.addresses = Vec::from_iter(index.map(|index| self.addresses.swap_remove(index)));
+self
+}
 }
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {

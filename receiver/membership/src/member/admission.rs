@@ -251,7 +251,7 @@ impl Membership {
         self.group.iter().for_each(|group| group.unmute());
     }
 
-    fn lacks_leader(&self) -> bool {
+    pub(super) fn lacks_leader(&self) -> bool {
         let group = self.group.as_ref().filter(|_| !self.is_out());
         group.is_some_and(|group| group.status().leader.is_none())
     }
@@ -260,7 +260,7 @@ impl Membership {
     pub(super) async fn report_lineage(&self) {
         if self.has_ring() && self.admission() == Admission::Admitted {
             let addresses = sample(self.other_addresses(), super::PEERS_PER_ROUND, &self.env);
-            let sent = self.send_heartbeats(&*self.peers, addresses.iter());
+            let sent = self.send_heartbeats(&self.unverified, addresses.iter());
             tokio::select! { _ = sent => {}, () = self.env.clock.sleep(REPORT_TIME_MAX) => {} }
         }
     }

@@ -3,34 +3,39 @@
 //! The member writes a random marker to its bucket and its peers report whether they see it. Comparing bucket names
 //! would not do: one directory can have several names, and one name can mean a different directory on each machine.
 
-use crate::{peer, settings::RingSettings};
-use bytes::Bytes;
+use crate::settings::RingSettings;
+use proto::peer::{Client, Handlers, Method, TIMEOUT, Topic};
 use cluster::{
     document::Document,
     group::Group,
     member::{Member, MemberId},
-    peers::Peers,
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use ingest::Ingester;
 use model::env::Env;
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
-/// Timeout for a peer to look for the marker, and for a whole check across all peers.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Asks whether the recipient's bucket holds this marker written by `member`.
+#[derive(Serialize, Deserialize)]
+struct HoldsMark { member: MemberId, mark: String }
 
-/// A request between members about their buckets. Older versions reject it.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum BucketRequest {
-    /// Asks whether the recipient's bucket holds this marker written by `member`.
-    HoldsMark { member: MemberId, mark: String },
-    /// Asks whether other members read the recipient's bucket.
-    IsShared,
+impl Topic for HoldsMark {
+const NAME: &'static str = "bucket-mark";
+// Shorter than the timeout of `IsShared`, whose handler sends this.
+const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(3));
+type Reply = bool;
+}
+
+/// Asks whether other members read the recipient's bucket.
+#[derive(Serialize, Deserialize)]
+struct IsShared;
+
+impl Topic for IsShared {
+const NAME: &'static str = "bucket-shared";
+type Reply = Shared;
 }
 
 /// Whether any remaining member reads a member's bucket.
@@ -45,24 +50,23 @@ pub(super) enum Shared {
 }
 
 /// This member's bucket, with the means to check who else reads it.
-#[derive(Clone)]
 pub(super) struct OwnBucket {
     id: MemberId,
     document: watch::Receiver<Arc<Document>>,
     bucket: Arc<dyn ObjectStore>,
-    peers: Arc<dyn Peers>,
+    client: Client,
     env: Env,
     /// A description of the bucket for messages.
     description: String,
     /// Held while the marker object exists, to serialise checks.
-    marker_lock: Arc<tokio::sync::Mutex<()>>,
+    marker_lock: Mutex<()>,
 }
 
 impl OwnBucket {
     pub(super) fn new(
         group: Option<&Group>,
         ingester: &Ingester,
-        peers: Arc<dyn Peers>,
+        client: Client,
         settings: &RingSettings,
         env: &Env,
     ) -> Self {
@@ -73,27 +77,23 @@ impl OwnBucket {
             id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
             document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),
-            peers,
+        client,
             env: env.clone(),
             description: match is_named {
                 true => "the bucket of its --objstore.config".to_owned(),
                 false => format!("its local directory {}", settings.data_dir.join("bucket").display()),
             },
-            marker_lock: Arc::default(),
+            marker_lock: Mutex::default(),
         }
     }
 
-    /// Handles a request from another member. Returns `None` if it is not a bucket request.
-    pub(super) async fn respond(&self, request: &[u8]) -> Option<Result<Bytes, String>> {
-        let written = match serde_json::from_slice::<BucketRequest>(request).ok()? {
-            BucketRequest::HoldsMark { member, mark } => match holds_mark(&*self.bucket, member, &mark).await {
-                Ok(holds) => serde_json::to_vec(&holds),
-                Err(error) => return Some(Err(format!("read the bucket: {error}"))),
-            },
-            BucketRequest::IsShared => serde_json::to_vec(&self.is_shared().await),
-        };
-        Some(written.map(Bytes::from).map_err(|error| error.to_string()))
-    }
+pub(super) fn serve(self: &Arc<Self>, handlers: &Handlers) {
+handlers.serve(self, async |own, IsShared| Ok(own.is_shared().await));
+handlers.serve(self, async |own, HoldsMark { member, mark }| {
+let holds = holds_mark(&*own.bucket, member, &mark).await;
+holds.map_err(|error| format!("read the bucket: {error}"))
+});
+}
 
     /// Returns whether other members read the bucket of `member`, which may be this one.
     pub(super) async fn is_shared_of(&self, member: &Member) -> Shared {
@@ -101,7 +101,7 @@ impl OwnBucket {
             return self.is_shared().await;
         }
         let response = self
-            .call(&member.address, &BucketRequest::IsShared, CHECK_TIMEOUT)
+            .call(&member.address, &IsShared)
             .await;
         response.unwrap_or_else(Shared::Unknown)
     }
@@ -123,10 +123,10 @@ impl OwnBucket {
         if let Err(error) = self.bucket.put(&object, mark.clone().into()).await {
             return Shared::Unknown(format!("cannot write to {}: {error}", self.description));
         }
-        let request = BucketRequest::HoldsMark { member: id, mark };
+        let request = HoldsMark { member: id, mark };
         let mut responses = FuturesUnordered::new();
         for address in &addresses {
-            responses.push(self.call::<bool>(address, &request, LOOKUP_TIMEOUT));
+            responses.push(self.call(address, &request));
         }
         let mut shared = Shared::No(self.advice());
         while let Some(response) = responses.next().await {
@@ -162,16 +162,16 @@ impl OwnBucket {
             if self.bucket.put(&object, mark.clone().into()).await.is_err() {
                 return;
             }
-            let request = &BucketRequest::HoldsMark { member: self.id, mark };
+            let request = &HoldsMark { member: self.id, mark };
             let call =
-                |address: String| async move { (self.call::<bool>(&address, request, LOOKUP_TIMEOUT).await, address) };
+                |address: String| async move { (self.call(&address, request).await, address) };
             let mut responses: FuturesUnordered<_> = addresses.into_iter().map(call).collect();
             while let Some((response, address)) = responses.next().await {
                 readers.extend(response.ok().map(|reads| (address, reads)));
             }
             let _ = self.bucket.delete(&object).await;
         };
-        tokio::select! { () = check => {}, () = self.env.clock.sleep(CHECK_TIMEOUT) => {} }
+        tokio::select! { () = check => {}, () = self.env.clock.sleep(TIMEOUT) => {} }
         readers
     }
 
@@ -185,17 +185,10 @@ impl OwnBucket {
         )
     }
 
-    async fn call<T: DeserializeOwned>(
-        &self,
-        address: &str,
-        request: &BucketRequest,
-        limit: Duration,
-    ) -> Result<T, String> {
-        let request = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        let response = peer::request(&*self.peers, address, request.into(), limit, &self.env).await;
-        let response = response.map_err(|error| format!("{address}: {error}"))?;
-        serde_json::from_slice(&response).map_err(|error| format!("{address}: {error}"))
-    }
+async fn call<T: Topic>(&self, address: &str, request: &T) -> Result<T::Reply, String> {
+let reply = self.client.call(address, request).await;
+reply.map_err(|error| format!("{address}: {error}"))
+}
 }
 
 /// Returns the path of a member's marker object. Block readers ignore it.
@@ -215,12 +208,9 @@ async fn holds_mark(bucket: &dyn ObjectStore, member: MemberId, mark: &str) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::peers::Destination;
-    use cluster::peers::PeerError;
-    use futures::future::BoxFuture;
+use proto::peer::Error;
     use model::env::testing::{Sleep, TestClock, TestSpawn};
     use object_store::memory::InMemory;
-    use parking_lot::Mutex;
     use std::collections::HashMap;
 
     /// An `Rng` that counts upwards, so that it never repeats a number.
@@ -243,19 +233,18 @@ mod tests {
     }
 
     /// Fake peers by address. Any other address is unreachable.
-    #[derive(Default)]
-    struct FakePeers(Mutex<HashMap<String, OwnBucket>>);
+#[derive(Default)]
+struct FakePeers(parking_lot::Mutex<HashMap<String, Arc<OwnBucket>>>);
 
-    impl Peers for FakePeers {
-        fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-            let member = self.0.lock().get(&to.address).cloned();
-            Box::pin(async move {
-                let member = member.ok_or_else(|| PeerError::Unreachable("nobody".to_owned()))?;
-                let response = member.respond(&request).await.expect("it is for buckets");
-                response.map_err(PeerError::Refused)
-            })
-        }
-    }
+fn client(peers: Arc<FakePeers>) -> Client {
+Client::new(env().clock, move |address, method, request| {
+let (member, handlers) = (peers.0.lock().get(&address).cloned(), Handlers::default());
+Box::pin(async move {
+member.ok_or(Error::Unreachable("nobody".to_owned()))?.serve(&handlers);
+handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
+})
+})
+}
 
     #[tokio::test]
     async fn bucket_is_shared_only_if_an_active_member_reads_it() {
@@ -271,12 +260,13 @@ mod tests {
                 id,
                 document: document.clone(),
                 bucket: bucket.clone(),
-                peers: members.clone(),
+                client: client(members.clone()),
                 env: env(),
                 description: "/data/bucket".to_owned(),
-                marker_lock: Arc::default(),
+                marker_lock: Mutex::default(),
             };
-            members.0.lock().insert(address, member.clone());
+let member = Arc::new(member);
+members.0.lock().insert(address, member.clone());
             member
         };
         let [first, second] = [is(1, &one), is(2, &other)];
@@ -300,11 +290,4 @@ mod tests {
 
         members.0.lock().remove("b:1");
         assert!(matches!(first.is_shared().await, Shared::Unknown(reason) if reason.contains("b:1: nobody")));
-        assert!(
-            first
-                .respond(br#"{"to":1,"request":{"document":{"newer_than":0}}}"#)
-                .await
-                .is_none()
-        );
-    }
-}
+}}

@@ -2,28 +2,23 @@
 //!
 //! Polling is how a removed member learns of its removal and keeps following the ring as a router.
 
-use super::Membership;
-use crate::extended_limits::{
-    Spec,
-    shared::{self, Members, SharedLimits},
-};
+use crate::extended_limits::shared::SharedLimits;
 use anyhow::Context;
 use cluster::{
     document::Document,
     group::{Group, Polled},
-    peers::{Destination, Peers},
+    peers::Destination,
 };
 use model::env::Env;
 use std::{
     io::ErrorKind,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// Name of the file that stores the last ring document polled from peers in which this node is no longer a member, so
 /// that the node still knows of its removal after a restart.
@@ -34,9 +29,7 @@ const LIMITS_FILE: &str = "limits.json";
 
 pub(super) struct Current {
     pub(super) limits: Arc<SharedLimits>,
-    /// The transport to other members. Set by [`Membership::share_limits`].
-    peers: OnceLock<Arc<dyn Peers>>,
-    group: Group,
+pub(super) group: Group,
     polled: watch::Sender<Arc<Document>>,
     confirmed: AtomicBool,
     path: PathBuf,
@@ -54,7 +47,6 @@ impl Current {
         };
         Ok(Self {
             limits: Arc::new(SharedLimits::open(Some(dir.join(LIMITS_FILE)), env)),
-            peers: OnceLock::new(),
             group,
             polled: watch::Sender::new(Arc::new(polled)),
             confirmed: AtomicBool::new(false),
@@ -88,25 +80,6 @@ impl Current {
         was_member && document.present().all(|member| member.id != id)
     }
 
-    fn other_members(&self) -> Members<'_> {
-        let peers = self.peers.get().map(|peers| &**peers);
-        Members::of(&self.document(), Some(self.group.id()), peers)
-    }
-
-    /// Prepares a change of extended limits: fetches the newest entries from the other members, so that the change gets
-    /// a higher version, and checks that `spec` fits within the size limit.
-    pub(super) async fn prepare_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
-        self.limits.fetch(self.other_members()).await;
-        self.limits.check_room(key, spec)
-    }
-
-    /// Replaces extended limits. Returns the addresses of the members that did not store them.
-    pub(super) async fn set_limits(&self, key: &str, spec: &Spec) -> anyhow::Result<Vec<String>> {
-        self.limits
-            .set((key, spec), self.group.id(), self.other_members())
-            .await
-    }
-
     /// Whether a member responded to the last poll.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
@@ -137,29 +110,3 @@ impl Current {
     }
 }
 
-impl Membership {
-    /// Exchanges the ring's query and selector limits, and the tenants' sample rates, with the other members until
-    /// `stop` is cancelled.
-    pub fn share_limits(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
-        if self.has_ring() {
-            self.share_rates(Arc::clone(&peers), stop.clone());
-        }
-        let Some(current) = self.current.clone() else { return };
-        let peers = Arc::clone(current.peers.get_or_init(|| peers));
-        let served = Arc::clone(&current);
-        self.serve(shared::PREFIX, move |request| {
-            served.limits.respond(request, served.document().founder)
-        });
-        let follow = async move {
-            let follow = current
-                .limits
-                .follow(&*peers, Some(current.group.id()), || current.document());
-            stop.run_until_cancelled(follow).await;
-        };
-        self.env.spawn.service("ring-shared-limits", Box::pin(follow));
-    }
-
-    pub(crate) fn shared_limits(&self) -> Option<Arc<SharedLimits>> {
-        self.current.as_ref().map(|current| Arc::clone(&current.limits))
-    }
-}

@@ -1,24 +1,25 @@
 //! One round of [heartbeats](super::heartbeat): finds members that have moved, and other processes with this node's
 //! data directory.
 
+use proto::peer::{Client, Error};
 use super::{
     Membership, PEERS_PER_ROUND, file,
-    heartbeat::{Admission, Heartbeat, Reply},
+    heartbeat::{Admission, Heartbeat, Reply, TIMEOUT},
     lineage::Lineage,
     sample,
 };
 use cluster::{
     member::is_same_address,
-    peers::{PeerError, Peers, identity_request},
+    peers::{CONSENSUS, client, identity_request},
 };
 use futures::future::join_all;
 use receiver::replicate::transport::GrpcPeers;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
 /// Number of peers contacted per round by a node that is searching for its ring.
 const PEERS_PER_SEARCH: usize = 16;
 
-type Replies = BTreeMap<String, Result<Reply, PeerError>>;
+type Replies = BTreeMap<String, Result<Reply, Error>>;
 
 /// How many peers a round contacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,9 +67,9 @@ impl Membership {
             .iter()
             .filter(|seed| reach != Reach::Some && !addresses.contains(*seed));
         // Use new connections for the seeds in each round, because a DNS name may resolve to several nodes.
-        let fresh = GrpcPeers::new(self.security.clone());
+        let fresh = client(Arc::new(GrpcPeers::new(self.security.clone())), self.env.clock.clone());
         let (mut replies, of_seeds) = tokio::join!(
-            self.send_heartbeats(&*self.peers, addresses.iter()),
+            self.send_heartbeats(&self.unverified, addresses.iter()),
             self.send_heartbeats(&fresh, seeds)
         );
         replies.extend(of_seeds);
@@ -90,7 +91,7 @@ impl Membership {
         };
         let reply = match replies.remove(&address) {
             Some(reply) => reply,
-            None => self.send_heartbeat(&*self.peers, &address).await,
+            None => self.send_heartbeat(&self.unverified, &address).await,
         };
         findings.is_here = is_same_address(&address, &self.address);
         match reply {
@@ -100,9 +101,10 @@ impl Membership {
                     sender.disk == self.gossip.id() || (sender.member.is_some() && sender.member == self.id());
                 findings.twin = (is_same && sender.admission != Admission::Refused).then_some(sender);
             }
-            Err(PeerError::Refused(_)) if self.group.is_some() => {
+            Err(Error::Unsupported | Error::Refused(_)) if self.group.is_some() => {
                 let request = identity_request(self.id(), self.founder());
-                let is_same = self.send(&*self.peers, &address, request).await.is_ok();
+                let response = self.unverified.send(&address, CONSENSUS.with_timeout(TIMEOUT), request);
+let is_same = response.await.is_ok();
                 findings.twin = is_same.then(|| Heartbeat::of_older_version(self.gossip.id()));
             }
             Err(_) => {}
@@ -111,8 +113,8 @@ impl Membership {
         findings
     }
 
-    pub(super) async fn send_heartbeats(&self, peers: &dyn Peers, addresses: impl Iterator<Item = &String>) -> Replies {
-        let replies = addresses.map(async |address| (address.clone(), self.send_heartbeat(peers, address).await));
+    pub(super) async fn send_heartbeats(&self, client: &Client, addresses: impl Iterator<Item = &String>) -> Replies {
+        let replies = addresses.map(async |address| (address.clone(), self.send_heartbeat(client, address).await));
         join_all(replies).await.into_iter().collect()
     }
 

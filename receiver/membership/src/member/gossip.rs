@@ -8,10 +8,9 @@ use super::{
     file_identity::{FileIdentity, is_foreign},
     history::{lost_zone, restored_until, zones_of_document},
 };
-use crate::peer;
+use proto::peer::{Client, Method, Topic};
 use anyhow::Context;
-use bytes::Bytes;
-use cluster::{document::Document, member::MemberId, peers::Peers};
+use cluster::{document::Document, member::MemberId};
 use futures::future::join_all;
 use model::env::Env;
 use parking_lot::RwLock;
@@ -31,11 +30,10 @@ use std::{
 /// Name of the file in the data directory that stores this disk's id and all disk records.
 const FILE: &str = "ring-disks.json";
 
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The JSON form of a gossip request, its response and the saved file.
-#[derive(Serialize, Deserialize)]
-struct Report {
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Report {
     /// The id of the sender's disk.
     disk: u64,
     /// The founder of the sender's consensus ring.
@@ -44,6 +42,12 @@ struct Report {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<FileIdentity>,
     disks: Records,
+}
+
+impl Topic for Report {
+const NAME: &'static str = "disks";
+const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2));
+type Reply = Self;
 }
 
 pub(super) struct Gossip {
@@ -58,7 +62,7 @@ pub(super) struct Gossip {
     /// to a file.
     saved: tokio::sync::Mutex<Option<Records>>,
     path: PathBuf,
-    peers: Arc<dyn Peers>,
+    client: Client,
     env: Env,
 }
 
@@ -66,7 +70,7 @@ impl Gossip {
     pub(super) fn open(
         data_dir: &Path,
         file_address: Option<String>,
-        peers: Arc<dyn Peers>,
+        client: Client,
         env: &Env,
     ) -> anyhow::Result<Self> {
         let path = data_dir.join(FILE);
@@ -90,7 +94,7 @@ impl Gossip {
             saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             path,
-            peers,
+        client,
             env: env.clone(),
         })
     }
@@ -145,24 +149,23 @@ impl Gossip {
         }
     }
 
-    /// Handles a peer's gossip request. Returns `None` if `request` is not a gossip request.
-    pub(super) fn respond(&self, request: &[u8], founder: Option<MemberId>) -> Option<Bytes> {
-        self.merge(serde_json::from_slice(request).ok()?, founder);
-        Some(self.encode(founder))
+pub(super) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
+self.merge(report, founder);
+self.report(founder)
     }
 
     /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
     /// itself, returns that address.
     pub(super) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
-        let request = self.encode(founder);
+        let request = self.report(founder);
         let exchanges = addresses
             .into_iter()
-            .map(|address| self.exchange_with(address, request.clone(), founder));
+            .map(|address| self.exchange_with(address, &request, founder));
         join_all(exchanges).await.into_iter().flatten().min()
     }
 
-    async fn exchange_with(&self, address: String, request: Bytes, founder: Option<MemberId>) -> Option<String> {
-        let report = send(&*self.peers, address.clone(), request, &self.env).await?;
+    async fn exchange_with(&self, address: String, request: &Report, founder: Option<MemberId>) -> Option<String> {
+        let report = self.client.call(&address, request).await.ok()?;
         let is_self = report.disk == self.id();
         self.merge(report, founder);
         is_self.then_some(address)
@@ -185,16 +188,13 @@ impl Gossip {
         claimed.is_some_and(|name| is_foreign(&disks, is_member, name, report.disk, report.file.as_ref()))
     }
 
-    fn encode(&self, founder: Option<MemberId>) -> Bytes {
-        let report = Report {
+fn report(&self, founder: Option<MemberId>) -> Report {
+Report {
             file: self.file_identity(),
             disk: self.id(),
             founder,
             disks: self.disks.read().records.clone(),
-        };
-        serde_json::to_vec(&report)
-            .expect("a report holds only plain values")
-            .into()
+        }
     }
 
     /// Writes the file if the records changed in a way that matters after a restart.
@@ -204,21 +204,12 @@ impl Gossip {
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (fs, path, bytes) = (self.env.fs.clone(), self.path.clone(), self.encode(None));
-        let (sender, result) = tokio::sync::oneshot::channel();
-        let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
-        self.env.spawn.blocking("ring-disks", Box::new(write)).await;
-        result
-            .await?
+        let bytes = serde_json::to_vec(&self.report(None))?;
+super::replace_file("ring-disks", &self.path, bytes, &self.env).await
             .with_context(|| format!("write {}", self.path.display()))?;
         *saved = current;
         Ok(())
     }
-}
-
-async fn send(peers: &dyn Peers, address: String, request: Bytes, env: &Env) -> Option<Report> {
-    let response = peer::request(peers, &address, request, TIMEOUT, env).await;
-    serde_json::from_slice(&response.ok()?).ok()
 }
 
 /// The disk records that a process outside the ring has fetched from a member.
@@ -258,17 +249,10 @@ impl Fetched {
 }
 
 /// Fetches the disk records from a random member.
-pub(crate) async fn fetch_history(peers: &dyn Peers, document: &Document, env: &Env) -> Option<Fetched> {
-    let request = Report {
-        disk: 0,
-        founder: None,
-        file: None,
-        disks: Records::new(),
-    };
-    let request = Bytes::from(serde_json::to_vec(&request).expect("a report holds only plain values"));
+pub(crate) async fn fetch_history(client: &Client, document: &Document, env: &Env) -> Option<Fetched> {
     let members: Vec<_> = document.present().collect();
     let member = members.get(env.rng.next_u64() as usize % members.len().max(1));
-    let report = send(peers, member?.address.clone(), request, env).await?;
+    let report = client.call(&member?.address, &Report::default()).await.ok()?;
     (report.founder == document.founder).then_some(Fetched {
         records: report.disks,
         epoch: document.epoch,

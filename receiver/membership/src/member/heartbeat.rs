@@ -3,12 +3,8 @@
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
 use super::{Membership, lineage::Lineage};
-use crate::peer;
-use bytes::Bytes;
-use cluster::{
-    member::{MemberId, check_address},
-    peers::{PeerError, Peers},
-};
+use cluster::member::{MemberId, check_address};
+use proto::peer::{Client, Error, Method, Topic};
 use model::env::Env;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -20,7 +16,20 @@ use std::{
 };
 use tokio::sync::watch;
 
-pub(super) const PREFIX: &[u8] = b"heartbeat:";
+/// A behaviour that a ring may rely on only once [all members have it](Membership::all_members_have). A new request
+/// needs none, because a member that lacks it responds that it is not supported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Capability {
+/// Keeps the sections of the ring document, and reads extended limits from them.
+Sections,
+/// A capability of a later release.
+#[serde(other)]
+Unknown,
+}
+
+/// What this release announces.
+const CAPABILITIES: &[Capability] = &[Capability::Sections];
 
 /// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";
@@ -54,6 +63,14 @@ pub(super) struct Heartbeat {
     is_disk_hanging: bool,
     /// The history of the sender's data directory. `None` until its current run is saved to disk.
     pub(super) lineage: Option<Lineage>,
+capabilities: Vec<Capability>,
+}
+
+impl Topic for Heartbeat {
+const NAME: &'static str = "heartbeat";
+const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT);
+/// `None` from a node of another ring.
+type Reply = Option<Reply>;
 }
 
 impl Heartbeat {
@@ -112,6 +129,8 @@ pub(super) struct State {
     pub(super) leads: BTreeMap<MemberId, String>,
     /// The last heartbeat of each peer, by advertised address.
     pub(super) heard: BTreeMap<String, PeerReport>,
+/// What each member announced in its last heartbeat.
+capabilities: BTreeMap<MemberId, Vec<Capability>>,
 }
 
 pub(super) struct Heartbeats {
@@ -161,11 +180,7 @@ impl Heartbeats {
             }
             (serde_json::to_vec(&state.saved)?, state.saved.own.last_run())
         };
-        let (fs, path) = (self.env.fs.clone(), self.path.clone());
-        let (sender, result) = tokio::sync::oneshot::channel();
-        let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
-        self.env.spawn.blocking("ring-lineage", Box::new(write)).await;
-        let result = result.await.unwrap_or_else(|_| Err(ErrorKind::Interrupted.into()));
+let result = super::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
         let mut state = self.state.lock();
         match result {
             Ok(()) => state.saved_run = Some(run),
@@ -179,6 +194,15 @@ impl Membership {
     pub(super) fn admission(&self) -> Admission {
         *self.heartbeats.admission.borrow()
     }
+
+/// Whether every other member of the consensus ring has announced `capability` to this process. It can turn false
+/// again, as when a member joins.
+pub(super) fn all_members_have(&self, capability: Capability) -> bool {
+let Some(document) = self.document() else { return false };
+let announced = &self.heartbeats.state.lock().capabilities;
+let mut others = document.present().filter(|member| Some(member.id) != self.id());
+others.all(|member| announced.get(&member.id).is_some_and(|all| all.contains(&capability)))
+}
 
     fn heartbeat(&self) -> Heartbeat {
         let (durable, state) = (self.ingester.wal_sequences(), self.heartbeats.state.lock());
@@ -194,6 +218,7 @@ impl Membership {
             admission: self.admission(),
             is_disk_hanging: self.ingester.is_disk_hanging(),
             lineage: durable.map(|(_, durable)| state.saved.own.until(durable)),
+capabilities: CAPABILITIES.to_vec(),
         }
     }
 
@@ -217,7 +242,10 @@ impl Membership {
             at: now,
         };
         state.heard.insert(peer.address.clone(), heard);
-        if state.heard.len() > PEERS_MAX {
+let announced = peer.member.map(|id| (id, peer.capabilities.clone()));
+state.capabilities.extend(announced);
+if state.heard.len().max(state.capabilities.len()) > PEERS_MAX {
+state.capabilities.clear();
             state.heard.clear();
         }
         let known = state.saved.seen.get(&peer.disk);
@@ -245,44 +273,29 @@ impl Membership {
         }
     }
 
-    /// Handles a peer's heartbeat. Returns an empty response if the heartbeat is invalid or comes from another ring.
-    pub(super) fn respond_to_heartbeat(&self, request: &[u8]) -> Bytes {
-        let caller = serde_json::from_slice(request).ok();
-        let Some(caller) = caller.filter(|caller| self.is_same_ring(caller)) else {
-            return Bytes::new();
-        };
-        self.hear(&caller);
+pub(super) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
+if !self.is_same_ring(caller) { return None; }
+self.hear(caller);
         let listed = self.document().and_then(|document| {
             let member = document.present().find(|member| Some(member.id) == caller.member)?;
             Some((document.epoch, member.address.clone()))
         });
         let seen = self.heartbeats.state.lock().saved.seen.get(&caller.disk).cloned();
-        let reply = Reply {
+        Some(Reply {
             sender: self.heartbeat(),
             seen,
             listed,
             moved: self.group.iter().flat_map(|group| group.detours()).collect(),
-        };
-        serde_json::to_vec(&reply)
-            .expect("a reply holds only plain values")
-            .into()
-    }
+})
+}
 
-    /// Sends a heartbeat to `address`. [`PeerError::Refused`] means that the node there is an older version or
-    /// standalone.
-    pub(super) async fn send_heartbeat(&self, peers: &dyn Peers, address: &str) -> Result<Reply, PeerError> {
-        let heartbeat = serde_json::to_vec(&self.heartbeat()).expect("a heartbeat holds only plain values");
-        let response = self.send(peers, address, [PREFIX, &heartbeat].concat().into()).await?;
-        let reply = serde_json::from_slice::<Reply>(&response).ok();
+/// Sends a heartbeat to whichever process has `address`.
+pub(super) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
+let reply = client.call(address, &self.heartbeat()).await?;
         let reply = reply.filter(|reply| self.is_same_ring(&reply.sender));
-        let mut reply = reply.ok_or_else(|| PeerError::Unreachable("it belongs to another ring".to_owned()))?;
+        let mut reply = reply.ok_or_else(|| Error::Unreachable("it belongs to another ring".to_owned()))?;
         self.hear(&reply.sender);
         self.add_leads(std::mem::take(&mut reply.moved), false);
         Ok(reply)
-    }
-
-    /// Sends a request to whatever runs at `address`, and waits for at most [`TIMEOUT`].
-    pub(super) async fn send(&self, peers: &dyn Peers, address: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        peer::request(peers, address, request, TIMEOUT, &self.env).await
     }
 }

@@ -6,17 +6,16 @@
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
-use super::{Gate, Membership};
+use super::Membership;
 use bytes::Bytes;
-use cluster::peers::{Destination, Peers};
+use proto::peer::{Client, Method};
 use futures::future::BoxFuture;
 use ingest::Replicas;
-use model::{backoff::Backoff, env::Clock, label::Labels, tenant::Tenant};
+use model::{backoff::Backoff, label::Labels, tenant::Tenant};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use receiver::{
     replicate::quorum::Rule,
-    replicate::transport::GrpcPeers,
     ring::{NodeIndex, Placement, series_hash::SeriesHasher},
 };
 use std::{
@@ -26,11 +25,10 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Prefix that identifies requests for missed writes on the ring's gRPC method. Older versions refuse them.
-pub(super) const PREFIX: &[u8] = b"holes:";
+pub(super) const METHOD: Method = Method::new("holes");
 
 const INTERVAL: Duration = Duration::from_millis(250);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
 
 /// How long no new missed write must have been reported before this member fetches missed writes from its peers.
 const QUIET: Duration = Duration::from_secs(1);
@@ -51,12 +49,12 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Handles a peer's comparison request. The response holds this process's id, followed by the chunks that differ from
 /// the peer's.
-pub(super) async fn respond(gate: Arc<Gate>, process: u64, request: Bytes) -> Result<Bytes, String> {
-    if let Some(reason) = gate.refusal() {
+pub(super) async fn respond(node: Arc<Membership>, request: Bytes) -> Result<Bytes, String> {
+    if let Some(reason) = node.gate.refusal() {
         return Err(reason.to_owned());
     }
-    let chunks = gate.ingester.differing_chunks(request.slice(PREFIX.len()..)).await?;
-    Ok([&process.to_le_bytes()[..], &chunks].concat().into())
+    let chunks = node.ingester.differing_chunks(request).await?;
+    Ok([&node.replicator.process().to_le_bytes()[..], &chunks].concat().into())
 }
 
 /// Decides when this member next fetches the writes that it missed from its peers (a hole-filling pass). All times are
@@ -108,8 +106,7 @@ impl Schedule {
 struct Owners {
     placement: Arc<Placement>,
     own: NodeIndex,
-    client: Arc<dyn Peers>,
-    clock: Arc<dyn Clock>,
+    client: Client,
     state: Mutex<Responders>,
 }
 
@@ -125,12 +122,7 @@ struct Responders {
 impl Owners {
     async fn exchange(&self, peer: usize, request: Vec<u8>) -> Result<Bytes, String> {
         let node = &self.placement.nodes()[peer];
-        let to = Destination {
-            id: node.id,
-            address: node.address.clone(),
-        };
-        let response = self.client.send(to, [PREFIX, &request].concat().into());
-        let response = crate::peer::with_timeout(&*self.clock, RESPONSE_TIMEOUT, response).await?;
+let response = self.client.send(&node.address, METHOD, request.into()).await;
         let response = response.map_err(|error| error.to_string())?;
         let process = u64::from_le_bytes(*response.first_chunk().ok_or("the response is too short")?);
         match *self.state.lock().processes.entry(process).or_insert(peer) == peer {
@@ -191,7 +183,6 @@ impl Membership {
     }
 
     async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
-        let client: Arc<dyn Peers> = Arc::new(GrpcPeers::verified(self.security.clone(), self.verifier.clone()));
         let mut schedule = Schedule::default();
         loop {
             self.env.clock.sleep(INTERVAL).await;
@@ -202,7 +193,7 @@ impl Membership {
             {
                 continue;
             }
-            let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {
+            let Some(owners) = self.owners().filter(|owners| owners.quorum().is_some()) else {
                 continue;
             };
             let filled = self.ingester.fill_holes(owners.clone()).await;
@@ -223,7 +214,7 @@ impl Membership {
     }
 
     /// Returns the peers to fill holes from, or `None` if this node is not a member or the replication factor is 1.
-    fn owners(&self, client: &Arc<dyn Peers>) -> Option<Arc<Owners>> {
+    fn owners(&self) -> Option<Arc<Owners>> {
         let (placement, own) = self.replicator.own_placement()?;
         let peers = BTreeMap::from_iter(self.replicator.peers());
         let nodes = placement.nodes().iter().enumerate();
@@ -237,8 +228,7 @@ impl Membership {
             Arc::new(Owners {
                 placement,
                 own,
-                client: Arc::clone(client),
-                clock: self.env.clock.clone(),
+                client: self.client.clone(),
                 state,
             })
         })
@@ -248,7 +238,7 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::peers::PeerError;
+    use cluster::peers::{Destination, PeerError, Peers, client};
     use model::env::testing::TestClock;
     use receiver::ring::thanos::{Algorithm, Rings};
 
@@ -289,8 +279,7 @@ mod tests {
         let owners = Owners {
             placement: Arc::new(Placement::File(rings.unwrap())),
             own: 0,
-            client: Arc::new(OneProcess),
-            clock: TestClock::new(0),
+            client: client(Arc::new(OneProcess), TestClock::new(0)),
             state: Mutex::new(Responders {
                 available: [1, 2, 3].into(),
                 processes: BTreeMap::new(),

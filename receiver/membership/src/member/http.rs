@@ -288,19 +288,21 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     if let Err(reason) = check_no_data_loss(&membership, group, &command).await {
         return refused(StatusCode::CONFLICT, &reason);
     }
+let mut edit = None;
     if let Some((key, spec)) = &extended {
         if let Err(error) = ExtendedLimits::new(spec.clone()) {
             return refused(StatusCode::UNPROCESSABLE_ENTITY, &format!("limits: {error:#}"));
         }
-        if let Err(error) = current.prepare_limits(key, spec).await {
-            return refused(StatusCode::CONFLICT, &format!("{error:#}"));
-        }
-    }
-    match group.propose(command).await {
+match membership.prepare_limits(current, key, spec).await {
+Ok(prepared) => edit = prepared,
+Err(error) => return refused(StatusCode::CONFLICT, &format!("{error:#}")),
+}
+}
+match group.propose_with(Some(command), Vec::from_iter(edit.clone())).await {
         Ok(epoch) => {
             let mut warnings = unused_keys(&change, &body);
             if let Some((key, spec)) = &extended {
-                match current.set_limits(key, spec).await {
+                match membership.finish_limits(current, (key, spec), edit).await {
                     Ok(silent) => warnings.extend(silent.iter().map(|address| not_stored(address))),
                     Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
                 }

@@ -5,9 +5,8 @@
 //! tenant's shard, asks an owner for that estimate.
 
 use super::Membership;
-use crate::peer;
 use bytes::Bytes;
-use cluster::peers::Peers;
+use proto::peer::Method;
 use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
@@ -24,8 +23,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of tenants tracked at once.
 const TENANTS_MAX: usize = 10_000;
 
-/// Prefix that identifies requests for tenants' sample rates on the ring's gRPC method. Older versions refuse them.
-const PREFIX: &[u8] = b"rates:";
+const METHOD: Method = Method::new("rates").with_timeout(POLL_INTERVAL);
 
 /// Interval between rate requests to an owner, and the timeout of each.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,7 +55,7 @@ impl WindowCounts {
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// Rates of the samples that other nodes replicate to this one.
-    replicated: Rates,
+    pub(super) replicated: Rates,
     /// Rates of the samples that this node accepts from tenants with a rate limit.
     accepted: Rates,
     /// For each tenant that has no series on this node: the time of its last write to this node, and its sample rate on
@@ -65,24 +63,12 @@ pub(super) struct Usage {
     polled: Mutex<BTreeMap<Tenant, (Duration, f64)>>,
 }
 
-impl Usage {
-    /// Counts `samples` replicated from another node at monotonic time `now`.
-    pub(super) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
-        self.replicated.count(tenant, samples, now);
-    }
-
-    /// Returns the recent rate, in samples per second, at which other nodes replicate `tenant` to this one.
-    pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
-        self.replicated.per_second(tenant, now)
-    }
-}
-
 /// Counts samples by tenant.
 #[derive(Debug, Default)]
-struct Rates(Mutex<HashMap<Tenant, WindowCounts>>);
+pub(super) struct Rates(Mutex<HashMap<Tenant, WindowCounts>>);
 
 impl Rates {
-    fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
+    pub(super) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
         let window = window_of(now);
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
@@ -99,7 +85,7 @@ impl Rates {
         counts.current += samples as u64;
     }
 
-    fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
+    pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
         let Some(mut counts) = self.0.lock().get(tenant).copied() else {
             return 0.0;
         };
@@ -119,7 +105,7 @@ impl Membership {
     pub(crate) fn rate_elsewhere(&self, tenant: &Tenant) -> f64 {
         let (share, now) = (self.replicator.share_of(tenant), self.monotonic());
         if share > 0.0 {
-            return self.usage.per_second(tenant, now) / share;
+            return self.usage.replicated.per_second(tenant, now) / share;
         }
         let mut polled = self.usage.polled.lock();
         if polled.len() >= TENANTS_MAX && !polled.contains_key(tenant) {
@@ -131,19 +117,14 @@ impl Membership {
     }
 
     /// Serves tenants' sample rates to other nodes and polls those nodes for rates, until `stop` is cancelled.
-    pub(super) fn share_rates(self: &Arc<Self>, peers: Arc<dyn Peers>, stop: CancellationToken) {
-        let weak = Arc::downgrade(self);
-        self.serve(PREFIX, move |request| {
-            weak.upgrade()
-                .map(|this| this.report_rates(request))
-                .unwrap_or_default()
-        });
+    pub(super) fn share_rates(self: &Arc<Self>, stop: CancellationToken) {
+self.handlers.serve_bytes(METHOD, self, async |node, ids| Ok(node.report_rates(&ids)));
         let this = Arc::clone(self);
         let poll = stop.run_until_cancelled_owned(async move {
             loop {
                 this.env.clock.sleep(POLL_INTERVAL).await;
                 let polls = this.polled_by_owner().into_iter();
-                join_all(polls.map(|(address, tenants)| this.poll_rates(&*peers, address, tenants))).await;
+                join_all(polls.map(|(address, tenants)| this.poll_rates(address, tenants))).await;
             }
         });
         self.env.spawn.service("ring-rates", Box::pin(async { _ = poll.await }));
@@ -156,7 +137,7 @@ impl Membership {
         let rate = |id: &str| {
             let tenant = Tenant::new(id).ok()?;
             let share = Some(self.replicator.share_of(&tenant)).filter(|share| *share > 0.0)?;
-            Some(self.usage.per_second(&tenant, now) / share + self.usage.accepted.per_second(&tenant, now))
+            Some(self.usage.replicated.per_second(&tenant, now) / share + self.usage.accepted.per_second(&tenant, now))
         };
         let ids = str::from_utf8(request).unwrap_or_default().split(' ').take(TENANTS_MAX);
         let rates: Vec<f64> = ids.map(|id| rate(id).unwrap_or(0.0)).collect();
@@ -186,10 +167,9 @@ impl Membership {
         by_owner
     }
 
-    async fn poll_rates(&self, peers: &dyn Peers, address: String, tenants: Vec<Tenant>) {
+    async fn poll_rates(&self, address: String, tenants: Vec<Tenant>) {
         let ids: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
-        let request = [PREFIX, ids.join(" ").as_bytes()].concat().into();
-        let response = peer::request(peers, &address, request, POLL_INTERVAL, &self.env).await;
+let response = self.client.send(&address, METHOD, ids.join(" ").into()).await;
         let totals: Vec<f64> = serde_json::from_slice(&response.unwrap_or_default()).unwrap_or_default();
         let (now, mut polled) = (self.monotonic(), self.usage.polled.lock());
         for (position, tenant) in tenants.iter().enumerate() {

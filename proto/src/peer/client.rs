@@ -1,0 +1,75 @@
+//! Sends requests to other nodes.
+
+use super::{Error, Method, SERVICE, Topic, encode, legacy};
+use crate::grpc::{describe_status, unary::UnaryClient};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use model::env::{Clock, within};
+use std::{sync::Arc, time::Duration};
+use tonic::Code;
+
+type Pending = BoxFuture<'static, Result<Bytes, Error>>;
+
+/// Sends requests by address, each with a timeout. Clones share their connections.
+#[derive(Clone)]
+pub struct Client {
+    clock: Arc<dyn Clock>,
+    transport: Arc<dyn Fn(String, Method, Bytes) -> Pending + Send + Sync>,
+}
+
+impl Client {
+    /// Creates a client that passes each encoded request, with its recipient's address, to `transport`.
+    pub fn new(clock: Arc<dyn Clock>, transport: impl Fn(String, Method, Bytes) -> Pending + Send + Sync + 'static) -> Self {
+        let transport = Arc::new(transport);
+        Self { clock, transport }
+    }
+
+    /// Sends `request` and returns the reply.
+    pub async fn call<T: Topic>(&self, address: &str, request: &T) -> Result<T::Reply, Error> {
+        self.call_within(address, request, T::METHOD.timeout).await
+    }
+
+    /// Like [`Self::call`], with another timeout than the topic's.
+    pub async fn call_within<T: Topic>(&self, address: &str, request: &T, timeout: Duration) -> Result<T::Reply, Error> {
+        let request = encode(request).map_err(Error::Refused)?;
+        let reply = self.send(address, T::METHOD.with_timeout(timeout), request).await?;
+        serde_json::from_slice(&reply).map_err(|error| Error::Unreachable(format!("invalid reply: {error}")))
+    }
+
+    /// Sends a request that is already encoded.
+    pub async fn send(&self, address: &str, method: Method, request: Bytes) -> Result<Bytes, Error> {
+        let response = (self.transport)(address.to_owned(), method, request);
+        let response = within(&*self.clock, method.timeout, response).await;
+        response.ok_or_else(|| Error::Unreachable(format!("no response within {:?}", method.timeout)))?
+    }
+}
+
+impl UnaryClient {
+    /// The gRPC transport of a [`Client`]. An earlier release gets the request in the form that it knows.
+    pub async fn send(&self, address: &str, method: Method, request: Bytes) -> Result<Bytes, Error> {
+        let post = async |path: String, request| {
+            let response = self.post(address, &path, request, method.is_destructive).await;
+            response.map_err(|status| match status.code() {
+                Code::Unimplemented => Error::Unsupported,
+                Code::InvalidArgument => Error::Refused(status.message().to_owned()),
+                _ => Error::Unreachable(describe_status(&status)),
+            })
+        };
+        let form = legacy::Form::of(method);
+        if form.is_none() || !self.older.lock().contains(address) {
+            match post([SERVICE, method.name].concat(), request.clone()).await {
+                Err(Error::Unsupported) => {}
+                response => return response,
+            }
+        }
+        let form = form.ok_or(Error::Unsupported)?;
+        let response = post(form.path.to_owned(), form.encode(request)).await;
+        match response {
+            Ok(_) => _ = self.older.lock().insert(address.to_owned()),
+            // It may return upgraded. Missing that is harmless, since every release serves the earlier forms.
+            Err(Error::Unreachable(_)) => _ = self.older.lock().remove(address),
+            Err(_) => {}
+        }
+        response.map_err(|error| form.interpret(error))
+    }
+}

@@ -1,0 +1,84 @@
+//! The sinks through which writes reach this node's ingester.
+
+use super::{UNCHECKED, usage::Usage};
+use futures::future::BoxFuture;
+use ingest::Ingester;
+use model::{env::Clock, push::{Push, PushError, WriteBatch, WriteOutcome}, tenant::Tenant, time::Timestamp};
+use std::{sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
+
+/// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
+/// last block cut.
+pub(super) struct Gate {
+    pub(super) ingester: Arc<Ingester>,
+    pub(super) shut: AtomicBool,
+    /// Set while this process is not admitted to the ring. Writes are rejected meanwhile.
+    pub(super) held: AtomicBool,
+    /// Whether another node has pushed to this one.
+    pub(super) has_remote_writes: AtomicBool,
+}
+
+impl Gate {
+    pub(super) fn is_open(&self) -> bool {
+        !self.shut.load(Ordering::Acquire) && !self.held.load(Ordering::Acquire)
+    }
+
+    pub(super) fn refusal(&self) -> Option<&'static str> {
+        if self.shut.load(Ordering::Acquire) {
+            Some("this node is draining or no longer a member of the ring")
+        } else if self.held.load(Ordering::Acquire) && self.ingester.is_ready() {
+            Some(UNCHECKED)
+        } else if self.ingester.is_disk_hanging() {
+            Some("the write-ahead log is waiting for the disk; check whether the disk is hanging")
+        } else {
+            None
+        }
+    }
+}
+
+impl Push for Gate {
+    fn push<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        if let Some(reason) = self.refusal() {
+            return Box::pin(async move {
+                Err(PushError::Unavailable {
+                    reason: reason.to_owned(),
+                    retry_after: Duration::from_secs(1),
+                })
+            });
+        }
+        self.ingester.push(batch, received)
+    }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.ingester.explain_refusal(tenant)
+    }
+}
+
+/// The sink for writes from other nodes: counts their samples per tenant and forwards them through `Gate` to the
+/// ingester.
+pub(super) struct CountingSink {
+    pub(super) gate: Arc<Gate>,
+    pub(super) usage: Arc<Usage>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+impl Push for CountingSink {
+    fn push<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        let samples = batch.floats.len() + batch.histograms.len();
+        self.usage.replicated.count(&batch.tenant, samples, self.clock.monotonic());
+        self.gate.has_remote_writes.store(true, Ordering::Relaxed);
+        self.gate.push(batch, received)
+    }
+
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+        self.gate.explain_refusal(tenant)
+    }
+}
+
