@@ -7,37 +7,27 @@
 //! An all-in-one process that names no peer is standalone. It opens no consensus database, which would take more memory
 //! than the rest of an idle process.
 
-mod admission;
-mod body;
-mod bucket;
-mod current;
-mod discovery;
-mod disk_history;
-mod disks;
-mod history;
-mod file_identity;
-mod heartbeat;
-mod identity;
-mod lineage;
-mod readiness;
-mod deletion_names;
-mod sharing;
-mod writers;
-mod gossip;
+mod sources;
+mod records;
+mod peers;
+mod buckets;
+mod tenants;
+mod redundancy;
 mod gate;
-mod limits;
-mod file;
-mod custody;
-mod repair;
-mod holes;
-pub mod http;
+mod readiness;
 mod lifecycle;
-mod usage;
+pub mod http;
 
-pub use file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
-pub(crate) use gossip::{Fetched, fetch_history};
-pub use identity::follower_verifier;
+pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
+pub(crate) use records::gossip::{Fetched, fetch_history};
+pub use peers::identity::follower_verifier;
 
+use redundancy::{custody, repair, holes};
+use tenants::{usage::Usage};
+use peers::{heartbeat::{Admission, Heartbeats}, identity::MemberVerifier, admission};
+use records::{gossip::Gossip};
+use sources::{current::Current, file};
+use buckets::{bucket::OwnBucket, sharing};
 use gate::{CountingSink, Gate};
 use proto::peer::{Client, Handlers};
 use crate::{
@@ -45,7 +35,6 @@ use crate::{
     settings::{RingSettings, ToRingSettings},
 };
 use anyhow::{Context, bail};
-use bucket::OwnBucket;
 use cluster::{
     document::Document,
     group::{Group, GroupEnv, GroupSettings},
@@ -54,10 +43,6 @@ use cluster::{
     peers::{CONSENSUS, client},
 };
 use config::{reload::SettingsFiles, role::Role};
-use current::Current;
-use gossip::Gossip;
-use heartbeat::{Admission, Heartbeats};
-use identity::MemberVerifier;
 use ingest::{Ingester, Labelled};
 use model::{
     env::Env,
@@ -87,7 +72,6 @@ io, net::SocketAddr, path::Path,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use usage::Usage;
 
 /// The Raft database's directory, within the data directory.
 const RING_DIR: &str = "ring";

@@ -1,6 +1,6 @@
 //! The sinks through which writes reach this node's ingester.
 
-use super::{UNCHECKED, usage::Usage};
+use super::{UNCHECKED, tenants::{usage::Usage}};
 use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{env::Clock, push::{Push, PushError, WriteBatch, WriteOutcome}, tenant::Tenant, time::Timestamp};

@@ -1,6 +1,9 @@
 //! The ring API: its state as JSON and as text, and administrative changes.
 
-use super::{Membership, body::json_body, bucket::Shared};
+mod body;
+
+use body::json_body;
+use super::{Membership, buckets::{bucket::Shared}};
 use crate::extended_limits::{AllLimits, ExtendedLimits, shared::DEFAULT};
 use axum::{
     Extension, Json, Router,

@@ -16,7 +16,7 @@ struct Run {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lineage {
+pub(crate) struct Lineage {
     /// The number of older runs that have been dropped from `runs`.
     forgotten: u64,
     runs: Vec<Run>,
@@ -37,7 +37,7 @@ impl Default for Lineage {
 
 impl Lineage {
     /// Adds a run that continues after WAL record `start`.
-    pub(super) fn begin_run(&mut self, id: u64, start: u64) {
+    pub(crate) fn begin_run(&mut self, id: u64, start: u64) {
         self.runs.push(Run { id, start });
         if self.runs.len() > RUNS_MAX {
             self.runs.remove(0);
@@ -46,17 +46,17 @@ impl Lineage {
     }
 
     /// Returns a copy of this history in which `end` is the sequence number of the last WAL record.
-    pub(super) fn until(&self, end: u64) -> Self {
+    pub(crate) fn until(&self, end: u64) -> Self {
         Self { end, ..self.clone() }
     }
 
-    pub(super) fn last_run(&self) -> u64 {
+    pub(crate) fn last_run(&self) -> u64 {
         self.runs.last().map_or(0, |run| run.id)
     }
 
     /// Returns whether this history includes the last run and all WAL records of `other`. Also returns true if that run
     /// is so old that it was dropped from this history.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         let last = other
             .forgotten
             .saturating_add(other.runs.len() as u64)

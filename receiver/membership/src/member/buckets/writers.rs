@@ -3,7 +3,7 @@
 //! Each member keeps a *claim* with the hashes of its streams in the bucket, and renews it regularly. Only a claim that
 //! was renewed after this process's first one counts, so a ring that takes over a bucket from a stopped one does not warn.
 
-use super::Membership;
+use crate::member::{Membership};
 use futures::TryStreamExt as _;
 use model::{env::Env, time::Timestamp};
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
@@ -64,7 +64,7 @@ impl Name {
 /// Maps the address of each node of another ring to the tenants for which it writes the same streams as this node.
 type Rivals = BTreeMap<String, BTreeSet<String>>;
 
-pub(super) struct Writers {
+pub(crate) struct Writers {
     list_every: Duration,
     /// When the claim files in the bucket were last listed, on the monotonic clock.
     listed: Option<Duration>,
@@ -82,7 +82,7 @@ pub(super) struct Writers {
 }
 
 impl Writers {
-    pub(super) fn new(list_every: Duration, env: &Env) -> Self {
+    pub(crate) fn new(list_every: Duration, env: &Env) -> Self {
         Self {
             list_every,
             listed: None,
@@ -97,7 +97,7 @@ impl Writers {
 
     /// Returns the nodes of other rings that write the same streams as `node`, or `None` if no check was due or a
     /// bucket request failed.
-    pub(super) async fn update(&mut self, node: &Membership) -> Option<Rivals> {
+    pub(crate) async fn update(&mut self, node: &Membership) -> Option<Rivals> {
         // Skip the check on an ingester behind a router: each such ingester has its own ring, and they are meant to
         // write the same streams.
         let is_routed = node.gate.has_remote_writes.load(Ordering::Relaxed) && node.peer_addresses().is_empty();

@@ -1,6 +1,7 @@
 //! Warns when members do not share one bucket, or when [another ring](super::writers) writes to it as well.
 
-use super::{Membership, writers::Writers};
+use super::{writers::Writers};
+use crate::member::{Membership};
 use crate::settings::RingSettings;
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
@@ -22,7 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Maximum number of addresses named in one warning.
 const NAMED_MAX: usize = 5;
 
-pub(super) struct Sharing {
+pub(crate) struct Sharing {
     /// Addresses of the members that do not read this node's bucket.
     separate: Mutex<BTreeSet<String>>,
     /// Nodes of other rings that write to this bucket with the same tenant and external labels, each with the affected
@@ -33,7 +34,7 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
-    pub(super) fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let (separate_count, rival_count) = (Gauge::default(), Gauge::default());
         let help = "Ring members that do not read this node's bucket";
         registry.register("narthex_ring_members_with_other_bucket", help, separate_count.clone());
@@ -49,7 +50,7 @@ impl Sharing {
 }
 
 /// Starts the background task that checks whether all members share this bucket and whether other rings write to it.
-pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let node = Arc::clone(membership);
     let writers = settings
         .has_bucket
@@ -73,7 +74,7 @@ impl Membership {
     }
 
     /// Returns warnings if members use different buckets or another ring writes to this one.
-    pub(super) fn bucket_warnings(&self) -> Vec<String> {
+    pub(crate) fn bucket_warnings(&self) -> Vec<String> {
         self.separate_warning()
             .into_iter()
             .chain(self.rival_warning(None))

@@ -8,13 +8,8 @@
 //!
 //! A refused process that holds samples which the other one lacks reports them as a missing disk, and uploads them.
 
-use super::{
-    Membership,
-    discovery::{Findings, Reach},
-    heartbeat::Admission,
-    lineage::Lineage,
-    sample,
-};
+use super::{discovery::{Findings, Reach}, heartbeat::Admission, lineage::Lineage};
+use crate::member::{Membership, sample};
 use crate::settings::RingSettings;
 use cluster::member::is_same_address;
 use std::{
@@ -46,7 +41,7 @@ const OUTDATED: &str = "this data directory is an outdated copy of a ring member
 
 /// Starts the background task that repeatedly checks whether this process may act as its member, and saves the
 /// directory's history.
-pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let mut check = Check {
         node: Arc::clone(membership),
         seeds: settings.cluster_join.clone(),
@@ -251,15 +246,15 @@ impl Membership {
         self.group.iter().for_each(|group| group.unmute());
     }
 
-    pub(super) fn lacks_leader(&self) -> bool {
+    pub(crate) fn lacks_leader(&self) -> bool {
         let group = self.group.as_ref().filter(|_| !self.is_out());
         group.is_some_and(|group| group.status().leader.is_none())
     }
 
     /// Tells some peers the current state of this disk.
-    pub(super) async fn report_lineage(&self) {
+    pub(crate) async fn report_lineage(&self) {
         if self.has_ring() && self.admission() == Admission::Admitted {
-            let addresses = sample(self.other_addresses(), super::PEERS_PER_ROUND, &self.env);
+            let addresses = sample(self.other_addresses(), crate::member::PEERS_PER_ROUND, &self.env);
             let sent = self.send_heartbeats(&self.unverified, addresses.iter());
             tokio::select! { _ = sent => {}, () = self.env.clock.sleep(REPORT_TIME_MAX) => {} }
         }

@@ -3,11 +3,7 @@
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
 //! and have no record.
 
-use super::{
-    disks::{Disk, Disks, Records, is_under_replication_repaired},
-    file_identity::{FileIdentity, is_foreign},
-    history::{lost_zone, restored_until, zones_of_document},
-};
+use super::{disks::{Disk, Disks, Records, is_under_replication_repaired}, file_identity::{FileIdentity, is_foreign}, history::{lost_zone, restored_until, zones_of_document}};
 use proto::peer::{Client, Method, Topic};
 use anyhow::Context;
 use cluster::{document::Document, member::MemberId};
@@ -33,7 +29,7 @@ const FILE: &str = "ring-disks.json";
 
 /// The JSON form of a gossip request, its response and the saved file.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// The id of the sender's disk.
     disk: u64,
     /// The founder of the sender's consensus ring.
@@ -50,14 +46,14 @@ const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(
 type Reply = Self;
 }
 
-pub(super) struct Gossip {
+pub(crate) struct Gossip {
     /// The random id of this node's disk.
     id: AtomicU64,
     /// Whether saving to the file is disabled.
     is_detached: AtomicBool,
     /// This node's advertised address if it uses a ring file; otherwise `None`.
     file_address: Option<String>,
-    pub(super) disks: RwLock<Disks>,
+    pub(crate) disks: RwLock<Disks>,
     /// The disk records as last saved, without their frequently changing fields; `None` while they have not been saved
     /// to a file.
     saved: tokio::sync::Mutex<Option<Records>>,
@@ -67,7 +63,7 @@ pub(super) struct Gossip {
 }
 
 impl Gossip {
-    pub(super) fn open(
+    pub(crate) fn open(
         data_dir: &Path,
         file_address: Option<String>,
         client: Client,
@@ -99,12 +95,12 @@ impl Gossip {
         })
     }
 
-    pub(super) fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id.load(Ordering::Acquire)
     }
 
     /// Gives this node's disk a new random id. The old id counts as a missing disk once the new one is published.
-    pub(super) async fn renew_id(&self) {
+    pub(crate) async fn renew_id(&self) {
         let mut saved = self.saved.lock().await;
         self.id.store(self.env.rng.next_u64(), Ordering::Release);
         *saved = None;
@@ -112,14 +108,14 @@ impl Gossip {
 
     /// Switches to the disk id `id` for the rest of this process's life, and stops saving the id and the disk records
     /// to the file.
-    pub(super) async fn detach(&self, id: u64) {
+    pub(crate) async fn detach(&self, id: u64) {
         let _saving = self.saved.lock().await;
         self.is_detached.store(true, Ordering::Release);
         self.id.store(id, Ordering::Release);
     }
 
     /// The address under which the ring file lists this node.
-    pub(super) fn file_name(&self) -> Option<String> {
+    pub(crate) fn file_name(&self) -> Option<String> {
         let (address, disks) = (self.file_address.as_ref()?, self.disks.read());
         let alias = disks.records.get(&self.id()).map(|disk| &disk.member);
         std::iter::once(address)
@@ -129,34 +125,34 @@ impl Gossip {
     }
 
     /// Returns the summary of this node's ring file, or `None` without one.
-    pub(super) fn file_identity(&self) -> Option<FileIdentity> {
+    pub(crate) fn file_identity(&self) -> Option<FileIdentity> {
         self.file_address.as_ref()?;
         let name = self.file_name();
         Some(FileIdentity::new(self.disks.read().members(), name.as_deref()))
     }
 
     /// The record of this node's disk.
-    pub(super) fn own(&self) -> Option<Disk> {
+    pub(crate) fn own(&self) -> Option<Disk> {
         self.disks.read().records.get(&self.id()).cloned()
     }
 
     /// Updates the record of this node's disk. The disk id is saved first, and nothing is published if that fails: a
     /// restart would draw a new id, and the disk published under the old one would look lost.
-    pub(super) async fn publish(&self, disk: Disk) {
+    pub(crate) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
             self.disks.write().publish(self.id(), disk, self.env.clock.now());
         }
     }
 
-pub(super) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
+pub(crate) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
 self.merge(report, founder);
 self.report(founder)
     }
 
     /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
     /// itself, returns that address.
-    pub(super) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
+    pub(crate) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
         let request = self.report(founder);
         let exchanges = addresses
             .into_iter()
@@ -198,14 +194,14 @@ Report {
     }
 
     /// Writes the file if the records changed in a way that matters after a restart.
-    pub(super) async fn save(&self) -> anyhow::Result<()> {
+    pub(crate) async fn save(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
         let current = Some(essentials(&self.disks.read().records));
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&self.report(None))?;
-super::replace_file("ring-disks", &self.path, bytes, &self.env).await
+crate::member::replace_file("ring-disks", &self.path, bytes, &self.env).await
             .with_context(|| format!("write {}", self.path.display()))?;
         *saved = current;
         Ok(())

@@ -4,7 +4,7 @@
 //! here is a sample of the ring's. A node that owns none of a tenant's series, because it is a router or outside the
 //! tenant's shard, asks an owner for that estimate.
 
-use super::Membership;
+use crate::member::{Membership};
 use bytes::Bytes;
 use proto::peer::Method;
 use futures::future::join_all;
@@ -53,9 +53,9 @@ impl WindowCounts {
 
 /// The sample rates of tenants, as observed or polled by this node.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     /// Rates of the samples that other nodes replicate to this one.
-    pub(super) replicated: Rates,
+    pub(crate) replicated: Rates,
     /// Rates of the samples that this node accepts from tenants with a rate limit.
     accepted: Rates,
     /// For each tenant that has no series on this node: the time of its last write to this node, and its sample rate on
@@ -65,10 +65,10 @@ pub(super) struct Usage {
 
 /// Counts samples by tenant.
 #[derive(Debug, Default)]
-pub(super) struct Rates(Mutex<HashMap<Tenant, WindowCounts>>);
+pub(crate) struct Rates(Mutex<HashMap<Tenant, WindowCounts>>);
 
 impl Rates {
-    pub(super) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
+    pub(crate) fn count(&self, tenant: &Tenant, samples: usize, now: Duration) {
         let window = window_of(now);
         let mut tenants = self.0.lock();
         if !tenants.contains_key(tenant) {
@@ -85,7 +85,7 @@ impl Rates {
         counts.current += samples as u64;
     }
 
-    pub(super) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
+    pub(crate) fn per_second(&self, tenant: &Tenant, now: Duration) -> f64 {
         let Some(mut counts) = self.0.lock().get(tenant).copied() else {
             return 0.0;
         };
@@ -117,7 +117,7 @@ impl Membership {
     }
 
     /// Serves tenants' sample rates to other nodes and polls those nodes for rates, until `stop` is cancelled.
-    pub(super) fn share_rates(self: &Arc<Self>, stop: CancellationToken) {
+    pub(crate) fn share_rates(self: &Arc<Self>, stop: CancellationToken) {
 self.handlers.serve_bytes(METHOD, self, async |node, ids| Ok(node.report_rates(&ids)));
         let this = Arc::clone(self);
         let poll = stop.run_until_cancelled_owned(async move {

@@ -27,9 +27,9 @@ const FILE: &str = "removed.json";
 /// Name of the file that stores the ring's query and selector limits.
 const LIMITS_FILE: &str = "limits.json";
 
-pub(super) struct Current {
-    pub(super) limits: Arc<SharedLimits>,
-pub(super) group: Group,
+pub(crate) struct Current {
+    pub(crate) limits: Arc<SharedLimits>,
+pub(crate) group: Group,
     polled: watch::Sender<Arc<Document>>,
     confirmed: AtomicBool,
     path: PathBuf,
@@ -38,7 +38,7 @@ pub(super) group: Group,
 
 impl Current {
     /// Loads the saved removal document and extended limits, if any, from the Raft group's directory `dir`.
-    pub(super) fn open(group: Group, dir: &Path, env: &Env) -> anyhow::Result<Self> {
+    pub(crate) fn open(group: Group, dir: &Path, env: &Env) -> anyhow::Result<Self> {
         let path = dir.join(FILE);
         let context = || format!("read {}", path.display());
         let polled = match env.fs.read(&path) {
@@ -55,13 +55,13 @@ impl Current {
         })
     }
 
-    pub(super) fn document(&self) -> Arc<Document> {
+    pub(crate) fn document(&self) -> Arc<Document> {
         let (agreed, polled) = (self.group.document(), self.polled.borrow().clone());
         if polled.epoch > agreed.epoch { polled } else { agreed }
     }
 
     /// Waits until the document differs from `seen`.
-    pub(super) async fn changed(&self, seen: &Document) {
+    pub(crate) async fn changed(&self, seen: &Document) {
         let (mut agreed, mut polled) = (self.group.watch(), self.polled.subscribe());
         while *self.document() == *seen {
             tokio::select! {
@@ -72,7 +72,7 @@ impl Current {
     }
 
     /// Whether this node was a member and no longer is.
-    pub(super) fn is_removed(&self) -> bool {
+    pub(crate) fn is_removed(&self) -> bool {
         let (id, document) = (self.group.id(), self.document());
         // Check both documents: the ring eventually forgets removed members, but the document from this node's own Raft
         // log still lists this node.
@@ -81,12 +81,12 @@ impl Current {
     }
 
     /// Whether a member responded to the last poll.
-    pub(super) fn is_confirmed(&self) -> bool {
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire)
     }
 
     /// Polls up to `limit` random peers among the other members and `seeds`.
-    pub(super) async fn poll(&self, seeds: &[String], limit: usize) {
+    pub(crate) async fn poll(&self, seeds: &[String], limit: usize) {
         let known = self.document();
         if known.epoch == 0 {
             return;
@@ -96,7 +96,7 @@ impl Current {
         let seeds = seeds.iter().filter(|seed| known.find(seed).is_none());
         let peers = members.chain(seeds.map(|seed| (None, seed.clone())));
         let peers = peers.map(|(id, address)| Destination { id, address }).collect();
-        let polled = self.group.poll(&known, super::sample(peers, limit, &self.env)).await;
+        let polled = self.group.poll(&known, crate::member::sample(peers, limit, &self.env)).await;
         let confirmed = polled != Polled::Unconfirmed;
         if let Polled::Newer(document) = polled {
             self.polled.send_replace(document.into());

@@ -4,7 +4,7 @@
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
-use super::disk_history::History;
+use super::{disk_history::History};
 use cluster::document::{Document, UnderReplication};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -20,72 +20,72 @@ const NAMED_MAX: usize = 5;
 
 /// The record of one data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     /// The record's version, which the disk's owner raises with each update.
-    pub(super) version: i64,
+    pub(crate) version: i64,
     /// The name of the disk's owner in the ring: its member id, or its address in the ring file.
-    pub(super) member: String,
-    pub(super) address: String,
+    pub(crate) member: String,
+    pub(crate) address: String,
     /// The time of the oldest sample that may not be uploaded yet. Older samples are in a bucket that outlives the
     /// disk.
-    pub(super) oldest: Timestamp,
+    pub(crate) oldest: Timestamp,
     /// The write quorum: how many disks hold each acknowledged sample.
-    pub(super) quorum: usize,
+    pub(crate) quorum: usize,
     /// The time up to which this disk may hold the only copy of a sample.
-    pub(super) sole_until: Option<Timestamp>,
+    pub(crate) sole_until: Option<Timestamp>,
     /// Whether all of the disk's samples are in a bucket that the ring reads.
-    pub(super) drained: bool,
+    pub(crate) drained: bool,
     /// When the disk was first found missing. Set by other nodes.
-    pub(super) missing_since: Option<Timestamp>,
+    pub(crate) missing_since: Option<Timestamp>,
     /// Whether an operator has accepted the loss of this disk, which silences warnings about it.
-    pub(super) accepted: bool,
+    pub(crate) accepted: bool,
     /// Whether the other members have uploaded their copies of this missing disk's samples. Set by other nodes.
     #[serde(default)]
-    pub(super) repaired: bool,
+    pub(crate) repaired: bool,
     #[serde(default)]
-    pub(super) repair: Progress,
+    pub(crate) repair: Progress,
     /// The value of `Document::thin` when this disk's node began its last successful repair upload. If it equals the
     /// current value, the node has uploaded those under-replicated samples. Kept across restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) uploaded_thin: Option<UnderReplication>,
+    pub(crate) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) history: Option<History>,
+    pub(crate) history: Option<History>,
 }
 
 /// A member's progress in repairs, as published in its disk record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// When the member last noticed that some replica may have missed a write.
-    pub(super) missed_at: Option<Timestamp>,
+    pub(crate) missed_at: Option<Timestamp>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
-    pub(super) requested: Option<u64>,
+    pub(crate) requested: Option<u64>,
     /// The missed writes and lost disks that the member's last completed upload covers, as known when that upload
     /// began.
-    pub(super) uploaded: Uploaded,
+    pub(crate) uploaded: Uploaded,
     /// Whether the member's last upload attempt failed.
-    pub(super) has_failed: bool,
+    pub(crate) has_failed: bool,
 }
 
 /// The reports of missed writes and lost disks that a member knew when it began to upload all its samples. That upload
 /// is the member's part in repairing them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Uploaded {
+pub(crate) struct Uploaded {
     /// The hash of all reports of missed writes and lost disks; see [`Disks::damage`].
-    pub(super) damage: u64,
+    pub(crate) damage: u64,
     /// The missing disks, by id and version.
-    pub(super) lost: Vec<(u64, i64)>,
+    pub(crate) lost: Vec<(u64, i64)>,
 }
 
 /// Disk records, keyed by each disk's random id.
-pub(super) type Records = BTreeMap<u64, Disk>;
+pub(crate) type Records = BTreeMap<u64, Disk>;
 
 /// Returns whether the under-replicated samples recorded in [`Document::thin`] are all in the bucket, so that this
 /// record no longer applies.
 ///
 /// The record is never removed from the document, because members of older versions would stop on a new command to
 /// remove it.
-pub(super) fn is_under_replication_repaired(records: &Records, document: &Document) -> bool {
+pub(crate) fn is_under_replication_repaired(records: &Records, document: &Document) -> bool {
     let (live, missing): (Vec<_>, Vec<_>) = records.values().partition(|disk| disk.missing_since.is_none());
     let has_uploaded = |member: String| {
         let disks = live.iter().filter(|disk| disk.member == member);
@@ -99,39 +99,39 @@ pub(super) fn is_under_replication_repaired(records: &Records, document: &Docume
 
 /// One node's view of all disks.
 #[derive(Debug, Default)]
-pub(super) struct Disks {
-    pub(super) records: Records,
+pub(crate) struct Disks {
+    pub(crate) records: Records,
     /// The members that readers query; `None` until the ring is known.
     members: Option<BTreeSet<String>>,
 }
 
 impl Disks {
-    pub(super) fn new(records: Records) -> Self {
+    pub(crate) fn new(records: Records) -> Self {
         Self { records, members: None }
     }
 
-    pub(super) fn set_members(&mut self, members: BTreeSet<String>, now: Timestamp) {
+    pub(crate) fn set_members(&mut self, members: BTreeSet<String>, now: Timestamp) {
         self.members = Some(members);
         self.evaluate(now);
     }
 
-    pub(super) fn is_member(&self, member: &str) -> bool {
+    pub(crate) fn is_member(&self, member: &str) -> bool {
         self.members.as_ref().is_some_and(|members| members.contains(member))
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &str> {
         self.members.iter().flatten().map(String::as_str)
     }
 
     /// The disk that `member` runs on, if it has reported one.
-    pub(super) fn disk_of(&self, member: &str) -> Option<u64> {
+    pub(crate) fn disk_of(&self, member: &str) -> Option<u64> {
         let disks = self.records.iter().filter(|(_, disk)| disk.member == member);
         disks.max_by_key(|(id, disk)| (disk.version, **id)).map(|(id, _)| *id)
     }
 
     /// Stores a node's record of its own disk. The record gets a higher version than the records of all earlier disks
     /// of that member, even if those were written under a clock that was ahead.
-    pub(super) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
+    pub(crate) fn publish(&mut self, id: u64, mut disk: Disk, now: Timestamp) {
         let earlier = self
             .records
             .iter()
@@ -149,7 +149,7 @@ impl Disks {
     }
 
     /// Merges the records of the node whose disk is `sender`.
-    pub(super) fn merge(&mut self, sender: u64, records: Records, now: Timestamp) {
+    pub(crate) fn merge(&mut self, sender: u64, records: Records, now: Timestamp) {
         // Accept records of former members only from a sender that is a member. A router may serve several rings, and
         // must not carry the disk records of one ring into another.
         let from_member = records.get(&sender).is_some_and(|disk| self.is_member(&disk.member));
@@ -219,7 +219,7 @@ impl Disks {
 
     /// Returns the version of each member's disk record, keyed by the disk's address. A member without a record maps
     /// from its name to `None`.
-    pub(super) fn versions(&self) -> BTreeMap<String, Option<i64>> {
+    pub(crate) fn versions(&self) -> BTreeMap<String, Option<i64>> {
         let version = |(name, disk): (&str, Option<&Disk>)| {
             (
                 disk.map_or(name, |disk| &disk.address).to_owned(),
@@ -230,7 +230,7 @@ impl Disks {
     }
 
     /// A hash of all reports of missed copies and lost disks, which changes with each new one; 0 if there is none.
-    pub(super) fn damage(&self) -> u64 {
+    pub(crate) fn damage(&self) -> u64 {
         let report = |(id, disk): (&u64, &Disk)| {
             let at = disk.missing_since.map(|_| disk.version).or(disk.repair.missed_at)?;
             Some(xxh3_64(&[id.to_le_bytes(), at.to_le_bytes()].concat()))
@@ -239,7 +239,7 @@ impl Disks {
     }
 
     /// Returns the missed writes and lost disks that an upload starting now would compensate for.
-    pub(super) fn to_upload(&self) -> Uploaded {
+    pub(crate) fn to_upload(&self) -> Uploaded {
         let lost = self
             .records
             .iter()
@@ -250,13 +250,13 @@ impl Disks {
         }
     }
 
-    pub(super) fn is_repair_requested(&self) -> bool {
+    pub(crate) fn is_repair_requested(&self) -> bool {
         let damage = Some(self.damage());
         self.records.values().any(|disk| disk.repair.requested == damage)
     }
 
     /// Returns a message for each member that has not uploaded its samples since the last missed copy or lost disk.
-    pub(super) fn unrepaired(&self) -> Vec<String> {
+    pub(crate) fn unrepaired(&self) -> Vec<String> {
         let damage = self.damage();
         let state = |(name, disk): (&str, Option<&Disk>)| match disk {
             Some(disk) if disk.drained || disk.repair.uploaded.damage == damage => None,
@@ -276,21 +276,21 @@ impl Disks {
     }
 
     /// The missing disks, each with the span of samples it may have held outside the bucket.
-    pub(super) fn missing(&self) -> impl Iterator<Item = (&Disk, TimeRange)> {
+    pub(crate) fn missing(&self) -> impl Iterator<Item = (&Disk, TimeRange)> {
         let disks = self.records.values().filter(|disk| !disk.repaired);
         disks.filter_map(|disk| Some((disk, TimeRange::new(disk.oldest, disk.missing_since?))))
     }
 
     /// Stops warning about the disks that are missing now. If more disks are lost later, these still count when
     /// deciding whether all copies of a sample may be missing.
-    pub(super) fn accept_loss(&mut self) {
+    pub(crate) fn accept_loss(&mut self) {
         for disk in self.records.values_mut() {
             disk.accepted |= disk.missing_since.is_some();
         }
     }
 
     /// Returns a warning if every copy of some sample in `range` may be missing.
-    pub(super) fn gap(&self, range: TimeRange) -> Option<String> {
+    pub(crate) fn gap(&self, range: TimeRange) -> Option<String> {
         let missing: Vec<_> = self.missing().filter(|(_, span)| span.overlaps(range)).collect();
         // Each span is the time range of one missing disk's samples. It is enough to test the start of each span,
         // because the number of overlapping spans rises only there.

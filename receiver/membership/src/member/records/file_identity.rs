@@ -1,7 +1,7 @@
 //! Distinguishes rings that are defined by files. They have no id, so two nodes count as one ring if their files share
 //! addresses.
 
-use super::disks::Disks;
+use super::{disks::Disks};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
@@ -11,18 +11,18 @@ const NEIGHBOURS_MAX: usize = 8;
 
 /// A summary of a node's ring file: the hashes of its own address and of some other members' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FileIdentity {
+pub(crate) struct FileIdentity {
     /// The hash of the node's own address; `None` for a router.
-    pub(super) name: Option<u32>,
+    pub(crate) name: Option<u32>,
     neighbours: Vec<u32>,
 }
 
-pub(super) fn hash(address: &str) -> u32 {
+pub(crate) fn hash(address: &str) -> u32 {
     xxh3_64(address.as_bytes()) as u32
 }
 
 impl FileIdentity {
-    pub(super) fn new<'a>(members: impl Iterator<Item = &'a str>, name: Option<&str>) -> Self {
+    pub(crate) fn new<'a>(members: impl Iterator<Item = &'a str>, name: Option<&str>) -> Self {
         let others: BTreeSet<u32> = members.filter(|member| Some(*member) != name).map(hash).collect();
         Self {
             name: name.map(hash),
@@ -36,7 +36,7 @@ impl FileIdentity {
 ///
 /// If this process is not a member, it treats the node as foreign only if it knows a different disk at that address,
 /// because the nodes behind a router may have a ring of their own.
-pub(super) fn is_foreign(
+pub(crate) fn is_foreign(
     disks: &Disks,
     is_member: bool,
     address: &str,

@@ -3,7 +3,7 @@
 //! While a member runs a release that drops sections, or this one is cut off from consensus, members send changes to
 //! each other and poll. Afterwards each proposes the entries that its document lacks, so none is lost in an upgrade.
 
-use super::{Membership, current::Current, heartbeat::Capability};
+use crate::member::{Membership, sources::{current::Current}, peers::{heartbeat::Capability}};
 use crate::extended_limits::{Spec, shared::{Members, POLL_INTERVAL, SECTION, SharedLimits}};
 use cluster::sections::{EDITS_BYTES_MAX, Edit};
 use model::env::within;
@@ -25,7 +25,7 @@ Members::of(&current.document(), self.id(), &self.client)
 }
 
 /// Checks a change of the entry `key`. Returns the edit to propose, if the ring document can take it.
-pub(super) async fn prepare_limits(&self, current: &Current, key: &str, spec: &Spec) -> anyhow::Result<Option<Edit>> {
+pub(crate) async fn prepare_limits(&self, current: &Current, key: &str, spec: &Spec) -> anyhow::Result<Option<Edit>> {
 // The change must also supersede entries that have not reached the document yet.
 current.limits.fetch(self.other_members(current)).await;
 let sections = Arc::clone(&current.group.sections().borrow());
@@ -39,7 +39,7 @@ Ok((is_usable && !current.limits.stays_unset(key, spec)).then_some(edit))
 
 /// Completes a change after its proposal, with `edit`, was committed. Returns the addresses of the members that had
 /// to be sent the change and did not store it.
-pub(super) async fn finish_limits(&self, current: &Current, (key, spec): (&str, &Spec), edit: Option<Edit>) -> anyhow::Result<Vec<String>> {
+pub(crate) async fn finish_limits(&self, current: &Current, (key, spec): (&str, &Spec), edit: Option<Edit>) -> anyhow::Result<Vec<String>> {
 if let Some(edit) = edit {
 // A leader that has just been rolled back to an earlier release commits the proposal without the edit.
 let mut sections = current.group.sections();
@@ -56,7 +56,7 @@ current.limits.set((key, spec), current.group.id(), members).await
 }
 
 /// Serves the limits and keeps them up to date, until `stop` is cancelled.
-pub(super) fn replicate_limits(self: &Arc<Self>, stop: CancellationToken) {
+pub(crate) fn replicate_limits(self: &Arc<Self>, stop: CancellationToken) {
 let Some(current) = self.current.clone() else { return };
 self.handlers.serve(&current, async |current, request| current.limits.respond(request, current.document().founder));
 let node = Arc::clone(self);

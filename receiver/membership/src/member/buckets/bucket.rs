@@ -41,7 +41,7 @@ type Reply = Shared;
 /// Whether any remaining member reads a member's bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Shared {
+pub(crate) enum Shared {
     Yes,
     /// Every other member looked for the marker, and none found it. Holds advice for the operator.
     No(String),
@@ -50,7 +50,7 @@ pub(super) enum Shared {
 }
 
 /// This member's bucket, with the means to check who else reads it.
-pub(super) struct OwnBucket {
+pub(crate) struct OwnBucket {
     id: MemberId,
     document: watch::Receiver<Arc<Document>>,
     bucket: Arc<dyn ObjectStore>,
@@ -63,7 +63,7 @@ pub(super) struct OwnBucket {
 }
 
 impl OwnBucket {
-    pub(super) fn new(
+    pub(crate) fn new(
         group: Option<&Group>,
         ingester: &Ingester,
         client: Client,
@@ -87,7 +87,7 @@ impl OwnBucket {
         }
     }
 
-pub(super) fn serve(self: &Arc<Self>, handlers: &Handlers) {
+pub(crate) fn serve(self: &Arc<Self>, handlers: &Handlers) {
 handlers.serve(self, async |own, IsShared| Ok(own.is_shared().await));
 handlers.serve(self, async |own, HoldsMark { member, mark }| {
 let holds = holds_mark(&*own.bucket, member, &mark).await;
@@ -96,7 +96,7 @@ holds.map_err(|error| format!("read the bucket: {error}"))
 }
 
     /// Returns whether other members read the bucket of `member`, which may be this one.
-    pub(super) async fn is_shared_of(&self, member: &Member) -> Shared {
+    pub(crate) async fn is_shared_of(&self, member: &Member) -> Shared {
         if member.id == self.id {
             return self.is_shared().await;
         }
@@ -107,7 +107,7 @@ holds.map_err(|error| format!("read the bucket: {error}"))
     }
 
     /// Returns whether another active member reads this member's bucket.
-    pub(super) async fn is_shared(&self) -> Shared {
+    pub(crate) async fn is_shared(&self) -> Shared {
         let document = Arc::clone(&self.document.borrow());
         let others = document.active().filter(|member| member.id != self.id);
         let addresses = others.map(|member| member.address.clone()).collect();
@@ -115,7 +115,7 @@ holds.map_err(|error| format!("read the bucket: {error}"))
     }
 
     /// Whether one of the nodes at `addresses` reads the bucket of this node.
-    pub(super) async fn is_read_by(&self, addresses: Vec<String>) -> Shared {
+    pub(crate) async fn is_read_by(&self, addresses: Vec<String>) -> Shared {
         let _guard = self.marker_lock.lock().await;
         let id = self.id;
         let object = marker_path(id);
@@ -151,7 +151,7 @@ holds.map_err(|error| format!("read the bucket: {error}"))
 
     /// Returns, for each node at `addresses`, whether it reads this node's bucket. Nodes that fail or time out are
     /// omitted.
-    pub(super) async fn readers(&self, addresses: Vec<String>) -> BTreeMap<String, bool> {
+    pub(crate) async fn readers(&self, addresses: Vec<String>) -> BTreeMap<String, bool> {
         let mut readers = BTreeMap::new();
         if addresses.is_empty() {
             return readers;

@@ -1,13 +1,9 @@
 //! Restores redundancy after copies were missed or a disk was lost: every member uploads its head early.
 //!
 //! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
-//! further copies. Progress travels in the [disk records](super::disks), so it needs no consensus.
+//! further copies. Progress travels in the [disk records](crate::member::records::disks), so it needs no consensus.
 
-use super::{
-    Membership,
-    bucket::Shared,
-    disks::{Progress, is_under_replication_repaired},
-};
+use crate::member::{Membership, buckets::{bucket::Shared}, records::{disks::{Progress, is_under_replication_repaired}}};
 use crate::settings::RingSettings;
 use cluster::{
     document::{Document, UnderReplication},
@@ -37,16 +33,16 @@ const PROPAGATION: Duration = Duration::from_secs(2);
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// The repair state of this process.
-pub(super) struct Repair {
-    pub(super) progress: Mutex<Progress>,
+pub(crate) struct Repair {
+    pub(crate) progress: Mutex<Progress>,
     /// The ring's record of under-replicated samples when this node's last repair upload began; see
-    /// [`Disk::uploaded_thin`](super::disks::Disk::uploaded_thin).
-    pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
+    /// [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
+    pub(crate) uploaded_thin: Mutex<Option<UnderReplication>>,
     under_replicated: Gauge,
 }
 
 impl Repair {
-    pub(super) fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry) -> Self {
         let under_replicated = Gauge::default();
         let help = "1 while some samples may have fewer copies than the replication factor and are not in the bucket";
         registry.register("narthex_ring_under_replicated", help, under_replicated.clone());
@@ -59,7 +55,7 @@ impl Repair {
 }
 
 /// Starts the background task that watches for missed copies and uploads the head when a repair is due.
-pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     // Report missed copies after a restart: this member missed writes while it was down, and copies that it was still
     // sending to others may not have arrived.
@@ -160,7 +156,7 @@ impl Membership {
     }
 
     /// Returns the known reasons why some samples may have fewer copies than the replication factor.
-    pub(super) fn under_replicated(&self) -> Vec<String> {
+    pub(crate) fn under_replicated(&self) -> Vec<String> {
         let mut reasons = self.gossip.disks.read().unrepaired();
         reasons.extend(self.gap(TimeRange::ALL));
         reasons
@@ -168,7 +164,7 @@ impl Membership {
 
     /// Starts a repair now if one is needed, and returns the reasons why it is not yet safe to take another node down.
     /// Unlike [`Self::under_replicated`], it requires a fresh report from every member.
-    pub(super) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
         self.share_disks(usize::MAX).await?;
         let (before, earlier) = (self.gossip.disks.read().versions(), self.under_replicated());
         self.env.clock.sleep(HEARTBEAT_WAIT).await;

@@ -9,21 +9,21 @@ const SETTLE_MS: i64 = 120_000;
 
 /// A disk's zone and drain history, as published in its record. Earlier releases do not publish this.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct History {
-    pub(super) zone: String,
+pub(crate) struct History {
+    pub(crate) zone: String,
     /// The value of the replica label on the disk's blocks.
     #[serde(default)]
-    pub(super) replica: String,
+    pub(crate) replica: String,
     /// The sample time from which every write quorum that included this disk had its other members in other zones.
-    pub(super) zoned_since: Option<Timestamp>,
+    pub(crate) zoned_since: Option<Timestamp>,
     /// The time of the disk's newest sample, set once it is drained.
-    pub(super) drained_until: Option<Timestamp>,
+    pub(crate) drained_until: Option<Timestamp>,
 }
 
 impl History {
     /// Returns the history that follows `before`, given the current zone and whether the ring places copies in distinct
     /// zones. `newest` is the time of the disk's newest sample.
-    pub(super) fn next(
+    pub(crate) fn next(
         before: Option<&Self>,
         zone: &str,
         is_zoned: bool,
@@ -43,12 +43,12 @@ impl History {
     }
 
     /// Returns the disk's zone, if all its samples from `at` on were replicated across zones.
-    pub(super) fn zone_at(&self, at: Timestamp) -> Option<&str> {
+    pub(crate) fn zone_at(&self, at: Timestamp) -> Option<&str> {
         self.zoned_since.filter(|since| *since <= at).map(|_| &*self.zone)
     }
 
     /// Returns this history marked as drained: all samples, up to `newest`, are uploaded.
-    pub(super) fn drained(self, newest: Option<Timestamp>) -> Self {
+    pub(crate) fn drained(self, newest: Option<Timestamp>) -> Self {
         Self {
             drained_until: Some(newest.unwrap_or(Timestamp::MIN)),
             ..self

@@ -3,7 +3,7 @@
 //! A member publishes what its disk holds. A node that finds itself outside the ring uploads its samples and reports
 //! its disk as drained.
 
-use super::{Membership, PEERS_PER_ROUND, bucket::Shared, disks::Disk, file, heartbeat::Admission, sample};
+use crate::member::{Membership, PEERS_PER_ROUND, sample, buckets::{bucket::Shared}, records::{disks::Disk}, sources::{file}, peers::{heartbeat::Admission}};
 use crate::settings::RingSettings;
 use cluster::member::State;
 use model::time::{TimeRange, Timestamp};
@@ -27,7 +27,7 @@ const REPLAY_PAUSE: Duration = Duration::from_millis(20);
 const HOUR_MS: i64 = 3_600_000;
 
 /// Starts the background task that publishes this disk's record, and uploads its samples if the node leaves the ring.
-pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
+pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let has_bucket = settings.has_bucket;
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     let task = async move {
@@ -45,7 +45,7 @@ pub(super) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 
 impl Membership {
     /// The time of the newest sample on this disk, once the WAL is replayed.
-    pub(super) async fn newest_sample(&self) -> Option<Timestamp> {
+    pub(crate) async fn newest_sample(&self) -> Option<Timestamp> {
         while !self.ingester.is_ready() {
             self.env.clock.sleep(REPLAY_PAUSE).await;
         }
@@ -114,7 +114,7 @@ impl Membership {
 
     /// Reports that readers cannot reach this disk, because another process runs as this member. The disk's samples are
     /// then uploaded like those of a removed member.
-    pub(super) async fn report_displaced(&self, has_bucket: bool) {
+    pub(crate) async fn report_displaced(&self, has_bucket: bool) {
         let oldest = self.ingester.uploaded_until().filter(|_| has_bucket);
         let copies = self.document().map(|document| document.replication_factor as usize);
         let disk = Disk {
@@ -149,12 +149,12 @@ impl Membership {
     }
 
     /// Whether this disk has reported that readers no longer need it.
-    pub(super) fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.gossip.own().is_some_and(|disk| disk.drained)
     }
 
     /// Addresses of the other nodes that accept writes.
-    pub(super) fn peer_addresses(&self) -> Vec<String> {
+    pub(crate) fn peer_addresses(&self) -> Vec<String> {
         self.replicator
             .peers()
             .into_iter()
@@ -172,7 +172,7 @@ impl Membership {
     }
 
     /// Exchanges disk records with up to `limit` peers and saves the result.
-    pub(super) async fn share_disks(&self, limit: usize) -> anyhow::Result<()> {
+    pub(crate) async fn share_disks(&self, limit: usize) -> anyhow::Result<()> {
         let peers = sample(self.peer_addresses(), limit, &self.env);
         if let Some(alias) = self.gossip.exchange(peers, self.founder()).await
             && self.from_file
@@ -182,7 +182,7 @@ impl Membership {
         self.gossip.save().await
     }
 
-    pub(super) fn is_out(&self) -> bool {
+    pub(crate) fn is_out(&self) -> bool {
         match &self.current {
             _ if self.is_displaced.load(Ordering::Acquire) => true,
             Some(current) => current.is_removed(),
@@ -235,7 +235,7 @@ impl Membership {
 
     /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies of the uploaded data.
     /// The node must already be refusing writes.
-    pub(super) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
+    pub(crate) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
         // Cut blocks twice: the second cut catches writes that were already in progress when the node began refusing
         // them.
         for pause in [INTERVAL, sync_interval] {
@@ -250,7 +250,7 @@ impl Membership {
     }
 
     /// Tells all peers that readers no longer need this disk.
-    pub(super) async fn report_drained(&self) {
+    pub(crate) async fn report_drained(&self) {
         if let Some(disk) = self.gossip.own() {
             let history = Some(disk.history.clone().unwrap_or_default().drained(self.ingester.newest()));
             self.gossip

@@ -4,7 +4,7 @@
 //! with too few endpoints, it keeps its previous ones, provided that those were enough. The file has no history, so
 //! each node records when it last saw a change other than added nodes, and treats older samples as under-replicated.
 
-use super::Membership;
+use crate::member::{Membership};
 use crate::settings::RingSettings;
 use anyhow::Context;
 use cluster::document::CLOCK_MARGIN_MS;
@@ -29,7 +29,7 @@ use std::{
 use storage::file;
 
 /// The file in the data directory that records the time of the last ring file change.
-pub(super) const CHANGE_TIME_FILE: &str = "ring-file-since";
+pub(crate) const CHANGE_TIME_FILE: &str = "ring-file-since";
 
 /// The address of a router without a disk. It never stores samples, even if the file lists an address that leads to it.
 pub const STATELESS_ADDRESS: &str = "stateless-router.invalid:10901";
@@ -65,7 +65,7 @@ pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
 }
 
 /// Installs the placement from the ring file, and reinstalls it whenever the file changes.
-pub(super) fn follow(
+pub(crate) fn follow(
     membership: &Arc<Membership>,
     path: &Path,
     settings: &RingSettings,
@@ -86,7 +86,7 @@ pub(super) fn follow(
     files.follow("ring file", move |env| reload::read(env, &path), apply)
 }
 
-pub(super) fn check(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
+pub(crate) fn check(settings: &RingSettings, env: &Env) -> anyhow::Result<()> {
     if let Some(path) = &settings.ring_file {
         let (text, defaults) = (reload::read(env, path)?, Defaults::of(settings)?);
         warn(&Rings::from_json(&text, defaults.algorithm, defaults.copies)?, &text);
@@ -214,7 +214,7 @@ fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_p
 }
 
 /// The address under which the ring file lists this node.
-pub(super) fn own_name(membership: &Membership) -> Option<String> {
+pub(crate) fn own_name(membership: &Membership) -> Option<String> {
     listed_as(membership, membership.alias.lock().as_ref())
 }
 
@@ -226,7 +226,7 @@ fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> 
 
 /// Enables writes if the ring file lists this node and disables them otherwise, since readers query only listed nodes.
 /// `found` is a newly discovered second address of this node, if any.
-pub(super) fn admit(membership: &Membership, found: Option<String>) {
+pub(crate) fn admit(membership: &Membership, found: Option<String>) {
     let mut alias = membership.alias.lock();
     if found.is_some() && membership.address != STATELESS_ADDRESS {
         *alias = found;

@@ -2,7 +2,8 @@
 //!
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
-use super::{Membership, lineage::Lineage};
+use super::{lineage::Lineage};
+use crate::member::{Membership};
 use cluster::member::{MemberId, check_address};
 use proto::peer::{Client, Error, Method, Topic};
 use model::env::Env;
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 /// needs none, because a member that lacks it responds that it is not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Capability {
+pub(crate) enum Capability {
 /// Keeps the sections of the ring document, and reads extended limits from them.
 Sections,
 /// A capability of a later release.
@@ -34,7 +35,7 @@ const CAPABILITIES: &[Capability] = &[Capability::Sections];
 /// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of peer disk histories kept, and also of peer heartbeats kept.
 const PEERS_MAX: usize = 2000;
@@ -42,7 +43,7 @@ const PEERS_MAX: usize = 2000;
 /// Whether a process may act as the member whose data directory it has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Admission {
+pub(crate) enum Admission {
     #[default]
     Pending,
     Admitted,
@@ -51,18 +52,18 @@ pub(super) enum Admission {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Heartbeat {
+pub(crate) struct Heartbeat {
     /// The founder of the sender's consensus ring.
     ring: Option<MemberId>,
-    pub(super) member: Option<MemberId>,
+    pub(crate) member: Option<MemberId>,
     /// The sender's advertised address.
-    pub(super) address: String,
-    pub(super) process: u64,
-    pub(super) disk: u64,
-    pub(super) admission: Admission,
+    pub(crate) address: String,
+    pub(crate) process: u64,
+    pub(crate) disk: u64,
+    pub(crate) admission: Admission,
     is_disk_hanging: bool,
     /// The history of the sender's data directory. `None` until its current run is saved to disk.
-    pub(super) lineage: Option<Lineage>,
+    pub(crate) lineage: Option<Lineage>,
 capabilities: Vec<Capability>,
 }
 
@@ -75,7 +76,7 @@ type Reply = Option<Reply>;
 
 impl Heartbeat {
     /// Returns a placeholder heartbeat for a process of an older version that runs on `disk`.
-    pub(super) fn of_older_version(disk: u64) -> Self {
+    pub(crate) fn of_older_version(disk: u64) -> Self {
         Self {
             disk,
             ..Self::default()
@@ -85,12 +86,12 @@ impl Heartbeat {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Reply {
-    pub(super) sender: Heartbeat,
+pub(crate) struct Reply {
+    pub(crate) sender: Heartbeat,
     /// The latest history of the caller's data directory that the responder has seen.
-    pub(super) seen: Option<Lineage>,
+    pub(crate) seen: Option<Lineage>,
     /// The epoch of the responder's ring document, and the address at which that document lists the caller.
-    pub(super) listed: Option<(u64, String)>,
+    pub(crate) listed: Option<(u64, String)>,
     /// Members that the responder has found at addresses other than the listed ones.
     moved: Vec<(MemberId, String)>,
 }
@@ -98,44 +99,44 @@ pub(super) struct Reply {
 /// The content of [`FILE`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Saved {
+pub(crate) struct Saved {
     /// The address at which this data directory was last admitted to the ring.
-    pub(super) address: Option<String>,
-    pub(super) own: Lineage,
+    pub(crate) address: Option<String>,
+    pub(crate) own: Lineage,
     /// The latest known history of each peer's data directory, by disk id.
     seen: BTreeMap<u64, Lineage>,
 }
 
 /// The last heartbeat received from a peer.
-pub(super) struct PeerReport {
-    pub(super) process: u64,
-    pub(super) is_disk_hanging: bool,
+pub(crate) struct PeerReport {
+    pub(crate) process: u64,
+    pub(crate) is_disk_hanging: bool,
     /// When the heartbeat was received, on the monotonic clock.
-    pub(super) at: Duration,
+    pub(crate) at: Duration,
 }
 
 #[derive(Default)]
-pub(super) struct State {
-    pub(super) saved: Saved,
+pub(crate) struct State {
+    pub(crate) saved: Saved,
     /// Whether `saved` has changes that must be written to the file.
-    pub(super) is_dirty: bool,
+    pub(crate) is_dirty: bool,
     /// Whether a peer's WAL position has advanced beyond the position saved in the file.
     has_advanced: bool,
     /// The id of this directory's latest process run that has been saved to the file.
     saved_run: Option<u64>,
     /// The id under which this process's run is recorded in the data directory's history.
-    pub(super) run: Option<u64>,
+    pub(crate) run: Option<u64>,
     /// Addresses that members advertise, which may differ from those in the ring document.
-    pub(super) leads: BTreeMap<MemberId, String>,
+    pub(crate) leads: BTreeMap<MemberId, String>,
     /// The last heartbeat of each peer, by advertised address.
-    pub(super) heard: BTreeMap<String, PeerReport>,
+    pub(crate) heard: BTreeMap<String, PeerReport>,
 /// What each member announced in its last heartbeat.
 capabilities: BTreeMap<MemberId, Vec<Capability>>,
 }
 
-pub(super) struct Heartbeats {
-    pub(super) state: Mutex<State>,
-    pub(super) admission: watch::Sender<Admission>,
+pub(crate) struct Heartbeats {
+    pub(crate) state: Mutex<State>,
+    pub(crate) admission: watch::Sender<Admission>,
     /// Held while the file is written.
     saving: tokio::sync::Mutex<()>,
     path: PathBuf,
@@ -143,7 +144,7 @@ pub(super) struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub(super) fn open(data_dir: &Path, admission: Admission, env: &Env) -> Self {
+    pub(crate) fn open(data_dir: &Path, admission: Admission, env: &Env) -> Self {
         let path = data_dir.join(FILE);
         let read = env.fs.read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let saved = read.unwrap_or_else(|error| {
@@ -165,13 +166,13 @@ impl Heartbeats {
     }
 
     /// Makes the next [`Self::save`] write the file if a peer's WAL position has advanced.
-    pub(super) fn include_progress(&self) {
+    pub(crate) fn include_progress(&self) {
         let state = &mut *self.state.lock();
         state.is_dirty |= std::mem::take(&mut state.has_advanced);
     }
 
     /// Writes the file if the state is marked as changed.
-    pub(super) async fn save(&self) -> std::io::Result<()> {
+    pub(crate) async fn save(&self) -> std::io::Result<()> {
         let _saving = self.saving.lock().await;
         let (bytes, run) = {
             let mut state = self.state.lock();
@@ -180,7 +181,7 @@ impl Heartbeats {
             }
             (serde_json::to_vec(&state.saved)?, state.saved.own.last_run())
         };
-let result = super::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
+let result = crate::member::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
         let mut state = self.state.lock();
         match result {
             Ok(()) => state.saved_run = Some(run),
@@ -191,13 +192,13 @@ let result = super::replace_file("ring-lineage", &self.path, bytes, &self.env).a
 }
 
 impl Membership {
-    pub(super) fn admission(&self) -> Admission {
+    pub(crate) fn admission(&self) -> Admission {
         *self.heartbeats.admission.borrow()
     }
 
 /// Whether every other member of the consensus ring has announced `capability` to this process. It can turn false
 /// again, as when a member joins.
-pub(super) fn all_members_have(&self, capability: Capability) -> bool {
+pub(crate) fn all_members_have(&self, capability: Capability) -> bool {
 let Some(document) = self.document() else { return false };
 let announced = &self.heartbeats.state.lock().capabilities;
 let mut others = document.present().filter(|member| Some(member.id) != self.id());
@@ -273,7 +274,7 @@ state.capabilities.clear();
         }
     }
 
-pub(super) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
+pub(crate) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
 if !self.is_same_ring(caller) { return None; }
 self.hear(caller);
         let listed = self.document().and_then(|document| {
@@ -290,7 +291,7 @@ self.hear(caller);
 }
 
 /// Sends a heartbeat to whichever process has `address`.
-pub(super) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
+pub(crate) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
 let reply = client.call(address, &self.heartbeat()).await?;
         let reply = reply.filter(|reply| self.is_same_ring(&reply.sender));
         let mut reply = reply.ok_or_else(|| Error::Unreachable("it belongs to another ring".to_owned()))?;

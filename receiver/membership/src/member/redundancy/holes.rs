@@ -1,12 +1,12 @@
 //! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
 //! [`Ingester::fill_holes`] does the filling.
 //!
-//! The [disk records](super::disks) show that some member missed a write, but not which. Every member therefore
+//! The [disk records](crate::member::records::disks) show that some member missed a write, but not which. Every member therefore
 //! compares its head with its peers after it starts, and whenever those reports have stopped changing.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
-use super::Membership;
+use crate::member::{Membership};
 use bytes::Bytes;
 use proto::peer::{Client, Method};
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(super) const METHOD: Method = Method::new("holes");
+pub(crate) const METHOD: Method = Method::new("holes");
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -49,7 +49,7 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Handles a peer's comparison request. The response holds this process's id, followed by the chunks that differ from
 /// the peer's.
-pub(super) async fn respond(node: Arc<Membership>, request: Bytes) -> Result<Bytes, String> {
+pub(crate) async fn respond(node: Arc<Membership>, request: Bytes) -> Result<Bytes, String> {
     if let Some(reason) = node.gate.refusal() {
         return Err(reason.to_owned());
     }

@@ -1,13 +1,9 @@
 //! The identity that a node sends with every gRPC response, and its check by callers.
 //!
 //! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its
-//! [position in the file](super::file_identity). Older versions send no identity, and confirm their id in a second call.
+//! [position in the file](crate::member::records::file_identity). Older versions send no identity, and confirm their id in a second call.
 
-use super::{
-    Membership,
-    disks::Disks,
-    file_identity::{FileIdentity, hash, is_foreign},
-};
+use crate::member::{Membership, records::{disks::Disks, file_identity::{FileIdentity, hash, is_foreign}}};
 use axum::{
     Router,
     extract::Request,
@@ -121,7 +117,7 @@ enum Ring {
     Followed(Follower),
 }
 
-pub(super) struct MemberVerifier {
+pub(crate) struct MemberVerifier {
     ring: OnceLock<Ring>,
     identified: Mutex<Identified>,
     rejections: Counter,
@@ -138,7 +134,7 @@ struct Identified {
 }
 
 impl MemberVerifier {
-    pub(super) fn new(registry: &mut Registry) -> Arc<Self> {
+    pub(crate) fn new(registry: &mut Registry) -> Arc<Self> {
         let rejections = Counter::default();
         let help = "Responses that were discarded because another process answered at a ring member's address";
         registry.register("narthex_ring_identity_mismatches", help, rejections.clone());
@@ -149,7 +145,7 @@ impl MemberVerifier {
         })
     }
 
-    pub(super) fn attach(&self, membership: &Arc<Membership>) {
+    pub(crate) fn attach(&self, membership: &Arc<Membership>) {
         self.ring.get_or_init(|| Ring::Own(Arc::downgrade(membership)));
     }
 
@@ -258,7 +254,8 @@ impl fmt::Debug for MemberVerifier {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::disks::Disk, *};
+    use super::*;
+use crate::member::records::disks::Disk;
 
     fn outcome(check: Check) -> String {
         match check {

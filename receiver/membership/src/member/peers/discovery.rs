@@ -2,12 +2,8 @@
 //! data directory.
 
 use proto::peer::{Client, Error};
-use super::{
-    Membership, PEERS_PER_ROUND, file,
-    heartbeat::{Admission, Heartbeat, Reply, TIMEOUT},
-    lineage::Lineage,
-    sample,
-};
+use super::{heartbeat::{Admission, Heartbeat, Reply, TIMEOUT}, lineage::Lineage};
+use crate::member::{Membership, PEERS_PER_ROUND, sample, sources::{file}};
 use cluster::{
     member::is_same_address,
     peers::{CONSENSUS, client, identity_request},
@@ -23,7 +19,7 @@ type Replies = BTreeMap<String, Result<Reply, Error>>;
 
 /// How many peers a round contacts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(crate) enum Reach {
     /// Contact a small random sample of peers.
     Some,
     /// Contact a larger sample of peers, plus the seeds.
@@ -34,26 +30,26 @@ pub(super) enum Reach {
 
 /// The results of one heartbeat round that concern this node's own identity.
 #[derive(Default)]
-pub(super) struct Findings {
+pub(crate) struct Findings {
     /// The address at which the ring expects this node's data directory.
-    pub(super) listed: Option<String>,
+    pub(crate) listed: Option<String>,
     /// The epoch of the newest ring document that contains the `listed` address; 0 with a ring file.
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     /// Whether the `listed` address leads to this process.
-    pub(super) is_here: bool,
+    pub(crate) is_here: bool,
     /// The heartbeat of another process that runs at the `listed` address with the same data directory. It has only the
     /// disk id if that process is an older version.
-    pub(super) twin: Option<Heartbeat>,
+    pub(crate) twin: Option<Heartbeat>,
     /// The histories of this data directory that peers have recorded.
-    pub(super) seen: Vec<Lineage>,
+    pub(crate) seen: Vec<Lineage>,
     /// Whether another node of the ring responded.
-    pub(super) has_peers: bool,
+    pub(crate) has_peers: bool,
 }
 
 impl Membership {
     /// Sends one round of heartbeats and returns what the responses reveal about this node. `home` is the address at
     /// which this data directory was last admitted to the ring.
-    pub(super) async fn discover(&self, reach: Reach, seeds: &[String], home: &str) -> Findings {
+    pub(crate) async fn discover(&self, reach: Reach, seeds: &[String], home: &str) -> Findings {
         let mut listed = self.listed_by_ring(home);
         let limit = match reach {
             Reach::Some => PEERS_PER_ROUND,
@@ -113,7 +109,7 @@ let is_same = response.await.is_ok();
         findings
     }
 
-    pub(super) async fn send_heartbeats(&self, client: &Client, addresses: impl Iterator<Item = &String>) -> Replies {
+    pub(crate) async fn send_heartbeats(&self, client: &Client, addresses: impl Iterator<Item = &String>) -> Replies {
         let replies = addresses.map(async |address| (address.clone(), self.send_heartbeat(client, address).await));
         join_all(replies).await.into_iter().collect()
     }
@@ -132,7 +128,7 @@ let is_same = response.await.is_ok();
     }
 
     /// Returns the addresses under which the ring lists the other members.
-    pub(super) fn other_addresses(&self) -> Vec<String> {
+    pub(crate) fn other_addresses(&self) -> Vec<String> {
         let Some(document) = self.document() else {
             return self.peer_addresses();
         };
@@ -141,7 +137,7 @@ let is_same = response.await.is_ok();
     }
 
     /// Returns both the listed and the advertised address of each member whose two addresses differ.
-    pub(super) fn addresses_of_moved(&self) -> Vec<String> {
+    pub(crate) fn addresses_of_moved(&self) -> Vec<String> {
         let Some(group) = &self.group else { return Vec::new() };
         let (document, mut addresses) = (group.document(), Vec::new());
         self.heartbeats.state.lock().leads.retain(|id, advertised| {

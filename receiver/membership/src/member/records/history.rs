@@ -3,11 +3,8 @@
 //! Two facts matter to readers: since when a member's samples have a copy in another zone, and up to when samples may
 //! be on no current member's disk.
 
-use super::{
-    Membership,
-    disk_history::History,
-    disks::{Disk, Records},
-};
+use super::{disk_history::History, disks::{Disk, Records}};
+use crate::member::{Membership};
 use cluster::document::{CLOCK_MARGIN_MS, Document};
 use model::time::Timestamp;
 use querier::fanout::Zone;
@@ -36,7 +33,7 @@ fn zones<'a>(records: &Records, members: impl Iterator<Item = (String, &'a str, 
 
 /// Returns the zones of a consensus ring's members, by address. The map is empty if there are fewer zones than the
 /// replication factor, because two copies may then share a zone.
-pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTreeMap<String, Zone> {
+pub(crate) fn zones_of_document(records: &Records, document: &Document) -> BTreeMap<String, Zone> {
     let names = document.active().map(|member| &member.zone);
     let is_zoned = names.collect::<std::collections::BTreeSet<_>>().len() >= document.replication_factor as usize;
     let members = document.present().filter(|_| is_zoned);
@@ -49,7 +46,7 @@ pub(super) fn zones_of_document(records: &Records, document: &Document) -> BTree
 /// Returns the time up to which samples may lack a copy because a current member's disk was replaced, for example by an
 /// older copy of itself. The ring document does not record this, since it tracks only disks that left together with
 /// their member.
-pub(super) fn restored_until(records: &Records, document: &Document) -> Option<Timestamp> {
+pub(crate) fn restored_until(records: &Records, document: &Document) -> Option<Timestamp> {
     let is_member = |disk: &&Disk| document.present().any(|member| member.id.to_string() == disk.member);
     let unrepaired = records
         .values()
@@ -63,7 +60,7 @@ pub(super) fn restored_until(records: &Records, document: &Document) -> Option<T
 
 /// Returns the zone of the missing disks, if they are all in the same one. The result is valid only for samples newer
 /// than `other_under_replicated_until` and than any other cause of under-replication in the records.
-pub(super) fn lost_zone(records: &Records, other_under_replicated_until: Timestamp) -> Option<Zone> {
+pub(crate) fn lost_zone(records: &Records, other_under_replicated_until: Timestamp) -> Option<Zone> {
     let (mut zone, mut since) = (None, other_under_replicated_until);
     for disk in records.values().filter(|disk| !disk.repaired && !disk.drained) {
         since = since.max(
@@ -101,7 +98,7 @@ impl Membership {
     /// Returns the history to publish for this disk, whose owner is named `member` in `placement`. `at_start` is the
     /// time of the disk's newest sample at startup. If the disk has no record yet, only samples up to that time can
     /// have been stored under another placement.
-    pub(super) fn history(&self, placement: &Placement, member: &str, at_start: Option<Timestamp>) -> History {
+    pub(crate) fn history(&self, placement: &Placement, member: &str, at_start: Option<Timestamp>) -> History {
         let document = self.document();
         let in_document = document.as_ref().and_then(|document| document.find(member));
         let in_file = || placement.nodes().iter().find(|node| node.address == member);

@@ -1,0 +1,7 @@
+//! Which process runs as which member, where, and with which capabilities.
+
+pub(super) mod lineage;
+pub(super) mod heartbeat;
+pub(super) mod identity;
+pub(super) mod discovery;
+pub(super) mod admission;

@@ -1,0 +1,5 @@
+//! Keeps enough copies of the samples on this node.
+
+pub(super) mod custody;
+pub(super) mod repair;
+pub(super) mod holes;
