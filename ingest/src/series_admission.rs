@@ -33,6 +33,7 @@ use footprint::TENANT_BYTES;
 use metrics::Refusals;
 use model::{
     env::Env,
+    error::compat::WriteCause::MemoryFlag,
     memory::{Budget, Charge, Consumer, Demand},
     push::RefusalNotes,
     tenant::Tenant,
@@ -160,7 +161,7 @@ impl SeriesAdmission {
         if has_room || head.index.read().tenant_id(tenant).is_some() {
             return true;
         }
-        let note = format!("memory limit reached: --memory.limit has room for {tenants} tenants on this node");
+        let note = format!("memory limit reached: {MemoryFlag} has room for {tenants} tenants on this node");
         self.notes.set(tenant, Some(&note));
         self.refusals.count(Limit::Memory, 1);
         self.budget().count_refusal(Demand::NewSeries);

@@ -23,6 +23,7 @@ pub use unary as ask;
 pub use tonic::service::Routes;
 
 use futures::{FutureExt, Stream, StreamExt as _};
+use model::error::compat::Foreign;
 use security::{Connection, Peer, Security};
 use std::{error::Error as StdError, future::Future, io, net::SocketAddr, time::Duration};
 use tokio::net::TcpListener;
@@ -169,8 +170,7 @@ pub(crate) fn causes(error: &dyn StdError) -> String {
 /// Formats a gRPC status as a message for operators.
 pub(crate) fn describe_status(status: &Status) -> String {
     match (status.message(), status.source()) {
-        // The first byte of an HTTP page was parsed as the compression flag of a gRPC message.
-        (message, _) if message.contains("invalid compression flag") => {
+        (message, _) if Foreign::NotGrpc.is_in(message) => {
             "responds, but not with gRPC: use the port of its gRPC listener (--grpc.address), not its HTTP port"
                 .to_owned()
         }

@@ -19,7 +19,6 @@ mod lookup;
 mod served;
 
 pub use completeness::{FailureTolerance, Zone};
-pub(crate) use failures::{SOURCE_FAILED, UNKNOWN_MEMBERS};
 pub use pushdown::Scans;
 
 use crate::{

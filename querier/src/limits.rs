@@ -5,6 +5,7 @@ mod counted;
 use counted::{Counted, Measure};
 use http::{HeaderMap, HeaderValue};
 use model::{
+    error::ErrorKind,
     limits::{QueryLimitSource, QueryLimits},
     matcher::compiles_quickly,
     quota::Quota,
@@ -22,7 +23,7 @@ use std::{sync::Arc, time::Duration};
 /// Carries a frontend's limits downstream: `RANGE_MS,SERIES,BYTES`, with 0 for none. It can only lower limits.
 pub(crate) const LIMITS_HEADER: &str = "x-narthex-query-limits";
 
-const RANGE: &str = "query_range_max_ms";
+const RANGE: &str = ErrorKind::RangeLimit.marker();
 const SERIES: &str = "query_series_max";
 const BYTES: &str = "query_bytes_max";
 const TIMEOUT: &str = "query_timeout_ms";

@@ -3,6 +3,7 @@
 use crate::downsampled::resolve;
 use futures::future::BoxFuture;
 use model::{
+    error::ErrorKind::OnlyDownsampled,
     matcher::Matcher,
     select::{LabelList, Resolution, Select, SelectError, SelectRequest, Series, SeriesSet},
     time::{Moment, TimeRange},
@@ -15,8 +16,8 @@ pub const PARAMETER: &str = "require_raw";
 /// The response header that confirms the check. Servers that do not know [`PARAMETER`] ignore it.
 pub const HEADER: &str = "x-narthex-require-raw";
 
-/// The phrase that identifies the error of the check.
-pub const ONLY_DOWNSAMPLED: &str = "only downsampled data is left";
+/// The marker of [`OnlyDownsampled`].
+pub const ONLY_DOWNSAMPLED: &str = OnlyDownsampled.marker();
 
 /// Adds the check to the source that `open` returns for a resolution. The result has no exemplars or metadata.
 pub fn require_raw(open: impl FnOnce(Resolution) -> Arc<dyn Select>) -> Arc<dyn Select> {
@@ -88,7 +89,7 @@ fn check(series: &Series, range: TimeRange) -> Result<(), SelectError> {
     let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
     match used.map(|(span, _)| Moment(span.max)).max_by_key(|end| end.0) {
         Some(end) => Err(SelectError::Limit(format!(
-            "{ONLY_DOWNSAMPLED} of {} up to {end}",
+            "{OnlyDownsampled} of {} up to {end}",
             series.labels
         ))),
         None => Ok(()),

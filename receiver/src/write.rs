@@ -35,13 +35,16 @@ use bytes::Bytes;
 use formats::otlp::Options;
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
-use model::access::Selector;
 use model::env::Env;
 use model::label::Labels;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
+use model::{
+    access::Selector,
+    error::compat::WriteCause::{ExceedsTenantLimit, SampleRate},
+};
 use outcome::{Tally, Written};
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
@@ -487,17 +490,14 @@ impl Receiver {
     fn admit_request(&self, tenant: &Tenant, allowance: &RequestLimits, body_bytes: usize) -> Result<(), Stop> {
         if let Some(max) = allowance.body_bytes_max.filter(|max| body_bytes > *max) {
             self.metrics.count_limited("request_bytes");
-            let text = format!("the request exceeds the tenant's limit of {max} bytes; send smaller requests");
+            let text = format!("the request {ExceedsTenantLimit} of {max} bytes; send smaller requests");
             return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
         }
         let now = self.env.clock.monotonic();
         self.limits.may_send(tenant, allowance, now).map_err(|limited| {
             let (text, wait) = match limited {
-                RateLimited::Tenant(wait) => (
-                    format!("tenant {tenant} exceeded its limit of samples per second"),
-                    wait,
-                ),
-                RateLimited::Process(wait) => ("this node exceeded its limit of samples per second".to_owned(), wait),
+                RateLimited::Tenant(wait) => (format!("tenant {tenant} exceeded its limit of {SampleRate}"), wait),
+                RateLimited::Process(wait) => (format!("this node exceeded its limit of {SampleRate}"), wait),
             };
             self.metrics.count_limited("samples_per_second");
             Stop::Unavailable(text + "; retry later", wait)
@@ -571,7 +571,7 @@ impl Receiver {
         ] {
             if let Some(max) = max.filter(|max| found > *max) {
                 self.metrics.count_limited(limit);
-                let text = format!("the request exceeds the tenant's limit of {max} {what}; send smaller requests");
+                let text = format!("the request {ExceedsTenantLimit} of {max} {what}; send smaller requests");
                 return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
             }
         }

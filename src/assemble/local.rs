@@ -7,7 +7,7 @@ use config::Role;
 use ingest::{Ingester, ThanosRole};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
-use model::{admin::Administer, env::Env, label::Labels};
+use model::{admin::Administer, env::Env, error::compat::Foreign, label::Labels};
 use querier::Source;
 use std::{
     path::Path,
@@ -144,9 +144,8 @@ impl Build<'_> {
 /// Adds a `chown` hint to a permission error, the usual first failure of a container with a host-mounted data
 /// directory.
 pub(super) fn with_permission_hint(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
-    // Match on the message, because not every layer preserves the `io::Error`.
     let text = format!("{error:#}");
-    match crate::env::user().filter(|_| text.contains("Permission denied")) {
+    match crate::env::user().filter(|_| Foreign::PermissionDenied.is_in(&text)) {
         Some(user) => anyhow!(
             "{text}; this process runs as user {user}: run `chown -R {user} {dir}`, or choose another --data.dir",
             dir = data_dir.display()

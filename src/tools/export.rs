@@ -25,12 +25,12 @@ use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use model::{
     env::Env,
+    error::ErrorKind,
     matcher::Matcher,
     tenant::{DEFAULT_TENANT, Tenant},
     time::{Moment, TimeRange, Timestamp},
 };
 use output::Output;
-use querier::raw_only::ONLY_DOWNSAMPLED;
 use row::RowWriter;
 use selection::{Selected, Selection};
 use std::{
@@ -118,7 +118,7 @@ impl Export {
             done = Box::pin(self.export(env, &selection, output)) => done,
         };
         done.map_err(|error| match format!("{error:#}") {
-            text if text.contains(ONLY_DOWNSAMPLED) => {
+            text if ErrorKind::OnlyDownsampled.is_in(&text) => {
                 anyhow!("{text}; give a later --start, or --omit=downsampled to export the remaining raw samples")
             }
             _ => error,

@@ -2,7 +2,10 @@
 
 use super::family::family_of;
 use crate::head::index::Index;
-use model::label::{Labels, METRIC_NAME};
+use model::{
+    error::compat::Explosion,
+    label::{Labels, METRIC_NAME},
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -67,9 +70,9 @@ impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (metric, label) = self.shown();
         match self {
-            Self::Metric { .. } => write!(f, "metric {metric:?} grows fastest, by label {label:?}"),
-            Self::Label { .. } => write!(f, "metric {metric:?} and others grow fastest, by label {label:?}"),
-            Self::Names { .. } => write!(f, "metrics {metric:?} grow fastest, by label {label:?}"),
+            Self::Metric { .. } => f.write_str(&Explosion::Metric.describe(&metric, &label)),
+            Self::Label { .. } => f.write_str(&Explosion::Label.describe(&metric, &label)),
+            Self::Names { .. } => f.write_str(&Explosion::Names.describe(&metric, &label)),
             Self::Tenant => f.write_str("this tenant grows fastest"),
         }
     }

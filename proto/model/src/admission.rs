@@ -3,7 +3,7 @@
 //! A free slot goes to the oldest request of the tenant with the fewest running requests; ties are served round-robin.
 //! When the queue is full, the newest request of the tenant with the most queued requests is rejected.
 
-use crate::tenant::Tenant;
+use crate::{error::ErrorKind::Overload, tenant::Tenant};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -65,7 +65,7 @@ pub struct Permit {
 
 /// The request was rejected because the queue is full.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; try again later")]
+#[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; {Overload}")]
 pub struct Full {
     kind: &'static str,
     running: usize,

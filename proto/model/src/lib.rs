@@ -7,6 +7,7 @@
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]
 
+pub mod error;
 pub mod time;
 pub mod backoff;
 pub mod tenant;

@@ -8,7 +8,10 @@ mod wildcard;
 pub use expression::{Capturing, TooCostly};
 pub use pace::{Pace, compiles_quickly};
 
-use crate::quota;
+use crate::{
+    error::ErrorKind::{MemoryLimit, Overload},
+    quota,
+};
 use expression::Expression;
 use std::{fmt, slice, sync::Arc};
 
@@ -82,8 +85,8 @@ impl fmt::Display for RegexError {
             Self::Invalid(text) => write!(f, "error parsing regexp: {text}"),
             Self::Exhausted(bytes) => write!(
                 f,
-                "memory limit reached: the regular expressions in use would exceed {bytes} bytes of memory, \
-                 or what --memory.limit leaves; try again later"
+                "{MemoryLimit}: the regular expressions in use would exceed {bytes} bytes of memory, \
+                 or what --memory.limit leaves; {Overload}"
             ),
         }
     }

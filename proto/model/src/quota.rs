@@ -5,6 +5,7 @@
 
 use crate::{
     env::Spawn,
+    error::ErrorKind::{MemoryLimit, Overload},
     memory::{Budget, Charge, Consumer, Demand},
     tenant::Tenant,
 };
@@ -18,13 +19,10 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// The suffix that marks an error message as retryable. A suffix is used because StoreAPI errors carry only text.
-pub const TRY_AGAIN: &str = "try again later";
+pub use crate::error::compat::is_refusal;
 
-/// Whether `text` is the message of a [`Refusal`], for errors that carry only text.
-pub fn is_refusal(text: &str) -> bool {
-    text.starts_with("memory limit reached")
-}
+/// The marker of [`Overload`].
+pub const TRY_AGAIN: &str = Overload.marker();
 
 /// Bytes that a lease reserves beyond its current usage, so that most charges need not lock the quota.
 const SLACK_BYTES: usize = 4 << 10;
@@ -68,13 +66,16 @@ struct OfTenant {
 
 /// The error when a lease cannot get the memory that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Refusal(String);
+#[error("{message}")]
+pub struct Refusal {
+    message: String,
+    is_temporary: bool,
+}
 
 impl Refusal {
     /// Whether a retry may succeed after other requests have released their memory.
     pub fn is_temporary(&self) -> bool {
-        self.0.ends_with(TRY_AGAIN)
+        self.is_temporary
     }
 }
 
@@ -196,16 +197,22 @@ impl Lease {
                 format!("this alone needs more than {share}; select less data")
             } else if used > tenant_room {
                 format!(
-                    "tenant {} would hold more than three quarters of {share}; {TRY_AGAIN}",
+                    "tenant {} would hold more than three quarters of {share}; {Overload}",
                     self.tenant
                 )
             } else {
-                format!("{share} are taken; {TRY_AGAIN}")
+                format!("{share} are taken; {Overload}")
             };
-            return Err(Refusal(format!("memory limit reached: {reason}")));
+            return Err(Refusal {
+                message: format!("{MemoryLimit}: {reason}"),
+                is_temporary: used <= *bytes_max,
+            });
         }
         let checked = budget.check(demand, used - own);
-        checked.map_err(|exhausted| Refusal(format!("{exhausted}; {TRY_AGAIN}")))?;
+        checked.map_err(|exhausted| Refusal {
+            message: format!("{exhausted}; {Overload}"),
+            is_temporary: true,
+        })?;
         // While the lease counts as small, reserve no more than the limit for small leases. Growing past that limit
         // then needs a new reservation, which runs the stricter checks for large leases.
         let class_max = if used <= small { small } else { usize::MAX };

@@ -3,10 +3,12 @@
 mod distributed;
 mod first;
 mod inventory;
+mod layer;
 mod regroup;
 mod resolution;
 mod window;
 
+pub use crate::error::compat::is_gap;
 pub use distributed::{
     Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, JoinReplicas,
     LabelQuery, Lineage, Offered, Origin, PushDown, Session,
@@ -15,16 +17,18 @@ pub use first::FirstTexts;
 #[doc(hidden)]
 pub use inventory::SeriesListing as Inventory;
 pub use inventory::{Contents, Listing, SeriesListing, Summary};
+pub use layer::{Layer, SetLayer, map_batches};
 pub use regroup::Regroup;
 pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
 
 use crate::{
+    error::{ErrorKind, compat::PARTIAL_HISTOGRAM},
     identity::Identity,
     label::Labels,
     matcher::{Matcher, RegexError, TooCostly},
     metadata::Metadata,
-    quota::{Lease, Refusal, TRY_AGAIN},
+    quota::{Lease, Refusal},
     sample::{Exemplar, SampleBuffer},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -80,19 +84,10 @@ pub const BLOCK_ID: &str = "__block_id";
 /// A label in [`SelectRequest::blocks`] that asks for active series. Sources that do not know it see an empty value.
 const INACTIVE: &str = "__inactive";
 
-/// The end of a warning about classic histograms. A suffix is used because StoreAPI warnings carry only text.
-const PARTIAL_HISTOGRAM: &str = "in this time range, so some may lack buckets, quantiles, a sum or a count";
-
 /// Returns the warning for a read of classic histograms or summaries, of the given family, that had series refused.
 pub fn partial_histogram_warning(family: Option<&str>) -> String {
     let named = family.map(|family| format!(" of {family:?}")).unwrap_or_default();
     format!("a series limit refused series of histograms or summaries{named} {PARTIAL_HISTOGRAM}")
-}
-
-/// Returns whether a source's warning means that stored samples may be missing from its response. Only such a warning
-/// fails a read that allows no partial response.
-pub fn is_gap(warning: &str) -> bool {
-    !warning.ends_with(PARTIAL_HISTOGRAM)
 }
 
 impl SelectRequest {
@@ -333,10 +328,22 @@ pub enum SelectError {
     Canceled(String),
 }
 
+/// The result of a read.
+pub type SelectResult<T> = Result<T, SelectError>;
+
+/// A read in progress.
+pub type Pending<'a, T> = BoxFuture<'a, SelectResult<T>>;
+
 impl SelectError {
+    /// Whether this error, or one that it wraps, has `kind`.
+    pub fn is(&self, kind: ErrorKind) -> bool {
+        let (Self::Limit(text) | Self::Unavailable(text) | Self::Corrupt(text) | Self::Canceled(text)) = self;
+        kind.is_in(text)
+    }
+
     /// Whether the error comes from a limit shared by concurrent requests, so that a retry may succeed.
     pub fn is_overload(&self) -> bool {
-        matches!(self, Self::Limit(text) if text.contains(TRY_AGAIN))
+        matches!(self, Self::Limit(_)) && self.is(ErrorKind::Overload)
     }
 }
 
@@ -362,7 +369,7 @@ impl From<Refusal> for SelectError {
 }
 
 /// A source of one tenant's samples. Implemented by the head, the store gateway, the fan-out and the client of a remote
-/// node.
+/// node. A wrapper implements [`Layer`] instead.
 pub trait Select: Send + Sync {
     /// Returns the matching series and their samples.
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>>;

@@ -23,6 +23,7 @@ use latency::Latency;
 use model::env::within;
 use model::{
     env::{Clock, Env},
+    error::compat::Foreign,
     push::{Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
@@ -227,7 +228,7 @@ impl PushClient {
     /// Whether the last connection attempt showed that no process runs at the peer's address: the connection was
     /// refused, or the host name did not resolve.
     pub fn is_absent(&self) -> bool {
-        matches!(&*self.shared.state.borrow(), State::Down(reason) if session::means_absent(reason))
+        matches!(&*self.shared.state.borrow(), State::Down(reason) if Foreign::Absent.is_in(reason))
     }
 
     /// Returns why the peer is down, or `None` if it is up.

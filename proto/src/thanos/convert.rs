@@ -3,6 +3,7 @@
 use super::message::{self as wire, MatcherType};
 use crate::grpc::describe_status;
 use model::{
+    error::{KIND_HEADER, kind_id, with_kind},
     label::{Labels, escape_invalid_utf8, is_legacy_name},
     matcher::{MatchOp, Matcher},
     metadata::{Metadata, MetricType},
@@ -11,7 +12,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use std::fmt::Write as _;
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 
 /// The start of year 1, which is before any sample. Some implementations do arithmetic on range bounds, which overflows
 /// for `i64::MIN`.
@@ -45,7 +46,7 @@ pub(super) fn matchers_from_wire(matchers: &[wire::LabelMatcher]) -> Result<Vec<
             }
         };
         Matcher::new(op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
-            true => Status::resource_exhausted(error.to_string()),
+            true => status_of(&error.into()),
             false => Status::invalid_argument(error.to_string()),
         })
     };
@@ -57,19 +58,23 @@ pub(super) fn range_to_wire(range: TimeRange) -> (i64, i64) {
     (range.min.max(TIME_MIN), range.max)
 }
 
-/// Converts a read error to a gRPC status.
+/// Converts a read error to a gRPC status, with its kind in the metadata.
 pub(super) fn status_of(error: &SelectError) -> Status {
-    match error {
-        SelectError::Limit(text) => Status::resource_exhausted(text.clone()),
-        SelectError::Unavailable(text) => Status::unavailable(text.clone()),
-        SelectError::Corrupt(text) => Status::data_loss(text.clone()),
-        SelectError::Canceled(text) => Status::cancelled(text.clone()),
-    }
+    let mut status = match error {
+        SelectError::Limit(text) => Status::resource_exhausted(text),
+        SelectError::Unavailable(text) => Status::unavailable(text),
+        SelectError::Corrupt(text) => Status::data_loss(text),
+        SelectError::Canceled(text) => Status::cancelled(text),
+    };
+    let kind = MetadataValue::from_static(kind_id(status.message()));
+    status.metadata_mut().insert(KIND_HEADER, kind);
+    status
 }
 
 /// Converts an endpoint's gRPC status to a read error.
 pub(super) fn error_of(status: &Status) -> SelectError {
-    let text = describe_status(status);
+    let kind = status.metadata().get(KIND_HEADER).map(MetadataValue::as_bytes);
+    let text = with_kind(describe_status(status), kind);
     match status.code() {
         Code::ResourceExhausted => SelectError::Limit(text),
         Code::DataLoss => SelectError::Corrupt(text),
@@ -207,6 +212,18 @@ pub(super) fn metadata_from_wire(map: wire::MetaMap) -> Vec<Metadata> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_kind_crosses_grpc_whatever_the_message() {
+        let sent = status_of(&SelectError::Limit(model::error::ErrorKind::Overload.to_string()));
+        let reworded = Status::with_metadata(sent.code(), "busy", sent.metadata().clone());
+        let mut trailers = Default::default();
+        reworded.add_header(&mut trailers).unwrap();
+        assert!(error_of(&Status::from_header_map(&trailers).unwrap()).is_overload());
+        assert!(!error_of(&Status::resource_exhausted("busy")).is_overload());
+        // An earlier release sends no metadata.
+        assert!(error_of(&Status::resource_exhausted("busy; try again later")).is_overload());
+    }
 
     #[test]
     fn selectors_are_formatted_as_a_promql_expression() {

@@ -361,7 +361,7 @@ async fn exemplars(
     let request = request.into_inner();
     let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
     let status = |text: String| match quota::is_refusal(&text) {
-        true => Status::resource_exhausted(text),
+        true => convert::status_of(&SelectError::Limit(text)),
         false => Status::invalid_argument(text),
     };
     let selectors = service.parse(is_quick, move || parse(&query).map_err(status)).await?;

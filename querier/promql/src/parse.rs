@@ -12,8 +12,8 @@ mod selector;
 
 use crate::ast::{DEPTH_MAX, Expr, ParserOptions, Span};
 use crate::lex::{Keyword, Kind, Token, describe, tokenize, unquote};
-use model::label::Labels;
 use model::matcher::Matcher;
+use model::{error::ErrorKind::TooDeep, label::Labels};
 use std::fmt;
 
 /// Maximum query length in bytes. Generated queries can legitimately reach several hundred kilobytes.
@@ -231,7 +231,7 @@ impl<'a> Parser<'a> {
     }
 
     fn too_deep(&self, span: Span) -> ParseError {
-        self.error(span, format!("expression is nested deeper than {DEPTH_MAX} levels"))
+        self.error(span, format!("{TooDeep} {DEPTH_MAX} levels"))
     }
 
     /// Unescapes a string token, which must yield valid UTF-8.

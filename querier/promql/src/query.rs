@@ -3,6 +3,7 @@
 use crate::{ast::ParserOptions, value::Value};
 use model::{
     cpu::yield_if_due,
+    error::ErrorKind::Overload,
     matcher::TooCostly,
     memory,
     quota::{self, Lease, Refusal},
@@ -257,7 +258,7 @@ impl Pool {
     pub(crate) fn check(&self) -> Result<(), QueryError> {
         if self.bytes.used() > self.bytes.max() {
             return Err(QueryError::PoolExhausted(format!(
-                "all queries of {} together would hold more than {} samples in memory; try again later",
+                "all queries of {} together would hold more than {} samples in memory; {Overload}",
                 self.name,
                 self.bytes.max() / SAMPLE_BYTES
             )));

@@ -5,6 +5,7 @@ use config::{Node, Secret};
 use model::{
     backoff::Backoff,
     env::Env,
+    error::{kind_id, with_kind},
     tenant::{TENANT_HEADERS, Tenant},
     time::parse_duration,
 };
@@ -20,6 +21,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 1024;
+const ERROR_JSON_BYTES_MAX: usize = 1 << 20;
 
 /// Authentication and TLS settings, with the same YAML keys as in Prometheus's configuration.
 #[derive(Default, Deserialize)]
@@ -313,13 +315,23 @@ pub async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, Strin
     Ok(bytes)
 }
 
-/// Formats the status of an error response and the start of its body as an error message.
+/// Formats the status of an error response and the start of its error as a message, which keeps the error's
+/// [kind](model::error).
 pub async fn refusal(mut response: Response) -> String {
-    let start = response.chunk().await.ok().flatten().unwrap_or_default();
+    let mut body = Vec::new();
+    while let Ok(Some(chunk)) = response.chunk().await {
+        body.extend_from_slice(&chunk);
+        // Only JSON must be complete to be understood.
+        if !body.starts_with(b"{") || body.len() > ERROR_JSON_BYTES_MAX {
+            break;
+        }
+    }
+    let error = querier::http::received_error(response.headers(), &body);
+    let start = error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned();
     format!(
         "{}: {}",
         response.status(),
-        String::from_utf8_lossy(&start[..start.len().min(ERROR_BYTES_MAX)]).trim()
+        with_kind(start, Some(kind_id(&error).as_bytes()))
     )
 }
 

@@ -14,6 +14,7 @@ use futures::future::{BoxFuture, join_all};
 use histogram::{Buckets, Certainty, Decoded, Layout};
 use model::{
     env::Env,
+    error::{KIND_HEADER, compat},
     label::Labels,
     memory::Consumer,
     quota::{Lease, Quota},
@@ -79,24 +80,6 @@ struct Series {
     layout: Option<Layout>,
     #[serde(default)]
     values: Vec<(f64, String)>,
-}
-
-/// Returns whether an error text indicates a failed store. Thanos and Prometheus return 422 both for that and for an
-/// invalid expression.
-fn is_storage_failure(error: &str) -> bool {
-    const LIMITS: [&str; 3] = ["ResourceExhausted", "limit", "too many samples"];
-    const FAILURES: [&str; 8] = [
-        "rpc error",
-        "receive series from",
-        "proxy Series()",
-        "No StoreAPIs",
-        "remote_read",
-        "connection re",
-        "deadline exceeded",
-        "failed to receive any data",
-    ];
-    let has_any = |words: &[&str]| words.iter().any(|word| error.contains(word));
-    has_any(&FAILURES) && (error.contains("code = Unavailable") || !has_any(&LIMITS))
 }
 
 /// The outcome of a query on one server.
@@ -177,9 +160,11 @@ impl RemoteQuery {
         {
             Ok(response) if response.status() == 200 => response,
             Ok(response) => {
+                // A server that reports error kinds never responds to a failed store with 422.
+                let has_kind = response.headers().contains_key(KIND_HEADER);
                 return match (response.status().as_u16(), client::refusal(response).await) {
                     (400, error) => Attempt::Final(Err(Failure::Permanent(error))),
-                    (422, error) if !is_storage_failure(&error) => Attempt::Refused(error),
+                    (422, error) if has_kind || !compat::is_store_failure(&error) => Attempt::Refused(error),
                     (_, error) => unavailable(error),
                 };
             }
@@ -197,7 +182,7 @@ impl RemoteQuery {
         // A server that does not know `partial_response` reports missing data as a warning.
         match warnings
             .into_iter()
-            .find(|warning| !warning.starts_with("PromQL ") && model::select::is_gap(warning))
+            .find(|warning| !compat::is_annotation(warning) && compat::is_gap(warning))
         {
             None => Attempt::Final(Ok(data)),
             Some(_) if partial => Attempt::Partial(data),

@@ -7,6 +7,7 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use model::{
+    error::compat::DOWNSAMPLED,
     sample::SampleBuffer,
     select::{Chunk, Hints, Resolution, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
@@ -57,7 +58,7 @@ impl Downsampling {
             minutes => format!("{minutes}m"),
         };
         Some(format!(
-            "part of this result is estimated from data downsampled to {level}, because no finer data is available"
+            "part of this result is estimated from data {DOWNSAMPLED} to {level}, because no finer data is available"
         ))
     }
 

@@ -9,6 +9,7 @@ use super::{
 use crate::merge::OnFailure;
 use futures::future::BoxFuture;
 use model::{
+    error::ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
     select::{BucketStatus, BucketView, SelectError},
     time::Timestamp,
 };
@@ -182,9 +183,9 @@ impl Failures {
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
         if unqueried.replicas > 0 && self.with_read(&[], unqueried.replicas, |read| read.lacks_members()) {
             if self.options.policy == Policy::Strict {
-                return Err(SelectError::Unavailable(UNKNOWN_MEMBERS.to_owned()));
+                return Err(SelectError::Unavailable(UnknownMembers.to_string()));
             }
-            self.gaps.push(UNKNOWN_MEMBERS.to_owned());
+            self.gaps.push(UnknownMembers.to_string());
             self.gaps.dedup();
         }
         self.enforce()
@@ -221,7 +222,7 @@ impl OnFailure for Failures {
         }
         let failed = self
             .uncovered()
-            .map(|(index, error)| format!("source {}{SOURCE_FAILED}{error}", self.sources[*index].name));
+            .map(|(index, error)| format!("source {}{SourceFailed}{error}", self.sources[*index].name));
         // Check the skipped buckets again, because the other sources that had their data may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         failed
@@ -257,24 +258,15 @@ impl OnFailure for Failures {
 /// Returns whether `error` means that a source is overloaded or lacks the memory for the read, so another source may
 /// succeed.
 fn is_shortage(error: &SelectError) -> bool {
-    // Each querier that relays the error prefixes it with a source name, so check every segment.
-    let names_memory = |text: &str| text.split(": ").any(model::quota::is_refusal);
-    error.is_overload() || matches!(error, SelectError::Limit(text) if names_memory(text))
+    matches!(error, SelectError::Limit(_)) && (error.is(Overload) || error.is(MemoryLimit))
 }
 
 /// The warning of a read without any source: on a member that has no ring yet, or a querier without endpoints.
 const NO_SOURCE_QUERIED: &str = "no source was queried: no endpoint or ring member is known yet";
 
-/// The warning of a read whose list of ring members was out of date.
-pub(crate) const UNKNOWN_MEMBERS: &str =
-    "the ring has members that this process has not discovered yet, or ring files differ";
-
-/// Stands between the name of a source and its error.
-pub(crate) const SOURCE_FAILED: &str = " failed: ";
-
 /// Prefixes the error with the name of its source.
 fn named(source: &str, error: SelectError) -> SelectError {
-    let text = format!("source {source}{SOURCE_FAILED}{error}");
+    let text = format!("source {source}{SourceFailed}{error}");
     match error {
         SelectError::Limit(_) => SelectError::Limit(text),
         SelectError::Unavailable(_) => SelectError::Unavailable(text),

@@ -4,7 +4,7 @@
 use super::{cell::Cell, grid::Grid};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::{label::Labels, select::Account};
+use model::{error::compat::is_summary, label::Labels, select::Account};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -47,12 +47,7 @@ impl MergedSeries {
 /// Returns whether `infos` can be merged with those of other evaluations. They cannot if the list may be truncated, or
 /// if an info summarises the whole query range.
 pub(crate) fn are_mergeable(infos: &[String]) -> bool {
-    let is_summary = |info: &String| {
-        ["monotonicity", "occurrences)", "downsampled"]
-            .iter()
-            .any(|word| info.contains(word))
-    };
-    infos.len() < INFOS_MAX && !infos.iter().any(is_summary)
+    infos.len() < INFOS_MAX && !infos.iter().any(|info| is_summary(info))
 }
 
 /// Merges `cells`, which has one entry per cell of `grid`. Returns `None` if the result might differ from that of one

@@ -3,7 +3,7 @@
 mod dry_run;
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorKind},
+    answer::{ApiError, ApiResponse, ErrorType},
     catalogue,
     lookup::selectors,
     params::{ApiRequest, FORM_BYTES_MAX, receive},
@@ -209,7 +209,7 @@ pub(super) async fn cancel_deletion(
             );
             Ok(empty_unless_warned(warnings))
         }
-        Cancellation::Refused(reason) => Err(ApiError::new(ErrorKind::Execution, reason)),
+        Cancellation::Refused(reason) => Err(ApiError::new(ErrorType::Execution, reason)),
         _ => Err(ApiError::parameter(
             "id",
             format!("the tenant has no deletion {}", quote(id)),
@@ -275,5 +275,5 @@ fn enabled(querier: &Querier) -> Result<Arc<dyn Administer>, ApiError> {
     querier
         .status
         .admin()
-        .ok_or_else(|| ApiError::new(ErrorKind::Disabled, "admin APIs disabled"))
+        .ok_or_else(|| ApiError::new(ErrorType::Disabled, "admin APIs disabled"))
 }

@@ -1,7 +1,7 @@
 //! Runs each API call with its memory charged to the quota for reads, and under the limits of its tenants.
 
 use super::{
-    answer::{ApiError, ErrorKind},
+    answer::{ApiError, ErrorType},
     catalogue::Call,
     params::tenants_of,
     result::PIECE_BYTES,
@@ -56,7 +56,7 @@ pub(super) async fn admit(
     }
     request.extensions_mut().insert(limits.clone());
     let respond = async {
-        let timed_out = || ApiError::new(ErrorKind::Timeout, limits.timed_out().0);
+        let timed_out = || ApiError::new(ErrorType::Timeout, limits.timed_out().0);
         let response = match limits.values.timeout {
             Some(timeout) => unless(next.run(request), env.clock.sleep(timeout))
                 .await
@@ -69,7 +69,7 @@ pub(super) async fn admit(
         }
         quota::hold(length as usize)?;
         let (parts, body) = response.into_parts();
-        let failed = |error: axum::Error| ApiError::new(ErrorKind::Unavailable, error.to_string());
+        let failed = |error: axum::Error| ApiError::new(ErrorType::Unavailable, error.to_string());
         let bytes = to_bytes(body, usize::MAX).await.map_err(failed)?;
 
         let body: Body = stream::body_within(env, *send_timeout, async move |pieces| {

@@ -11,7 +11,12 @@ use axum::{
     body::Body,
     response::{IntoResponse, Response},
 };
-use model::{admin::AdminError, quota::Refusal, select::SelectError};
+use model::{
+    admin::AdminError,
+    error::{KIND_HEADER, kind_id, with_kind},
+    quota::Refusal,
+    select::SelectError,
+};
 use promql::parse::ParseError;
 
 /// The most warnings, and infos, in a response; a final entry counts the rest.
@@ -94,7 +99,7 @@ pub(crate) fn json_response(status: StatusCode, body: Body, incomplete: bool) ->
 
 /// The error type, which determines the status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ErrorKind {
+pub(crate) enum ErrorType {
     BadData,
     Execution,
     Canceled,
@@ -105,26 +110,26 @@ pub(crate) enum ErrorKind {
     Disabled,
 }
 
-impl ErrorKind {
+impl ErrorType {
     const fn as_str(self) -> &'static str {
         match self {
-            ErrorKind::BadData => "bad_data",
-            ErrorKind::Execution => "execution",
-            ErrorKind::Canceled => "canceled",
-            ErrorKind::Timeout => "timeout",
-            ErrorKind::Internal => "internal",
-            ErrorKind::Unavailable | ErrorKind::Disabled => "unavailable",
+            ErrorType::BadData => "bad_data",
+            ErrorType::Execution => "execution",
+            ErrorType::Canceled => "canceled",
+            ErrorType::Timeout => "timeout",
+            ErrorType::Internal => "internal",
+            ErrorType::Unavailable | ErrorType::Disabled => "unavailable",
         }
     }
 
     pub(crate) fn status(self) -> StatusCode {
         match self {
-            ErrorKind::BadData => StatusCode::BAD_REQUEST,
-            ErrorKind::Execution => StatusCode::UNPROCESSABLE_ENTITY,
+            ErrorType::BadData => StatusCode::BAD_REQUEST,
+            ErrorType::Execution => StatusCode::UNPROCESSABLE_ENTITY,
             // The client has disconnected; 499 is nginx's code for that, as in Prometheus.
-            ErrorKind::Canceled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
-            ErrorKind::Timeout | ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            ErrorKind::Internal | ErrorKind::Disabled => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorType::Canceled => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),
+            ErrorType::Timeout | ErrorType::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorType::Internal | ErrorType::Disabled => StatusCode::INTERNAL_SERVER_ERROR,
         }
     }
 }
@@ -132,12 +137,12 @@ impl ErrorKind {
 /// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
-    pub(crate) kind: ErrorKind,
+    pub(crate) kind: ErrorType,
     pub(crate) text: String,
 }
 
 impl ApiError {
-    pub(crate) fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ErrorType, text: impl Into<String>) -> Self {
         Self {
             kind,
             text: text.into(),
@@ -146,7 +151,7 @@ impl ApiError {
 
     /// Creates an error for an invalid request.
     pub(crate) fn bad_data(text: impl Into<String>) -> Self {
-        Self::new(ErrorKind::BadData, text)
+        Self::new(ErrorType::BadData, text)
     }
 
     /// Creates an error for an invalid parameter.
@@ -157,17 +162,16 @@ impl ApiError {
     /// Converts the parse error of a parameter, which may be caused by overload or a limit rather than by the client.
     pub(crate) fn unparsed(name: &str, error: &ParseError) -> Self {
         match error.temporary {
-            true => Self::new(ErrorKind::Unavailable, error.message.clone()),
-            false if model::quota::is_refusal(&error.message) => Self::new(ErrorKind::Execution, error.message.clone()),
+            true => Self::new(ErrorType::Unavailable, error.message.clone()),
+            false if model::quota::is_refusal(&error.message) => Self::new(ErrorType::Execution, error.message.clone()),
             false => Self::parameter(name, error),
         }
     }
-}
 
-impl ApiError {
-    /// Adds `Retry-After` if the error is temporary.
-    pub(crate) fn add_retry_after(&self, headers: &mut HeaderMap) {
-        if self.kind == ErrorKind::Unavailable {
+    /// Adds the kind of the error, and `Retry-After` if it is temporary.
+    pub(crate) fn add_headers(&self, headers: &mut HeaderMap) {
+        headers.insert(KIND_HEADER, HeaderValue::from_static(kind_id(&self.text)));
+        if self.kind == ErrorType::Unavailable {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
         }
     }
@@ -180,19 +184,33 @@ impl IntoResponse for ApiError {
             .text_member("errorType", self.kind.as_str());
         json.text_member("error", &self.text).raw("}");
         let mut response = json_response(self.kind.status(), Body::from(json.out), true);
-        self.add_retry_after(response.headers_mut());
+        self.add_headers(response.headers_mut());
         response
     }
+}
+
+/// Returns the error in another server's response, with its [kind](model::error): the `error` of the API's envelope, or
+/// else the whole body.
+pub fn received_error(headers: &HeaderMap, body: &[u8]) -> String {
+    #[derive(serde::Deserialize)]
+    struct Envelope {
+        error: String,
+    }
+    let message = match serde_json::from_slice(body) {
+        Ok(Envelope { error }) => error,
+        Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
+    };
+    with_kind(message, headers.get(KIND_HEADER).map(HeaderValue::as_bytes))
 }
 
 impl From<SelectError> for ApiError {
     fn from(error: SelectError) -> Self {
         let kind = match &error {
-            _ if error.is_overload() => ErrorKind::Unavailable,
-            SelectError::Limit(_) => ErrorKind::Execution,
-            SelectError::Unavailable(_) => ErrorKind::Unavailable,
-            SelectError::Corrupt(_) => ErrorKind::Internal,
-            SelectError::Canceled(_) => ErrorKind::Canceled,
+            _ if error.is_overload() => ErrorType::Unavailable,
+            SelectError::Limit(_) => ErrorType::Execution,
+            SelectError::Unavailable(_) => ErrorType::Unavailable,
+            SelectError::Corrupt(_) => ErrorType::Internal,
+            SelectError::Canceled(_) => ErrorType::Canceled,
         };
         Self::new(kind, error.to_string())
     }
@@ -206,15 +224,15 @@ impl From<Refusal> for ApiError {
 
 impl From<Exceeded> for ApiError {
     fn from(exceeded: Exceeded) -> Self {
-        Self::new(ErrorKind::Execution, exceeded.0)
+        Self::new(ErrorType::Execution, exceeded.0)
     }
 }
 
 impl From<AdminError> for ApiError {
     fn from(error: AdminError) -> Self {
         let kind = match &error {
-            AdminError::Unavailable(_) => ErrorKind::Unavailable,
-            AdminError::Storage(_) => ErrorKind::Internal,
+            AdminError::Unavailable(_) => ErrorType::Unavailable,
+            AdminError::Storage(_) => ErrorType::Internal,
         };
         Self::new(kind, error.to_string())
     }
@@ -222,15 +240,15 @@ impl From<AdminError> for ApiError {
 
 impl From<Full> for ApiError {
     fn from(full: Full) -> Self {
-        Self::new(ErrorKind::Unavailable, full.to_string())
+        Self::new(ErrorType::Unavailable, full.to_string())
     }
 }
 
 impl From<NotFinished> for ApiError {
     fn from(reason: NotFinished) -> Self {
         let kind = match reason {
-            NotFinished::Full(_) => ErrorKind::Unavailable,
-            NotFinished::InQueue | NotFinished::InExecution => ErrorKind::Timeout,
+            NotFinished::Full(_) => ErrorType::Unavailable,
+            NotFinished::InQueue | NotFinished::InExecution => ErrorType::Timeout,
         };
         Self::new(kind, reason.to_string())
     }

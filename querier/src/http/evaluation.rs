@@ -10,7 +10,6 @@ use super::{
 use crate::{
     cluster::{Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
-    fanout::{SOURCE_FAILED, UNKNOWN_MEMBERS},
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
         Querier,
@@ -21,6 +20,7 @@ use crate::{
 };
 use model::{
     cpu::yield_if_due,
+    error::ErrorKind,
     matcher::{Matcher, compiles_quickly},
     quota::Hold,
     select::{Account, Resolution, SelectError},
@@ -37,7 +37,7 @@ use std::{
     },
     time::Duration,
 };
-use storage::{chunk::aggregate::RESOLUTION_5M, gateway::BLOCK_VANISHED};
+use storage::chunk::aggregate::RESOLUTION_5M;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a query waits for data versions before it does without the cache.
@@ -138,8 +138,9 @@ impl<'a> Evaluation<'a> {
         };
         let mut evaluated = run().await;
         // In a rolling restart, the next member may stop before this process has noticed that the last one is back.
-        if reports(&evaluated, &[BLOCK_VANISHED, UNKNOWN_MEMBERS])
-            || (reports(&evaluated, &[SOURCE_FAILED]) && querier.cluster().member_has_returned(self.started).await)
+        if reports(&evaluated, &[ErrorKind::BlockVanished, ErrorKind::UnknownMembers])
+            || (reports(&evaluated, &[ErrorKind::SourceFailed])
+                && querier.cluster().member_has_returned(self.started).await)
         {
             drop(evaluated);
             evaluated = run().await;
@@ -235,13 +236,12 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns whether the error or a warning names one of the `causes`, which may lie behind an endpoint. It checks message
-/// text, because StoreAPI carries no error type.
-fn reports(evaluated: &Result<Evaluated, EvaluateError>, causes: &[&str]) -> bool {
-    let names_cause = |text: &String| causes.iter().any(|cause| text.contains(cause));
+/// Returns whether the error or a warning has one of the `kinds`.
+fn reports(evaluated: &Result<Evaluated, EvaluateError>, kinds: &[ErrorKind]) -> bool {
+    let has_kind = |text: &String| kinds.iter().any(|kind| kind.is_in(text));
     match evaluated {
-        Ok(evaluated) => evaluated.result.warnings.iter().any(names_cause),
-        Err(error) => names_cause(&error.to_string()),
+        Ok(evaluated) => evaluated.result.warnings.iter().any(has_kind),
+        Err(error) => has_kind(&error.to_string()),
     }
 }
 

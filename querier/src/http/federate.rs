@@ -7,7 +7,7 @@ mod format;
 mod write;
 
 use super::{
-    answer::{ApiError, ErrorKind},
+    answer::{ApiError, ErrorType},
     lookup::{select_any, selectors_that},
     params::ApiRequest,
 };
@@ -79,7 +79,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
     };
     let written = querier.compute("federate", write).await;
     let body = written
-        .ok_or_else(|| plain(ApiError::new(ErrorKind::Internal, "writing the samples panicked")))?
+        .ok_or_else(|| plain(ApiError::new(ErrorType::Internal, "writing the samples panicked")))?
         .map_err(|error| plain(error.into()))?;
     for warning in warnings {
         tracing::warn!(

@@ -34,11 +34,12 @@ mod targets;
 mod openapi;
 pub mod proxy;
 
+pub use answer::received_error;
 pub use params::{DefaultRange, DefaultStep, WholeQuery};
 
 use crate::service::{Origins, Querier};
 use admit::Admission;
-use answer::{ApiError, ErrorKind};
+use answer::{ApiError, ErrorType};
 use axum::{
     Router,
     handler::Handler,
@@ -153,5 +154,5 @@ impl Calls<'_> {
 
 /// Turns a handler's panic into a 500, so that the connection survives. The panic message is only logged.
 fn panicked(_cause: Box<dyn Any + Send>) -> Response {
-    ApiError::new(ErrorKind::Internal, "unexpected error: a handler panicked").into_response()
+    ApiError::new(ErrorType::Internal, "unexpected error: a handler panicked").into_response()
 }

@@ -46,6 +46,7 @@ use downstream::Outgoing;
 use futures::StreamExt as _;
 use model::{
     env::Env,
+    error::ErrorKind,
     memory::Consumer,
     quota::{self, Quota},
     tenant::Tenant,
@@ -276,7 +277,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Re
 /// PromQL.
 fn is_too_large(error: &QueryError) -> bool {
     match error {
-        QueryError::Parse(text) => text.contains("expression is nested deeper than"),
+        QueryError::Parse(text) => ErrorKind::TooDeep.is_in(text),
         _ => matches!(error, QueryError::PoolExhausted(_) | QueryError::Select(_)),
     }
 }

@@ -1,7 +1,7 @@
 //! `query` and `query_range`: PromQL over HTTP.
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorKind, json_response},
+    answer::{ApiError, ApiResponse, ErrorType, json_response},
     evaluation::Evaluation,
     explain,
     json::Json,
@@ -196,7 +196,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
     };
     let served = unless(serve, running.cancel.cancelled()).await;
     let served =
-        served.ok_or_else(|| ApiError::new(ErrorKind::Canceled, "the query was canceled by an administrator"))?;
+        served.ok_or_else(|| ApiError::new(ErrorType::Canceled, "the query was canceled by an administrator"))?;
     let served = served.ok_or(NotFinished::InExecution)?;
     running.read = (!matches!(served, Served::Whole(Err(_)))).then(|| evaluation.read());
     let Evaluated { mut result, spent } = match served {
@@ -367,11 +367,11 @@ impl From<EvaluateError> for ApiError {
             EvaluateError::Query(QueryError::Select(error)) => ApiError::from(error).kind,
             EvaluateError::Query(
                 QueryError::Execution(_) | QueryError::TooManySamples | QueryError::TooManyBytes(_),
-            ) => ErrorKind::Execution,
-            EvaluateError::Query(QueryError::PoolExhausted { .. }) => ErrorKind::Unavailable,
-            EvaluateError::Query(QueryError::Timeout(_)) => ErrorKind::Timeout,
-            EvaluateError::Query(QueryError::Canceled(_)) => ErrorKind::Canceled,
-            EvaluateError::Query(QueryError::Internal(_)) => ErrorKind::Internal,
+            ) => ErrorType::Execution,
+            EvaluateError::Query(QueryError::PoolExhausted { .. }) => ErrorType::Unavailable,
+            EvaluateError::Query(QueryError::Timeout(_)) => ErrorType::Timeout,
+            EvaluateError::Query(QueryError::Canceled(_)) => ErrorType::Canceled,
+            EvaluateError::Query(QueryError::Internal(_)) => ErrorType::Internal,
         };
         ApiError::new(kind, text)
     }

@@ -5,7 +5,7 @@
 //! plain text.
 
 use super::{
-    answer::{ApiError, ErrorKind},
+    answer::{ApiError, ErrorType},
     params::{ApiRequest, receive},
     result::PIECE_BYTES,
     stream::{self, Aborted},
@@ -57,7 +57,7 @@ pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) 
     respond(&querier, request).await.unwrap_or_else(|error| {
         let text = format!("{}\n", error.text);
         let mut response = (error.kind.status(), text).into_response();
-        error.add_retry_after(response.headers_mut());
+        error.add_headers(response.headers_mut());
         response
     })
 }
@@ -133,7 +133,7 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, A
 }
 
 fn timed_out() -> ApiError {
-    ApiError::new(ErrorKind::Timeout, "timed out reading the series")
+    ApiError::new(ErrorType::Timeout, "timed out reading the series")
 }
 
 fn decode(body: &[u8]) -> Result<ReadRequest, ApiError> {
@@ -239,12 +239,12 @@ async fn samples(
 fn no_room(error: QueryError) -> ApiError {
     match error {
         QueryError::Select(error) => error.into(),
-        _ => ApiError::new(ErrorKind::Unavailable, error.to_string()),
+        _ => ApiError::new(ErrorType::Unavailable, error.to_string()),
     }
 }
 
 fn panicked() -> ApiError {
-    ApiError::new(ErrorKind::Internal, "reading the samples panicked")
+    ApiError::new(ErrorType::Internal, "reading the samples panicked")
 }
 
 fn log_warnings(set: &dyn SeriesSet) {

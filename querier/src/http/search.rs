@@ -9,7 +9,7 @@ mod best;
 mod score;
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorKind},
+    answer::{ApiError, ApiResponse, ErrorType},
     json::Json,
     lookup::{list_names, selectors},
     params::{ApiRequest, atoi, unescape_name},
@@ -84,7 +84,7 @@ async fn respond(
 ) -> Result<Response, ApiError> {
     if !querier.settings.search {
         let text = "the search API is experimental and disabled; start with --enable-feature=search-api to enable it";
-        return Err(ApiError::new(ErrorKind::Disabled, text));
+        return Err(ApiError::new(ErrorType::Disabled, text));
     }
     if label.as_deref() == Some("") {
         return Err(ApiError::parameter("label", "a label name is required"));

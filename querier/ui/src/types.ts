@@ -8,6 +8,8 @@ export interface Rejection {
   lastAt: number;
   example: string;
   fix: string;
+  /** What grows fastest under a series limit. `metric` is empty if the growth spans several. */
+  explosion?: { text: string; metric: string; label: string };
 }
 
 export interface Sender {

@@ -9,6 +9,7 @@
 //! - sled flushes on a background timer, which is disabled.
 //! - Its threads can hold the file lock for a moment after the database is closed, so opening waits for the lock.
 
+use model::error::compat::Foreign;
 use std::{
     io,
     os::unix::fs::DirBuilderExt as _,
@@ -220,7 +221,7 @@ fn open_database(path: &Path) -> Result<sled::Db, sled::Error> {
     };
     for _ in 0..LOCK_RETRIES {
         match open() {
-            Err(sled::Error::Io(error)) if error.to_string().starts_with("could not acquire lock") => {
+            Err(sled::Error::Io(error)) if Foreign::Locked.is_in(&error.to_string()) => {
                 std::thread::sleep(LOCK_RETRY_DELAY);
             }
             result => return result,

@@ -4,7 +4,10 @@
 //! tenant gets 400.
 
 use http::{HeaderMap, StatusCode, header};
-use model::tenant::{TENANT_HEADERS, Tenant, tenant_of};
+use model::{
+    error::compat::WriteCause::TwoTenants,
+    tenant::{TENANT_HEADERS, Tenant, tenant_of},
+};
 use proto::compression::Encoding;
 
 /// The remote write version, determined by the message type.
@@ -120,7 +123,7 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
         if let Some(first) = values.next()
             && values.any(|value| value != first)
         {
-            return Err(Refusal::bad(format!("the header {name} names two tenants")));
+            return Err(Refusal::bad(format!("the header {name} names {TwoTenants}")));
         }
     }
     let by_header = tenant_of(|name| {
@@ -134,7 +137,7 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
     let named_by_header = TENANT_HEADERS.iter().any(|name| headers.contains_key(*name));
     if named_by_header && by_header != by_path {
         return Err(Refusal::bad(format!(
-            "the request names two tenants: {by_path} in the path and {by_header} in a header"
+            "the request names {TwoTenants}: {by_path} in the path and {by_header} in a header"
         )));
     }
     Ok(by_path)

@@ -7,6 +7,7 @@
 
 use super::MalformedRequest;
 use crate::series::cache::{Key, KeyHasher};
+use model::error::compat::WriteCause::ExceedsLimit;
 use proto::remote_write::v2;
 use std::sync::OnceLock;
 
@@ -69,9 +70,7 @@ impl SymbolTable {
                 }
                 self.contiguous_end = Some(start);
             } else if self.symbols.len() == max {
-                return Err(MalformedRequest(format!(
-                    "the request exceeds the limit of {max} symbols"
-                )));
+                return Err(MalformedRequest(format!("the request {ExceedsLimit} of {max} symbols")));
             }
             self.push(start, text.len());
             Ok(())

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use formats::exposition::{self, Sample, Value};
 use http::StatusCode;
 use model::{
+    error::compat::WriteCause::ExceedsTenantLimit,
     label::{Labels, METRIC_NAME},
     metadata::{Metadata, MetricType},
 };
@@ -157,7 +158,7 @@ pub(super) fn parse(
         }
         if let Some(max) = count_max.filter(|max| count > *max) {
             return Err(too_large(format!(
-                "the request exceeds the tenant's limit of {max} samples or series"
+                "the request {ExceedsTenantLimit} of {max} samples or series"
             )));
         }
         reserve(bytes).map_err(Invalid::Unreadable)?;

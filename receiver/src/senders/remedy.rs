@@ -2,10 +2,11 @@
 
 use super::observation::{REFUSED, UNAVAILABLE};
 use crate::resources::MERGED_RESOURCES;
+use model::error::compat::{Explosion, WriteCause};
 
 /// Returns advice on how to fix a rejection with this `reason` and `example` message.
 pub fn remedy(reason: &str, example: &str) -> &'static str {
-    let says = |phrase| example.contains(phrase);
+    let has = |cause: WriteCause| cause.is_in(example);
     match reason {
         "out_of_order" => {
             "Raise or unset --write.out-of-order-window (per tenant: out_of_order_window_ms). If two agents send this \
@@ -15,7 +16,7 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
             "Two sources write the same series. Give each agent its own external label, and check that relabelling \
              keeps series distinct."
         }
-        "too_old" if says("in seconds") => "Send timestamps in milliseconds.",
+        "too_old" if has(WriteCause::InSeconds) => "Send timestamps in milliseconds.",
         "too_old" => "Raise or unset --write.out-of-order-window, or lengthen the retention.",
         "too_far_in_future" => "Correct the sender's clock or timestamp unit, or raise --write.future-max.",
         "missing_metric_name" => "Keep the label __name__ in the sender's relabelling rules.",
@@ -25,11 +26,15 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
         "duplicate_label" => "Send each label name once per series.",
         "too_many_labels" => "Drop labels at the sender, or raise labels_per_series_max in --limits.file.",
         "invalid_histogram" => "Correct the exporter: the histogram's count, spans and buckets must agree.",
-        "series_limit" if says(" fastest, by label") => {
+        "series_limit" if Explosion::find(example).is_some() => {
             "Drop or bound the label that the example names. If the growth is intended, raise the limit."
         }
-        "series_limit" if says("(series_limits") => "Drop series at the sender, or raise that entry of series_limits.",
-        "series_limit" if says("--memory.limit") => "Drop series at the sender, add memory, or add nodes to the ring.",
+        "series_limit" if has(WriteCause::SelectorLimit) => {
+            "Drop series at the sender, or raise that entry of series_limits."
+        }
+        "series_limit" if has(WriteCause::MemoryFlag) => {
+            "Drop series at the sender, add memory, or add nodes to the ring."
+        }
         "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
         "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
         "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
@@ -38,11 +43,13 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
              --otlp.promote-resource-attributes. The samples are stored, but mixed."
         }
         "invalid_input" => "Correct the line or data point in the example.",
-        REFUSED if says("tenant's limit") => {
+        REFUSED if has(WriteCause::ExceedsTenantLimit) => {
             "Send smaller batches (Prometheus: max_samples_per_send), or raise the request_*_max limit in --limits.file."
         }
-        REFUSED if says("limit of") => "Send smaller batches, or raise --write.body-bytes-max.",
-        REFUSED if says("tenant id") || says("two tenants") => {
+        REFUSED if has(WriteCause::ExceedsLimit) || has(WriteCause::MemoryFlag) => {
+            "Send smaller batches, or raise --write.body-bytes-max."
+        }
+        REFUSED if has(WriteCause::TenantId) || has(WriteCause::TwoTenants) => {
             "Name one valid tenant: the sender's headers, path and credentials must agree."
         }
         REFUSED => "Check the sender's URL, protocol, compression and tenant against the message.",
@@ -50,7 +57,9 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
             "Give the sender a current token, password or certificate, or add its credential to the web configuration \
              file. To rotate a token, list both until every sender has the new one."
         }
-        "forbidden" if says("another site") => "Send from a server or through a collector, not from a web page.",
+        "forbidden" if has(WriteCause::AnotherSite) => {
+            "Send from a server or through a collector, not from a web page."
+        }
         "forbidden" => {
             "Give the sender a credential with the role write for its tenant, or correct the tenant that it names."
         }
@@ -59,7 +68,7 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
              /v1/metrics. Queriers, query frontends and the other roles take no writes."
         }
         "rate_limit" => "The sender retries. Raise rate_limit in the web configuration file.",
-        UNAVAILABLE if says("samples per second") => {
+        UNAVAILABLE if has(WriteCause::SampleRate) => {
             "The sender retries. Raise samples_per_second_max in --limits.file."
         }
         UNAVAILABLE => "The sender retries. If this persists, check the ring and the nodes' disks.",

@@ -5,9 +5,12 @@ use crate::{
     decode::{Counts, Request, Slice, columns},
     rejections::Rejections,
 };
-use model::push::{SampleKind, WriteOutcome};
 use model::time::{SECONDS, Timestamp};
 use model::verdict::{Reason, Verdict};
+use model::{
+    error::compat::WriteCause::InSeconds,
+    push::{SampleKind, WriteOutcome},
+};
 
 /// Stored samples by kind, including duplicates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -137,12 +140,12 @@ impl Tally {
 }
 
 /// Returns a hint to append to a rejection whose cause is not obvious without knowing the settings.
-fn advice(reason: Reason, at: Option<Timestamp>) -> &'static str {
+fn advice(reason: Reason, at: Option<Timestamp>) -> String {
     match reason {
         Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {
-            ": its timestamp seems to be in seconds, not milliseconds"
+            format!(": its timestamp seems to be {InSeconds}, not milliseconds")
         }
-        Reason::TooOld => ": the retention and --write.out-of-order-window set how old a sample may be",
-        _ => "",
+        Reason::TooOld => ": the retention and --write.out-of-order-window set how old a sample may be".to_owned(),
+        _ => String::new(),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
-use model::{env::Env, time::Timestamp};
+use model::{env::Env, error::compat::Explosion, time::Timestamp, verdict::Reason};
 use querier::cluster::{Cluster, Topic};
 use receiver::{
     api::refusals::Refusals,
@@ -93,6 +93,14 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
         shown["nodes"] = nodes.into();
         for (index, rejection) in sender.rejections.iter().enumerate() {
             shown["rejections"][index]["fix"] = remedy(&rejection.reason, &rejection.example).into();
+            if rejection.reason == Reason::SeriesLimit.id()
+                && let Some((kind, name, label)) = Explosion::find(&rejection.example)
+            {
+                let metric = if kind == Explosion::Metric { &name } else { "" };
+                let others = if kind == Explosion::Label { " and others" } else { "" };
+                shown["rejections"][index]["explosion"] =
+                    json!({"text": format!("{name}{others}"), "metric": metric, "label": label});
+            }
         }
         shown
     });

@@ -8,7 +8,10 @@ use super::{
 };
 use anyhow::{Context as _, anyhow, ensure};
 use axum::{extract::Request, http::HeaderValue};
-use model::{access::Selector, external::TENANT_LABEL, label::METRIC_NAME, matcher::compiles_quickly};
+use model::{
+    access::Selector, error::ErrorKind::RestrictedCredential, external::TENANT_LABEL, label::METRIC_NAME,
+    matcher::compiles_quickly,
+};
 use querier::access::SELECTOR_HEADER;
 use receiver::api::{http, otlp, text};
 
@@ -80,7 +83,7 @@ pub(super) fn attach(
     };
     // A request that matches no route gets 404.
     if route_of(request).is_some_and(|route| !FILTERED.iter().any(|routes| routes.contains(&route))) {
-        let text = format!("the credential is limited to the series {selector}, and this route cannot be filtered");
+        let text = format!("{RestrictedCredential} {selector}, and this route cannot be filtered");
         return Err(Reason::Selector.because(text));
     }
     let value = HeaderValue::try_from(selector.to_string()).expect("a selector's text has no control characters");

@@ -14,12 +14,13 @@ use anyhow::{Context, anyhow, ensure};
 use indicatif::ProgressBar;
 use model::{
     env::Env,
+    error::ErrorKind,
     matcher::Matcher,
     tenant::TENANT_HEADERS,
     time::{Moment, TimeRange},
 };
 use proto::remote_read::{LabelMatcher, Query, ReadRequest, ResponseType};
-use querier::raw_only;
+use querier::{http::received_error, raw_only};
 use reqwest::{
     Client, RequestBuilder,
     header::{CONTENT_ENCODING, CONTENT_TYPE},
@@ -154,10 +155,11 @@ impl Server {
         };
         let status = response.status();
         if !status.is_success() {
-            let body = response.text().await.unwrap_or_default();
-            let error = anyhow!("{url} answered {status}: {}", body.trim());
+            let headers = response.headers().clone();
+            let message = received_error(&headers, &response.bytes().await.unwrap_or_default());
+            let error = anyhow!("{url} answered {status}: {message}");
             // Dividing an unbounded time range to fit the tenant's range limit would never end.
-            let is_final = body.contains(raw_only::ONLY_DOWNSAMPLED) || body.contains("query_range_max_ms");
+            let is_final = ErrorKind::OnlyDownsampled.is_in(&message) || ErrorKind::RangeLimit.is_in(&message);
             return match status.as_u16() {
                 422 | 500.. if !is_final => Ok(Attempt::Failed(error)),
                 _ => Err(error),

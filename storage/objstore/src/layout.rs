@@ -6,6 +6,7 @@
 use super::parts::Parts;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
+use model::error::compat::Foreign;
 use object_store::{
     CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions,
     PutOptions, PutPayload, PutResult, Result, path::Path, prefix::PrefixStore,
@@ -68,8 +69,8 @@ impl Layout {
                 Ok(encoded)
             }
             // Listing the percent-encoded prefix was forbidden: an access policy may allow only the prefix as
-            // configured. Match on the error text, because listing errors do not expose their HTTP status.
-            Err(error) if error.to_string().contains("403 Forbidden") => {
+            // configured.
+            Err(error) if Foreign::Forbidden.is_in(&error.to_string()) => {
                 self.has_blocks(exact).await?;
                 tracing::warn!("cannot check {encoded} for blocks of an earlier version: {error}");
                 Ok(exact)

@@ -15,6 +15,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use model::{
+    error::ErrorKind::BlockVanished,
     external::rewrite_selectors,
     matcher::{Matcher, Pace},
     metadata::Metadata,
@@ -81,7 +82,7 @@ impl<'a> File<'a> {
         let read = read.map_err(|error| match error {
             object_store::Error::NotFound { .. } => {
                 block.status.missing.store(true, Relaxed);
-                format!("it {}", super::BLOCK_VANISHED)
+                format!("it {BlockVanished}")
             }
             error => error.to_string(),
         });

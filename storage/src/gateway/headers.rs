@@ -19,8 +19,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::Mapped,
+    error::ErrorKind::Overload,
     memory::{Charge, Consumer},
-    quota::TRY_AGAIN,
 };
 use object_store::path::Path as ObjectPath;
 use std::{cmp::Reverse, collections::HashSet, io, ops::Range, path::Path, sync::Arc};
@@ -206,7 +206,7 @@ impl Shared {
     fn charge(&self, bytes: usize, problem: &str) -> Result<Charge, Failure> {
         let budget = self.env.memory();
         let charge = budget.charge(Consumer::Reads);
-        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {TRY_AGAIN}"));
+        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {Overload}"));
         charge.try_grow(budget.read_demand(bytes), bytes).map_err(refused)?;
         Ok(charge)
     }

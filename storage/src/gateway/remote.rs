@@ -18,6 +18,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
+    error::ErrorKind::BlockVanished,
     label::Labels,
     matcher::Matcher,
     select::{CatalogBlock, Lineage},
@@ -43,9 +44,8 @@ const REREADS_MAX: usize = 2;
 /// Number of series whose index entries are read at once when checking whether deletions left them any samples.
 const DELETION_BATCH_SERIES: usize = 4096;
 
-/// The final words of the warning about a block that was removed while a query read it. The next query syncs first, so
-/// a retry finds the replacement block.
-pub const BLOCK_VANISHED: &str = "is not in the bucket any more";
+/// The marker of [`BlockVanished`].
+pub const BLOCK_VANISHED: &str = BlockVanished.marker();
 
 /// A block that is served.
 pub(super) struct RemoteBlock {
@@ -317,7 +317,7 @@ impl RemoteBlock {
         }
         match error {
             object_store::Error::NotFound { .. } => {
-                select_error(&self.ulid().to_string(), format_args!("{file} {BLOCK_VANISHED}"))
+                select_error(&self.ulid().to_string(), format_args!("{file} {BlockVanished}"))
             }
             error => SelectError::Unavailable(format!("block {}: read {file}: {error}", self.ulid())),
         }

@@ -2,7 +2,12 @@
 
 use super::{Decision, Gate, Unit};
 use crate::series_admission::{Limit, family::group_of};
-use model::{label::Labels, memory::Demand, time::Timestamp};
+use model::{
+    error::compat::WriteCause::{MemoryFlag, SelectorLimit},
+    label::Labels,
+    memory::Demand,
+    time::Timestamp,
+};
 use std::mem;
 
 impl Gate<'_> {
@@ -60,7 +65,7 @@ impl Gate<'_> {
                 let selector = &self.selectors[self.full_selector(|_| 0.0).unwrap_or_default()];
                 let (max, text) = (selector.max(), &selector.text);
                 format!(
-                    "the tenant's limit of active series is reached for a selector (series_limits: {max} on this node for {text})"
+                    "the tenant's limit of active series is reached for a selector ({SelectorLimit}: {max} on this node for {text})"
                 )
             }
             Limit::Tenant => {
@@ -71,7 +76,7 @@ impl Gate<'_> {
             }
             Limit::Churn => format!(
                 "the tenant replaces its series too fast (at most {} new series in two hours on this node, which follows \
-                 from active_series_max and --memory.limit)",
+                 from active_series_max and {MemoryFlag})",
                 self.churn_max()
             ),
             Limit::Memory => {
@@ -81,7 +86,7 @@ impl Gate<'_> {
                     false => ("the node uses", budget.used(), budget.threshold(Demand::NewSeries)),
                 };
                 format!(
-                    "the node's memory limit for active series is reached (--memory.limit is {} MiB; {what} {} of {} MiB)",
+                    "the node's memory limit for active series is reached ({MemoryFlag} is {} MiB; {what} {} of {} MiB)",
                     budget.limit() >> 20,
                     used >> 20,
                     max >> 20

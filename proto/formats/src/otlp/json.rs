@@ -7,6 +7,7 @@ use base64::{
     Engine,
     prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD},
 };
+use model::error::compat::WriteCause::ExceedsLimit;
 use proto::protobuf::{put_bytes, put_double, put_integer, put_tag, put_varint, wire, zigzag};
 use serde::de::{
     self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
@@ -205,7 +206,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         if self.out.len() > self.limit {
-            let text = format!("the decoded request exceeds the limit of {} bytes", self.limit);
+            let text = format!("the decoded request {ExceedsLimit} of {} bytes", self.limit);
             return Err(de::Error::custom(text));
         }
         if !matches!(self.kind, Double) {

@@ -4,6 +4,7 @@
 //! component accounts for, such as fragmentation, counts too. Each [`Demand`] may fill the budget up to its own
 //! threshold, which gives the order in which work is refused.
 
+use crate::error::ErrorKind::MemoryLimit;
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -149,7 +150,7 @@ impl Demand {
 /// The error when a memory request would exceed the threshold for its `Demand`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "memory limit reached: {} are refused above {}% of --memory.limit ({} MiB); {} MiB are in use",
+    "{MemoryLimit}: {} are refused above {}% of --memory.limit ({} MiB); {} MiB are in use",
     demand.subject(), demand.threshold_percent(), limit / MIB, used / MIB
 )]
 pub struct Exhausted {

@@ -116,21 +116,6 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
     opened.unwrap_or_else(|| Err(format!("no session within {limit:?}")))
 }
 
-/// Whether the error message of a connection attempt shows that no process runs at the address. DNS errors have no
-/// distinct error kind, so this matches the message texts of glibc, musl and macOS.
-pub(super) fn means_absent(reason: &str) -> bool {
-    let signs = [
-        "connection refused",
-        "name or service not known",
-        "no address associated",
-        "name does not resolve",
-        "name has no usable address",
-        "nodename nor servname",
-    ];
-    let reason = reason.to_ascii_lowercase();
-    signs.iter().any(|sign| reason.contains(sign))
-}
-
 /// Interval between liveness checks.
 const TICK: Duration = Duration::from_millis(200);
 

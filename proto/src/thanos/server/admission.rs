@@ -1,7 +1,9 @@
 //! Admission control for `Series` calls: a tenant-fair queue with a limit on concurrent responses.
 
+use crate::thanos::convert::status_of;
 use model::{
     admission::{Bounds, Gate},
+    select::SelectError,
     tenant::Tenant,
 };
 use tonic::Status;
@@ -28,7 +30,7 @@ impl SeriesGate {
     /// Waits for a slot, at most until the caller's gRPC deadline cancels the call.
     pub(super) async fn enter(&self, tenant: &Tenant) -> Result<Permit, Status> {
         let entered = self.0.enter(tenant).await;
-        entered.map_err(|full| Status::resource_exhausted(format!("{full} (--store.concurrency)")))
+        entered.map_err(|full| status_of(&SelectError::Limit(format!("{full} (--store.concurrency)"))))
     }
 }
 

@@ -4,6 +4,7 @@ use super::{Node, Parsed, Parser};
 use crate::ast::{Aggregate, AggregateOp, BinaryOp, Call, Expr, Function, Number, Paren, Span, StringLiteral, Unary};
 use crate::format::quote;
 use crate::lex::{Keyword, Kind, Token, parse_duration, parse_number};
+use model::error::ErrorKind::UnknownFunction;
 
 /// Minimum operator precedence within the operand of a unary sign. The sign has the precedence of `*`, so its operand
 /// may contain only operators that bind more tightly.
@@ -151,7 +152,7 @@ impl Parser<'_> {
             _ => Function::from_name(text),
         };
         let Some(function) = known else {
-            return Err(self.error(name.span, format!("unknown function with name {}", quote(text))));
+            return Err(self.error(name.span, format!("{UnknownFunction} with name {}", quote(text))));
         };
         if function.signature().experimental && !self.options.experimental_functions {
             return Err(self.error(name.span, format!("function {} is not enabled", quote(text))));

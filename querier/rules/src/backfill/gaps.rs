@@ -10,8 +10,10 @@ use super::{
 };
 use crate::backend::Failure;
 use futures::future::BoxFuture;
-use model::time::{Moment, TimeRange, Timestamp};
-use querier::raw_only::ONLY_DOWNSAMPLED;
+use model::{
+    error::ErrorKind,
+    time::{Moment, TimeRange, Timestamp},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -135,7 +137,7 @@ impl Gaps {
         );
         if stored.as_ref().is_none_or(|(known, _)| *known != window) {
             *stored = match Recorded::read(&self.server, job, window, &mut self.added).await {
-                Err(Failure::Permanent(error)) if error.contains(ONLY_DOWNSAMPLED) => Some((window, None)),
+                Err(Failure::Permanent(error)) if ErrorKind::OnlyDownsampled.is_in(&error) => Some((window, None)),
                 recorded => Some((window, Some(recorded?))),
             };
         }

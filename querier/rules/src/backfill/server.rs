@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env},
+    error::{ErrorKind, compat::has_only_conflicts},
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
     sample::is_stale,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
-    verdict::Reason,
 };
 use promql::value::VectorSample;
 use proto::{
@@ -131,7 +131,7 @@ impl Server {
             .post((&self.reads, "/api/v1/status/walreplay"), 200, |request| request)
             .await
         {
-            Err(Failure::Permanent(error)) => Ok(error.contains("the credential is limited to the series")),
+            Err(Failure::Permanent(error)) => Ok(ErrorKind::RestrictedCredential.is_in(&error)),
             outcome => outcome.map(|_| false),
         }
     }
@@ -197,16 +197,6 @@ impl Sink for Server {
             Ok(())
         })
     }
-}
-
-/// Whether a write was stored except for samples whose series already had a value at that time. The first line of a
-/// rejection ends with the count for each reason.
-fn has_only_conflicts(error: &str) -> bool {
-    let counts = error
-        .lines()
-        .next()
-        .and_then(|line| line.rsplit(": ").next()?.split_once(' '));
-    counts.is_some_and(|(_, reasons)| reasons == Reason::DuplicateTimestamp.id())
 }
 
 fn protobuf(request: RequestBuilder, compressed: Bytes) -> RequestBuilder {

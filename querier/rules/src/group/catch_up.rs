@@ -16,7 +16,7 @@ use crate::{
     reads::{Reads, Selector},
     spec::RuleSpec,
 };
-use model::{admission::Permit, label::Labels, time::Timestamp, verdict::Reason};
+use model::{admission::Permit, error::compat::WriteCause, label::Labels, time::Timestamp};
 use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -254,7 +254,7 @@ impl CatchUp {
                         rule.backlog.lock().remove(time);
                         // A duplicate timestamp means that another ring member has already recorded this evaluation, so
                         // it does not count as missed.
-                        if !error.contains(&Reason::DuplicateTimestamp.to_string()) {
+                        if !WriteCause::Conflict.is_in(&error) {
                             counts.missed += 1;
                             tracing::debug!(?error, rule = ?rule.spec.name, "cannot repeat a missed evaluation");
                         }

@@ -8,6 +8,7 @@
 use super::histogram::{Certainty, Decoded};
 use crate::backend::Failure;
 use model::{
+    error::ErrorKind,
     histogram::{Histogram, ResetHint},
     label::{Labels, METRIC_NAME},
 };
@@ -92,7 +93,7 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     // A server that lacks `histogram_stdvar` has no custom buckets either. The line break in the query ends any
     // trailing comment in `expr`.
     let variances = match query(format!("histogram_stdvar({expr}\n)")).await {
-        Err(Failure::Permanent(error)) if error.contains("unknown function") => Vec::new(),
+        Err(Failure::Permanent(error)) if ErrorKind::UnknownFunction.is_in(&error) => Vec::new(),
         variances => variances?,
     };
     let variances: HashMap<_, _> = variances

@@ -97,6 +97,45 @@ async fn query_fails_over_to_the_next_querier_when_a_store_is_unreachable() {
 }
 
 #[tokio::test]
+async fn labels_in_an_error_do_not_decide_whether_it_is_temporary() {
+    let respond = |_, error: &str| (422, serde_json::json!({"status": "error", "error": error}).to_string());
+    let (source, tenant) = (source(1, respond).await, Tenant::default());
+    for value in [
+        "timeout",
+        "connection refused",
+        "\"} rpc error",
+        "limit",
+        &"rpc error ".repeat(9000),
+    ] {
+        let faulty = format!("found duplicate series: [{{error={value:?}}}];many-to-many matching not allowed");
+        assert!(
+            matches!(
+                source.query(&tenant, &faulty, 0, false).await,
+                Err(Failure::Permanent(_))
+            ),
+            "{value}"
+        );
+        let outage = format!("proxy Series(): receive series from {{zone={value:?}}}: EOF");
+        assert!(
+            matches!(
+                source.query(&tenant, &outage, 0, false).await,
+                Err(Failure::Temporary(_))
+            ),
+            "{value}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn error_kind_crosses_http_whatever_the_message() {
+    let response = axum::http::Response::builder()
+        .status(422)
+        .header(KIND_HEADER, "only_downsampled");
+    let error = client::refusal(response.body(r#"{"error":"no raw samples"}"#).unwrap().into()).await;
+    assert!(model::error::ErrorKind::OnlyDownsampled.is_in(&error), "{error}");
+}
+
+#[tokio::test]
 async fn empty_rate_histogram_gets_the_schema_of_its_source_series() {
     const FINE: &str = r#"[0,"1","1.0905077326652577","1"]"#;
     let respond = |_, expr: &str| match expr {

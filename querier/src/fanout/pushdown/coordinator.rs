@@ -7,7 +7,7 @@
 
 use super::{
     holder::{Holder, Scan},
-    worker::{HeldScan, Replicas, Scans, is_too_large, packed::Entry},
+    worker::{HeldScan, Replicas, Scans, packed::Entry},
 };
 use crate::{
     fanout::{
@@ -21,6 +21,7 @@ use crate::{
 };
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
+    error::ErrorKind,
     quota::Hold,
     select::{Aggregation, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
 };
@@ -186,7 +187,7 @@ impl TenantFanout {
         };
         let (scan, mut page) = match opened {
             Ok(opened) => opened,
-            Err(error) if is_too_large(&error) => return Ok(None),
+            Err(error) if error.is(ErrorKind::TooLargeToHold) => return Ok(None),
             // Fall back to the sorted merge. If the limit applies to every read of the source, not only to push-downs,
             // the merge hits it again and reports it.
             Err(SelectError::Limit(_)) if input.is_whole() => return Ok(None),

@@ -8,6 +8,6 @@ mod loaded;
 mod held;
 mod service;
 
-pub(super) use held::{HeldScan, is_too_large};
+pub(super) use held::HeldScan;
 pub(super) use loaded::Replicas;
 pub use service::Scans;

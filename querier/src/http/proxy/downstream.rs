@@ -3,7 +3,7 @@
 use super::Proxy;
 use crate::{
     access::{ENFORCED_HEADER, SELECTOR_HEADER},
-    http::answer::{ApiError, ErrorKind},
+    http::answer::{ApiError, ErrorType},
     limits::LIMITS_HEADER,
 };
 use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, response::Parts};
@@ -13,7 +13,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use model::{backoff::Backoff, quota::Hold, tenant::TENANT_HEADERS};
+use model::{backoff::Backoff, error::KIND_HEADER, quota::Hold, tenant::TENANT_HEADERS};
 use std::{sync::Arc, time::Duration};
 
 /// Sends a request whose URI is relative to the downstream URL. The error is shown to clients.
@@ -47,7 +47,8 @@ const DESCRIPTIVE: [&str; 12] = [
     "x-rule-uid",
 ];
 
-const RESPONSE_HEADERS: [&str; 6] = [
+const RESPONSE_HEADERS: [&str; 7] = [
+    KIND_HEADER,
     crate::raw_only::HEADER,
     "cache-control",
     "content-encoding",
@@ -156,7 +157,7 @@ impl Proxy {
             let has_failed = result.as_ref().map_or(true, Incoming::is_transient_failure);
             if !(has_failed && retry && attempt < self.downstream.retries) {
                 let failed = |reason| format!("the request to the downstream server failed: {reason}");
-                return result.map_err(|reason| ApiError::new(ErrorKind::Unavailable, failed(reason)));
+                return result.map_err(|reason| ApiError::new(ErrorType::Unavailable, failed(reason)));
             }
             self.retries.inc();
             self.env.clock.sleep(RETRY_BACKOFF.delay(attempt as u32)).await;
@@ -209,7 +210,7 @@ fn unenforced(status: StatusCode) -> Response {
     } else {
         StatusCode::FORBIDDEN
     };
-    (status, ApiError::new(ErrorKind::Disabled, text)).into_response()
+    (status, ApiError::new(ErrorType::Disabled, text)).into_response()
 }
 
 /// Bytes of a response, charged to the current read.

@@ -11,7 +11,7 @@ use crate::{
     },
     guards::ClaimAccount,
     http::{
-        answer::ApiError,
+        answer::{ApiError, received_error},
         merged::{self, is_no_store},
         params::ApiRequest,
         query::range_of,
@@ -19,12 +19,13 @@ use crate::{
     },
     service::evaluate::hold_syntax,
 };
-use ::http::{HeaderMap, Method, StatusCode, header};
+use ::http::{HeaderMap, Method, StatusCode, header, response::Parts};
 use axum::{extract::State, response::Response};
 use bytes::Bytes;
 use model::{
+    error::{ErrorKind, compat},
     matcher::compiles_quickly,
-    quota::{Hold, TRY_AGAIN},
+    quota::Hold,
     select::Account,
     time::{TimeRange, Timestamp},
 };
@@ -239,8 +240,7 @@ impl Remote<'_> {
                 }
                 Err(_) => false,
             },
-            // VictoriaMetrics responds to an unknown path with a plain-text 400. Narthex's own errors are JSON.
-            400 => !body.starts_with(b"{") && body.windows(16).any(|text| text == b"unsupported path"),
+            400 => compat::is_unknown_route(&body),
             404 | 405 | 501 => true,
             _ => false,
         };
@@ -344,9 +344,11 @@ fn take_versions(body: &mut Bytes) -> Option<Read> {
 }
 
 /// Whether a response says that the downstream has too much to do at once.
-fn is_overload(status: StatusCode, body: &[u8]) -> bool {
-    let says = |text: &str| body.windows(text.len()).any(|window| window == text.as_bytes());
-    status == StatusCode::TOO_MANY_REQUESTS || (status == StatusCode::SERVICE_UNAVAILABLE && says(TRY_AGAIN))
+fn is_overload(response: &Parts, body: &[u8]) -> bool {
+    match response.status {
+        StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Overload.is_in(&received_error(&response.headers, body)),
+        status => status == StatusCode::TOO_MANY_REQUESTS,
+    }
 }
 
 impl Backend for Remote<'_> {
@@ -410,7 +412,7 @@ impl Backend for Remote<'_> {
     fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
         match response {
             Ok(Incoming::Buffered(parts, body))
-                if parts.status == StatusCode::UNPROCESSABLE_ENTITY || is_overload(parts.status, body) =>
+                if parts.status == StatusCode::UNPROCESSABLE_ENTITY || is_overload(parts, body) =>
             {
                 Err(Uncut::Refused)
             }

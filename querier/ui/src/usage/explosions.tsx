@@ -4,7 +4,6 @@ import { agentName, ago } from "../format";
 import { recentRejections } from "../health";
 import { link } from "../route";
 import type { Senders } from "../types";
-import { causeOf } from "./cause";
 
 /** The metrics whose new series are being refused because they grow too fast. */
 export function Explosions() {
@@ -13,7 +12,7 @@ export function Explosions() {
   const { senders = [], now = 0 } = data ?? {};
   const rows = senders.flatMap((sender) =>
     recentRejections(sender, now).flatMap((rejection) => {
-      const cause = causeOf(rejection);
+      const cause = rejection.explosion;
       return cause ? { ...cause, sender, lastAt: rejection.lastAt } : [];
     }),
   );

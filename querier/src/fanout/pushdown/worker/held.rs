@@ -5,6 +5,7 @@ use super::{loaded::Loaded, packed::Entry};
 use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
+    error::ErrorKind,
     select::{
         Account, Contents, IdentifiedSet, Listing, Origin, Select, SelectError, SelectRequest, Series, SeriesListing,
         Summary,
@@ -71,17 +72,8 @@ pub(in crate::fanout) struct HeldScan {
     loaded_bytes: usize,
 }
 
-/// The error text for a push-down whose series are too large to hold. It is matched as text, because errors from other
-/// processes carry only their message.
-const TOO_LARGE: &str = "the series are too large to hold";
-
 fn too_large() -> SelectError {
-    SelectError::Limit(TOO_LARGE.to_owned())
-}
-
-/// Returns whether a push-down, in this process or another, failed only because its series are too large to hold.
-pub(in crate::fanout) fn is_too_large(error: &SelectError) -> bool {
-    error.to_string().contains(TOO_LARGE)
+    SelectError::Limit(ErrorKind::TooLargeToHold.to_string())
 }
 
 impl HeldScan {
