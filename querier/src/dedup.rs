@@ -8,18 +8,16 @@ pub(crate) mod rules;
 pub(crate) use projecting::Downsampling;
 
 use crate::{merge::exemplar, settings::Dedup};
-use futures::future::BoxFuture;
 use gap_fill::join_replicas;
 use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Deduplication, ExemplarSeries, JoinReplicas, LabelList, Listed, PushDown, Regroup, Select, SelectError,
-        SelectRequest, Series, SeriesSet, is_gap,
+        Deduplication, ExemplarSeries, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown, Regroup, Select,
+        SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap, map_batches,
     },
     time::TimeRange,
 };
-use projecting::ProjectedSet;
 use std::sync::Arc;
 
 /// The read options of a request: partial response and HA deduplication.
@@ -66,18 +64,10 @@ struct Read {
 }
 
 impl Read {
-    async fn series(&self, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-        let set = match self.replica_labels.is_empty() {
-            true => self.projected(self.inner.select(request.clone()).await?, &request),
-            false => self.deduplicated(request).await?,
-        };
-        Ok(self.whole(set))
-    }
-
     /// Makes the warnings of `set` an error, unless a partial response is allowed.
     fn whole(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
         match self.is_strict {
-            true => Box::new(StrictSet { set }),
+            true => Strict.around(set),
             false => set,
         }
     }
@@ -85,15 +75,18 @@ impl Read {
     /// Wraps `set` so that each downsampled series yields the aggregate that the selector needs. Used when series are
     /// not deduplicated.
     fn projected(&self, set: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
-        match self.downsampling.clone() {
-            Some(downsampling) => Box::new(ProjectedSet {
-                hints: request.hints.clone(),
-                range: request.range,
-                set,
-                downsampling,
-            }),
-            None => set,
-        }
+        let Some(downsampling) = self.downsampling.clone() else {
+            return set;
+        };
+        let (hints, range) = (request.hints.clone(), request.range);
+        let project = move |series: Series| match series.samples.resolution() {
+            0 => series,
+            _ => Series {
+                samples: downsampling.join(vec![series.samples], Dedup::Gaps, (&hints, range)),
+                ..series
+            },
+        };
+        map_batches(set, move |batch| Ok(batch.into_iter().map(&project).collect()))
     }
 
     /// Adapts `request` so that it reads the individual replicas that deduplication needs.
@@ -131,11 +124,31 @@ impl Read {
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
 
-    async fn distributed(
-        &self,
-        request: &SelectRequest,
-        work: &PushDown,
-    ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
+    /// Turns the first warning of a list into an error, unless a partial response is allowed.
+    fn checked<T>(&self, list: Listed<T>) -> SelectResult<Listed<T>> {
+        match list.warnings.first() {
+            Some(warning) if self.is_strict => Err(SelectError::Unavailable(warning.clone())),
+            _ => Ok(list),
+        }
+    }
+}
+
+impl Layer for Read {
+    const PERMITS_PUSH_DOWN: bool = true;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let set = match self.replica_labels.is_empty() {
+            true => self.projected(self.inner.select(request.clone()).await?, &request),
+            false => self.deduplicated(request).await?,
+        };
+        Ok(self.whole(set))
+    }
+
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
         if work.deduplication.is_some() {
             return Ok(None);
         }
@@ -156,106 +169,41 @@ impl Read {
         Ok(set.map(|set| self.whole(set)))
     }
 
-    /// Awaits a list, and turns its first warning into an error unless a partial response is allowed.
-    fn checked<'a, T: 'a>(
-        &self,
-        response: BoxFuture<'a, Result<Listed<T>, SelectError>>,
-    ) -> BoxFuture<'a, Result<Listed<T>, SelectError>> {
-        if !self.is_strict {
-            return response;
-        }
-        Box::pin(async move {
-            let list = response.await?;
-            match list.warnings.first() {
-                Some(warning) => Err(SelectError::Unavailable(warning.clone())),
-                None => Ok(list),
-            }
-        })
-    }
-}
-
-impl Select for Read {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        Box::pin(self.series(request))
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
+        self.checked(query.run(&*self.inner).await?)
     }
 
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn SeriesSet>>, SelectError>> {
-        Box::pin(self.distributed(request, work))
-    }
-
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.checked(self.inner.label_names(matchers, range, limit))
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.checked(self.inner.label_values(name, matchers, range, limit))
-    }
-
-    fn exemplars(
+    async fn on_exemplars(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        let response = self.checked(self.inner.exemplars(selectors, range));
-        if self.replica_labels.is_empty() {
-            return response;
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let mut found = self.checked(self.inner.exemplars(selectors, range).await?)?;
+        if !self.replica_labels.is_empty() {
+            found.items = exemplar::join_replicas(found.items, &self.replica_labels);
         }
-        Box::pin(async move {
-            let Listed { items, warnings } = response.await?;
-            Ok(Listed {
-                items: exemplar::join_replicas(items, &self.replica_labels),
-                warnings,
-            })
-        })
+        Ok(found)
     }
 
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
-        self.checked(self.inner.metadata(family))
+    async fn on_metadata(&self, family: Option<String>) -> SelectResult<Listed<Metadata>> {
+        self.checked(self.inner.metadata(family).await?)
     }
 }
 
-/// A series set that ends with an error if it warns of missing samples.
-struct StrictSet {
-    set: Box<dyn SeriesSet>,
-}
+/// Ends a series set with an error if it warns of missing samples.
+struct Strict;
 
-impl SeriesSet for StrictSet {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            if let Some(batch) = self.set.next().await {
-                return Some(batch);
-            }
-            let warning = self.set.warnings().into_iter().find(|warning| is_gap(warning));
-            warning.map(|warning| Err(SelectError::Unavailable(warning)))
-        })
+impl SetLayer for Strict {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        if let Some(batch) = inner.next().await {
+            return Some(batch);
+        }
+        let warning = inner.warnings().into_iter().find(|warning| is_gap(warning));
+        warning.map(|warning| Err(SelectError::Unavailable(warning)))
     }
 
-    fn series_max(&self) -> usize {
-        self.set.series_max()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        let warnings = self.set.warnings().into_iter();
-        warnings.filter(|warning| !is_gap(warning)).collect()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
+    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+        inner.into_iter().filter(|warning| !is_gap(warning)).collect()
     }
 }
 

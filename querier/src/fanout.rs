@@ -27,15 +27,14 @@ use crate::{
 };
 use assignment::{Peer, Topology};
 use failures::Failures;
-use futures::future::BoxFuture;
 use grace_period::GracePeriod;
 use model::{
     env::Clock,
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, PushDown, ReadySet, Regroup,
-        Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, ReadySet,
+        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -360,8 +359,6 @@ struct TenantFanout {
     /// Records the plans and costs of a read. Each read works on its own clone of this struct.
     trace: Trace,
 }
-
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 impl TenantFanout {
     /// Plans and reads a selector. With `work`, it returns `None` if push-down is not possible; the caller then repeats

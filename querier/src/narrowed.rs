@@ -1,22 +1,19 @@
 //! Sources that change the matchers of each read before they pass it on.
 
-use futures::future::BoxFuture;
 use model::{
     external::{TENANT_LABEL, rewrite_matchers},
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
     metadata::Metadata,
     select::{
-        ExemplarSeries, LabelList, Listed, PushDown, ReadySet, Regroup, Resolution, Select, SelectError, SelectRequest,
-        SelectTenants, SeriesSet,
+        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, ReadySet, Regroup, Resolution, Select,
+        SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
 };
 use std::sync::Arc;
 use storage::merge::MergedSamples;
-
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 /// Returns the matcher on `label` that selects the series of `tenants`. Series without `label` belong to the tenant
 /// `unlabelled`.
@@ -138,118 +135,101 @@ impl Narrowed {
     }
 }
 
-impl Select for Narrowed {
-    fn select(&self, mut request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            let Some(matchers) = self.rewrite(std::mem::take(&mut request.matchers))? else {
-                return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())) as _);
-            };
-            request.matchers = matchers;
-            if !self.hides_tenant() {
-                return self.inner.select(request).await;
-            }
-            let sorted = SelectRequest {
-                sorted: true,
-                limit: 0,
-                ..request.clone()
-            };
-            let change = Regroup::without(&[TENANT_LABEL.to_owned()], request.sorted).joining(MergedSamples::join);
-            Ok(change.apply(self.inner.select(sorted).await?, &request))
-        })
+impl Layer for Narrowed {
+    const PERMITS_PUSH_DOWN: bool = true;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
     }
 
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
-        Box::pin(async move {
-            let Some(matchers) = self.rewrite(request.matchers.clone())?.filter(|_| !self.hides_tenant()) else {
-                return Ok(None);
-            };
-            // A dropped matcher may be part of an access selector, which can then be checked only on whole series.
-            if let Change::Selector(labels) = &self.change
-                && request
-                    .matchers
-                    .iter()
-                    .any(|matcher| labels.get(&matcher.name).is_some())
-            {
-                return Ok(None);
-            }
-            let request = SelectRequest {
-                matchers,
-                ..request.clone()
-            };
-            self.inner.select_distributed(&request, work).await
-        })
+    async fn on_select(&self, mut request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let Some(matchers) = self.rewrite(std::mem::take(&mut request.matchers))? else {
+            return Ok(Box::new(ReadySet::new(Vec::new(), Vec::new())));
+        };
+        request.matchers = matchers;
+        if !self.hides_tenant() {
+            return self.inner.select(request).await;
+        }
+        let sorted = SelectRequest {
+            sorted: true,
+            limit: 0,
+            ..request.clone()
+        };
+        let change = Regroup::without(&[TENANT_LABEL.to_owned()], request.sorted).joining(MergedSamples::join);
+        Ok(change.apply(self.inner.select(sorted).await?, &request))
     }
 
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        Box::pin(async move {
-            let Some(matchers) = self.rewrite(matchers)? else {
-                return Ok(LabelList::default());
-            };
-            if !self.hides_tenant() {
-                return self.inner.label_names(matchers, range, limit).await;
-            }
-            let one_more = limit.saturating_add(usize::from(limit > 0));
-            let mut list = self.inner.label_names(matchers, range, one_more).await?;
-            list.items.retain(|name| name != TENANT_LABEL);
-            list.items.truncate(if limit == 0 { usize::MAX } else { limit });
-            Ok(list)
-        })
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+        let Some(matchers) = self.rewrite(request.matchers.clone())?.filter(|_| !self.hides_tenant()) else {
+            return Ok(None);
+        };
+        // A dropped matcher may be part of an access selector, which can then be checked only on whole series.
+        if let Change::Selector(labels) = &self.change
+            && request
+                .matchers
+                .iter()
+                .any(|matcher| labels.get(&matcher.name).is_some())
+        {
+            return Ok(None);
+        }
+        let request = SelectRequest {
+            matchers,
+            ..request.clone()
+        };
+        self.inner.select_distributed(&request, work).await
     }
 
-    fn label_values(
+    async fn on_labels(&self, mut query: LabelQuery) -> SelectResult<LabelList> {
+        let Some(matchers) = self.rewrite(query.matchers)? else {
+            return Ok(LabelList::default());
+        };
+        query.matchers = matchers;
+        match query.name.as_deref() {
+            Some(TENANT_LABEL) if self.hides_tenant() => Ok(LabelList::default()),
+            None if self.hides_tenant() => {
+                let limit = query.limit;
+                query.limit = limit.saturating_add(usize::from(limit > 0));
+                let mut list = query.run(&*self.inner).await?;
+                list.items.retain(|name| name != TENANT_LABEL);
+                list.items.truncate(if limit == 0 { usize::MAX } else { limit });
+                Ok(list)
+            }
+            _ => query.run(&*self.inner).await,
+        }
+    }
+
+    async fn on_exemplars(
         &self,
-        name: String,
-        matchers: Vec<Matcher>,
+        selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        Box::pin(async move {
-            match self
-                .rewrite(matchers)?
-                .filter(|_| !self.hides_tenant() || name != TENANT_LABEL)
-            {
-                Some(matchers) => self.inner.label_values(name, matchers, range, limit).await,
-                None => Ok(LabelList::default()),
-            }
-        })
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let rewritten = selectors
+            .into_iter()
+            .filter_map(|matchers| self.rewrite(matchers).transpose());
+        let selectors = rewritten.collect::<Result<Vec<_>, _>>()?;
+        if selectors.is_empty() {
+            return Ok(Listed::default());
+        }
+        let mut found = self.inner.exemplars(selectors, range).await?;
+        for series in found.items.iter_mut().filter(|_| self.hides_tenant()) {
+            series.labels = series.labels.without(|name| name == TENANT_LABEL);
+        }
+        Ok(found)
     }
 
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(async move {
-            let rewritten = selectors
-                .into_iter()
-                .filter_map(|matchers| self.rewrite(matchers).transpose());
-            let selectors = rewritten.collect::<Result<Vec<_>, _>>()?;
-            if selectors.is_empty() {
-                return Ok(Listed::default());
-            }
-            let mut found = self.inner.exemplars(selectors, range).await?;
-            for series in found.items.iter_mut().filter(|_| self.hides_tenant()) {
-                series.labels = series.labels.without(|name| name == TENANT_LABEL);
-            }
-            Ok(found)
-        })
-    }
-
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        Box::pin(async move {
-            let mut all = Listed::default();
-            for source in &self.metadata {
-                let found = source.metadata(family.clone()).await?;
-                let known = all.items.len();
-                for item in found.items {
-                    if !all.items[..known].contains(&item) {
-                        all.items.push(item);
-                    }
+    async fn on_metadata(&self, family: Option<String>) -> SelectResult<Listed<Metadata>> {
+        let mut all = Listed::default();
+        for source in &self.metadata {
+            let found = source.metadata(family.clone()).await?;
+            let known = all.items.len();
+            for item in found.items {
+                if !all.items[..known].contains(&item) {
+                    all.items.push(item);
                 }
-                all.warnings.extend(found.warnings);
             }
-            Ok(all)
-        })
+            all.warnings.extend(found.warnings);
+        }
+        Ok(all)
     }
 }
 

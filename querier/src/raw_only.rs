@@ -1,11 +1,9 @@
 //! Reads of raw samples that fail where only downsampled data is left, instead of returning a gap.
 
 use crate::downsampled::resolve;
-use futures::future::BoxFuture;
 use model::{
     error::ErrorKind::OnlyDownsampled,
-    matcher::Matcher,
-    select::{LabelList, Resolution, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{Layer, Resolution, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, map_batches},
     time::{Moment, TimeRange},
 };
 use std::sync::Arc;
@@ -19,64 +17,26 @@ pub const HEADER: &str = "x-narthex-require-raw";
 /// The marker of [`OnlyDownsampled`].
 pub const ONLY_DOWNSAMPLED: &str = OnlyDownsampled.marker();
 
-/// Adds the check to the source that `open` returns for a resolution. The result has no exemplars or metadata.
+/// Adds the check to the source that `open` returns for a resolution.
 pub fn require_raw(open: impl FnOnce(Resolution) -> Arc<dyn Select>) -> Arc<dyn Select> {
     Arc::new(RawOnly(open(Resolution::RAW.with_fallback(i64::MAX))))
 }
 
 struct RawOnly(Arc<dyn Select>);
 
-impl Select for RawOnly {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        Box::pin(async move {
-            let range = request.range;
-            let set = self.0.select(request).await?;
-            Ok(Box::new(CheckedSet { set, range }) as Box<dyn SeriesSet>)
-        })
+impl Layer for RawOnly {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.0.clone())
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.0.label_names(matchers, range, limit)
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.0.label_values(name, matchers, range, limit)
-    }
-}
-
-struct CheckedSet {
-    set: Box<dyn SeriesSet>,
-    range: TimeRange,
-}
-
-impl SeriesSet for CheckedSet {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            let batch = self.set.next().await?;
-            Some(batch.and_then(|batch| {
-                batch.iter().try_for_each(|series| check(series, self.range))?;
-                Ok(batch)
-            }))
-        })
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let range = request.range;
+        Ok(map_batches(self.0.select(request).await?, move |batch| {
+            batch.iter().try_for_each(|series| check(series, range))?;
+            Ok(batch)
+        }))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{damaged, head::HeadSeries};
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
-use model::select::{Select as _, SelectError, SelectRequest, Series, SeriesSet};
+use model::select::{Select as _, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer};
 use std::sync::Arc;
 use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
@@ -34,7 +34,7 @@ pub(super) async fn merge(
     }
     sets.push(Some(Box::new(HeadSet { head, left: usize::MAX })));
     let merged = MergedSet::new(sets, request.limit, skipped);
-    Ok(Box::new(WithBlocks { merged, ulids }))
+    Ok(WithBlocks(ulids).around(Box::new(merged)))
 }
 
 /// A failure handler that skips a block that cannot be read and records a warning for it.
@@ -77,24 +77,16 @@ impl SeriesSet for HeadSet {
     }
 }
 
-struct WithBlocks {
-    merged: MergedSet<SkipDamaged>,
-    ulids: Vec<String>,
-}
+/// Reports the ULIDs of the merged blocks, and yields between batches.
+struct WithBlocks(Vec<String>);
 
-impl SeriesSet for WithBlocks {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            yield_now().await;
-            self.merged.next().await
-        })
+impl SetLayer for WithBlocks {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        yield_now().await;
+        inner.next().await
     }
 
-    fn warnings(&self) -> Vec<String> {
-        self.merged.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.ulids.clone()
+    fn on_blocks(&self, _: Vec<String>) -> Vec<String> {
+        self.0.clone()
     }
 }

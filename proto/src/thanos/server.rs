@@ -28,7 +28,7 @@ use model::{
     quota::{self, Quota},
     select::{
         ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series,
-        SeriesSet,
+        SeriesSet, SetLayer,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -497,28 +497,15 @@ async fn open(
     if reorders {
         set = Regroup::without(without, true).apply(set, &request);
     }
-    Ok(Box::new(WithSource { set, _select: select }))
+    Ok(WithSource { _select: select }.around(set))
 }
 
-/// A series set that keeps its source alive while it is read.
+/// Keeps the source of a series set alive while it is read.
 struct WithSource {
-    set: Box<dyn SeriesSet>,
     _select: Arc<dyn Select>,
 }
 
-impl SeriesSet for WithSource {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        self.set.next()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
-    }
-}
+impl SetLayer for WithSource {}
 
 #[cfg(test)]
 mod tests;

@@ -4,13 +4,14 @@ use crate::{
     api::{JsonLabels, Prometheus, Reply},
     read,
 };
-use futures::future::BoxFuture;
 use model::{
     label::{Labels, METRIC_NAME, is_legacy_name},
     matcher::Matcher,
     metadata::{Metadata, MetricType},
     sample::Exemplar,
-    select::{ExemplarSeries, LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        ExemplarSeries, LabelList, Listed, Pending, ReadySet, Select, SelectError, SelectRequest, Series, SeriesSet,
+    },
     time::{TimeRange, Timestamp},
 };
 use proto::thanos::selectors_to_query;
@@ -139,16 +140,11 @@ impl PrometheusSelect {
 
 /// [`Select::select`] ignores the request's limit, which the wrapper that adds the external labels applies.
 impl Select for PrometheusSelect {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(self.series(request))
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
         Box::pin(self.strings("labels", matchers, range, limit))
     }
 
@@ -158,18 +154,14 @@ impl Select for PrometheusSelect {
         matchers: Vec<Matcher>,
         range: TimeRange,
         limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    ) -> Pending<'_, LabelList> {
         Box::pin(async move {
             self.strings(&format!("label/{}/values", escaped(&name)), matchers, range, limit)
                 .await
         })
     }
 
-    fn exemplars(
-        &self,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
         let exemplar = |exemplar: JsonExemplar| Exemplar {
             labels: exemplar.labels.0,
             value: exemplar.value.parse().unwrap_or(f64::NAN),
@@ -188,7 +180,7 @@ impl Select for PrometheusSelect {
         })
     }
 
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
         Box::pin(async move {
             let query = Vec::from_iter(family.map(|family| ("metric", family)));
             let reply: Reply<BTreeMap<String, Vec<JsonMetadata>>> = self.prometheus.get("metadata", &query).await?;

@@ -7,14 +7,13 @@ use crate::{
     setup::{self, Requirements, Setup},
     shipper::Shipper,
 };
-use futures::future::BoxFuture;
 use model::{
     env::Env,
     external::TENANT_LABEL,
     label::Labels,
     matcher::Matcher,
     rules::GroupStatus,
-    select::{LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, SelectTenants, SeriesSet},
+    select::{LabelList, Listed, Pending, ReadySet, Select, SelectError, SelectRequest, SelectTenants, SeriesSet},
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -222,7 +221,7 @@ impl SelectTenants for Sidecar {
 }
 
 impl RulesAndTargets for Sidecar {
-    fn rules<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Listed<GroupStatus>, SelectError>> {
+    fn rules<'a>(&'a self, tenant: &'a Tenant) -> Pending<'a, Listed<GroupStatus>> {
         Box::pin(async move {
             let Some(external) = self.external(tenant)? else {
                 return Ok(Listed::default());
@@ -236,11 +235,7 @@ impl RulesAndTargets for Sidecar {
         })
     }
 
-    fn targets<'a>(
-        &'a self,
-        tenant: &'a Tenant,
-        state: TargetState,
-    ) -> BoxFuture<'a, Result<Listed<Target>, SelectError>> {
+    fn targets<'a>(&'a self, tenant: &'a Tenant, state: TargetState) -> Pending<'a, Listed<Target>> {
         Box::pin(async move {
             let Some(external) = self.external(tenant)?.map(|external| shown(&external, tenant)) else {
                 return Ok(Listed::default());
@@ -261,7 +256,7 @@ impl RulesAndTargets for Sidecar {
 struct NoData(Result<(), SelectError>);
 
 impl Select for NoData {
-    fn select(&self, _: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, _: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(async {
             self.0
                 .clone()
@@ -269,7 +264,7 @@ impl Select for NoData {
         })
     }
 
-    fn label_names(&self, _: Vec<Matcher>, _: TimeRange, _: usize) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    fn label_names(&self, _: Vec<Matcher>, _: TimeRange, _: usize) -> Pending<'_, LabelList> {
         Box::pin(async { self.0.clone().map(|()| LabelList::default()) })
     }
 
@@ -279,7 +274,7 @@ impl Select for NoData {
         matchers: Vec<Matcher>,
         range: TimeRange,
         limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    ) -> Pending<'_, LabelList> {
         self.label_names(matchers, range, limit)
     }
 }

@@ -5,11 +5,10 @@ use crate::{
     downsampled::{OnUse, Replicas, Usage, project},
     settings::Dedup,
 };
-use futures::future::BoxFuture;
 use model::{
     error::compat::DOWNSAMPLED,
     sample::SampleBuffer,
-    select::{Chunk, Hints, Resolution, Samples, SelectError, Series, SeriesSet},
+    select::{Chunk, Hints, Resolution, Samples, SelectError},
     time::TimeRange,
 };
 use std::sync::{
@@ -124,44 +123,5 @@ impl Samples for Unreadable {
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
         Err(self.0.clone())
-    }
-}
-
-/// A series set that converts downsampled series to the aggregate that the selector needs, for a query that does not
-/// deduplicate.
-pub(super) struct ProjectedSet {
-    pub(super) set: Box<dyn SeriesSet>,
-    pub(super) downsampling: Arc<Downsampling>,
-    pub(super) hints: Hints,
-    pub(super) range: TimeRange,
-}
-
-impl SeriesSet for ProjectedSet {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            let batch = self.set.next().await?;
-            let project = |series: Series| match series.samples.resolution() {
-                0 => series,
-                _ => Series {
-                    samples: self
-                        .downsampling
-                        .join(vec![series.samples], Dedup::Gaps, (&self.hints, self.range)),
-                    ..series
-                },
-            };
-            Some(batch.map(|batch| batch.into_iter().map(project).collect()))
-        })
-    }
-
-    fn series_max(&self) -> usize {
-        self.set.series_max()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
     }
 }

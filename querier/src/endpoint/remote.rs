@@ -23,8 +23,8 @@ use model::{
     metadata::Metadata,
     quota,
     select::{
-        BucketView, Chunk, DistributedSource, ExemplarSeries, LabelList, LabelQuery, Listed, Offered, ReadySet,
-        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
+        BucketView, Chunk, DistributedSource, ExemplarSeries, LabelList, LabelQuery, Listed, Offered, Pending,
+        ReadySet, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -525,7 +525,7 @@ impl Shared {
 }
 
 impl DistributedSource for RemoteSelect {
-    fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
+    fn offer<'a>(&'a self, request: &'a SelectRequest) -> Pending<'a, Offered> {
         Box::pin(self.remote_catalog(request))
     }
 
@@ -537,13 +537,13 @@ impl DistributedSource for RemoteSelect {
         Some(Box::new(RemoteSession::new(self.endpoint.clone(), self.tenant.clone())))
     }
 
-    fn labels_unless(&self, query: &LabelQuery, known: u128) -> Option<BoxFuture<'_, Result<LabelList, SelectError>>> {
+    fn labels_unless(&self, query: &LabelQuery, known: u128) -> Option<Pending<'_, LabelList>> {
         Some(Box::pin(self.labels(query.clone(), Some(known))))
     }
 }
 
 impl Select for RemoteSelect {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(self.select_inner(request))
     }
 
@@ -551,12 +551,7 @@ impl Select for RemoteSelect {
         Some(self)
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
         Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit), None))
     }
 
@@ -566,19 +561,15 @@ impl Select for RemoteSelect {
         matchers: Vec<Matcher>,
         range: TimeRange,
         limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    ) -> Pending<'_, LabelList> {
         Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit), None))
     }
 
-    fn exemplars(
-        &self,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
         Box::pin(self.exemplars_inner(selectors, range))
     }
 
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
         Box::pin(self.metadata_inner(family))
     }
 }

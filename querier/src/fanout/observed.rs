@@ -4,7 +4,10 @@ use futures::future::BoxFuture;
 use model::{
     env::Clock,
     quota,
-    select::{IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, SelectResult, Series, SeriesSet,
+        SetLayer,
+    },
     tenant::Tenant,
     time::TimeRange,
     trace::BucketUsage,
@@ -233,7 +236,7 @@ impl Probe {
     /// Wraps `set` so that the time and size of its batches are added to this probe's cost.
     pub(super) fn set(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
         match self.0 {
-            Some(_) => Box::new(Observed(self.clone(), set)),
+            Some(_) => self.clone().around(set),
             None => set,
         }
     }
@@ -247,34 +250,34 @@ impl Probe {
     }
 }
 
-struct Observed<S>(Probe, S);
-
-/// Implements measuring for both set traits, which differ only in how a batch holds its series.
-macro_rules! observed_set {
-    ($set:ident, $batch:ty, $series:expr) => {
-        impl $set for Observed<Box<dyn $set>> {
-            fn next(&mut self) -> BoxFuture<'_, Option<Result<$batch, SelectError>>> {
-                Box::pin(async move {
-                    let batch = self.0.run(self.1.next()).await?;
-                    self.0.count(batch.iter().flatten().map($series));
-                    Some(batch)
-                })
-            }
-
-            fn series_max(&self) -> usize {
-                self.1.series_max()
-            }
-
-            fn warnings(&self) -> Vec<String> {
-                self.1.warnings()
-            }
-
-            fn blocks(&self) -> Vec<String> {
-                self.1.blocks()
-            }
-        }
-    };
+impl SetLayer for Probe {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        let batch = self.run(inner.next()).await?;
+        self.count(batch.iter().flatten());
+        Some(batch)
+    }
 }
 
-observed_set!(SeriesSet, Vec<Series>, std::convert::identity);
-observed_set!(IdentifiedSet, IdentifiedBatch, |(_, series)| series);
+struct Observed(Probe, Box<dyn IdentifiedSet>);
+
+impl IdentifiedSet for Observed {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<IdentifiedBatch, SelectError>>> {
+        Box::pin(async move {
+            let batch = self.0.run(self.1.next()).await?;
+            self.0.count(batch.iter().flatten().map(|(_, series)| series));
+            Some(batch)
+        })
+    }
+
+    fn series_max(&self) -> usize {
+        self.1.series_max()
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.1.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.1.blocks()
+    }
+}

@@ -13,7 +13,7 @@ use crate::merge::{MergedSet, OnFailure};
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     label::Labels,
-    select::{SelectError, SelectRequest, Series, SeriesSet},
+    select::{SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
 };
 
 type Opened = Result<Box<dyn SeriesSet>, SelectError>;
@@ -37,11 +37,10 @@ impl TenantFanout {
         }
         match self.merge(request, assignment, failures).await {
             Ok(set) if self.topology.is_local() => Ok(set),
-            Ok(set) => Ok(Box::new(Resuming {
-                set,
-                fallback: Some((self.clone(), request.clone())),
-                last: None,
-            })),
+            Ok(set) => {
+                let fallback = Some((self.clone(), request.clone()));
+                Ok(Resuming { fallback, last: None }.around(set))
+            }
             Err(error) if is_retryable(&error) => self.repeat(request, &error).await,
             Err(error) => Err(error),
         }
@@ -85,7 +84,7 @@ impl TenantFanout {
             }
             let first = set.next().await.transpose()?;
             input.verify(&set.blocks())?;
-            Ok(Box::new(Peeked { first, set }) as Box<dyn SeriesSet>)
+            Ok(Peeked(first).around(set))
         };
         let (needed, others): (Vec<_>, Vec<_>) = inputs.iter().partition(|input| input.is_needed());
         let others = others.into_iter().map(|input| (input.source, open(input)));
@@ -114,15 +113,18 @@ impl TenantFanout {
         let peek = async |source: usize| {
             let mut set = self.open(source, ordered.clone()).await?;
             let first = set.next().await.transpose()?;
-            Ok(Peeked { first, set })
+            let is_empty = first.is_none() && set.warnings().is_empty();
+            Ok((Peeked(first).around(set), is_empty))
         };
         let others = (1..self.selects.len()).map(|source| (source, peek(source)));
         let others = self.call_some(&mut failures, others.collect()).await?;
-        let is_empty = |other: &Peeked| other.first.is_none() && other.warnings().is_empty();
-        if others[1..].iter().all(|other| other.as_ref().is_some_and(is_empty)) {
+        if others[1..]
+            .iter()
+            .all(|other| other.as_ref().is_some_and(|(_, is_empty)| *is_empty))
+        {
             return self.read_first(request, failures).await;
         }
-        let mut sets = Vec::from_iter(others.into_iter().map(|set| Some(Box::new(set?) as Box<dyn SeriesSet>)));
+        let mut sets = Vec::from_iter(others.into_iter().map(|other| Some(other?.0)));
         match self.open(0, ordered.clone()).await {
             Ok(set) => sets[0] = Some(set),
             Err(error) => failures.failed(0, error)?,
@@ -134,7 +136,7 @@ impl TenantFanout {
     /// Returns the first source's response without merging, for a read in which no other source has series.
     pub(super) async fn read_first(&self, request: &SelectRequest, mut failures: Failures) -> Opened {
         match self.open(0, request.clone()).await {
-            Ok(set) => Ok(Box::new(FirstSource { set, failures })),
+            Ok(set) => Ok(FirstSource(failures).around(set)),
             Err(error) => {
                 failures.failed(0, error)?;
                 Ok(Box::new(MergedSet::new(Vec::new(), 0, failures)))
@@ -181,98 +183,63 @@ impl OnFailure for ByInput {
     }
 }
 
-/// A response whose first batch was already read.
-struct Peeked {
-    first: Option<Vec<Series>>,
-    set: Box<dyn SeriesSet>,
-}
+/// Puts back the first batch of a response.
+struct Peeked(Option<Vec<Series>>);
 
-impl SeriesSet for Peeked {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        match self.first.take() {
-            Some(batch) => Box::pin(async move { Some(Ok(batch)) }),
-            None => self.set.next(),
+impl SetLayer for Peeked {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        match self.0.take() {
+            Some(batch) => Some(Ok(batch)),
+            None => inner.next().await,
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
+    fn buffered(&self) -> usize {
+        self.0.as_ref().map_or(0, Vec::len)
     }
 }
 
-struct FirstSource {
-    set: Box<dyn SeriesSet>,
-    failures: Failures,
-}
+struct FirstSource(Failures);
 
-impl SeriesSet for FirstSource {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            match self.set.next().await? {
-                Ok(batch) => Some(Ok(batch)),
-                Err(error) => self.failures.failed(0, error).err().map(Err),
-            }
-        })
+impl SetLayer for FirstSource {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        match inner.next().await? {
+            Ok(batch) => Some(Ok(batch)),
+            Err(error) => self.0.failed(0, error).err().map(Err),
+        }
     }
 
-    fn series_max(&self) -> usize {
-        self.set.series_max()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        [self.failures.warnings(), self.set.warnings()].concat()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
+    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+        [self.0.warnings(), inner].concat()
     }
 }
 
 /// A merge that, on a retryable error, repeats the read once and resumes after the last returned series.
 struct Resuming {
-    set: Box<dyn SeriesSet>,
     /// What is needed to repeat the read; `None` once it has been repeated.
     fallback: Option<(TenantFanout, SelectRequest)>,
     /// The last series that was returned.
     last: Option<Labels>,
 }
 
-impl Resuming {
-    async fn next_batch(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
-        loop {
-            match self.set.next().await.transpose() {
-                Ok(Some(mut batch)) => {
-                    let returned = batch.partition_point(|series| Some(&series.labels) <= self.last.as_ref());
-                    batch.drain(..returned);
-                    if let Some(series) = batch.last() {
-                        self.last = Some(series.labels.clone());
-                        return Ok(Some(batch));
-                    }
+impl SetLayer for Resuming {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        Some(match inner.next().await? {
+            Ok(mut batch) => {
+                let returned = batch.partition_point(|series| Some(&series.labels) <= self.last.as_ref());
+                batch.drain(..returned);
+                if let Some(series) = batch.last() {
+                    self.last = Some(series.labels.clone());
                 }
-                Err(error) if is_retryable(&error) => match self.fallback.take() {
-                    Some((fanout, request)) => self.set = fanout.repeat(&request, &error).await?,
-                    None => return Err(error),
-                },
-                ended => return ended,
+                Ok(batch)
             }
-        }
-    }
-}
-
-impl SeriesSet for Resuming {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move { self.next_batch().await.transpose() })
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
+            Err(error) => match self.fallback.take_if(|_| is_retryable(&error)) {
+                Some((fanout, request)) => fanout.repeat(&request, &error).await.map(|repeated| {
+                    *inner = repeated;
+                    Vec::new()
+                }),
+                None => Err(error),
+            },
+        })
     }
 }

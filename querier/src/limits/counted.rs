@@ -1,12 +1,13 @@
 //! A source that fails once a read has selected too many series or fetched too many bytes.
 
 use super::{BYTES, Limits, SERIES};
-use futures::future::BoxFuture;
 use hashbrown::HashMap;
 use model::{
     matcher::Matcher,
-    metadata::Metadata,
-    select::{ExemplarSeries, LabelList, Listed, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectError, SelectRequest,
+        SelectResult, Series, SeriesSet, map_batches,
+    },
     time::TimeRange,
 };
 use parking_lot::Mutex;
@@ -16,8 +17,6 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 use xxhash_rust::xxh3::xxh3_128;
-
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Measure {
@@ -83,8 +82,7 @@ impl Counted {
 
     fn set(&self, inner: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
         let repeat = (self.tally.limits.counts_repeats).then(|| self.selections.fetch_add(1, Relaxed));
-        Box::new(CountedSet {
-            inner,
+        let mut counter = Counter {
             tally: self.tally.clone(),
             selection: key_of((&request.matchers, request.range, repeat)),
             count: 0,
@@ -93,84 +91,67 @@ impl Counted {
                 Measure::Series => (request.limit as u64).wrapping_sub(1),
                 Measure::Bytes => u64::MAX,
             },
-        })
-    }
-
-    fn list<'a>(&'a self, selection: u128, list: Pending<'a, LabelList>) -> Pending<'a, LabelList> {
-        Box::pin(async move {
-            let list = list.await?;
-            if self.tally.measure == Measure::Bytes {
-                (self.tally).record(selection, list.items.iter().map(|item| item.len() as u64).sum())?;
-            }
-            Ok(list)
-        })
+        };
+        map_batches(inner, move |batch| counter.add(&batch).map(|()| batch))
     }
 }
 
-impl Select for Counted {
-    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move { Ok(self.set(self.inner.select(request.clone()).await?, &request)) })
+impl Layer for Counted {
+    const PERMITS_PUSH_DOWN: bool = true;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        Ok(self.set(self.inner.select(request.clone()).await?, &request))
     }
 
     /// Reads without pushing down deduplication or aggregation, because series that are combined in other processes
     /// would not be counted.
-    fn select_distributed<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-        work: &'a PushDown,
-    ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
-        Box::pin(async move {
-            if work.deduplication.is_some() {
-                return Ok(None);
-            }
-            let set = self.inner.select_distributed(request, &PushDown::default()).await?;
-            Ok(set.map(|set| self.set(set, request)))
-        })
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+        if work.deduplication.is_some() {
+            return Ok(None);
+        }
+        let set = self.inner.select_distributed(request, &PushDown::default()).await?;
+        Ok(set.map(|set| self.set(set, request)))
     }
 
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        self.list(key_of(&matchers), self.inner.label_names(matchers, range, limit))
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
+        let selection = key_of(&query.matchers);
+        let list = query.run(&*self.inner).await?;
+        if self.tally.measure == Measure::Bytes {
+            (self.tally).record(selection, list.items.iter().map(|item| item.len() as u64).sum())?;
+        }
+        Ok(list)
     }
 
-    fn label_values(
+    async fn on_exemplars(
         &self,
-        name: String,
-        matchers: Vec<Matcher>,
+        selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        self.list(key_of(&matchers), self.inner.label_values(name, matchers, range, limit))
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(async move {
-            let found = self.inner.exemplars(selectors, range).await?;
-            let size = |series: &ExemplarSeries| match self.tally.measure {
-                Measure::Series => 1,
-                Measure::Bytes => {
-                    let exemplars = series.exemplars.iter().map(|one| one.labels.text_len() + SAMPLE_BYTES);
-                    (series.labels.text_len() + exemplars.sum::<usize>()) as u64
-                }
-            };
-            self.tally.record(0, found.items.iter().map(size).sum())?;
-            Ok(found)
-        })
-    }
-
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.inner.metadata(family)
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let found = self.inner.exemplars(selectors, range).await?;
+        let size = |series: &ExemplarSeries| match self.tally.measure {
+            Measure::Series => 1,
+            Measure::Bytes => {
+                let exemplars = series.exemplars.iter().map(|one| one.labels.text_len() + SAMPLE_BYTES);
+                (series.labels.text_len() + exemplars.sum::<usize>()) as u64
+            }
+        };
+        self.tally.record(0, found.items.iter().map(size).sum())?;
+        Ok(found)
     }
 }
 
-struct CountedSet {
-    inner: Box<dyn SeriesSet>,
+struct Counter {
     tally: Arc<Tally>,
     selection: u128,
     count: u64,
     count_max: u64,
 }
 
-impl CountedSet {
+impl Counter {
     fn add(&mut self, batch: &[Series]) -> Result<(), SelectError> {
         match self.tally.measure {
             Measure::Series => self.count += batch.len() as u64,
@@ -182,26 +163,5 @@ impl CountedSet {
             }
         }
         self.tally.record(self.selection, self.count.min(self.count_max))
-    }
-}
-
-impl SeriesSet for CountedSet {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            let batch = self.inner.next().await?;
-            Some(batch.and_then(|batch| self.add(&batch).map(|()| batch)))
-        })
-    }
-
-    fn series_max(&self) -> usize {
-        self.inner.series_max()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.inner.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.inner.blocks()
     }
 }

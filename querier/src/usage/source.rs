@@ -1,12 +1,11 @@
 //! Records the reads of clients that evaluate queries themselves, such as a Thanos querier.
 
 use super::{Observer, Reader, Tracker};
-use futures::future::BoxFuture;
 use model::{
     matcher::Matcher,
-    metadata::Metadata,
     select::{
-        ExemplarSeries, LabelList, Listed, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, Resolution, Select, SelectRequest, SelectResult,
+        SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -62,45 +61,34 @@ struct Recording {
     observer: Observer,
 }
 
-impl Select for Recording {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+impl Layer for Recording {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         match request.labels_only {
             true => self.observer.lookup(None, &request.matchers),
             false => self.observer.series([&request.matchers]),
         }
-        self.inner.select(request)
+        self.inner.select(request).await
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.inner.label_names(matchers, range, limit)
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
+        if let Some(name) = &query.name {
+            self.observer.lookup(Some(name), &query.matchers);
+        }
+        query.run(&*self.inner).await
     }
 
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        self.observer.lookup(Some(&name), &matchers);
-        self.inner.label_values(name, matchers, range, limit)
-    }
-
-    fn exemplars(
+    async fn on_exemplars(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+    ) -> SelectResult<Listed<ExemplarSeries>> {
         self.observer.series(&selectors);
-        self.inner.exemplars(selectors, range)
-    }
-
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
-        self.inner.metadata(family)
+        self.inner.exemplars(selectors, range).await
     }
 }

@@ -25,17 +25,14 @@ use crate::{
     merge::external_labels::rewrite_matchers,
     warnings::Gaps,
 };
-use futures::{
-    StreamExt as _,
-    future::{BoxFuture, select},
-};
+use futures::{StreamExt as _, future::select};
 use model::{
     external::TENANT_LABEL,
     matcher::{Matcher, Pace},
     metadata::Metadata,
     select::{
-        BucketView, Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Origin, Resolution, Select,
-        SelectError, SelectRequest, SeriesSet,
+        BucketView, Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Origin, Pending, Resolution,
+        Select, SelectError, SelectRequest, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -83,18 +80,14 @@ pub(super) struct TenantBlocks {
 }
 
 impl Select for TenantBlocks {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
+    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(async move {
             let found = self.find(request, None).await?;
             Ok(Box::new(found) as Box<dyn SeriesSet>)
         })
     }
 
-    fn select_identified(
-        &self,
-        request: &SelectRequest,
-        key: u64,
-    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+    fn select_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
         let request = request.clone();
         Some(Box::pin(async move {
             let found = self.find(request, Some(key)).await?;
@@ -102,19 +95,15 @@ impl Select for TenantBlocks {
         }))
     }
 
-    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
+    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> Pending<'a, Option<Catalog>> {
         Box::pin(async move { Ok(Some(self.list(request).await)) })
     }
 
-    fn exemplars(
-        &self,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
+    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
         Box::pin(async move { self.find_exemplars(&selectors, range).await })
     }
 
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
+    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
         Box::pin(async move { self.find_metadata(family.as_deref()).await })
     }
 
@@ -122,12 +111,7 @@ impl Select for TenantBlocks {
         self.view()
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
         Box::pin(async move { self.collect(None, &matchers, range, limit).await })
     }
 
@@ -137,7 +121,7 @@ impl Select for TenantBlocks {
         matchers: Vec<Matcher>,
         range: TimeRange,
         limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
+    ) -> Pending<'_, LabelList> {
         Box::pin(async move { self.collect(Some(&name), &matchers, range, limit).await })
     }
 }

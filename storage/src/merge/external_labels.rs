@@ -7,15 +7,13 @@ use super::{
     Conflict, MergedSamples,
     identified::{WithLabels, by_labels},
 };
-use futures::future::BoxFuture;
 use model::{
     external::rewrite_selectors,
     label::Labels,
     matcher::Matcher,
-    metadata::Metadata,
     select::{
-        Catalog, ExemplarSeries, IdentifiedSet, LabelList, Listed, ReadySet, Regroup, Select, SelectError,
-        SelectRequest, SeriesSet,
+        Catalog, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Layer, Listed, Pending, ReadySet, Regroup,
+        Select, SelectError, SelectRequest, SelectResult, SeriesSet,
     },
     time::TimeRange,
 };
@@ -40,7 +38,28 @@ impl WithExternalLabels {
         Self { inner, external }
     }
 
-    async fn select_inner(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
+    /// Whether any series that `request` selects may already have a label with the same name as an external label.
+    async fn may_collide(&self, request: &SelectRequest) -> Result<bool, SelectError> {
+        for (name, _) in self.external.iter() {
+            let values = |matchers| self.inner.label_values(name.to_owned(), matchers, request.range, 1);
+            // Usually no series at all has the label, which the index knows without evaluating matchers.
+            let none = LabelList::default();
+            if values(Vec::new()).await? != none && values(request.matchers.clone()).await? != none {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+impl Layer for WithExternalLabels {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.inner.clone())
+    }
+
+    async fn on_select(&self, mut request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         if self.external.is_empty() {
             return self.inner.select(request).await;
         }
@@ -71,88 +90,7 @@ impl WithExternalLabels {
         Ok(change.joining(merge).apply(set, &request))
     }
 
-    /// Whether any series that `request` selects may already have a label with the same name as an external label.
-    async fn may_collide(&self, request: &SelectRequest) -> Result<bool, SelectError> {
-        for (name, _) in self.external.iter() {
-            let values = |matchers| self.inner.label_values(name.to_owned(), matchers, request.range, 1);
-            // Usually no series at all has the label, which the index knows without evaluating matchers.
-            let none = LabelList::default();
-            if values(Vec::new()).await? != none && values(request.matchers.clone()).await? != none {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
-    async fn label_names_inner(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Result<LabelList, SelectError> {
-        let Some(own) = rewrite_matchers(&matchers, &self.external) else {
-            return Ok(LabelList::default());
-        };
-        let mut list = self.inner.label_names(own, range, limit).await?;
-        if !list.items.is_empty() {
-            list.items.extend(self.external.iter().map(|(name, _)| name.to_owned()));
-            list.items.sort_unstable();
-            list.items.dedup();
-            if limit > 0 {
-                list.items.truncate(limit);
-            }
-        }
-        Ok(list)
-    }
-
-    async fn label_values_inner(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Result<LabelList, SelectError> {
-        let Some(own) = rewrite_matchers(&matchers, &self.external) else {
-            return Ok(LabelList::default());
-        };
-        let Some(value) = self.external.get(&name) else {
-            return self.inner.label_values(name, own, range, limit).await;
-        };
-        // Return the external value only if some series matches, which a label names query reveals.
-        let mut list = self.inner.label_names(own, range, 1).await?;
-        if !list.items.is_empty() {
-            list.items = vec![value.to_owned()];
-        }
-        Ok(list)
-    }
-
-    async fn exemplars_inner(
-        &self,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> Result<Listed<ExemplarSeries>, SelectError> {
-        let own = rewrite_selectors(&selectors, &self.external);
-        if own.is_empty() {
-            return Ok(Listed::default());
-        }
-        let mut found = self.inner.exemplars(own, range).await?;
-        for series in &mut found.items {
-            series.labels = with_external(&series.labels, &self.external);
-        }
-        Ok(found)
-    }
-}
-
-impl Select for WithExternalLabels {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        Box::pin(self.select_inner(request))
-    }
-
-    fn select_identified(
-        &self,
-        request: &SelectRequest,
-        key: u64,
-    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+    fn on_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
         let request = request.clone();
         let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
             return Some(Box::pin(async move { by_labels(self, &request, key).await }));
@@ -171,48 +109,59 @@ impl Select for WithExternalLabels {
         }))
     }
 
-    fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
-        Box::pin(async move {
-            let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
-                return Ok(Some(Catalog::default()));
-            };
-            let own = SelectRequest {
-                matchers,
-                ..request.clone()
-            };
-            self.inner.catalog(&own).await
-        })
+    async fn on_catalog(&self, request: &SelectRequest) -> SelectResult<Option<Catalog>> {
+        let Some(matchers) = rewrite_matchers(&request.matchers, &self.external) else {
+            return Ok(Some(Catalog::default()));
+        };
+        let own = SelectRequest {
+            matchers,
+            ..request.clone()
+        };
+        self.inner.catalog(&own).await
     }
 
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(self.label_names_inner(matchers, range, limit))
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
+        let LabelQuery { range, limit, .. } = query;
+        let Some(own) = rewrite_matchers(&query.matchers, &self.external) else {
+            return Ok(LabelList::default());
+        };
+        let Some(name) = query.name else {
+            let mut list = self.inner.label_names(own, range, limit).await?;
+            if !list.items.is_empty() {
+                list.items.extend(self.external.iter().map(|(name, _)| name.to_owned()));
+                list.items.sort_unstable();
+                list.items.dedup();
+                if limit > 0 {
+                    list.items.truncate(limit);
+                }
+            }
+            return Ok(list);
+        };
+        let Some(value) = self.external.get(&name) else {
+            return self.inner.label_values(name, own, range, limit).await;
+        };
+        // Return the external value only if some series matches, which a label names query reveals.
+        let mut list = self.inner.label_names(own, range, 1).await?;
+        if !list.items.is_empty() {
+            list.items = vec![value.to_owned()];
+        }
+        Ok(list)
     }
 
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(self.label_values_inner(name, matchers, range, limit))
-    }
-
-    fn exemplars(
+    async fn on_exemplars(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-    ) -> BoxFuture<'_, Result<Listed<ExemplarSeries>, SelectError>> {
-        Box::pin(self.exemplars_inner(selectors, range))
-    }
-
-    fn metadata(&self, family: Option<String>) -> BoxFuture<'_, Result<Listed<Metadata>, SelectError>> {
-        self.inner.metadata(family)
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let own = rewrite_selectors(&selectors, &self.external);
+        if own.is_empty() {
+            return Ok(Listed::default());
+        }
+        let mut found = self.inner.exemplars(own, range).await?;
+        for series in &mut found.items {
+            series.labels = with_external(&series.labels, &self.external);
+        }
+        Ok(found)
     }
 }
 

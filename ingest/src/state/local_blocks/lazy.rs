@@ -1,12 +1,10 @@
 //! Opens local blocks on demand, so that their number is not limited by memory or by `vm.max_map_count`.
 
 use crate::lock::Mutex;
-use futures::future::BoxFuture;
 use model::{
     env::Fs,
-    matcher::Matcher,
     memory::{Budget, Demand},
-    select::{IdentifiedSet, LabelList, Select, SelectError, SelectRequest, SeriesSet},
+    select::{IdentifiedSet, Layer, Pending, Select, SelectError, SelectRequest, SelectResult},
     time::{TimeRange, Timestamp},
 };
 use std::{
@@ -258,40 +256,19 @@ impl LazyBlock {
     }
 }
 
-impl Select for LazyBlock {
-    fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        Box::pin(async move { self.open_for_query()?.select(request).await })
+impl Layer for LazyBlock {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(Arc::new(self.open_for_query()?))
     }
 
-    fn select_identified(
-        &self,
-        request: &SelectRequest,
-        key: u64,
-    ) -> Option<BoxFuture<'_, Result<Box<dyn IdentifiedSet>, SelectError>>> {
+    fn on_identified(&self, request: &SelectRequest, key: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
         let request = request.clone();
         Some(Box::pin(async move {
             let block = self.open_for_query()?;
             let unsupported = || SelectError::Unavailable("the block cannot identify its series".into());
             block.select_identified(&request, key).ok_or_else(unsupported)?.await
         }))
-    }
-
-    fn label_names(
-        &self,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move { self.open_for_query()?.label_names(matchers, range, limit).await })
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move { self.open_for_query()?.label_values(name, matchers, range, limit).await })
     }
 }

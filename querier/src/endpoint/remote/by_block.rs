@@ -5,18 +5,14 @@
 
 use super::lookup::Lookup;
 use crate::merge::{FailAlways, MergedSet};
-use futures::future::{BoxFuture, try_join, try_join_all};
+use futures::future::{try_join, try_join_all};
 use model::{
     external::TENANT_LABEL,
     matcher::Matcher,
-    metadata::Metadata,
-    select::{ExemplarSeries, LabelList, LabelQuery, Listed, Select, SelectError, SelectRequest, SeriesSet},
+    select::{LabelList, LabelQuery, Layer, Select, SelectRequest, SelectResult, SeriesSet},
     tenant::Tenant,
-    time::TimeRange,
 };
 use std::sync::Arc;
-
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 pub(super) struct ByBlockLabel {
     pub(super) tenant: Tenant,
@@ -31,8 +27,30 @@ pub(super) struct ByBlockLabel {
     pub(super) lookups: Option<Vec<Arc<dyn Select>>>,
 }
 
-impl ByBlockLabel {
-    async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+impl Layer for ByBlockLabel {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.labelled.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let of_blocks = |tenant: &str| {
+            let mut part = request.clone();
+            part.blocks.push(Matcher::equal(TENANT_LABEL, tenant));
+            part.sorted |= self.is_default;
+            part
+        };
+        let labelled = self.labelled.select(of_blocks(self.tenant.as_str()));
+        if !self.is_default {
+            return labelled.await;
+        }
+        let (labelled, unlabelled) = try_join(labelled, self.all.select(of_blocks(""))).await?;
+        let sets = vec![Some(labelled), Some(unlabelled)];
+        Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)))
+    }
+
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
         let mut found = Lookup::new(&query);
         if let Some(kinds) = &self.lookups {
             let lists = try_join_all(kinds.iter().map(|kind| query.clone().run(&**kind))).await?;
@@ -59,47 +77,5 @@ impl ByBlockLabel {
         }
         found.warnings.extend(set.warnings());
         Ok(found.finish())
-    }
-}
-
-impl Select for ByBlockLabel {
-    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            let of_blocks = |tenant: &str| {
-                let mut part = request.clone();
-                part.blocks.push(Matcher::equal(TENANT_LABEL, tenant));
-                part.sorted |= self.is_default;
-                part
-            };
-            let labelled = self.labelled.select(of_blocks(self.tenant.as_str()));
-            if !self.is_default {
-                return labelled.await;
-            }
-            let (labelled, unlabelled) = try_join(labelled, self.all.select(of_blocks(""))).await?;
-            let sets = vec![Some(labelled), Some(unlabelled)];
-            Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)) as _)
-        })
-    }
-
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
-    }
-
-    fn label_values(
-        &self,
-        name: String,
-        matchers: Vec<Matcher>,
-        range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        self.labelled.exemplars(selectors, range)
-    }
-
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.labelled.metadata(family)
     }
 }

@@ -10,13 +10,15 @@ use crate::{
     merge::{FailAlways, MergedSet},
     narrowed::Narrowed,
 };
-use futures::future::{BoxFuture, try_join_all};
+use futures::future::try_join_all;
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
     matcher::{MatchOp, Matcher},
-    metadata::Metadata,
-    select::{ExemplarSeries, LabelList, LabelQuery, Listed, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{
+        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, Select, SelectError, SelectRequest, SelectResult, Series,
+        SeriesSet, SetLayer,
+    },
     tenant::Tenant,
     time::TimeRange,
 };
@@ -24,8 +26,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
-
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
 
 /// Where a series with the tenant label comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,69 +166,50 @@ impl Part {
     }
 }
 
-impl Select for Part {
-    fn select(&self, mut request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
+impl Layer for Part {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.all.clone())
+    }
+
+    async fn on_select(&self, mut request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         // Drop the limit here, because the caller applies it after series of other origins are filtered out.
         request.limit = 0;
-        Box::pin(async move {
-            Ok(Box::new(PartSet {
-                inner: self.all.select(request).await?,
-                part: self.clone(),
-                warnings: Vec::new(),
-            }) as _)
-        })
+        let filter = PartFilter {
+            part: self.clone(),
+            warnings: Vec::new(),
+        };
+        Ok(filter.around(self.all.select(request).await?))
     }
 
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        self.all.label_names(matchers, range, limit)
-    }
-
-    fn label_values(
+    async fn on_exemplars(
         &self,
-        name: String,
-        matchers: Vec<Matcher>,
+        selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        self.all.label_values(name, matchers, range, limit)
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(async move {
-            let mut found = self.all.exemplars(selectors, range).await?;
-            (found.items).retain(|series| self.has(&series.labels, &mut found.warnings));
-            Ok(found)
-        })
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let mut found = self.all.exemplars(selectors, range).await?;
+        (found.items).retain(|series| self.has(&series.labels, &mut found.warnings));
+        Ok(found)
     }
 }
 
-struct PartSet {
-    inner: Box<dyn SeriesSet>,
+struct PartFilter {
     part: Part,
     warnings: Vec<String>,
 }
 
-impl SeriesSet for PartSet {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        Box::pin(async move {
-            loop {
-                let mut batch = self.inner.next().await?;
-                if let Ok(series) = &mut batch {
-                    series.retain(|series| self.part.has(&series.labels, &mut self.warnings));
-                }
-                if !batch.as_ref().is_ok_and(Vec::is_empty) {
-                    return Some(batch);
-                }
-            }
-        })
+impl SetLayer for PartFilter {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        let mut batch = inner.next().await?;
+        if let Ok(series) = &mut batch {
+            series.retain(|series| self.part.has(&series.labels, &mut self.warnings));
+        }
+        Some(batch)
     }
 
-    fn warnings(&self) -> Vec<String> {
-        [self.inner.warnings(), self.warnings.clone()].concat()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.inner.blocks()
+    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+        [inner, self.warnings.clone()].concat()
     }
 }
 
@@ -237,7 +218,7 @@ pub(super) struct ByLabelSet {
     is_default: bool,
     /// The series whose tenant label names this tenant, with that label removed. For the default tenant it also has the
     /// series without the label. Label lookups on this source do not check the origin of series.
-    labelled: Narrowed,
+    labelled: Arc<dyn Select>,
     unlabelled: Part,
 }
 
@@ -257,7 +238,7 @@ impl ByLabelSet {
         Self {
             tenant: tenant.clone(),
             is_default: tenant == default,
-            labelled: Narrowed::hiding((Arc::new(part(false)), metadata), (tenant, default)),
+            labelled: Arc::new(Narrowed::hiding((Arc::new(part(false)), metadata), (tenant, default))),
             unlabelled: part(true),
         }
     }
@@ -271,8 +252,34 @@ impl ByLabelSet {
         let selector = |suspect: Vec<Matcher>| [matchers, &suspect, &[Matcher::not_equal(TENANT_LABEL, "")]].concat();
         Ok(self.unlabelled.sets.suspects()?.into_iter().map(selector).collect())
     }
+}
 
-    async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
+impl Layer for ByLabelSet {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(self.labelled.clone())
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let selectors = self.unlabelled_selectors(&request.matchers)?;
+        if selectors.is_empty() {
+            return self.labelled.select(request).await;
+        }
+        let sorted = |matchers| SelectRequest {
+            matchers,
+            sorted: true,
+            ..request.clone()
+        };
+        let mut parts = vec![self.labelled.select(sorted(request.matchers.clone()))];
+        for matchers in selectors {
+            parts.push(self.unlabelled.select(sorted(matchers)));
+        }
+        let sets = try_join_all(parts).await?.into_iter().map(Some).collect();
+        Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)))
+    }
+
+    async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
         let Part { all, sets, .. } = &self.unlabelled;
         let (on_label, others): (Vec<_>, Vec<_>) =
             (query.matchers.iter().cloned()).partition(|matcher| *matcher.name == *TENANT_LABEL);
@@ -307,64 +314,26 @@ impl ByLabelSet {
         for source in sources {
             let mut part = query.clone();
             part.matchers.extend(source);
-            found.add_list(part.run(&self.labelled).await?);
+            found.add_list(part.run(&*self.labelled).await?);
         }
         Ok(found.finish())
     }
-}
 
-impl Select for ByLabelSet {
-    fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
-        Box::pin(async move {
-            let selectors = self.unlabelled_selectors(&request.matchers)?;
-            if selectors.is_empty() {
-                return self.labelled.select(request).await;
-            }
-            let sorted = |matchers| SelectRequest {
-                matchers,
-                sorted: true,
-                ..request.clone()
-            };
-            let mut parts = vec![self.labelled.select(sorted(request.matchers.clone()))];
-            for matchers in selectors {
-                parts.push(self.unlabelled.select(sorted(matchers)));
-            }
-            let sets = try_join_all(parts).await?.into_iter().map(Some).collect();
-            Ok(Box::new(MergedSet::new(sets, request.limit, FailAlways)) as _)
-        })
-    }
-
-    fn label_names(&self, matchers: Vec<Matcher>, range: TimeRange, limit: usize) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(None, matchers, range, limit)))
-    }
-
-    fn label_values(
+    async fn on_exemplars(
         &self,
-        name: String,
-        matchers: Vec<Matcher>,
+        selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        limit: usize,
-    ) -> Pending<'_, LabelList> {
-        Box::pin(self.labels(LabelQuery::new(Some(name), matchers, range, limit)))
-    }
-
-    fn exemplars(&self, selectors: Vec<Vec<Matcher>>, range: TimeRange) -> Pending<'_, Listed<ExemplarSeries>> {
-        Box::pin(async move {
-            let mut unlabelled = Vec::new();
-            for matchers in &selectors {
-                unlabelled.extend(self.unlabelled_selectors(matchers)?);
-            }
-            let mut found = self.labelled.exemplars(selectors, range).await?;
-            if !unlabelled.is_empty() {
-                let more = self.unlabelled.exemplars(unlabelled, range).await?;
-                found.items.extend(more.items);
-                found.warnings.extend(more.warnings);
-            }
-            Ok(found)
-        })
-    }
-
-    fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.labelled.metadata(family)
+    ) -> SelectResult<Listed<ExemplarSeries>> {
+        let mut unlabelled = Vec::new();
+        for matchers in &selectors {
+            unlabelled.extend(self.unlabelled_selectors(matchers)?);
+        }
+        let mut found = self.labelled.exemplars(selectors, range).await?;
+        if !unlabelled.is_empty() {
+            let more = self.unlabelled.exemplars(unlabelled, range).await?;
+            found.items.extend(more.items);
+            found.warnings.extend(more.warnings);
+        }
+        Ok(found)
     }
 }
