@@ -13,8 +13,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Deduplication, ExemplarSeries, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown, Regroup, Select,
-        SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap, map_batches,
+        Chunk, Deduplication, ExemplarSeries, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown, Regroup,
+        Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap, map_batches,
     },
     time::TimeRange,
 };
@@ -205,6 +205,16 @@ impl SetLayer for Strict {
     fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
         inner.into_iter().filter(|warning| !is_gap(warning)).collect()
     }
+}
+
+/// Returns the chunks of all `replicas`, sorted by time.
+fn all_chunks(replicas: &[Box<dyn Samples>]) -> SelectResult<Vec<Chunk>> {
+    let mut chunks = Vec::new();
+    for replica in replicas {
+        chunks.extend(replica.chunks()?);
+    }
+    chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
+    Ok(chunks)
 }
 
 // An alias that keeps the name from an earlier release compiling.

@@ -594,24 +594,3 @@ impl Select for TenantFanout {
 
 #[doc(hidden)]
 pub use FailureTolerance as Spare;
-
-// Aliases that keep the names from an earlier release compiling.
-impl Fanout {
-    #[doc(hidden)]
-    #[inline]
-    pub fn with_patience(self, clock: Arc<dyn Clock>) -> Self {
-        self.with_grace_period(clock)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn set_lack(&self, reason: Option<&'static str>) {
-        self.set_incomplete_reason(reason);
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn set_replicas_spare(&self, spare: FailureTolerance) {
-        self.set_failure_tolerance(spare);
-    }
-}

@@ -25,6 +25,7 @@ pub mod usage;
 pub mod frontend;
 pub mod service;
 pub mod http;
+mod compat;
 
 pub use dedup::ReadOptions;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};

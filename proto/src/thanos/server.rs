@@ -20,15 +20,15 @@ use admission::SeriesGate;
 use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
 use frames::{Frames, Shard, check_partial_response, counted, panicked, step};
-use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use model::{
     env::Env,
     label::Labels,
     matcher::{Matcher, compiles_quickly},
     quota::{self, Quota},
     select::{
-        ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series,
-        SeriesSet, SetLayer,
+        ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        SetLayer,
     },
     tenant::Tenant,
     time::TimeRange,

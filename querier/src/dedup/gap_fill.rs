@@ -84,12 +84,7 @@ impl Samples for ReplicaSamples {
     /// Returns the chunks of all replicas without deduplicating them, because a chunk cannot be cut at a switch between
     /// replicas.
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        let mut chunks = Vec::new();
-        for replica in &self.replicas {
-            chunks.extend(replica.chunks()?);
-        }
-        chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
-        Ok(chunks)
+        super::all_chunks(&self.replicas)
     }
 
     fn held_bytes(&self) -> usize {

@@ -47,6 +47,12 @@ struct Gaps {
     unusable: Vec<String>,
 }
 
+impl Gaps {
+    fn shown(&self) -> Vec<String> {
+        Vec::from_iter(self.discovery.iter().chain(&self.unusable).take(GAPS_MAX).cloned())
+    }
+}
+
 impl EndpointSet {
     /// An empty set that will be the group `group` of `fanout`. With `replicated`, each sample of an endpoint is also on others of the
     /// set, as among the ingesters of a ring.
@@ -59,15 +65,7 @@ impl EndpointSet {
     ) -> Self {
         let gaps = Arc::<Mutex<Gaps>>::default();
         let reported = gaps.clone();
-        fanout.add_gap_check(move |_| {
-            let gaps = reported.lock();
-            gaps.discovery
-                .iter()
-                .chain(&gaps.unusable)
-                .take(GAPS_MAX)
-                .cloned()
-                .collect()
-        });
+        fanout.add_gap_check(move |_| reported.lock().shown());
         Self {
             gaps,
             env,
@@ -164,13 +162,7 @@ impl EndpointSet {
     }
 
     pub(super) fn discovery_gaps(&self) -> Vec<String> {
-        let gaps = self.gaps.lock();
-        gaps.discovery
-            .iter()
-            .chain(&gaps.unusable)
-            .take(GAPS_MAX)
-            .cloned()
-            .collect()
+        self.gaps.lock().shown()
     }
 
     /// Whether any endpoint has described itself as a Thanos component.

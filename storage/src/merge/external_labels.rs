@@ -170,6 +170,7 @@ mod tests {
     use super::*;
     use crate::chunk::{ChunkSamples, encode_floats};
     use futures::executor::block_on;
+    use futures::future::BoxFuture;
     use model::sample::SampleBuffer;
     use model::{matcher::MatchOp, select::Series};
     use proptest::prelude::*;

@@ -96,6 +96,11 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     }
     let senders = first.get("/t/acme/api/v1/senders").await.unwrap();
     assert!(senders.contains(r#"by label \"user\""#), "{senders}");
+    let senders: Value = serde_json::from_str(&senders).unwrap();
+    assert_eq!(
+        senders["data"]["senders"][0]["rejections"][0]["explosion"],
+        json!({"text": "requests", "metric": "requests", "label": "user"})
+    );
     let metrics = first.get("/metrics").await.unwrap() + &second.get("/metrics").await.unwrap();
     assert!(metrics.contains(r#"explosion_refusals{tenant="acme",metric="requests",label="user"} 2040"#));
     assert_eq!(second.write_series("up", "pod", 20..100).await.0, 204);

@@ -5,7 +5,7 @@ use model::{
     env::Fs,
     memory::{Budget, Demand},
     select::{IdentifiedSet, Layer, Pending, Select, SelectError, SelectRequest, SelectResult},
-    time::{TimeRange, Timestamp},
+    time::Timestamp,
 };
 use std::{
     collections::{BTreeMap, VecDeque},
