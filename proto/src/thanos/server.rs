@@ -20,15 +20,15 @@ use admission::SeriesGate;
 use axum::{Router, body::Body, middleware, routing::post};
 use caller::Caller;
 use frames::{Frames, Shard, check_partial_response, counted, panicked, step};
-use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use model::{
     env::Env,
     label::Labels,
     matcher::{Matcher, compiles_quickly},
     quota::{self, Quota},
     select::{
-        ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series,
-        SeriesSet,
+        ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        SetLayer,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -361,7 +361,7 @@ async fn exemplars(
     let request = request.into_inner();
     let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
     let status = |text: String| match quota::is_refusal(&text) {
-        true => Status::resource_exhausted(text),
+        true => convert::status_of(&SelectError::Limit(text)),
         false => Status::invalid_argument(text),
     };
     let selectors = service.parse(is_quick, move || parse(&query).map_err(status)).await?;
@@ -497,28 +497,15 @@ async fn open(
     if reorders {
         set = Regroup::without(without, true).apply(set, &request);
     }
-    Ok(Box::new(WithSource { set, _select: select }))
+    Ok(WithSource { _select: select }.around(set))
 }
 
-/// A series set that keeps its source alive while it is read.
+/// Keeps the source of a series set alive while it is read.
 struct WithSource {
-    set: Box<dyn SeriesSet>,
     _select: Arc<dyn Select>,
 }
 
-impl SeriesSet for WithSource {
-    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
-        self.set.next()
-    }
-
-    fn warnings(&self) -> Vec<String> {
-        self.set.warnings()
-    }
-
-    fn blocks(&self) -> Vec<String> {
-        self.set.blocks()
-    }
-}
+impl SetLayer for WithSource {}
 
 #[cfg(test)]
 mod tests;
