@@ -210,13 +210,13 @@ async fn assemble_role(
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
-    let (mut receiver, mut deltas) = (None, Router::new());
+    let mut receiver = None;
     if let Some(membership) = &membership {
         let taking = build.receiver(&local, membership)?;
         router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
         router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));
         router = router.merge(membership::member::http::routes(membership.clone()));
-        deltas = build.connect_deltas(&local, membership, &taking);
+        build.connect_deltas(&local, membership, &taking);
         receiver = Some(taking);
     }
     router = router.merge(build.views(&local, &reading, membership.as_ref(), receiver.as_ref()));
@@ -239,7 +239,7 @@ async fn assemble_role(
     let ready = background::follow_writes(ready, writes, &build.env, build.stop.clone());
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
     let views = reading.cluster.clone().routes(role == Role::Query);
-    let services = assembly.services.into_axum_router().merge(views).merge(deltas);
+    let services = assembly.services.into_axum_router().merge(views);
     let services = usage::notice_older_readers(services, reading.usage.clone());
     assembly.usage = Some((reading.usage, reading.cluster));
     assembly.services = match membership {

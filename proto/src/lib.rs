@@ -22,6 +22,8 @@ pub mod grpc;
 pub mod peer;
 #[cfg(feature = "grpc")]
 pub mod thanos;
+#[cfg(feature = "grpc")]
+mod compat;
 
 // Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[cfg(feature = "grpc")]

@@ -44,7 +44,11 @@ pub struct Method {
 impl Method {
     /// A method with the default [`TIMEOUT`].
     pub const fn new(name: &'static str) -> Self {
-        Self { name, timeout: TIMEOUT, is_destructive: false }
+        Self {
+            name,
+            timeout: TIMEOUT,
+            is_destructive: false,
+        }
     }
 
     /// Replaces the timeout.

@@ -31,7 +31,7 @@ pub use dedup::ReadOptions;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
 pub use fanout::{FailureTolerance, Fanout, Policy, Scans, Source};
 pub use promql::engine::SAMPLE_BYTES;
-pub use service::Querier;
+pub use service::{Querier, QuerierParts};
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;
 

@@ -37,10 +37,7 @@ use promql::{
 };
 use std::{
     future::Future,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 use tokio::sync::oneshot;
@@ -55,20 +52,38 @@ pub struct Querier {
     pub(crate) parser: ParserOptions,
     /// Evaluates PromQL.
     pub(crate) evaluator: Evaluator,
-    /// Splits and caches range queries, if set.
+    /// This and the other [`QuerierParts`] are in cells only for the setters of earlier releases.
     pub(crate) frontend: OnceLock<Frontend>,
     /// The monotonic time until which queries do not request data versions, set after such a request has timed out.
     pub(crate) versions_retry_at: Mutex<Duration>,
     pub(crate) activity: Arc<Activity>,
-    cluster: OnceLock<Arc<Cluster>>,
-    limits: OnceLock<ReadLimits>,
-    usage: OnceLock<Arc<Tracker>>,
+    pub(crate) cluster: OnceLock<Arc<Cluster>>,
+    pub(crate) limits: OnceLock<ReadLimits>,
+    pub(crate) usage: OnceLock<Arc<Tracker>>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
     pub(crate) auto_downsampling: AtomicBool,
     pub(crate) has_thanos_source: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     select: Arc<dyn SelectTenants>,
     lookups: Gate,
     reads: Gate,
+}
+
+/// The optional parts of a [`Querier`]. The default is a querier on its own, without a cache or tenant limits.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct QuerierParts {
+    /// Splits and caches range queries.
+    pub frontend: Option<Frontend>,
+    /// The processes that status routes report on, and that supply data versions for the cache.
+    pub cluster: Option<Arc<Cluster>>,
+    /// The memory quota and the tenants' limits.
+    pub limits: Option<ReadLimits>,
+    /// Where reads are recorded.
+    pub usage: Option<Arc<Tracker>>,
+    /// Whether range queries without `max_source_resolution` prefer data downsampled to a fifth of their step.
+    pub auto_downsampling: bool,
+    /// Whether any source is a Thanos component. If one is, queries that use start timestamps report it.
+    pub has_thanos_source: Option<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 /// The origins that CORS allows.
@@ -131,6 +146,22 @@ impl Querier {
         status: Arc<dyn StatusProvider>,
         registry: &mut Registry,
     ) -> Arc<Self> {
+        Self::with_parts(env, settings, select, status, QuerierParts::default(), registry)
+    }
+
+    /// Like [`Self::new`], with optional parts.
+    pub fn with_parts(
+        env: Env,
+        settings: QuerierSettings,
+        select: Arc<dyn SelectTenants>,
+        status: Arc<dyn StatusProvider>,
+        parts: QuerierParts,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let activity = Activity::new(env.clone(), settings.slow_query);
+        if let Some(cluster) = &parts.cluster {
+            activity.serve(cluster);
+        }
         let metrics = Metrics::new(registry);
         let gate = |kind, running| Gate::new(kind, settings.bounds(running), &metrics);
         let lookups = gate("lookup", settings.lookups_max);
@@ -140,56 +171,24 @@ impl Querier {
         let evaluator = Evaluator::new(env.clone(), engine, queries, settings.samples_together_max);
         let parser = engine_options(&settings).parser_options();
         Arc::new(Self {
-            activity: Activity::new(env.clone(), settings.slow_query),
-            frontend: OnceLock::new(),
+            activity,
+            frontend: parts.frontend.map(OnceLock::from).unwrap_or_default(),
             versions_retry_at: Mutex::default(),
-            cluster: OnceLock::new(),
-            limits: OnceLock::new(),
-            usage: OnceLock::new(),
+            cluster: parts.cluster.map(OnceLock::from).unwrap_or_default(),
+            limits: parts.limits.map(OnceLock::from).unwrap_or_default(),
+            usage: parts.usage.map(OnceLock::from).unwrap_or_default(),
             env,
             settings,
             status,
             metrics,
             parser,
             evaluator,
-            has_thanos_source: OnceLock::new(),
-            auto_downsampling: AtomicBool::new(false),
+            has_thanos_source: parts.has_thanos_source.map(OnceLock::from).unwrap_or_default(),
+            auto_downsampling: parts.auto_downsampling.into(),
             select,
             lookups,
             reads,
         })
-    }
-
-    /// Sets the check for whether any source is a Thanos component. If one is, queries that use start timestamps report
-    /// it.
-    pub fn detect_thanos_by(&self, has_thanos: impl Fn() -> bool + Send + Sync + 'static) {
-        self.has_thanos_source.get_or_init(|| Box::new(has_thanos));
-    }
-
-    /// Sets whether range queries without `max_source_resolution` prefer data downsampled to a fifth of their step.
-    pub fn set_auto_downsampling(&self, enabled: bool) {
-        self.auto_downsampling.store(enabled, Ordering::Relaxed);
-    }
-
-    /// Routes range queries through `frontend`, which splits and caches them. Only the first call has an effect.
-    pub fn set_frontend(&self, frontend: Frontend) {
-        self.frontend.get_or_init(|| frontend);
-    }
-
-    /// Sets the processes that cluster-wide status routes report on, and that supply data versions for the cache. Call
-    /// it once, before serving.
-    pub fn set_cluster(&self, cluster: Arc<Cluster>) {
-        self.activity.serve(self.cluster.get_or_init(|| cluster));
-    }
-
-    /// Sets the memory quota and the tenants' limits. Call it once, before [`crate::http::routes`].
-    pub fn set_limits(&self, limits: ReadLimits) {
-        self.limits.get_or_init(|| limits);
-    }
-
-    /// Sets where reads are recorded. Call it once, before serving.
-    pub fn set_usage(&self, tracker: Arc<Tracker>) {
-        self.usage.get_or_init(|| tracker);
     }
 
     pub(crate) fn usage(&self) -> &Arc<Tracker> {

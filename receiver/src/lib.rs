@@ -20,23 +20,13 @@ pub mod deltas;
 mod write;
 pub mod api;
 pub mod pushgateway;
+mod compat;
 
 pub use resources::MERGED_RESOURCES;
 pub use settings::{LabelLimits, ReceiverSettings};
 pub use write::protocol::Protocol;
 pub use write::response::WriteResponse;
-pub use write::{Ingested, Receiver, WriteRequest};
+pub use write::{Ingested, Receiver, ReceiverParts, WriteRequest};
 
-// Aliases that keep previously released public names and module paths compiling.
 #[doc(hidden)]
-pub use WriteResponse as WriteAnswer;
-#[doc(hidden)]
-pub use api::http;
-#[doc(hidden)]
-pub use api::thanos;
-#[doc(hidden)]
-pub use replicate::transport as reach;
-#[doc(hidden)]
-pub use series::relabel;
-#[doc(hidden)]
-pub use series::rewrite as shape;
+pub use compat::*;

@@ -90,6 +90,13 @@ fn rate(limits: &Limits, nodes: usize, elsewhere: f64) -> Option<Rate> {
 }
 
 impl TenantLimits {
+    pub(crate) fn new(source: Option<Arc<dyn LimitSource>>) -> Self {
+        Self {
+            source: RwLock::new(source),
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn follow(&self, source: Arc<dyn LimitSource>) {
         *self.source.write() = Some(source);
     }

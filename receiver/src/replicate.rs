@@ -238,14 +238,5 @@ impl Push for Replicator {
     }
 }
 
-// Alias that keeps a previously released public name compiling.
-impl Replicator {
-    #[doc(hidden)]
-    #[inline]
-    pub fn away(&self) -> usize {
-        self.unreachable_count()
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests;

@@ -24,7 +24,7 @@ use crate::{
     resources::{MERGED_RESOURCES, Resources},
     senders::{Cause, Failure, Observation, Senders, UNAVAILABLE},
     series::{
-        access::WriteFilters,
+        access::{VisibleLabels, WriteFilters},
         cache::{SeriesCache, TenantCache},
         rewrite::RewriteRules,
     },
@@ -32,11 +32,10 @@ use crate::{
 };
 use budget::{Budget, Overload, Reservation};
 use bytes::Bytes;
-use formats::otlp::Options;
+use formats::{otlp::Options, text::prometheus::Created};
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
 use model::env::Env;
-use model::label::Labels;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
@@ -77,19 +76,33 @@ pub struct Receiver {
     pub(crate) settings: ReceiverSettings,
     pub(crate) budget: Arc<Budget>,
     pub(crate) metrics: Metrics,
-    series_cache: SeriesCache,
+    pub(crate) series_cache: SeriesCache,
     push: Arc<dyn Push>,
-    limits: Arc<TenantLimits>,
+    pub(crate) limits: Arc<TenantLimits>,
     rules: RwLock<Option<Arc<RewriteRules>>>,
-    filters: WriteFilters,
-    otlp: RwLock<Arc<Options>>,
-    created: RwLock<formats::text::prometheus::Created>,
+    pub(crate) filters: WriteFilters,
+    pub(crate) otlp: RwLock<Arc<Options>>,
+    pub(crate) created: RwLock<Created>,
     totals: Arc<Totals>,
     resources: Resources,
     pub(crate) senders: Arc<Senders>,
     pool: ScratchPool,
     throttle: Throttle,
     closes_connections: std::sync::atomic::AtomicBool,
+}
+
+/// The optional parts of a [`Receiver`].
+#[derive(Default)]
+#[non_exhaustive]
+pub struct ReceiverParts {
+    /// The source of tenant limits.
+    pub limits: Option<Arc<dyn LimitSource>>,
+    /// Finds the visible external labels of a tenant, which the selectors of credentials also match.
+    pub visible_labels: Option<VisibleLabels>,
+    /// How OTLP is translated.
+    pub otlp: Options,
+    /// How OpenMetrics `_created` lines are stored.
+    pub created: Created,
 }
 
 /// A write request as received.
@@ -158,52 +171,57 @@ impl From<CompressionError> for Stop {
 impl Receiver {
     /// Creates a receiver that pushes all samples to `push`.
     pub fn new(env: Env, settings: ReceiverSettings, push: Arc<dyn Push>, registry: &mut Registry) -> Arc<Self> {
-        let limits = Arc::<TenantLimits>::default();
+        Self::with_parts(env, settings, push, ReceiverParts::default(), registry)
+    }
+
+    /// Like [`Self::new`], with optional parts.
+    pub fn with_parts(
+        env: Env,
+        settings: ReceiverSettings,
+        push: Arc<dyn Push>,
+        parts: ReceiverParts,
+        registry: &mut Registry,
+    ) -> Arc<Self> {
+        let budget = Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory()));
+        let (metrics, senders) = (Metrics::new(registry), Arc::new(Senders::new(env.memory(), registry)));
+        let receiver = Self::build(env, settings, push, parts, (budget, metrics, senders));
         registry.register_collector(Box::new(LimitMetrics {
-            limits: Arc::clone(&limits),
-            clock: env.clock.clone(),
+            limits: Arc::clone(&receiver.limits),
+            clock: receiver.env.clock.clone(),
         }));
-        Arc::new(Self {
-            budget: Arc::new(Budget::new(settings.in_flight_bytes_max, env.memory())),
-            metrics: Metrics::new(registry),
-            series_cache: SeriesCache::new(&*env.rng, settings.spellings_max, settings.tenants_max)
-                .charged_to(env.memory()),
-            totals: Arc::new(Totals::new(env.clone(), push.clone())),
-            push,
-            limits,
-            filters: WriteFilters::default(),
-            rules: RwLock::default(),
-            otlp: RwLock::default(),
-            created: RwLock::default(),
-            resources: Resources::default(),
-            senders: Arc::new(Senders::new(env.memory(), registry)),
-            throttle: Throttle::default(),
-            closes_connections: false.into(),
-            pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
-            env,
-            settings,
-        })
+        receiver
     }
 
     /// Creates a second receiver for writes that another node has already relabelled and replicated. It pushes to
     /// `push`, applies no tenant limits or rules, and shares this receiver's memory budget and metrics.
     pub fn for_replicas(&self, push: Arc<dyn Push>) -> Arc<Self> {
-        let settings = self.settings.clone();
+        let shared = (self.budget.clone(), self.metrics.clone(), self.senders.clone());
+        let parts = ReceiverParts::default();
+        Self::build(self.env.clone(), self.settings.clone(), push, parts, shared)
+    }
+
+    fn build(
+        env: Env,
+        settings: ReceiverSettings,
+        push: Arc<dyn Push>,
+        parts: ReceiverParts,
+        (budget, metrics, senders): (Arc<Budget>, Metrics, Arc<Senders>),
+    ) -> Arc<Self> {
         Arc::new(Self {
-            env: self.env.clone(),
-            budget: Arc::clone(&self.budget),
-            metrics: self.metrics.clone(),
-            series_cache: SeriesCache::new(&*self.env.rng, settings.spellings_max, settings.tenants_max)
-                .charged_to(self.env.memory()),
-            totals: Arc::new(Totals::new(self.env.clone(), push.clone())),
+            budget,
+            metrics,
+            senders,
+            series_cache: SeriesCache::new(&*env.rng, settings.spellings_max, settings.tenants_max)
+                .charged_to(env.memory()),
+            totals: Arc::new(Totals::new(env.clone(), push.clone())),
+            env,
             push,
-            limits: Arc::default(),
-            filters: WriteFilters::default(),
+            limits: Arc::new(TenantLimits::new(parts.limits)),
+            filters: WriteFilters::new(parts.visible_labels),
             rules: RwLock::default(),
-            otlp: RwLock::default(),
-            created: RwLock::default(),
+            otlp: RwLock::new(Arc::new(parts.otlp)),
+            created: RwLock::new(parts.created),
             resources: Resources::default(),
-            senders: Arc::clone(&self.senders),
             throttle: Throttle::default(),
             closes_connections: false.into(),
             pool: ScratchPool::new(settings.in_flight_bytes_max / 4),
@@ -222,40 +240,12 @@ impl Receiver {
         self.closes_connections.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Sets the source of tenant limits for subsequent requests.
-    pub fn set_limit_source(&self, source: Arc<dyn LimitSource>) {
-        self.limits.follow(source);
-    }
-
     /// Sets the rewrite rules for subsequent requests. Then clears the series cache, whose entries depend on the old
     /// rules.
     pub fn set_rewrite_rules(&self, rules: RewriteRules) {
         let rules = Some(Arc::new(rules)).filter(|rules| !rules.is_empty());
         *self.rules.write() = rules;
         self.series_cache.forget();
-    }
-
-    /// Sets how to find the visible external labels of a tenant, which the selectors of credentials also match. Only the
-    /// first call has an effect.
-    pub fn set_visible_labels(&self, of: impl Fn(&Tenant) -> Labels + Send + Sync + 'static) {
-        self.filters.visible.get_or_init(|| Box::new(of));
-    }
-
-    /// Sets the options for translating subsequent OTLP requests, and clears the series cache.
-    pub fn translate_otlp_by(&self, options: Options) {
-        *self.otlp.write() = Arc::new(options);
-        self.series_cache.forget();
-    }
-
-    /// Makes the receiver interpret OpenMetrics `_created` lines as start timestamps. With `keeps_series`, those lines
-    /// are also stored as samples.
-    pub fn read_created_as_starts(&self, keeps_series: bool) {
-        use formats::text::prometheus::Created;
-        *self.created.write() = if keeps_series {
-            Created::SampleAndStart
-        } else {
-            Created::Start
-        };
     }
 
     /// Returns the statistics of this receiver's senders.
@@ -821,25 +811,4 @@ fn is_other_message(body: &[u8]) -> bool {
         }
     }
     !body.is_empty()
-}
-
-// Aliases that keep previously released public names compiling.
-impl Receiver {
-    #[doc(hidden)]
-    #[inline]
-    pub fn beside(&self, push: Arc<dyn Push>) -> Arc<Self> {
-        self.for_replicas(push)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn limit_by(&self, source: Arc<dyn LimitSource>) {
-        self.set_limit_source(source)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn shape_by(&self, rules: RewriteRules) {
-        self.set_rewrite_rules(rules)
-    }
 }

@@ -18,7 +18,7 @@ use membership::{
 };
 use model::{label::Labels, quota::Quota, select::SelectTenants};
 use querier::{
-    EndpointSet, EndpointSettings, Fanout, Policy, Querier, Scans,
+    EndpointSet, EndpointSettings, Fanout, Policy, Querier, QuerierParts, Scans,
     cluster::Cluster,
     frontend::{Frontend, FrontendSettings},
     limits::ReadLimits,
@@ -202,19 +202,16 @@ impl Build<'_> {
         );
         let settings = translate::server_querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.selected.clone());
-        let querier = Querier::new(env.clone(), settings, fanout, status, &mut self.registry);
-        querier.set_auto_downsampling(self.settings.query_auto_downsampling);
         let sets = [&reading.endpoints, &reading.members].map(Arc::downgrade);
-        querier.detect_thanos_by(move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos())));
-        querier.set_limits(ReadLimits::new(
-            reading.quota.clone(),
-            self.book.clone(),
-            &mut self.registry,
-        ));
-        querier.set_usage(reading.usage.clone());
-        querier.set_cluster(reading.cluster.clone());
-        let frontend = reading.frontend.clone();
-        querier.set_frontend(Frontend::new(env.clone(), frontend, &mut self.registry));
+        let has_thanos = move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos()));
+        let (mut parts, registry) = (QuerierParts::default(), &mut self.registry);
+        parts.auto_downsampling = self.settings.query_auto_downsampling;
+        parts.has_thanos_source = Some(Box::new(has_thanos));
+        parts.limits = Some(ReadLimits::new(reading.quota.clone(), self.book.clone(), registry));
+        parts.usage = Some(reading.usage.clone());
+        parts.cluster = Some(reading.cluster.clone());
+        parts.frontend = Some(Frontend::new(env.clone(), reading.frontend.clone(), registry));
+        let querier = Querier::with_parts(env.clone(), settings, fanout, status, parts, registry);
         let routes = querier::http::routes(querier.clone());
         (
             querier,

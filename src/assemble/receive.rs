@@ -19,7 +19,7 @@ use membership::{
 };
 use proto::grpc::Routes;
 use receiver::{
-    Receiver,
+    Receiver, ReceiverParts,
     api::{otlp, refusals::Refusals},
     pushgateway::Pushgateway,
 };
@@ -175,17 +175,15 @@ impl Build<'_> {
     pub(super) fn receiver(&mut self, local: &Local, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
         let sink = membership.replicator.clone();
         let settings = translate::receiver(self.settings, &self.env);
-        let receiver = Receiver::new(self.env.clone(), settings, sink, &mut self.registry);
-        let mut options = self.settings.otlp.options(&self.settings.enable_feature)?;
-        options.lookback = self.settings.query_lookback_delta;
-        receiver.translate_otlp_by(options);
-        if let Some(keeps_series) = translate::created_series(self.settings) {
-            receiver.read_created_as_starts(keeps_series);
-        }
+        let mut parts = ReceiverParts::default();
+        parts.otlp = self.settings.otlp.options(&self.settings.enable_feature)?;
+        parts.otlp.lookback = self.settings.query_lookback_delta;
+        parts.created = translate::created_series(self.settings);
+        parts.limits = Some(self.book.clone());
         if let Some(ingester) = local.ingester.clone() {
-            receiver.set_visible_labels(move |tenant| ingester.visible_labels(tenant));
+            parts.visible_labels = Some(Box::new(move |tenant| ingester.visible_labels(tenant)));
         }
-        receiver.set_limit_source(self.book.clone());
+        let receiver = Receiver::with_parts(self.env.clone(), settings, sink, parts, &mut self.registry);
         tenancy::install_rewrite_rules(&receiver, &self.settings.tenancy, &self.files)?;
         Ok(receiver)
     }

@@ -5,7 +5,6 @@ use crate::ops::metrics::dns;
 use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules, rules::CONCURRENCY_DEFAULT};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use proto::peer::Method;
 use config::{Node, Secret, reload};
 use futures::future::BoxFuture;
 use http::{
@@ -15,6 +14,7 @@ use http::{
 use membership::Membership;
 use model::{env::Env, relabel::Relabel, tenant::Tenant};
 use promql::value::VectorSample;
+use proto::peer::Method;
 use querier::Querier;
 use receiver::{Receiver, WriteRequest};
 use rules::{
@@ -246,7 +246,7 @@ impl Build<'_> {
         // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
-(membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
+        (membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
         self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
         Ok(ruler)
     }
@@ -306,7 +306,7 @@ impl Peers for RingPeers {
     }
 
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-let tenant = request.slice(REQUEST_PREFIX.len()..);
-Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, tenant).await.ok() })
+        let tenant = request.slice(REQUEST_PREFIX.len()..);
+        Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, tenant).await.ok() })
     }
 }

@@ -7,6 +7,7 @@ pub(super) use reads::{gateway, querier, read_quota, samples_together_max, serve
 pub(super) use writes::{ingest, receiver};
 
 use crate::settings::Settings;
+use formats::text::prometheus::Created;
 
 /// Whether queries use start timestamps. Rates over stored deltas are wrong without them.
 pub(super) fn uses_starts(settings: &Settings) -> bool {
@@ -23,10 +24,14 @@ pub(super) fn adds_zeros(settings: &Settings) -> bool {
     enabled(settings, "created-timestamp-zero-ingestion")
 }
 
-/// Returns whether `_created` lines are also stored as series, or `None` if they are not used as start timestamps.
-pub(super) fn created_series(settings: &Settings) -> Option<bool> {
+/// Returns how OpenMetrics `_created` lines are stored.
+pub(super) fn created_series(settings: &Settings) -> Created {
     let is_replaced = adds_zeros(settings) || enabled(settings, "st-storage");
-    (is_replaced || uses_starts(settings)).then_some(!is_replaced)
+    match (is_replaced, uses_starts(settings)) {
+        (true, _) => Created::Start,
+        (false, true) => Created::SampleAndStart,
+        (false, false) => Created::Sample,
+    }
 }
 
 /// Returns whether `--enable-feature` names `feature`.

@@ -3,13 +3,13 @@
 
 use super::{
     identity::Verified,
-unary::{self, MESSAGE_BYTES_MAX, UnaryClient, UnaryHandler, respond},};
+    unary::{self, MESSAGE_BYTES_MAX, UnaryClient, UnaryHandler, respond},
+};
 use axum::{Router, routing::post};
 use bytes::Bytes;
 use tonic::Code;
 
 const PATH: &str = "/narthex.v1.Inspect/Call";
-
 
 /// The reason an inspect call to another process failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub fn routes(handler: UnaryHandler) -> Router {
 
 /// Like `routes`, for a method at `path`. Call it with [`UnaryClient::call`](super::unary::UnaryClient::call).
 pub fn route(path: &'static str, handler: UnaryHandler) -> Router {
-let serve = move |request| respond(request, MESSAGE_BYTES_MAX, move |payload| Some(handler(payload)));
+    let serve = move |request| respond(request, MESSAGE_BYTES_MAX, move |payload| Some(handler(payload)));
     Router::new().route(path, post(serve))
 }
 
@@ -41,13 +41,13 @@ impl UnaryClient {
     /// Calls the method at `path`, which the process at `address` serves with [`route`]. There is no timeout; drop the
     /// future to cancel.
     pub async fn call(&self, address: &str, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
-call_path(self.channel(address).map_err(InspectError::Failed)?, path, payload).await
+        call_path(self.channel(address).map_err(InspectError::Failed)?, path, payload).await
     }
 }
 
 async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
-match unary::call(channel, path, payload, MESSAGE_BYTES_MAX).await {
-Ok(response) => Ok(response),
+    match unary::call(channel, path, payload, MESSAGE_BYTES_MAX).await {
+        Ok(response) => Ok(response),
         Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),
         Err(status) => Err(InspectError::Failed(super::describe_status(&status))),
     }

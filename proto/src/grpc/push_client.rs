@@ -586,35 +586,3 @@ impl Shared {
 // Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
 pub use SessionEpochs as Lives;
-
-impl PushClient {
-    #[doc(hidden)]
-    #[inline]
-    pub fn away_because(&self) -> Option<String> {
-        self.down_reason()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn life(&self) -> u32 {
-        self.epoch()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn life_of(number: SeriesRef) -> u32 {
-        Self::epoch_of(number)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn patience(&self) -> Duration {
-        self.hedge_delay()
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn is_late(&self) -> bool {
-        self.is_slow()
-    }
-}

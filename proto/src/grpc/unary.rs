@@ -56,7 +56,8 @@ impl UnaryClient {
         Self {
             security,
             channels: Mutex::default(),
-            older: Mutex::default(), verifier: None,
+            older: Mutex::default(),
+            verifier: None,
             message_bytes_max,
         }
     }
@@ -70,29 +71,30 @@ impl UnaryClient {
 
     /// Sends a request to the node at `address`. There is no timeout; drop the future to cancel.
     pub async fn request(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
-let response = self.post(address, topic.path(), payload, topic == Topic::Deletion);
-response.await.map_err(|status| match status.code() {
-Code::InvalidArgument => UnaryError::Refused(status.message().to_owned()),
-_ => UnaryError::Unreachable(super::describe_status(&status)),
-})
-}
+        let response = self.post(address, topic.path(), payload, topic == Topic::Deletion);
+        response.await.map_err(|status| match status.code() {
+            Code::InvalidArgument => UnaryError::Refused(status.message().to_owned()),
+            _ => UnaryError::Unreachable(super::describe_status(&status)),
+        })
+    }
 
-/// Calls the method at `path`. With `pings`, the verifier must first accept the response to a ping.
-pub(crate) async fn post(&self, address: &str, path: &str, payload: Bytes, pings: bool) -> Result<Bytes, Status> {
-let channel = self.channel(address).map_err(Status::unavailable)?;
-if pings && self.verifier.is_some() {
-channel.clone().ping().await.flatten().map_err(Status::unavailable)?;
-}
-call(channel, path, payload, self.message_bytes_max).await
-}
+    /// Calls the method at `path`. With `pings`, the verifier must first accept the response to a ping.
+    pub(crate) async fn post(&self, address: &str, path: &str, payload: Bytes, pings: bool) -> Result<Bytes, Status> {
+        let channel = self.channel(address).map_err(Status::unavailable)?;
+        if pings && self.verifier.is_some() {
+            channel.clone().ping().await.flatten().map_err(Status::unavailable)?;
+        }
+        call(channel, path, payload, self.message_bytes_max).await
+    }
 
-pub(super) fn channel(&self, address: &str) -> Result<Verified, String> {
+    pub(super) fn channel(&self, address: &str) -> Result<Verified, String> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
         if channels.len() >= CHANNELS_MAX {
-            channels.clear(); self.older.lock().clear();
+            channels.clear();
+            self.older.lock().clear();
         }
         let mut channel = Verified::new(super::channel(address, &self.security)?);
         if let Some(verifier) = &self.verifier {
@@ -104,21 +106,26 @@ pub(super) fn channel(&self, address: &str) -> Result<Verified, String> {
 }
 
 pub(super) async fn call(channel: Verified, path: &str, payload: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
-let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
-let mut grpc = Grpc::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max);
-let ready = grpc.ready().await;
-ready.map_err(|error| Status::unavailable(super::causes(&error)))?;
-Ok(grpc.unary(Request::new(payload), path, Raw).await?.into_inner())
+    let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
+    let mut grpc = Grpc::new(channel)
+        .max_decoding_message_size(bytes_max)
+        .max_encoding_message_size(bytes_max);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| Status::unavailable(super::causes(&error)))?;
+    Ok(grpc.unary(Request::new(payload), path, Raw).await?.into_inner())
 }
 
 /// Serves one call. `handle` returns `None` for a request that this process does not support.
-pub(crate) async fn respond(request: axum::extract::Request, bytes_max: usize,
-handle: impl Fn(Bytes) -> Option<BoxFuture<'static, Result<Bytes, String>>> + Send + Sync + 'static) -> http::Response<Body> {
-let handle = move |payload| -> RawResponse {
-let response = handle(payload).ok_or_else(|| Status::unimplemented("no such method"));
-Box::pin(async { response?.await.map_err(Status::invalid_argument) })
-};
-unary(request.map(Body::new), bytes_max, Box::new(handle)).await
+pub(crate) async fn respond(
+    request: axum::extract::Request,
+    bytes_max: usize,
+    handle: impl Fn(Bytes) -> Option<BoxFuture<'static, Result<Bytes, String>>> + Send + Sync + 'static,
+) -> http::Response<Body> {
+    let handle = move |payload| -> RawResponse {
+        let response = handle(payload).ok_or_else(|| Status::unimplemented("no such method"));
+        Box::pin(async { response?.await.map_err(Status::invalid_argument) })
+    };
+    unary(request.map(Body::new), bytes_max, Box::new(handle)).await
 }
 
 /// The gRPC service that dispatches each request to the [`UnaryHandler`] of its topic.
@@ -157,8 +164,8 @@ impl Service<http::Request<Body>> for MembersService {
             return Box::pin(unimplemented());
         };
         let (handler, bytes_max) = (Arc::clone(handler), self.message_bytes_max);
-let request = request.map(axum::body::Body::new);
-Box::pin(async move { Ok(respond(request, bytes_max, move |payload| Some(handler(payload))).await) })
+        let request = request.map(axum::body::Body::new);
+        Box::pin(async move { Ok(respond(request, bytes_max, move |payload| Some(handler(payload))).await) })
     }
 }
 
@@ -171,11 +178,3 @@ pub use UnaryClient as Asker;
 pub use UnaryError as AskError;
 #[doc(hidden)]
 pub use UnaryHandler as Answerer;
-
-impl UnaryClient {
-    #[doc(hidden)]
-    #[inline]
-    pub async fn ask(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
-        self.request(address, topic, payload).await
-    }
-}

@@ -19,7 +19,10 @@ pub struct Client {
 
 impl Client {
     /// Creates a client that passes each encoded request, with its recipient's address, to `transport`.
-    pub fn new(clock: Arc<dyn Clock>, transport: impl Fn(String, Method, Bytes) -> Pending + Send + Sync + 'static) -> Self {
+    pub fn new(
+        clock: Arc<dyn Clock>,
+        transport: impl Fn(String, Method, Bytes) -> Pending + Send + Sync + 'static,
+    ) -> Self {
         let transport = Arc::new(transport);
         Self { clock, transport }
     }
@@ -30,7 +33,12 @@ impl Client {
     }
 
     /// Like [`Self::call`], with another timeout than the topic's.
-    pub async fn call_within<T: Topic>(&self, address: &str, request: &T, timeout: Duration) -> Result<T::Reply, Error> {
+    pub async fn call_within<T: Topic>(
+        &self,
+        address: &str,
+        request: &T,
+        timeout: Duration,
+    ) -> Result<T::Reply, Error> {
         let request = encode(request).map_err(Error::Refused)?;
         let reply = self.send(address, T::METHOD.with_timeout(timeout), request).await?;
         serde_json::from_slice(&reply).map_err(|error| Error::Unreachable(format!("invalid reply: {error}")))

@@ -18,8 +18,11 @@ pub struct Handlers {
 
 impl Handlers {
     /// Serves a topic for as long as `owner` lives, in place of any earlier handler.
-    pub fn serve<S: Send + Sync + 'static, T: Topic, F>(&self, owner: &Arc<S>, handler: impl Fn(Arc<S>, T) -> F + Send + Sync + 'static)
-    where
+    pub fn serve<S: Send + Sync + 'static, T: Topic, F>(
+        &self,
+        owner: &Arc<S>,
+        handler: impl Fn(Arc<S>, T) -> F + Send + Sync + 'static,
+    ) where
         F: Future<Output = Result<T::Reply, String>> + Send + 'static,
     {
         self.serve_bytes(T::METHOD, owner, move |owner, request| {
@@ -29,8 +32,12 @@ impl Handlers {
     }
 
     /// Like [`Self::serve`], for a method with an encoding of its own.
-    pub fn serve_bytes<S: Send + Sync + 'static, F>(&self, method: Method, owner: &Arc<S>, handler: impl Fn(Arc<S>, Bytes) -> F + Send + Sync + 'static)
-    where
+    pub fn serve_bytes<S: Send + Sync + 'static, F>(
+        &self,
+        method: Method,
+        owner: &Arc<S>,
+        handler: impl Fn(Arc<S>, Bytes) -> F + Send + Sync + 'static,
+    ) where
         F: Future<Output = Result<Bytes, String>> + Send + 'static,
     {
         let owner = Arc::downgrade(owner);

@@ -47,7 +47,9 @@ async fn caller_can_tell_a_refusal_from_an_unsupported_topic() {
     let (handlers, owner) = (Arc::<Handlers>::default(), Arc::new(()));
     with_server(handlers.clone().routes().into(), async |address, client, _| {
         assert_eq!(client.call(address, &Halve(4)).await, Err(Error::Unsupported));
-        handlers.serve(&owner, async |_, Halve(n)| (n % 2 == 0).then_some(n / 2).ok_or("odd".into()));
+        handlers.serve(&owner, async |_, Halve(n)| {
+            (n % 2 == 0).then_some(n / 2).ok_or("odd".into())
+        });
         assert_eq!(client.call(address, &Halve(4)).await, Ok(2));
         assert_eq!(client.call(address, &Halve(3)).await, Err(Error::Refused("odd".into())));
         let malformed = client.send(address, Halve::METHOD, "{".into()).await;
@@ -63,7 +65,9 @@ async fn requests_of_an_earlier_release_reach_their_handlers() {
     let handlers = Arc::<Handlers>::default();
     let names = RELEASED.map(|(name, ..)| Arc::new(name));
     for name in &names {
-        handlers.serve_bytes(Method::new(name), name, async |name, request| Ok([name.as_bytes(), &request].concat().into()));
+        handlers.serve_bytes(Method::new(name), name, async |name, request| {
+            Ok([name.as_bytes(), &request].concat().into())
+        });
     }
     with_server(handlers.routes().into(), async |address, _, grpc| {
         for (name, request, released) in RELEASED {

@@ -68,22 +68,18 @@ pub struct SampledSeries {
 
 /// Decodes a decompressed response into the series of each result.
 pub fn decode_samples(bytes: &[u8]) -> Result<Vec<Vec<SampledSeries>>, HistogramError> {
-    let within = |fault: Fault| fault.within("ReadResponse");
-    let mut results = Vec::new();
-    let mut reader = Reader::new(bytes);
-    while let Some(tag) = reader.tag().map_err(within)? {
-        if tag.field != 1 {
-            reader.skip(tag).map_err(within)?;
-            continue;
-        }
-        tag.expect(wire::BYTES).map_err(within)?;
-        results.push(decode_result(reader.bytes().map_err(within)?)?);
-    }
-    Ok(results)
+    decode_list(bytes, "ReadResponse", |result| {
+        decode_list(result, "QueryResult", decode_series)
+    })
 }
 
-fn decode_result(bytes: &[u8]) -> Result<Vec<SampledSeries>, HistogramError> {
-    let within = |fault: Fault| fault.within("QueryResult");
+/// Decodes the repeated first field of the message `name`.
+fn decode_list<T>(
+    bytes: &[u8],
+    name: &'static str,
+    decode: fn(&[u8]) -> Result<T, HistogramError>,
+) -> Result<Vec<T>, HistogramError> {
+    let within = |fault: Fault| fault.within(name);
     let mut all = Vec::new();
     let mut reader = Reader::new(bytes);
     while let Some(tag) = reader.tag().map_err(within)? {
@@ -92,7 +88,7 @@ fn decode_result(bytes: &[u8]) -> Result<Vec<SampledSeries>, HistogramError> {
             continue;
         }
         tag.expect(wire::BYTES).map_err(within)?;
-        all.push(decode_series(reader.bytes().map_err(within)?)?);
+        all.push(decode(reader.bytes().map_err(within)?)?);
     }
     Ok(all)
 }

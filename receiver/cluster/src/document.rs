@@ -68,8 +68,8 @@ pub struct UnderReplication {
     pub spare: u32,
 }
 
-/// A change to the document. A new variant may be proposed only once every member runs a version that knows it: a
-/// member that cannot decode a committed command stops following the group rather than diverge.
+/// A change to the document. It gains no variants: a member that cannot decode a committed command stops following the
+/// group rather than diverge. New state goes in [sections](crate::sections).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
 pub enum Command {
@@ -583,14 +583,6 @@ fn check_factor(factor: u32) -> Result<(), DocumentError> {
 }
 
 // Aliases that keep previously released public names compiling.
-impl Document {
-    #[doc(hidden)]
-    #[inline]
-    pub fn spare_since(&self, oldest_ms: i64) -> u32 {
-        self.tolerated_failures_since(oldest_ms)
-    }
-}
-
 #[doc(hidden)]
 pub use CLOCK_MARGIN_MS as AHEAD_MS;
 #[doc(hidden)]

@@ -77,10 +77,10 @@ impl Follower {
         &*self.peers
     }
 
-/// Returns a client for requests to the members.
-pub fn client(&self, clock: Arc<dyn Clock>) -> proto::peer::Client {
-crate::peers::client(Arc::clone(&self.peers), clock)
-}
+    /// Returns a client for requests to the members.
+    pub fn client(&self, clock: Arc<dyn Clock>) -> proto::peer::Client {
+        crate::peers::client(Arc::clone(&self.peers), clock)
+    }
 
     /// Returns the latest document, which has epoch 0 until one has been received.
     pub fn document(&self) -> Arc<Document> {

@@ -22,7 +22,8 @@ use crate::{
     metrics::Metrics,
     network::Network,
     peers::{Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
-    store::{self, TypeConfig},
+    sections::{Edit, Proposal, Sections},
+    store::{self, RaftTypes},
 };
 use bytes::Bytes;
 use consensus::{Consensus, DISK_FULL};
@@ -51,6 +52,9 @@ const SNAPSHOT_AFTER: u64 = 1000;
 
 /// Number of entries kept in the log after a snapshot, for slightly lagging members.
 const ENTRIES_KEPT: u64 = 500;
+
+/// Log entries per message, which are about 2 MiB if all are of the largest size.
+const ENTRIES_PER_MESSAGE: u64 = 64;
 
 /// Snapshot bytes per message. The JSON encoding is about four times as large.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
@@ -161,6 +165,7 @@ struct Inner {
     resuming: tokio::sync::Mutex<()>,
     env: GroupEnv,
     network: Network,
+    sections: watch::Sender<Arc<Sections>>,
     published: watch::Sender<Arc<Document>>,
     document: watch::Receiver<Arc<Document>>,
     settings: GroupSettings,
@@ -213,7 +218,7 @@ impl Group {
                         tracing::error!(%cause, "cannot read the ring database while the disk is full");
                         error
                     })?;
-                    (id, Arc::new(document), None)
+                    (id, document, None)
                 }
                 Err(error) => return Err(error.into()),
             };
@@ -232,6 +237,7 @@ impl Group {
                 resuming: tokio::sync::Mutex::default(),
                 env: env.clone(),
                 network,
+                sections: watch::Sender::default(),
                 published,
                 document,
                 settings,
@@ -277,6 +283,11 @@ impl Group {
         self.inner.document.clone()
     }
 
+    /// Subscribes to the document's sections.
+    pub fn sections(&self) -> watch::Receiver<Arc<Sections>> {
+        self.inner.sections.subscribe()
+    }
+
     /// Bootstraps a ring with this member as its first. `newest_ms` is the timestamp of the newest sample already on
     /// its disk, if any.
     pub fn bootstrap<'a>(
@@ -320,14 +331,8 @@ impl Group {
     ) -> BoxFuture<'a, Result<u64, ProposeError>> {
         Box::pin(async move {
             let seeds = &self.inner.check_seeds(seeds).await?;
-            self.inner
-                .propose(
-                    Command::Join {
-                        member: self.newcomer(address, zone, weight, newest_ms),
-                    },
-                    seeds,
-                )
-                .await
+            let member = self.newcomer(address, zone, weight, newest_ms);
+            self.inner.propose(Command::Join { member }.into(), seeds).await
         })
     }
 
@@ -344,7 +349,12 @@ impl Group {
     /// Commits a command and returns the epoch of the resulting document. Any member may call this; its local document
     /// may lag briefly (see [`Group::wait_for`]).
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<u64, ProposeError>> {
-        Box::pin(async move { self.inner.propose(command, &[]).await })
+        self.propose_with(Some(command), Vec::new())
+    }
+
+    /// Like [`Self::propose`], and edits sections in the same commit.
+    pub fn propose_with(&self, command: Option<Command>, edits: Vec<Edit>) -> BoxFuture<'_, Result<u64, ProposeError>> {
+        Box::pin(async move { self.inner.propose(Proposal::new(command, edits)?, &[]).await })
     }
 
     /// Waits until the local document reaches `epoch`. Returns `None` if that takes longer than `limit`.
@@ -417,6 +427,7 @@ fn raft_config(settings: &GroupSettings, rng: &dyn Rng) -> Result<openraft::Conf
         install_snapshot_timeout: 20_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
+        max_payload_entries: ENTRIES_PER_MESSAGE,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         ..openraft::Config::default()
     };
@@ -433,10 +444,10 @@ impl Inner {
         }
     }
 
-    async fn propose(&self, command: Command, seeds: &[String]) -> Result<u64, ProposeError> {
+    async fn propose(&self, proposal: Proposal, seeds: &[String]) -> Result<u64, ProposeError> {
         self.metrics.proposals.inc();
         let mut reason = "no member of the ring is known".to_owned();
-        let trying = self.retry_until_committed(command, seeds, &mut reason);
+        let trying = self.retry_until_committed(proposal, seeds, &mut reason);
         let result = within(&*self.network.clock, self.settings.propose_limit, trying).await;
         let result = result.unwrap_or_else(|| Err(self.not_committed(reason)));
         if result.is_err() {
@@ -445,11 +456,11 @@ impl Inner {
         result
     }
 
-    /// Sends the command to each candidate, the likely leader first, and retries with backoff until it is committed or
+    /// Sends the proposal to each candidate, the likely leader first, and retries with backoff until it is committed or
     /// rejected.
     async fn retry_until_committed(
         &self,
-        command: Command,
+        proposal: Proposal,
         seeds: &[String],
         reason: &mut String,
     ) -> Result<u64, ProposeError> {
@@ -464,7 +475,7 @@ impl Inner {
                 if attempts > 20 {
                     break;
                 }
-                match self.propose_to(&candidate, command.clone()).await {
+                match self.propose_to(&candidate, proposal.clone()).await {
                     Ok(Reply::Proposed(result)) => return result.map_err(ProposeError::from),
                     Ok(Reply::NotLeader(Some(leader))) if leader != candidate => candidates.push_front(leader),
                     Ok(Reply::NotLeader(_)) => *reason = format!("{} knows no leader", candidate.address),
@@ -509,20 +520,20 @@ impl Inner {
         candidates
     }
 
-    async fn propose_to(&self, candidate: &Destination, command: Command) -> Result<Reply, PeerError> {
+    async fn propose_to(&self, candidate: &Destination, proposal: Proposal) -> Result<Reply, PeerError> {
         if candidate.id == Some(self.id) {
-            return Ok(self.propose_locally(command).await);
+            return Ok(self.propose_locally(proposal).await);
         }
         // A third of the proposal timeout is long enough to commit, yet leaves time to try another member if this one
         // hangs.
         let limit = self.settings.propose_limit / 3;
         self.network
-            .call(candidate.clone(), Request::Propose(command), limit)
+            .call(candidate.clone(), Request::Propose(proposal), limit)
             .await
     }
 
-    /// Commits a command if this member is the leader.
-    async fn propose_locally(&self, command: Command) -> Reply {
+    /// Commits a proposal if this member is the leader.
+    async fn propose_locally(&self, proposal: Proposal) -> Reply {
         let raft = match self.raft() {
             Ok(raft) => raft,
             Err(reason) => return Reply::NotAgreed(reason),
@@ -530,7 +541,7 @@ impl Inner {
         let write = within(
             &*self.network.clock,
             self.settings.propose_limit / 4,
-            raft.client_write(command),
+            raft.client_write(proposal),
         );
         match write.await {
             Some(Ok(response)) => Reply::Proposed(response.data),
@@ -556,8 +567,8 @@ impl Inner {
                 check_snapshot_chunk(&request)?;
                 Reply::Snapshot(raft()?.install_snapshot(request).await)
             }
-            Request::Propose(command) => match self.check_newcomer(&command).await {
-                Ok(()) => self.propose_locally(command).await,
+            Request::Propose(proposal) => match self.check_newcomer(&proposal.command).await {
+                Ok(()) => self.propose_locally(proposal).await,
                 Err(error) => Reply::Proposed(Err(error.into())),
             },
             Request::Document { newer_than } => {
@@ -574,7 +585,7 @@ impl Inner {
 
 /// Rejects a snapshot chunk that ends beyond the document size limit, since snapshots are assembled in memory at the
 /// offsets that chunks specify.
-fn check_snapshot_chunk(chunk: &InstallSnapshotRequest<TypeConfig>) -> Result<(), PeerError> {
+fn check_snapshot_chunk(chunk: &InstallSnapshotRequest<RaftTypes>) -> Result<(), PeerError> {
     let end = chunk.offset.saturating_add(chunk.data.len() as u64);
     match end <= crate::document::DOCUMENT_BYTES_MAX as u64 {
         true => Ok(()),
@@ -587,46 +598,6 @@ fn check_snapshot_chunk(chunk: &InstallSnapshotRequest<TypeConfig>) -> Result<()
 impl From<MemberError> for ProposeError {
     fn from(error: MemberError) -> Self {
         ProposeError::Refused(error.into())
-    }
-}
-
-// Aliases that keep previously released public names compiling.
-impl Group {
-    #[doc(hidden)]
-    #[inline]
-    pub fn found<'a>(
-        &'a self,
-        address: &'a str,
-        zone: &'a str,
-        weight: u32,
-        newest_ms: Option<i64>,
-        factor: u32,
-    ) -> BoxFuture<'a, Result<u64, ProposeError>> {
-        self.bootstrap(address, zone, weight, newest_ms, factor)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn answer<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, PeerError>> {
-        self.respond(request)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn reaches(&self, id: MemberId) -> BoxFuture<'_, bool> {
-        self.is_reachable(id)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn is_to_found<'a>(&'a self, seeds: &'a [String], address: &'a str) -> BoxFuture<'a, Result<bool, String>> {
-        self.should_bootstrap(seeds, address)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn welcomes(&self, founder: Option<u64>) -> Result<(), String> {
-        self.check_same_ring(founder)
     }
 }
 

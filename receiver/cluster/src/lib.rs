@@ -9,6 +9,7 @@
 pub mod member;
 pub mod limits;
 pub mod document;
+pub mod sections;
 pub mod disk;
 #[cfg(test)]
 mod testing;
@@ -19,3 +20,4 @@ mod voters;
 mod metrics;
 pub mod group;
 pub mod follow;
+mod compat;

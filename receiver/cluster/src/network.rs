@@ -6,7 +6,7 @@ use crate::{
     document::Document,
     member::MemberId,
     peers::{CONSENSUS, Destination, Envelope, PeerError, Peers, Reply, Request, decode, encode},
-    store::TypeConfig,
+    store::RaftTypes,
 };
 use model::env::within;
 use model::{backoff::Backoff, env::Clock};
@@ -74,8 +74,8 @@ impl Network {
         })?;
         match within(&*self.clock, limit, self.peers.call(to, CONSENSUS, envelope)).await {
             Some(Ok(reply)) => decode(&reply),
-Some(Err(proto::peer::Error::Refused(reason))) => Err(PeerError::Refused(reason)),
-Some(Err(error)) => Err(PeerError::Unreachable(error.to_string())),
+            Some(Err(proto::peer::Error::Refused(reason))) => Err(PeerError::Refused(reason)),
+            Some(Err(error)) => Err(PeerError::Unreachable(error.to_string())),
             None => Err(PeerError::Unreachable(format!("no response within {limit:?}"))),
         }
     }
@@ -90,7 +90,7 @@ Some(Err(error)) => Err(PeerError::Unreachable(error.to_string())),
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<RaftTypes> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: MemberId, node: &BasicNode) -> PeerClient {
@@ -130,10 +130,10 @@ fn unexpected<E: std::error::Error>(reply: &Reply) -> Failure<E> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<TypeConfig> for PeerClient {
+impl RaftNetwork<RaftTypes> for PeerClient {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, Failure<openraft::error::Infallible>> {
         match self.call(Request::Append(request), &option).await? {
@@ -144,7 +144,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
 
     async fn install_snapshot(
         &mut self,
-        request: InstallSnapshotRequest<TypeConfig>,
+        request: InstallSnapshotRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<InstallSnapshotResponse<MemberId>, Failure<InstallSnapshotError>> {
         match self.call(Request::Snapshot(request), &option).await? {

@@ -5,16 +5,15 @@
 //! that inherited an address could follow another ring's leader. Messages are JSON, since traffic is low and JSON is
 //! readable in traces.
 
-use std::sync::Arc;
-use proto::peer::{self, Client, Method, legacy};
-use model::env::Clock;
 use crate::{
-    document::{Command, Document, DocumentError},
+    document::{Document, DocumentError},
     member::MemberId,
-    store::TypeConfig,
+    sections::Proposal,
+    store::RaftTypes,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use model::env::Clock;
 use openraft::{
     error::{InstallSnapshotError, RaftError},
     raft::{
@@ -22,7 +21,9 @@ use openraft::{
         VoteResponse,
     },
 };
+use proto::peer::{self, Client, Method, legacy};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::sync::Arc;
 
 /// Maximum message size in either direction: the largest document plus 1 MiB.
 pub const MESSAGE_BYTES_MAX: usize = peer::MESSAGE_BYTES_MAX;
@@ -55,24 +56,26 @@ pub enum PeerError {
 /// cancels the request.
 pub trait Peers: Send + Sync + 'static {
     /// Sends a request in the [form of earlier releases](legacy), and returns the response.
-fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
+    fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
-/// Calls `method`. The default supports only the methods that [`Self::send`] can carry.
-fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
-let response = legacy::ring_request(method, request).map(|request| self.send(to, request));
-Box::pin(async {
-let response = response.ok_or(peer::Error::Unsupported)?.await;
-response.map_err(|error| match error {
-PeerError::Unreachable(reason) => peer::Error::Unreachable(reason),
-PeerError::Refused(reason) => peer::Error::Refused(reason),
-})
-})
-}
+    /// Calls `method`. The default supports only the methods that [`Self::send`] can carry.
+    fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
+        let response = legacy::ring_request(method, request).map(|request| self.send(to, request));
+        Box::pin(async {
+            let response = response.ok_or(peer::Error::Unsupported)?.await;
+            response.map_err(|error| match error {
+                PeerError::Unreachable(reason) => peer::Error::Unreachable(reason),
+                PeerError::Refused(reason) => peer::Error::Refused(reason),
+            })
+        })
+    }
 }
 
 /// Returns a client that sends its requests through `peers`.
 pub fn client(peers: Arc<dyn Peers>, clock: Arc<dyn Clock>) -> Client {
-Client::new(clock, move |address, method, request| peers.call(Destination { id: None, address }, method, request))
+    Client::new(clock, move |address, method, request| {
+        peers.call(Destination { id: None, address }, method, request)
+    })
 }
 
 /// A request with its addressing information.
@@ -90,13 +93,13 @@ pub(crate) struct Envelope {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
     /// Log entries or a heartbeat from the leader.
-    Append(AppendEntriesRequest<TypeConfig>),
+    Append(AppendEntriesRequest<RaftTypes>),
     /// A candidate's vote request.
     Vote(VoteRequest<MemberId>),
     /// A snapshot chunk from the leader.
-    Snapshot(InstallSnapshotRequest<TypeConfig>),
+    Snapshot(InstallSnapshotRequest<RaftTypes>),
     /// A proposed change to the document. Only the leader accepts it.
-    Propose(Command),
+    Propose(Proposal),
     /// Requests the document if its epoch is greater than `newer_than`.
     Document { newer_than: u64 },
 }

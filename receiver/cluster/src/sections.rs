@@ -16,7 +16,10 @@ pub const EDITS_BYTES_MAX: usize = 32 << 10;
 const BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 2;
 
 /// The command of a proposal that has only edits. It is invalid, so earlier releases apply nothing.
-const NO_COMMAND: Command = Command::SetReplicationFactor { replication_factor: 0, at_ms: 0 };
+const NO_COMMAND: Command = Command::SetReplicationFactor {
+    replication_factor: 0,
+    at_ms: 0,
+};
 
 /// Orders the values of an entry: a time in milliseconds that rises with each change, then the author's member id.
 pub type Version = (i64, u64);
@@ -43,12 +46,20 @@ pub struct Edit {
 impl Edit {
     /// Replaces an entry. `version` is raised above the entry's if needed, so the order of commits decides.
     pub fn set(section: &str, key: &str, version: Version, value: Value) -> Self {
-        Self { section: section.to_owned(), key: key.to_owned(), entry: Entry { version, value }, if_newer: false }
+        Self {
+            section: section.to_owned(),
+            key: key.to_owned(),
+            entry: Entry { version, value },
+            if_newer: false,
+        }
     }
 
     /// Replaces an entry only if `version` is higher than the entry's. Any member may repeat this at any time.
     pub fn import(section: &str, key: &str, version: Version, value: Value) -> Self {
-        Self { if_newer: true, ..Self::set(section, key, version, value) }
+        Self {
+            if_newer: true,
+            ..Self::set(section, key, version, value)
+        }
     }
 
     /// The encoded size.
@@ -194,7 +205,12 @@ mod tests {
     #[test]
     fn release_without_sections_reaches_the_same_document() {
         let limits = serde_json::from_value(json!({"active_series_max": u64::MAX})).unwrap();
-        let set = |tenant: &str| Some(Command::SetTenant { tenant: tenant.into(), limits });
+        let set = |tenant: &str| {
+            Some(Command::SetTenant {
+                tenant: tenant.into(),
+                limits,
+            })
+        };
         for (command, is_valid) in [(None, true), (set("a"), true), (set(""), false)] {
             let edit = Edit::set("s", "k", (1, 1), json!(1));
             let entry = to_json(&Proposal::new(command, vec![edit.clone()]).unwrap());
@@ -211,7 +227,10 @@ mod tests {
         let edits = |bytes| vec![Edit::set("s", "k", (1, 1), "x".repeat(bytes).into())];
         assert!(Proposal::new(None, edits(EDITS_BYTES_MAX)).is_err());
         let (mut full, command, edits) = (ring(), NO_COMMAND, edits(BYTES_MAX));
-        assert!(matches!(full.apply(Proposal { command, edits }), Err(DocumentError::Full { .. })));
+        assert!(matches!(
+            full.apply(Proposal { command, edits }),
+            Err(DocumentError::Full { .. })
+        ));
         assert_eq!(full, ring());
     }
 }

@@ -8,6 +8,7 @@ use crate::{
     disk::{self, Disk, DiskError},
     document::{Command, DOCUMENT_BYTES_MAX, Document, DocumentError},
     member::MemberId,
+    sections::{Proposal, Replicated, Sections},
 };
 use model::env::{Rng, Spawn};
 use openraft::{
@@ -27,10 +28,10 @@ use std::{
 use tokio::sync::{oneshot, watch};
 
 openraft::declare_raft_types!(
-    /// openraft's type configuration. Log entries are commands, and applying one yields the resulting epoch or an
+    /// openraft's type configuration. Log entries are proposals, and applying one yields the resulting epoch or an
     /// error.
-    pub TypeConfig:
-        D = Command,
+    pub(crate) RaftTypes:
+        D = Proposal,
         R = Result<u64, DocumentError>,
         NodeId = MemberId,
         Node = BasicNode,
@@ -64,13 +65,14 @@ pub(crate) struct DocumentStore {
     handle: Handle,
     applied: Applied,
     published: watch::Sender<Arc<Document>>,
+    sections: watch::Sender<Arc<Sections>>,
 }
 
 /// Builds a snapshot of the document as of the builder's creation.
 pub(crate) struct SnapshotBuilder {
     handle: Handle,
     applied: Applied,
-    document: Arc<Document>,
+    state: Replicated,
 }
 
 /// The result of [`open`].
@@ -87,23 +89,24 @@ pub(crate) struct Opened {
 pub(crate) async fn open(path: &Path, spawn: Arc<dyn Spawn>, rng: &dyn Rng) -> Result<Opened, DiskError> {
     let fresh = MemberId::from_random(rng.next_u64());
     let path = path.to_owned();
-    let (disk, id, applied, document) = blocking(&*spawn, move || {
+    let (disk, id, applied, state) = blocking(&*spawn, move || {
         let disk = Disk::open(&path)?;
         let id = disk.identity(fresh)?;
         let applied = disk.get("applied")?.unwrap_or_default();
-        let document = disk.get_document("document")?.unwrap_or_default();
-        Ok((disk, id, applied, document))
+        let state = disk.get_document("document")?.unwrap_or_default();
+        Ok((disk, id, applied, state))
     })
     .await?;
     let handle = Handle {
         disk: Arc::new(disk),
         spawn,
     };
-    let (sender, published) = watch::channel(Arc::new(document));
+    let (sender, published) = watch::channel(state.document);
     let documents = DocumentStore {
         handle: handle.clone(),
         applied,
         published: sender,
+        sections: watch::Sender::new(state.sections),
     };
     Ok(Opened {
         id,
@@ -114,12 +117,29 @@ pub(crate) async fn open(path: &Path, spawn: Arc<dyn Spawn>, rng: &dyn Rng) -> R
 }
 
 impl DocumentStore {
-    /// Publishes the current and all later documents on `channel`, which outlives this store.
-    pub(crate) fn publish_on(&mut self, channel: watch::Sender<Arc<Document>>) {
-        let document = Arc::clone(&self.published.borrow());
-        channel
-            .send_if_modified(|published| std::mem::replace(published, Arc::clone(&document)).epoch != document.epoch);
-        self.published = channel;
+    /// Publishes the current and all later states on these channels, which outlive this store.
+    pub(crate) fn publish_on(
+        &mut self,
+        document: watch::Sender<Arc<Document>>,
+        sections: watch::Sender<Arc<Sections>>,
+    ) {
+        let state = self.state();
+        (self.published, self.sections) = (document, sections);
+        self.publish(state);
+    }
+
+    fn state(&self) -> Replicated {
+        Replicated {
+            document: Arc::clone(&self.published.borrow()),
+            sections: Arc::clone(&self.sections.borrow()),
+        }
+    }
+
+    fn publish(&self, Replicated { document, sections }: Replicated) {
+        self.sections
+            .send_if_modified(|published| std::mem::replace(published, sections) != *published);
+        self.published
+            .send_if_modified(|published| std::mem::replace(published, document) != *published);
     }
 }
 
@@ -130,13 +150,17 @@ pub(crate) async fn is_full(path: &Path, spawn: &dyn Spawn) -> bool {
 }
 
 /// Reads the id and the document of a member without writing to its disk.
-pub(crate) async fn peek(path: &Path, spawn: &dyn Spawn, rng: &dyn Rng) -> Result<(MemberId, Document), DiskError> {
+pub(crate) async fn peek(
+    path: &Path,
+    spawn: &dyn Spawn,
+    rng: &dyn Rng,
+) -> Result<(MemberId, Arc<Document>), DiskError> {
     let (path, name) = (path.to_owned(), format!("narthex-ring-{:016x}", rng.next_u64()));
     let read = |disk: &Disk| {
         let id = disk
             .get("id")?
             .ok_or_else(|| disk.malformed("no id", "this directory never belonged to a member"))?;
-        Ok((id, disk.get_document("document")?.unwrap_or_default()))
+        Ok((id, disk.get_document("document")?.unwrap_or_default().document))
     };
     blocking(spawn, move || disk::read_copy(&path, &name, read)).await
 }
@@ -168,7 +192,7 @@ pub(crate) async fn make_sole_voter(path: &Path, spawn: &dyn Spawn) -> Result<Me
         } else {
             BTreeMap::from([(id, BasicNode::default())])
         };
-        let entry = Entry::<TypeConfig> {
+        let entry = Entry::<RaftTypes> {
             log_id: LogId::new(CommittedLeaderId::new(term, id), last.index + 1),
             payload: EntryPayload::Membership(openraft::Membership::new(vec![BTreeSet::from([id])], nodes)),
         };
@@ -258,7 +282,7 @@ impl Disk {
     }
 
     /// Reads the document stored in chunks under `name`.
-    fn get_document(&self, name: &str) -> Result<Option<Document>, DiskError> {
+    fn get_document(&self, name: &str) -> Result<Option<Replicated>, DiskError> {
         let mut bytes = Vec::new();
         for chunk in self.state.scan_prefix(format!("{name}/")) {
             let (_, value) = chunk.map_err(|error| self.error("read", error))?;
@@ -270,7 +294,7 @@ impl Disk {
         if bytes.is_empty() {
             return Ok(None);
         }
-        Document::from_json(&bytes)
+        Replicated::from_json(&bytes)
             .map(Some)
             .map_err(|error| self.malformed(name, error))
     }
@@ -303,7 +327,7 @@ impl Disk {
             .map_err(|error| self.error("write", error))
     }
 
-    fn entry(&self, value: &[u8]) -> Result<Entry<TypeConfig>, DiskError> {
+    fn entry(&self, value: &[u8]) -> Result<Entry<RaftTypes>, DiskError> {
         serde_json::from_slice(value).map_err(|error| {
             let why = format!("{error} (upgrade this node to read entries of a newer version)");
             self.malformed("a log entry", why)
@@ -328,11 +352,11 @@ impl Disk {
     }
 }
 
-impl RaftLogReader<TypeConfig> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<TypeConfig>>, StorageError<MemberId>> {
+    ) -> Result<Vec<Entry<RaftTypes>>, StorageError<MemberId>> {
         let disk = &self.0.disk;
         let bound = |bound: Bound<&u64>| bound.map(|index| index.to_be_bytes());
         let mut entries = Vec::new();
@@ -349,10 +373,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError<MemberId>> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError<MemberId>> {
         let disk = &self.0.disk;
         let read = || -> Result<_, DiskError> {
             Ok(LogState {
@@ -378,11 +402,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.0.disk.get("vote").map_err(read_error(ErrorSubject::Vote))
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError<MemberId>>
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<RaftTypes>) -> Result<(), StorageError<MemberId>>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + Send,
+        I: IntoIterator<Item = Entry<RaftTypes>> + Send,
     {
-        let entries: Vec<Entry<TypeConfig>> = entries.into_iter().collect();
+        let entries: Vec<Entry<RaftTypes>> = entries.into_iter().collect();
         let written = self.0.write(ErrorSubject::Logs, move |disk| {
             let mut batch = sled::Batch::default();
             for entry in entries {
@@ -418,7 +442,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for DocumentStore {
+impl RaftStateMachine<RaftTypes> for DocumentStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId<MemberId>>, Membership), StorageError<MemberId>> {
@@ -427,28 +451,24 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Result<u64, DocumentError>>, StorageError<MemberId>>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + Send,
+        I: IntoIterator<Item = Entry<RaftTypes>> + Send,
         I::IntoIter: Send,
     {
-        let before = Arc::clone(&self.published.borrow());
-        let mut document = Arc::clone(&before);
+        let mut state = self.state();
         let mut applied = self.applied.clone();
         let mut results = Vec::new();
         for entry in entries {
             applied.log_id = Some(entry.log_id);
             results.push(match entry.payload {
-                EntryPayload::Blank => Ok(document.epoch),
+                EntryPayload::Blank => Ok(state.document.epoch),
                 EntryPayload::Membership(membership) => {
                     applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                    Ok(document.epoch)
+                    Ok(state.document.epoch)
                 }
-                EntryPayload::Normal(command) => document.apply(&command).map(|next| {
-                    document = Arc::new(next);
-                    document.epoch
-                }),
+                EntryPayload::Normal(proposal) => state.apply(proposal),
             });
         }
-        let json = (document.epoch != before.epoch).then(|| document.to_json());
+        let json = (state != self.state()).then(|| state.to_json());
         let stored = applied.clone();
         let write = self.handle.write(ErrorSubject::StateMachine, move |disk| {
             let documents = json.as_deref().map(|json| ("document", json));
@@ -457,20 +477,15 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
         write.await?;
         self.applied = applied;
         // Publish only after the write is durable, so that a document that was acted on survives a crash.
-        self.published.send_if_modified(|published| {
-            let changed = published.epoch != document.epoch;
-            *published = document;
-            changed
-        });
+        self.publish(state);
         Ok(results)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let document = Arc::clone(&self.published.borrow());
         SnapshotBuilder {
             handle: self.handle.clone(),
             applied: self.applied.clone(),
-            document,
+            state: self.state(),
         }
     }
 
@@ -484,7 +499,7 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError<MemberId>> {
         let json = snapshot.into_inner();
-        let document = Document::from_json(&json).map_err(|error| {
+        let state = Replicated::from_json(&json).map_err(|error| {
             let error = self.handle.disk.malformed("a snapshot from the leader", error);
             failed(ErrorSubject::Snapshot(Some(meta.signature())), ErrorVerb::Read, &error)
         })?;
@@ -499,11 +514,11 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
         });
         write.await?;
         self.applied = applied;
-        self.published.send_replace(Arc::new(document));
+        self.publish(state);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError<MemberId>> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError<MemberId>> {
         let disk = &self.handle.disk;
         let read = || -> Result<_, DiskError> {
             let Some(meta) = disk.get("snapshot")? else {
@@ -521,8 +536,8 @@ impl RaftStateMachine<TypeConfig> for DocumentStore {
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<MemberId>> {
+impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError<MemberId>> {
         let position = self
             .applied
             .log_id
@@ -530,9 +545,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = SnapshotMeta {
             last_log_id: self.applied.log_id,
             last_membership: self.applied.membership.clone(),
-            snapshot_id: format!("{}-{position}", self.document.epoch),
+            snapshot_id: format!("{}-{position}", self.state.document.epoch),
         };
-        let json = self.document.to_json();
+        let json = self.state.to_json();
         let (stored, bytes) = (meta.clone(), json.clone());
         let write = self
             .handle
@@ -546,6 +561,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         })
     }
 }
+
+openraft::declare_raft_types!(
+    #[doc(hidden)]
+    pub TypeConfig: D = Command, R = Result<u64, DocumentError>, NodeId = MemberId, Node = BasicNode,
+);
 
 #[cfg(test)]
 mod tests;

@@ -10,21 +10,21 @@ use std::{future::ready, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 impl Membership {
-#[doc(hidden)]
-pub fn serve(&self, prefix: &'static [u8], respond: impl Fn(&[u8]) -> Bytes + Send + 'static) {
-let respond = Mutex::new(respond);
-let handler = move |request: Bytes| ready(Ok(respond.lock()(&request))).boxed();
-self.handlers.prefixed.serve(prefix, Arc::new(handler));
-}
+    #[doc(hidden)]
+    pub fn serve(&self, prefix: &'static [u8], respond: impl Fn(&[u8]) -> Bytes + Send + 'static) {
+        let respond = Mutex::new(respond);
+        let handler = move |request: Bytes| ready(Ok(respond.lock()(&request))).boxed();
+        self.handlers.prefixed.serve(prefix, Arc::new(handler));
+    }
 
-/// [`Self::follow`] shares the limits.
-#[doc(hidden)]
-pub fn share_limits(self: &Arc<Self>, _: Arc<dyn Peers>, _: CancellationToken) {}
+    /// [`Self::follow`] shares the limits.
+    #[doc(hidden)]
+    pub fn share_limits(self: &Arc<Self>, _: Arc<dyn Peers>, _: CancellationToken) {}
 
-#[doc(hidden)]
-pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
-self.deleter.with_bucket.get_or_init(|| deleter);
-}
+    #[doc(hidden)]
+    pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
+        self.deleter.with_bucket.get_or_init(|| deleter);
+    }
 
     #[doc(hidden)]
     pub fn hindrance(&self) -> Option<&'static str> {
@@ -51,4 +51,3 @@ self.deleter.with_bucket.get_or_init(|| deleter);
         self.unreachable_count()
     }
 }
-

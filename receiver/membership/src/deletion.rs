@@ -12,7 +12,10 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use proto::{grpc::unary::UnaryClient, peer::{Client, Handlers, Method, Topic}};
+use proto::{
+    grpc::unary::UnaryClient,
+    peer::{Client, Handlers, Method, Topic},
+};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
@@ -36,13 +39,13 @@ pub(crate) struct ForwardedDeletion {
     max: i64,
     /// Whether to delete from the member's bucket too.
     #[serde(default)]
-pub(crate) bucket: bool,
+    pub(crate) bucket: bool,
 }
 
 impl Topic for ForwardedDeletion {
-const NAME: &'static str = "delete-series";
-const METHOD: Method = Method::new(Self::NAME).with_timeout(RESPONSE_TIMEOUT).destructive();
-type Reply = DeletionResult;
+    const NAME: &'static str = "delete-series";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(RESPONSE_TIMEOUT).destructive();
+    type Reply = DeletionResult;
 }
 
 /// A member's response to a forwarded deletion.
@@ -90,36 +93,44 @@ impl ForwardedDeletion {
 
 /// Applies the deletions that other members forward.
 pub(crate) struct Deleter {
-own: Arc<dyn Administer>,
-/// Deletes from this node and then from its bucket.
-pub(crate) with_bucket: OnceLock<Arc<dyn Administer>>,
-is_allowed: bool,
+    own: Arc<dyn Administer>,
+    /// Deletes from this node and then from its bucket.
+    pub(crate) with_bucket: OnceLock<Arc<dyn Administer>>,
+    is_allowed: bool,
 }
 
 impl Deleter {
-/// Serves deletions, including those with an id unless [`crate::deletions`] takes them over.
-pub(crate) fn serve(own: Arc<dyn Administer>, is_allowed: bool, handlers: &Handlers) -> Arc<Self> {
-let deleter = Arc::new(Self { own, with_bucket: OnceLock::new(), is_allowed });
-for method in [ForwardedDeletion::METHOD, Method::new(WITH_ID)] {
-handlers.serve_bytes(method, &deleter, Self::respond);
-}
-deleter
-}
+    /// Serves deletions, including those with an id unless [`crate::deletions`] takes them over.
+    pub(crate) fn serve(own: Arc<dyn Administer>, is_allowed: bool, handlers: &Handlers) -> Arc<Self> {
+        let deleter = Arc::new(Self {
+            own,
+            with_bucket: OnceLock::new(),
+            is_allowed,
+        });
+        for method in [ForwardedDeletion::METHOD, Method::new(WITH_ID)] {
+            handlers.serve_bytes(method, &deleter, Self::respond);
+        }
+        deleter
+    }
 
-async fn respond(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
-if !self.is_allowed {
-return Err("it runs without --web.enable-admin-api".to_owned());
-}
-let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
-let with_bucket = self.with_bucket.get().filter(|_| deletion.bucket);
-let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(&self.own));
-let (tenant, selectors, range) = deletion.read()?;
-tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
-let deleted = own.delete_series(&tenant, selectors, range).await;
-let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
-let result = serde_json::to_vec(&DeletionResult { series, unreached, bucket });
-result.map(Into::into).map_err(|error| error.to_string())
-}
+    async fn respond(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
+        if !self.is_allowed {
+            return Err("it runs without --web.enable-admin-api".to_owned());
+        }
+        let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
+        let with_bucket = self.with_bucket.get().filter(|_| deletion.bucket);
+        let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(&self.own));
+        let (tenant, selectors, range) = deletion.read()?;
+        tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
+        let deleted = own.delete_series(&tenant, selectors, range).await;
+        let Deleted { series, unreached } = deleted.map_err(|error| error.to_string())?;
+        let result = serde_json::to_vec(&DeletionResult {
+            series,
+            unreached,
+            bucket,
+        });
+        result.map(Into::into).map_err(|error| error.to_string())
+    }
 }
 
 /// A callback that returns the addresses of the other nodes that may hold replicas.
@@ -146,12 +157,12 @@ impl ForwardingAdmin {
         range: TimeRange,
         separate: &BTreeSet<String>,
     ) -> Result<Deleted, AdminError> {
-let grpc = Arc::clone(&self.asker);
-let client = Client::new(self.env.clock.clone(), move |address, method, request| {
-let grpc = Arc::clone(&grpc);
-Box::pin(async move { grpc.send(&address, method, request).await })
-});
-let requests = [false, true].map(|bucket| ForwardedDeletion::new(tenant, &selectors, range, bucket));
+        let grpc = Arc::clone(&self.asker);
+        let client = Client::new(self.env.clock.clone(), move |address, method, request| {
+            let grpc = Arc::clone(&grpc);
+            Box::pin(async move { grpc.send(&address, method, request).await })
+        });
+        let requests = [false, true].map(|bucket| ForwardedDeletion::new(tenant, &selectors, range, bucket));
         let mut deleted = self.own.delete_series(tenant, selectors, range).await?;
         let others = (self.others)();
         let body_for = |address| &requests[usize::from(separate.contains(address))];
@@ -217,7 +228,8 @@ mod tests {
         let sent = serde_json::to_vec(&ForwardedDeletion::new(
             &tenant,
             &selectors,
-            TimeRange::new(-5, i64::MAX), false
+            TimeRange::new(-5, i64::MAX),
+            false,
         ))
         .unwrap();
         let deletion: ForwardedDeletion = serde_json::from_slice(&sent).unwrap();

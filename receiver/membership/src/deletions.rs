@@ -8,7 +8,11 @@
 mod messages;
 mod catch_up;
 
-use crate::{deletion::{ForwardedDeletion, RESPONSE_TIMEOUT}, member::Membership, readers::Ring};
+use crate::{
+    deletion::{ForwardedDeletion, RESPONSE_TIMEOUT},
+    member::Membership,
+    readers::Ring,
+};
 use futures::future::{BoxFuture, join_all};
 use ingest::{Ingester, Labelled};
 use messages::{Message, Outcome};
@@ -86,8 +90,8 @@ impl Deletions {
         stop: CancellationToken,
         registry: &mut Registry,
     ) -> Arc<Self> {
-let with_bucket = || gateway.deleting_after(Arc::new(Labelled(ingester.clone())));
-membership.deleter.with_bucket.get_or_init(with_bucket);
+        let with_bucket = || gateway.deleting_after(Arc::new(Labelled(ingester.clone())));
+        membership.deleter.with_bucket.get_or_init(with_bucket);
         let deletions = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             catch_up: catch_up::State::new(registry),
@@ -117,7 +121,7 @@ membership.deleter.with_bucket.get_or_init(with_bucket);
         work: impl Future<Output = Result<T, String>>,
     ) -> impl Future<Output = Result<T, String>> {
         let describe = move |result: Option<_>| result.ok_or_else(|| format!("no response within {timeout:?}"))?;
-futures::FutureExt::map(model::env::within(&*self.env.clock, timeout, work), describe)
+        futures::FutureExt::map(model::env::within(&*self.env.clock, timeout, work), describe)
     }
 
     /// Runs `work` to completion even if the client disconnects.
@@ -203,15 +207,19 @@ futures::FutureExt::map(model::env::within(&*self.env.clock, timeout, work), des
         restored.ok().flatten().map(|undo| undo.is_complete)
     }
 
-    async fn delete_everywhere(&self, tenant: &Tenant, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
+    async fn delete_everywhere(
+        &self,
+        tenant: &Tenant,
+        request: DeletionRequest,
+    ) -> Result<DeletionReceipt, AdminError> {
         let earlier = self.earlier_attempt(&request).await;
         let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
         let id = request.id();
-let selectors = request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
+        let selectors = request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
         let mut deleted = self.ingester.apply_deletion(&request).await?;
         let message = |bucket| Message::Delete {
             request: request.clone(),
-plain: ForwardedDeletion::new(tenant, selectors, request.requested_range(), bucket),
+            plain: ForwardedDeletion::new(tenant, selectors, request.requested_range(), bucket),
         };
         let mut readers = Vec::new();
         for (address, is_separate, outcome) in self.forward(message).await {
@@ -413,7 +421,7 @@ impl Administer for Deletions {
     ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
         let request = self.new_request(tenant, &selectors, range, purge);
         let tenant = tenant.clone();
-Box::pin(self.detached(async move |this| this.delete_everywhere(&tenant, request).await))
+        Box::pin(self.detached(async move |this| this.delete_everywhere(&tenant, request).await))
     }
 
     fn cancel_deletion<'a>(

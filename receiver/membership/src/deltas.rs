@@ -19,10 +19,11 @@ use model::{
 };
 use parking_lot::Mutex;
 use proto::{
-grpc::security::Security, peer::{Error, Method},
+    grpc::security::Security,
+    peer::{Error, Method},
     push::{
-        ClientMessage, Name, PushRequest, PushWriter, Sent, ServerMessage, Written,
-        read_client_message, read_server_message, write_outcome,
+        ClientMessage, Name, PushRequest, PushWriter, Sent, ServerMessage, Written, read_client_message,
+        read_server_message, write_outcome,
     },
 };
 use receiver::{
@@ -65,7 +66,7 @@ pub fn connect(
     env: Env,
 ) -> Router {
     let members = Arc::new(Members {
-totals: Arc::downgrade(totals),
+        totals: Arc::downgrade(totals),
         placement: Mutex::default(),
         unsupported: Once::new(),
         membership,
@@ -74,14 +75,14 @@ totals: Arc::downgrade(totals),
         env,
     });
     totals.join(members.clone());
-let handlers = &members.membership.handlers;
-handlers.serve_bytes(ADD, &members, Members::serve_add);
-handlers.serve_bytes(LOOK_UP, &members, Members::serve_look_up);
-Router::new()
+    let handlers = &members.membership.handlers;
+    handlers.serve_bytes(ADD, &members, Members::serve_add);
+    handlers.serve_bytes(LOOK_UP, &members, Members::serve_look_up);
+    Router::new()
 }
 
 struct Members {
-totals: Weak<Totals>,
+    totals: Weak<Totals>,
     membership: Arc<Membership>,
     ingester: Arc<Ingester>,
     bucket: Option<Arc<dyn SelectTenants>>,
@@ -161,7 +162,7 @@ impl Members {
             return Err("a standalone node does not coordinate the deltas of others".to_owned());
         }
         let _charge = self.admit(&request)?;
-let totals = self.totals.upgrade().ok_or("it is shutting down")?;
+        let totals = self.totals.upgrade().ok_or("it is shutting down")?;
         let PushRequest { batch, received, .. } = take_framed(&mut request)?;
         let fingerprints = Vec::from_iter(std::iter::from_fn(|| request.try_get_u64().ok().map(Fingerprint)));
         let mut response = Vec::new();
@@ -175,7 +176,7 @@ let totals = self.totals.upgrade().ok_or("it is shutting down")?;
 
     async fn serve_look_up(self: Arc<Self>, request: Bytes) -> Result<Bytes, String> {
         let _charge = self.admit(&request)?;
-let totals = self.totals.upgrade().ok_or("it is shutting down")?;
+        let totals = self.totals.upgrade().ok_or("it is shutting down")?;
         let wanted = decode(&request)?.batch;
         let Some(cached) = totals.hand_over(&wanted) else {
             return Ok(Bytes::from_static(BUSY));
@@ -199,9 +200,7 @@ let totals = self.totals.upgrade().ok_or("it is shutting down")?;
         let source = self.bucket.as_ref()?.tenant(&wanted.tenant);
         let external = self.ingester.visible_labels(&wanted.tenant);
         let read = read_totals(&*source, &external, wanted);
-within(&*self.env.clock, LOOK_UP_TIMEOUT / 3, read)
-            .await?
-            .ok()
+        within(&*self.env.clock, LOOK_UP_TIMEOUT / 3, read).await?.ok()
     }
 
     /// Looks up totals on one member. Returns `None` if the member is currently updating one of them.

@@ -211,7 +211,7 @@ impl<'de> Visitor<'de> for AllLimits {
         let (mut basic, spec) = (serde_json::Map::new(), &mut self.extended);
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
-key if spec.read(key, &mut map)? => {}
+                key if spec.read(key, &mut map)? => {}
                 "shard_size" => drop(basic.insert(key, map.next_value::<Option<u32>>()?.into())),
                 _ => drop(basic.insert(key, map.next_value::<Option<u64>>()?.into())),
             }

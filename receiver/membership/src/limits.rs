@@ -88,16 +88,16 @@ impl LimitBook {
     /// Fetches query limits from a ring that this process only follows, until `stop` is cancelled.
     pub fn follow_remote_ring(&self, follower: Follower, env: &Env, stop: CancellationToken) {
         let shared = Arc::clone(self.shared.get_or_init(|| Arc::new(SharedLimits::open(None, env))));
-let (client, clock) = (follower.client(env.clock.clone()), env.clock.clone());
-let poll = stop.run_until_cancelled_owned(async move {
-for round in 0_usize.. {
-let ring = follower.document();
-shared.fetch(Members::of(&ring, None, &client).in_round(round)).await;
-// Poll faster until the ring is known, which is normally just after startup.
-clock.sleep(POLL_INTERVAL / if ring.epoch == 0 { 10 } else { 1 }).await;
-}
-});
-env.spawn.service("ring-limits", Box::pin(async { _ = poll.await }));
+        let (client, clock) = (follower.client(env.clock.clone()), env.clock.clone());
+        let poll = stop.run_until_cancelled_owned(async move {
+            for round in 0_usize.. {
+                let ring = follower.document();
+                shared.fetch(Members::of(&ring, None, &client).in_round(round)).await;
+                // Poll faster until the ring is known, which is normally just after startup.
+                clock.sleep(POLL_INTERVAL / if ring.epoch == 0 { 10 } else { 1 }).await;
+            }
+        });
+        env.spawn.service("ring-limits", Box::pin(async { _ = poll.await }));
     }
 
     fn layers(&self, tenant: &Tenant) -> Layers {

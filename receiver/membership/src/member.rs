@@ -18,23 +18,16 @@ mod readiness;
 mod lifecycle;
 pub mod http;
 
-pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
-pub(crate) use records::gossip::{Fetched, fetch_history};
 pub use peers::identity::follower_verifier;
+pub(crate) use records::gossip::{Fetched, fetch_history};
+pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
 
-use redundancy::{custody, repair, holes};
-use tenants::{usage::Usage};
-use peers::{heartbeat::{Admission, Heartbeats}, identity::MemberVerifier, admission};
-use records::{gossip::Gossip};
-use sources::{current::Current, file};
-use buckets::{bucket::OwnBucket, sharing};
-use gate::{CountingSink, Gate};
-use proto::peer::{Client, Handlers};
 use crate::{
     deletion::Deleter,
     settings::{RingSettings, ToRingSettings},
 };
 use anyhow::{Context, bail};
+use buckets::{bucket::OwnBucket, sharing};
 use cluster::{
     document::Document,
     group::{Group, GroupEnv, GroupSettings},
@@ -43,6 +36,7 @@ use cluster::{
     peers::{CONSENSUS, client},
 };
 use config::{reload::SettingsFiles, role::Role};
+use gate::{CountingSink, Gate};
 use ingest::{Ingester, Labelled};
 use model::{
     env::Env,
@@ -51,25 +45,33 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use parking_lot::Mutex;
-use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
-use proto::grpc::{
-    Routes,
-    push_server::PushService,
-    security::Security,
+use peers::{
+    admission,
+    heartbeat::{Admission, Heartbeats},
+    identity::MemberVerifier,
 };
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use proto::grpc::{Routes, push_server::PushService, security::Security};
+use proto::peer::{Client, Handlers};
 use receiver::{
     replicate::Replicator,
     replicate::transport::{GrpcConnect, GrpcPeers},
     ring::{NodeIndex, Placement, placement::Ring},
 };
+use records::gossip::Gossip;
+use redundancy::{custody, holes, repair};
+use sources::{current::Current, file};
 use std::{
-io, net::SocketAddr, path::Path,
+    io,
+    net::SocketAddr,
+    path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
+use tenants::usage::Usage;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -103,10 +105,10 @@ pub struct Membership {
     pub from_file: bool,
     /// Metrics of the listener that receives Cap'n Proto replication from Thanos receivers.
     pub capnproto_metrics: receiver::api::capnproto::Metrics,
-/// Sends requests to other members, and checks that each response comes from the member at that address.
-pub client: Client,
-/// The requests that this node serves for others.
-pub handlers: Arc<Handlers>,
+    /// Sends requests to other members, and checks that each response comes from the member at that address.
+    pub client: Client,
+    /// The requests that this node serves for others.
+    pub handlers: Arc<Handlers>,
     ingester: Arc<Ingester>,
     /// This node's bucket, used to check whether other members read the same one.
     bucket: Arc<OwnBucket>,
@@ -124,8 +126,8 @@ pub handlers: Arc<Handlers>,
     verifier: Arc<MemberVerifier>,
     readiness: readiness::Readiness,
     sharing: sharing::Sharing,
-/// A client that accepts a response from whichever process has the address.
-unverified: Client,
+    /// A client that accepts a response from whichever process has the address.
+    unverified: Client,
     security: Security,
     repair: repair::Repair,
     /// Whether the first round of gossip has finished.
@@ -145,7 +147,7 @@ unverified: Client,
     /// The reason why this process is permanently excluded from the ring, if it is.
     shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
-pub(crate) deleter: Arc<Deleter>,
+    pub(crate) deleter: Arc<Deleter>,
     /// Whether this data directory has been in a ring with other members.
     had_peers: bool,
     env: Env,
@@ -184,9 +186,9 @@ impl Membership {
             true => None,
             false => Some(open_group(settings, security, env, registry).await?),
         };
-let handlers = Arc::<Handlers>::default();
-let own = Arc::new(Labelled(ingester.clone()));
-let deleter = Deleter::serve(own, settings.web_enable_admin_api, &handlers);
+        let handlers = Arc::<Handlers>::default();
+        let own = Arc::new(Labelled(ingester.clone()));
+        let deleter = Deleter::serve(own, settings.web_enable_admin_api, &handlers);
         let dir = &settings.data_dir;
         let current = group
             .clone()
@@ -213,7 +215,7 @@ let deleter = Deleter::serve(own, settings.web_enable_admin_api, &handlers);
         let help = "1 if this process serves no samples because its data directory duplicates a ring member's";
         registry.register("narthex_ring_duplicate_member", help, duplicate.clone());
         let members = Arc::new(GrpcPeers::verified(security.clone(), verifier.clone()));
-let client = client(members, env.clock.clone());
+        let client = client(members, env.clock.clone());
         let membership = Arc::new(Self {
             replicator,
             bucket: OwnBucket::new(group.as_ref(), &ingester, client.clone(), settings, env).into(),
@@ -227,7 +229,9 @@ let client = client(members, env.clock.clone());
             readiness: readiness::Readiness::new(registry),
             capnproto_metrics: receiver::api::capnproto::Metrics::new(registry),
             sharing: sharing::Sharing::new(registry),
-unverified, client, handlers,
+            unverified,
+            client,
+            handlers,
             security: security.clone(),
             repair: repair::Repair::new(registry),
             has_gossiped: AtomicBool::new(false),
@@ -246,12 +250,12 @@ unverified, client, handlers,
             gate,
             shut_out: OnceLock::new(),
             usage: Arc::default(),
-deleter,
+            deleter,
             had_peers,
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
-membership.serve_ring();
+        membership.serve_ring();
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
             None => membership.begin(settings).await,
@@ -285,30 +289,32 @@ membership.serve_ring();
             (None, Some(_)) => Err(standalone.to_owned()),
             (None, None) => Ok(()),
         });
-let routes = Routes::default().add_service(push).into_axum_router();
-routes.merge(self.handlers.clone().routes()).into()
-}
+        let routes = Routes::default().add_service(push).into_axum_router();
+        routes.merge(self.handlers.clone().routes()).into()
+    }
 
-fn serve_ring(self: &Arc<Self>) {
-let handlers = &self.handlers;
-handlers.serve_bytes(CONSENSUS, self, async |node, request| {
-let group = node.group.as_ref().ok_or(node.no_group_reason())?;
-group.respond(&request).await.map_err(|error| error.to_string())
-});
-if self.has_ring() {
-self.bucket.serve(handlers);
-handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
-handlers.serve(self, async |node, report| Ok(node.gossip.respond(report, node.founder())));
-handlers.serve_bytes(holes::METHOD, self, holes::respond);
-}
-}
+    fn serve_ring(self: &Arc<Self>) {
+        let handlers = &self.handlers;
+        handlers.serve_bytes(CONSENSUS, self, async |node, request| {
+            let group = node.group.as_ref().ok_or(node.no_group_reason())?;
+            group.respond(&request).await.map_err(|error| error.to_string())
+        });
+        if self.has_ring() {
+            self.bucket.serve(handlers);
+            handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
+            handlers.serve(self, async |node, report| {
+                Ok(node.gossip.respond(report, node.founder()))
+            });
+            handlers.serve_bytes(holes::METHOD, self, holes::respond);
+        }
+    }
 
     /// Starts the background tasks that follow the ring and drive this node's lifecycle, until `stop` is cancelled.
     pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
         if self.has_ring() {
             let settings = &settings.to_ring_settings();
-self.share_rates(stop.clone());
-self.replicate_limits(stop.clone());
+            self.share_rates(stop.clone());
+            self.replicate_limits(stop.clone());
             admission::start(self, settings, stop.clone());
             sharing::start(self, settings, stop.clone());
             repair::start(self, settings, stop.clone());
@@ -501,10 +507,10 @@ self.replicate_limits(stop.clone());
 
 /// Replaces a file atomically, in a blocking task called `name`.
 async fn replace_file(name: &'static str, path: &Path, bytes: Vec<u8>, env: &Env) -> io::Result<()> {
-let (fs, path, (sender, result)) = (env.fs.clone(), path.to_owned(), tokio::sync::oneshot::channel());
-let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
-env.spawn.blocking(name, Box::new(write)).await;
-result.await.map_err(|_| io::ErrorKind::Interrupted)?
+    let (fs, path, (sender, result)) = (env.fs.clone(), path.to_owned(), tokio::sync::oneshot::channel());
+    let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
+    env.spawn.blocking(name, Box::new(write)).await;
+    result.await.map_err(|_| io::ErrorKind::Interrupted)?
 }
 
 /// Up to `limit` of `peers`, chosen at random.

@@ -30,7 +30,7 @@ pub fn open(
         ingester,
     };
     let gateway = Pushgateway::open(settings, receiver, Arc::new(ring), registry)?;
-membership.handlers.serve_bytes(METHOD, &gateway, Pushgateway::respond);
+    membership.handlers.serve_bytes(METHOD, &gateway, Pushgateway::respond);
     Ok(gateway)
 }
 
@@ -60,8 +60,8 @@ impl Members for Ring {
     fn send(&self, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         let (client, address) = (self.membership.client.clone(), address.to_owned());
         Box::pin(async move {
-let response = client.send(&address, METHOD, request).await;
-response.map_err(|error| error.to_string())
+            let response = client.send(&address, METHOD, request).await;
+            response.map_err(|error| error.to_string())
         })
     }
 

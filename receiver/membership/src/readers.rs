@@ -208,7 +208,8 @@ impl Ring {
     async fn follow_history(self, fanout: Arc<Fanout>, fetched: Arc<RwLock<Fetched>>, env: Env) {
         loop {
             if let Ring::Other(follower) = &self
-                && let Some(newer) = fetch_history(&follower.client(env.clock.clone()), &follower.document(), &env).await
+                && let Some(newer) =
+                    fetch_history(&follower.client(env.clock.clone()), &follower.document(), &env).await
             {
                 *fetched.write() = newer;
             }

@@ -2,7 +2,6 @@
 
 mod thanos;
 
-use proto::peer::{self, Method};
 use super::{Connect, Peer};
 use crate::ring::Placement;
 use bytes::Bytes;
@@ -25,6 +24,7 @@ use proto::grpc::{
     security::Security,
     unary::{Topic, UnaryClient, UnaryError},
 };
+use proto::peer::{self, Method};
 use std::{
     fmt,
     sync::{Arc, Weak, atomic::Ordering},
@@ -54,10 +54,10 @@ impl GrpcPeers {
 }
 
 impl Peers for GrpcPeers {
-fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
-let client = Arc::clone(&self.client);
-Box::pin(async move { client.send(&to.address, method, request).await })
-}
+    fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
+        let client = Arc::clone(&self.client);
+        Box::pin(async move { client.send(&to.address, method, request).await })
+    }
 
     fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
         let client = Arc::clone(&self.client);

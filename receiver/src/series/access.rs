@@ -37,6 +37,13 @@ pub(crate) struct WriteFilters {
 }
 
 impl WriteFilters {
+    pub(crate) fn new(visible: Option<VisibleLabels>) -> Self {
+        Self {
+            visible: visible.map(OnceLock::from).unwrap_or_default(),
+            known: Mutex::default(),
+        }
+    }
+
     #[inline(never)]
     pub(crate) fn get(&self, selector: &Selector, tenant: &Tenant, rng: &dyn Rng) -> Arc<WriteFilter> {
         let visible = self.visible.get().map(|of| of(tenant)).unwrap_or_default();

@@ -126,3 +126,34 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
     })
     .await;
 }
+
+#[tokio::test]
+async fn limits_that_an_earlier_release_stored_move_into_the_ring_document() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, limits) = (dir.path(), json!({"query_series_max": 7, "of_a_later_release": 1}));
+    let first = Node::start(dir, "first", None, &[]);
+    until_async("the ring exists", || async { first.reached().await == 1 }).await;
+    let (ring, entry) = (dir.join("first/ring"), json!({"version": [5, 1], "limits": limits}));
+    let stored = json!({"founder": null, "digest": 1, "entries": {"acme": entry}});
+    std::fs::write(ring.join("limits.json"), stored.to_string()).unwrap();
+
+    let first = Node::start(dir, "first", Some(first), &[]);
+    until_async("the database has the section", || async {
+        contains(&ring, r#""sections":{"limits""#)
+    })
+    .await;
+    std::fs::remove_file(ring.join("limits.json")).unwrap();
+    let first = Node::start(dir, "first", Some(first), &[]);
+    until_async("the document alone has the limits", || async {
+        first.limits().await == limits
+    })
+    .await;
+}
+
+/// Whether a file at or below `path` contains `text`.
+fn contains(path: &std::path::Path, text: &str) -> bool {
+    match path.read_dir() {
+        Ok(entries) => entries.flatten().any(|entry| contains(&entry.path(), text)),
+        Err(_) => String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).contains(text),
+    }
+}

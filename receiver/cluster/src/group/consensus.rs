@@ -6,7 +6,7 @@
 use super::{GroupError, Inner, raft_config};
 use crate::{
     member::MemberId,
-    store::{self, Opened, TypeConfig},
+    store::{self, Opened, RaftTypes},
 };
 use openraft::{BasicNode, Raft, RaftMetrics, error::Fatal};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub(super) type GroupMetrics = RaftMetrics<MemberId, BasicNode>;
 
 /// The running Raft instance, or the reason why it is stopped.
-pub(super) type Consensus = Result<Raft<TypeConfig>, String>;
+pub(super) type Consensus = Result<Raft<RaftTypes>, String>;
 
 pub(super) const DISK_FULL: &str = "the disk is full; consensus resumes when space is freed";
 
@@ -49,7 +49,9 @@ impl Inner {
 
     /// Starts consensus on an open database.
     pub(super) async fn start(&self, mut opened: Opened, config: openraft::Config) -> Result<(), GroupError> {
-        opened.documents.publish_on(self.published.clone());
+        opened
+            .documents
+            .publish_on(self.published.clone(), self.sections.clone());
         let raft = Raft::new(
             self.id,
             Arc::new(config),

@@ -500,7 +500,10 @@ async fn non_member_can_fetch_the_document_and_send_proposals() {
         replication_factor: 9,
         at_ms: 0,
     };
-    assert!(matches!(call(Request::Propose(invalid)).await, Reply::Proposed(Err(_))));
+    assert!(matches!(
+        call(Request::Propose(invalid.into())).await,
+        Reply::Proposed(Err(_))
+    ));
     nodes[0].stop().await;
 }
 

@@ -9,7 +9,7 @@ use openraft::testing::{StoreBuilder, Suite};
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, DocumentStore, tempfile::TempDir> for Builder {
+impl StoreBuilder<RaftTypes, LogStore, DocumentStore, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, DocumentStore), StorageError<MemberId>> {
         let dir = tempfile::tempdir().unwrap();
         let opened = open(dir.path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1))
@@ -28,7 +28,7 @@ fn log_id(index: u64) -> LogId<MemberId> {
     LogId::new(CommittedLeaderId::new(1, MemberId::new(1).unwrap()), index)
 }
 
-fn found() -> Entry<TypeConfig> {
+fn found() -> Entry<RaftTypes> {
     let member = Newcomer {
         id: MemberId::new(1).unwrap(),
         address: "a:1".into(),
@@ -42,7 +42,7 @@ fn found() -> Entry<TypeConfig> {
     };
     Entry {
         log_id: log_id(1),
-        payload: EntryPayload::Normal(command),
+        payload: EntryPayload::Normal(command.into()),
     }
 }
 
@@ -111,7 +111,7 @@ async fn large_document_is_stored_in_chunks() {
         };
         entries.push(Entry {
             log_id: log_id(index),
-            payload: EntryPayload::Normal(command),
+            payload: EntryPayload::Normal(command.into()),
         });
     }
     opened.documents.apply(entries).await.unwrap();
@@ -185,4 +185,37 @@ async fn only_a_member_of_a_ring_can_be_made_the_sole_voter() {
             .to_string()
             .contains("never belonged to a ring")
     );
+}
+
+#[tokio::test]
+async fn unknown_section_survives_commands_restarts_and_snapshots() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let start = async |index: usize| {
+        let opened = open(dirs[index].path(), Arc::new(TestSpawn::Tokio), &TestRng::new(1)).await;
+        opened.unwrap().documents
+    };
+    let value = serde_json::json!({"new": [u64::MAX, null]});
+    let edit = crate::sections::Edit::set("future", "key", (1, 1), value.clone());
+    let entry = |index, proposal| Entry {
+        log_id: log_id(index),
+        payload: EntryPayload::Normal(proposal),
+    };
+    let command = Command::SetWeight {
+        id: MemberId::FIRST,
+        weight: 7,
+    };
+    for entry in [
+        found(),
+        entry(2, Proposal::new(None, vec![edit]).unwrap()),
+        entry(3, command.into()),
+    ] {
+        assert!(start(0).await.apply([entry]).await.unwrap()[0].is_ok());
+    }
+    let mut leader = start(0).await;
+    leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    let Snapshot { meta, snapshot } = leader.get_current_snapshot().await.unwrap().unwrap();
+    start(1).await.install_snapshot(&meta, snapshot).await.unwrap();
+    let state = start(1).await.state();
+    assert_eq!(state.sections.entries("future").next().unwrap().1.value, value);
+    assert_eq!(state, leader.state());
 }

@@ -15,9 +15,11 @@ use xxhash_rust::xxh3::Xxh3;
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Message {
     /// Applies a deletion to the recipient's head and, if `plain.bucket` is set, to its bucket too.
-Delete { request: DeletionRequest,
-#[serde(flatten)]
-plain: ForwardedDeletion },
+    Delete {
+        request: DeletionRequest,
+        #[serde(flatten)]
+        plain: ForwardedDeletion,
+    },
     /// Makes the recipient read the deletion requests in its bucket now.
     Sync,
     /// Cancels a deletion in the recipient's head and, if `bucket` is set, in its bucket too.
@@ -52,25 +54,25 @@ pub(super) struct Outcome {
 }
 
 impl Topic for Message {
-const NAME: &'static str = WITH_ID;
-const METHOD: Method = Method::new(Self::NAME).destructive();
-type Reply = Outcome;
+    const NAME: &'static str = WITH_ID;
+    const METHOD: Method = Method::new(Self::NAME).destructive();
+    type Reply = Outcome;
 }
 
 impl Deletions {
     pub(super) async fn send(&self, address: &str, message: &Message, timeout: Duration) -> Result<Outcome, String> {
-let outcome = self.membership.client.call_within(address, message, timeout).await;
-outcome.map_err(text)
-}
+        let outcome = self.membership.client.call_within(address, message, timeout).await;
+        outcome.map_err(text)
+    }
 
-pub(super) async fn respond(self: Arc<Self>, message: Message) -> Result<Outcome, String> {
+    pub(super) async fn respond(self: Arc<Self>, message: Message) -> Result<Outcome, String> {
         let mut outcome = Outcome {
             recorded: true,
             ..Outcome::default()
         };
         match message {
             Message::Delete { request, plain } => {
-let (id, tenant, bucket) = (request.id(), request.tenant(), plain.bucket);
+                let (id, tenant, bucket) = (request.id(), request.tenant(), plain.bucket);
                 tracing::info!(deletion = %id, tenant, "deleting series at the request of another member");
                 let deleted = self.ingester.apply_deletion(&request).await.map_err(text)?;
                 (outcome.series, outcome.unreached, outcome.bucket) = (deleted.series, deleted.unreached, bucket);
@@ -145,7 +147,7 @@ mod tests {
         let request = request.with_cancellation_until(9);
         let delete = Message::Delete {
             request: request.clone(),
-plain: ForwardedDeletion::new(&tenant, &selectors, request.requested_range(), true),
+            plain: ForwardedDeletion::new(&tenant, &selectors, request.requested_range(), true),
         };
         let bytes = serde_json::to_vec(&delete).unwrap();
         let order = serde_json::to_value(serde_json::from_slice::<ForwardedDeletion>(&bytes).unwrap()).unwrap();
@@ -154,7 +156,9 @@ plain: ForwardedDeletion::new(&tenant, &selectors, request.requested_range(), tr
         });
         assert_eq!(order, expected);
         let read: Message = serde_json::from_slice(&bytes).unwrap();
-        assert!(matches!(read, Message::Delete { request, plain } if plain.bucket && request.cancellable_until() == Some(9)));
+        assert!(
+            matches!(read, Message::Delete { request, plain } if plain.bucket && request.cancellable_until() == Some(9))
+        );
         let cancel = Message::Cancel {
             request,
             decision: Decision::cancel(5, Default::default()),

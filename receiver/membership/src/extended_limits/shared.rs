@@ -4,12 +4,16 @@
 //! a peer. Peers are the source for processes outside the Raft group, and in a ring with releases that drop sections.
 
 use super::{ExtendedLimits, Spec};
-use proto::peer::{Client, Method, Topic};
 use anyhow::{Context, ensure};
-use cluster::{document::Document, member::MemberId, sections::{self, EDITS_BYTES_MAX, Edit, Sections, Version}};
+use cluster::{
+    document::Document,
+    member::MemberId,
+    sections::{self, EDITS_BYTES_MAX, Edit, Sections, Version},
+};
 use futures::future::join_all;
 use model::{env::Env, tenant::Tenant};
 use parking_lot::{Mutex, RwLock};
+use proto::peer::{Client, Method, Topic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::{
@@ -34,7 +38,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// The extended limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
-version: Version,
+    version: Version,
     /// The limits, kept as JSON so that keys added by newer releases are preserved.
     limits: Map<String, Value>,
 }
@@ -52,9 +56,9 @@ pub(crate) struct Message {
 }
 
 impl Topic for Message {
-const NAME: &'static str = "limits";
-const METHOD: Method = Method::new(Self::NAME).with_timeout(POLL_INTERVAL);
-type Reply = Self;
+    const NAME: &'static str = "limits";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(POLL_INTERVAL);
+    type Reply = Self;
 }
 
 #[derive(Default)]
@@ -129,80 +133,87 @@ impl SharedLimits {
         Ok(())
     }
 
-/// Returns the version for a change of the entry `key`, which is higher than the known one.
-pub(crate) fn next_version(&self, key: &str, author: MemberId) -> Version {
-let after = self.version(key).map_or(0, |(at, _)| at.saturating_add(1));
-(self.env.clock.now().max(after), author.get())
-}
+    /// Returns the version for a change of the entry `key`, which is higher than the known one.
+    pub(crate) fn next_version(&self, key: &str, author: MemberId) -> Version {
+        let after = self.version(key).map_or(0, |(at, _)| at.saturating_add(1));
+        (self.env.clock.now().max(after), author.get())
+    }
 
-/// Whether `spec` clears an entry that does not exist.
-pub(crate) fn stays_unset(&self, key: &str, spec: &Spec) -> bool {
-self.version(key).is_none() && *spec == Spec::default()
-}
+    /// Whether `spec` clears an entry that does not exist.
+    pub(crate) fn stays_unset(&self, key: &str, spec: &Spec) -> bool {
+        self.version(key).is_none() && *spec == Spec::default()
+    }
 
-fn version(&self, key: &str) -> Option<Version> {
-self.state.read().entries.get(key).map(|entry| entry.version)
-}
+    fn version(&self, key: &str) -> Option<Version> {
+        self.state.read().entries.get(key).map(|entry| entry.version)
+    }
 
-/// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
-pub(crate) async fn set(&self, (key, spec): (&str, &Spec), author: MemberId, members: Members<'_>) -> anyhow::Result<Vec<String>> {
-let (version, limits) = (self.next_version(key, author), spec.to_json());
-let entries = Entries::from([(key.to_owned(), Entry { version, limits })]);
-self.merge(entries.clone());
-let saved = self.save();
-let silent = self.exchange(members, entries).await;
-saved.map(|()| silent)
-}
+    /// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
+    pub(crate) async fn set(
+        &self,
+        (key, spec): (&str, &Spec),
+        author: MemberId,
+        members: Members<'_>,
+    ) -> anyhow::Result<Vec<String>> {
+        let (version, limits) = (self.next_version(key, author), spec.to_json());
+        let entries = Entries::from([(key.to_owned(), Entry { version, limits })]);
+        self.merge(entries.clone());
+        let saved = self.save();
+        let silent = self.exchange(members, entries).await;
+        saved.map(|()| silent)
+    }
 
-/// Applies the entries of the ring document. Returns false if one must be fetched from a peer, because the
-/// document holds only its version.
-pub(crate) fn adopt(&self, sections: &Sections) -> bool {
-let mut is_complete = true;
-for (key, &sections::Entry { version, ref value, .. }) in sections.entries(SECTION) {
-if self.version(key) < Some(version) {
-match value.as_object().cloned() {
-Some(limits) => self.merge([(key.clone(), Entry { version, limits })].into()),
-None => is_complete = false,
-}
-}
-}
-self.save_or_log();
-is_complete
-}
+    /// Applies the entries of the ring document. Returns false if one must be fetched from a peer, because the
+    /// document holds only its version.
+    pub(crate) fn adopt(&self, sections: &Sections) -> bool {
+        let mut is_complete = true;
+        for (key, &sections::Entry { version, ref value, .. }) in sections.entries(SECTION) {
+            if self.version(key) < Some(version) {
+                match value.as_object().cloned() {
+                    Some(limits) => self.merge([(key.clone(), Entry { version, limits })].into()),
+                    None => is_complete = false,
+                }
+            }
+        }
+        self.save_or_log();
+        is_complete
+    }
 
-/// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. Of an entry that is
-/// too large for one, only the version is stored.
-pub(crate) fn missing_from(&self, sections: &Sections) -> Vec<Edit> {
-let (mut edits, mut bytes) = (Vec::new(), 0);
-for (key, entry) in &self.state.read().entries {
-if sections.version(SECTION, key) < Some(entry.version) {
-let import = |value| Edit::import(SECTION, key, entry.version, value);
-let whole = Some(import(entry.limits.clone().into())).filter(|edit| edit.bytes() <= EDITS_BYTES_MAX);
-let edit = whole.unwrap_or_else(|| import(Value::Null));
-bytes += edit.bytes();
-if bytes > EDITS_BYTES_MAX { break; }
-edits.push(edit);
-}
-}
-edits
-}
+    /// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. Of an entry that is
+    /// too large for one, only the version is stored.
+    pub(crate) fn missing_from(&self, sections: &Sections) -> Vec<Edit> {
+        let (mut edits, mut bytes) = (Vec::new(), 0);
+        for (key, entry) in &self.state.read().entries {
+            if sections.version(SECTION, key) < Some(entry.version) {
+                let import = |value| Edit::import(SECTION, key, entry.version, value);
+                let whole = Some(import(entry.limits.clone().into())).filter(|edit| edit.bytes() <= EDITS_BYTES_MAX);
+                let edit = whole.unwrap_or_else(|| import(Value::Null));
+                bytes += edit.bytes();
+                if bytes > EDITS_BYTES_MAX {
+                    break;
+                }
+                edits.push(edit);
+            }
+        }
+        edits
+    }
 
-/// Fetches the entries of `members`. Returns whether all responded.
-pub(crate) async fn fetch(&self, members: Members<'_>) -> bool {
-self.exchange(members, Entries::new()).await.is_empty()
-}
+    /// Fetches the entries of `members`. Returns whether all responded.
+    pub(crate) async fn fetch(&self, members: Members<'_>) -> bool {
+        self.exchange(members, Entries::new()).await.is_empty()
+    }
 
-/// Handles a peer's request.
-pub(crate) fn respond(&self, request: Message, founder: Option<MemberId>) -> Result<Message, String> {
-if request.founder != founder {
-return Err("it belongs to another ring".to_owned());
-}
-if !request.entries.is_empty() {
-self.merge(request.entries);
-self.save().map_err(|error| format!("{error:#}"))?;
-}
-Ok(self.message(founder, Some(request.digest)))
-}
+    /// Handles a peer's request.
+    pub(crate) fn respond(&self, request: Message, founder: Option<MemberId>) -> Result<Message, String> {
+        if request.founder != founder {
+            return Err("it belongs to another ring".to_owned());
+        }
+        if !request.entries.is_empty() {
+            self.merge(request.entries);
+            self.save().map_err(|error| format!("{error:#}"))?;
+        }
+        Ok(self.message(founder, Some(request.digest)))
+    }
 
     /// Builds a message with all entries, or with none if the recipient's `digest` shows that it already has them.
     fn message(&self, founder: Option<MemberId>, digest: Option<u64>) -> Message {
@@ -228,20 +239,20 @@ Ok(self.message(founder, Some(request.digest)))
         let responses = join_all(requests).await;
         let mut silent = Vec::new();
         for (address, response) in members.addresses.into_iter().zip(responses) {
-match response {
-Ok(response) if response.founder == founder => self.merge(response.entries),
+            match response {
+                Ok(response) if response.founder == founder => self.merge(response.entries),
                 _ => silent.push(address),
             }
         }
-self.save_or_log();
-silent
-}
+        self.save_or_log();
+        silent
+    }
 
-fn save_or_log(&self) {
-if let Err(error) = self.save() {
-tracing::debug!("{error:#}; retrying in the next round");
-}
-}
+    fn save_or_log(&self) {
+        if let Err(error) = self.save() {
+            tracing::debug!("{error:#}; retrying in the next round");
+        }
+    }
 
     fn merge(&self, entries: Entries) {
         for (key, entry) in entries {
@@ -291,18 +302,18 @@ impl<'a> Members<'a> {
     pub(crate) fn of(document: &Document, except: Option<MemberId>, client: &'a Client) -> Self {
         let members = document.present().filter(|member| Some(member.id) != except);
         Self {
-        client,
+            client,
             founder: document.founder,
             addresses: members.map(|member| member.address.clone()).collect(),
         }
     }
 
-/// Keeps only the member whose turn it is in this round of polling.
-pub(crate) fn in_round(mut self, round: usize) -> Self {
-let index = round.checked_rem(self.addresses.len());
-self.addresses = Vec::from_iter(index.map(|index| self.addresses.swap_remove(index)));
-self
-}
+    /// Keeps only the member whose turn it is in this round of polling.
+    pub(crate) fn in_round(mut self, round: usize) -> Self {
+        let index = round.checked_rem(self.addresses.len());
+        self.addresses = Vec::from_iter(index.map(|index| self.addresses.swap_remove(index)));
+        self
+    }
 }
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {

@@ -1,10 +1,21 @@
 //! The sinks through which writes reach this node's ingester.
 
-use super::{UNCHECKED, tenants::{usage::Usage}};
+use super::{UNCHECKED, tenants::usage::Usage};
 use futures::future::BoxFuture;
 use ingest::Ingester;
-use model::{env::Clock, push::{Push, PushError, WriteBatch, WriteOutcome}, tenant::Tenant, time::Timestamp};
-use std::{sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
+use model::{
+    env::Clock,
+    push::{Push, PushError, WriteBatch, WriteOutcome},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 /// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
 /// last block cut.
@@ -72,7 +83,9 @@ impl Push for CountingSink {
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let samples = batch.floats.len() + batch.histograms.len();
-        self.usage.replicated.count(&batch.tenant, samples, self.clock.monotonic());
+        self.usage
+            .replicated
+            .count(&batch.tenant, samples, self.clock.monotonic());
         self.gate.has_remote_writes.store(true, Ordering::Relaxed);
         self.gate.push(batch, received)
     }
@@ -81,4 +94,3 @@ impl Push for CountingSink {
         self.gate.explain_refusal(tenant)
     }
 }
-

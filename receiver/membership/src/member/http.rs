@@ -2,8 +2,7 @@
 
 mod body;
 
-use body::json_body;
-use super::{Membership, buckets::{bucket::Shared}};
+use super::{Membership, buckets::bucket::Shared};
 use crate::extended_limits::{AllLimits, ExtendedLimits, shared::DEFAULT};
 use axum::{
     Extension, Json, Router,
@@ -12,6 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use body::json_body;
 use cluster::{
     document::{Command, Document, Newcomer},
     group::{Group, ProposeError},
@@ -291,17 +291,17 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     if let Err(reason) = check_no_data_loss(&membership, group, &command).await {
         return refused(StatusCode::CONFLICT, &reason);
     }
-let mut edit = None;
+    let mut edit = None;
     if let Some((key, spec)) = &extended {
         if let Err(error) = ExtendedLimits::new(spec.clone()) {
             return refused(StatusCode::UNPROCESSABLE_ENTITY, &format!("limits: {error:#}"));
         }
-match membership.prepare_limits(current, key, spec).await {
-Ok(prepared) => edit = prepared,
-Err(error) => return refused(StatusCode::CONFLICT, &format!("{error:#}")),
-}
-}
-match group.propose_with(Some(command), Vec::from_iter(edit.clone())).await {
+        match membership.prepare_limits(current, key, spec).await {
+            Ok(prepared) => edit = prepared,
+            Err(error) => return refused(StatusCode::CONFLICT, &format!("{error:#}")),
+        }
+    }
+    match group.propose_with(Some(command), Vec::from_iter(edit.clone())).await {
         Ok(epoch) => {
             let mut warnings = unused_keys(&change, &body);
             if let Some((key, spec)) = &extended {

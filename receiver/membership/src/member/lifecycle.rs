@@ -4,7 +4,9 @@
 //! until readers have listed the bucket, and removes itself; it stays while no other member reads its bucket. A restart
 //! resumes in the same state. A GONE node only routes requests until an operator joins it again.
 
-use super::{Membership, PEERS_PER_ROUND, buckets::{bucket::Shared}, sources::{current::Current}, peers::{heartbeat::Admission}};
+use super::{
+    Membership, PEERS_PER_ROUND, buckets::bucket::Shared, peers::heartbeat::Admission, sources::current::Current,
+};
 use crate::settings::RingSettings;
 use cluster::{
     document::{Command, Document, DocumentError},

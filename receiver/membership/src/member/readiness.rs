@@ -3,7 +3,7 @@
 //! Orchestrators start a node, or publish its name, only once others are ready. So a node without a quorum still
 //! reports ready when being unready could keep the missing members from ever starting.
 
-use super::{Membership};
+use super::Membership;
 use cluster::member::is_same_address;
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};

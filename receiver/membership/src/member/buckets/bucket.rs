@@ -4,7 +4,6 @@
 //! would not do: one directory can have several names, and one name can mean a different directory on each machine.
 
 use crate::settings::RingSettings;
-use proto::peer::{Client, Handlers, Method, TIMEOUT, Topic};
 use cluster::{
     document::Document,
     group::Group,
@@ -14,19 +13,23 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use ingest::Ingester;
 use model::env::Env;
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
+use proto::peer::{Client, Handlers, Method, TIMEOUT, Topic};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch};
 
 /// Asks whether the recipient's bucket holds this marker written by `member`.
 #[derive(Serialize, Deserialize)]
-struct HoldsMark { member: MemberId, mark: String }
+struct HoldsMark {
+    member: MemberId,
+    mark: String,
+}
 
 impl Topic for HoldsMark {
-const NAME: &'static str = "bucket-mark";
-// Shorter than the timeout of `IsShared`, whose handler sends this.
-const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(3));
-type Reply = bool;
+    const NAME: &'static str = "bucket-mark";
+    // Shorter than the timeout of `IsShared`, whose handler sends this.
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(3));
+    type Reply = bool;
 }
 
 /// Asks whether other members read the recipient's bucket.
@@ -34,8 +37,8 @@ type Reply = bool;
 struct IsShared;
 
 impl Topic for IsShared {
-const NAME: &'static str = "bucket-shared";
-type Reply = Shared;
+    const NAME: &'static str = "bucket-shared";
+    type Reply = Shared;
 }
 
 /// Whether any remaining member reads a member's bucket.
@@ -77,7 +80,7 @@ impl OwnBucket {
             id: group.map_or_else(|| MemberId::from_random(env.rng.next_u64()), Group::id),
             document: group.map_or_else(|| watch::channel(Arc::default()).1, Group::watch),
             bucket: ingester.bucket(),
-        client,
+            client,
             env: env.clone(),
             description: match is_named {
                 true => "the bucket of its --objstore.config".to_owned(),
@@ -87,22 +90,20 @@ impl OwnBucket {
         }
     }
 
-pub(crate) fn serve(self: &Arc<Self>, handlers: &Handlers) {
-handlers.serve(self, async |own, IsShared| Ok(own.is_shared().await));
-handlers.serve(self, async |own, HoldsMark { member, mark }| {
-let holds = holds_mark(&*own.bucket, member, &mark).await;
-holds.map_err(|error| format!("read the bucket: {error}"))
-});
-}
+    pub(crate) fn serve(self: &Arc<Self>, handlers: &Handlers) {
+        handlers.serve(self, async |own, IsShared| Ok(own.is_shared().await));
+        handlers.serve(self, async |own, HoldsMark { member, mark }| {
+            let holds = holds_mark(&*own.bucket, member, &mark).await;
+            holds.map_err(|error| format!("read the bucket: {error}"))
+        });
+    }
 
     /// Returns whether other members read the bucket of `member`, which may be this one.
     pub(crate) async fn is_shared_of(&self, member: &Member) -> Shared {
         if member.id == self.id {
             return self.is_shared().await;
         }
-        let response = self
-            .call(&member.address, &IsShared)
-            .await;
+        let response = self.call(&member.address, &IsShared).await;
         response.unwrap_or_else(Shared::Unknown)
     }
 
@@ -163,8 +164,7 @@ holds.map_err(|error| format!("read the bucket: {error}"))
                 return;
             }
             let request = &HoldsMark { member: self.id, mark };
-            let call =
-                |address: String| async move { (self.call(&address, request).await, address) };
+            let call = |address: String| async move { (self.call(&address, request).await, address) };
             let mut responses: FuturesUnordered<_> = addresses.into_iter().map(call).collect();
             while let Some((response, address)) = responses.next().await {
                 readers.extend(response.ok().map(|reads| (address, reads)));
@@ -185,10 +185,10 @@ holds.map_err(|error| format!("read the bucket: {error}"))
         )
     }
 
-async fn call<T: Topic>(&self, address: &str, request: &T) -> Result<T::Reply, String> {
-let reply = self.client.call(address, request).await;
-reply.map_err(|error| format!("{address}: {error}"))
-}
+    async fn call<T: Topic>(&self, address: &str, request: &T) -> Result<T::Reply, String> {
+        let reply = self.client.call(address, request).await;
+        reply.map_err(|error| format!("{address}: {error}"))
+    }
 }
 
 /// Returns the path of a member's marker object. Block readers ignore it.
@@ -208,9 +208,9 @@ async fn holds_mark(bucket: &dyn ObjectStore, member: MemberId, mark: &str) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-use proto::peer::Error;
     use model::env::testing::{Sleep, TestClock, TestSpawn};
     use object_store::memory::InMemory;
+    use proto::peer::Error;
     use std::collections::HashMap;
 
     /// An `Rng` that counts upwards, so that it never repeats a number.
@@ -233,18 +233,18 @@ use proto::peer::Error;
     }
 
     /// Fake peers by address. Any other address is unreachable.
-#[derive(Default)]
-struct FakePeers(parking_lot::Mutex<HashMap<String, Arc<OwnBucket>>>);
+    #[derive(Default)]
+    struct FakePeers(parking_lot::Mutex<HashMap<String, Arc<OwnBucket>>>);
 
-fn client(peers: Arc<FakePeers>) -> Client {
-Client::new(env().clock, move |address, method, request| {
-let (member, handlers) = (peers.0.lock().get(&address).cloned(), Handlers::default());
-Box::pin(async move {
-member.ok_or(Error::Unreachable("nobody".to_owned()))?.serve(&handlers);
-handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
-})
-})
-}
+    fn client(peers: Arc<FakePeers>) -> Client {
+        Client::new(env().clock, move |address, method, request| {
+            let (member, handlers) = (peers.0.lock().get(&address).cloned(), Handlers::default());
+            Box::pin(async move {
+                member.ok_or(Error::Unreachable("nobody".to_owned()))?.serve(&handlers);
+                handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
+            })
+        })
+    }
 
     #[tokio::test]
     async fn bucket_is_shared_only_if_an_active_member_reads_it() {
@@ -265,8 +265,8 @@ handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
                 description: "/data/bucket".to_owned(),
                 marker_lock: Mutex::default(),
             };
-let member = Arc::new(member);
-members.0.lock().insert(address, member.clone());
+            let member = Arc::new(member);
+            members.0.lock().insert(address, member.clone());
             member
         };
         let [first, second] = [is(1, &one), is(2, &other)];
@@ -290,4 +290,5 @@ members.0.lock().insert(address, member.clone());
 
         members.0.lock().remove("b:1");
         assert!(matches!(first.is_shared().await, Shared::Unknown(reason) if reason.contains("b:1: nobody")));
-}}
+    }
+}

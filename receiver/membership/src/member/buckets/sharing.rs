@@ -1,7 +1,7 @@
 //! Warns when members do not share one bucket, or when [another ring](super::writers) writes to it as well.
 
-use super::{writers::Writers};
-use crate::member::{Membership};
+use super::writers::Writers;
+use crate::member::Membership;
 use crate::settings::RingSettings;
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};

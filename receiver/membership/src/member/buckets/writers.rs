@@ -3,7 +3,7 @@
 //! Each member keeps a *claim* with the hashes of its streams in the bucket, and renews it regularly. Only a claim that
 //! was renewed after this process's first one counts, so a ring that takes over a bucket from a stopped one does not warn.
 
-use crate::member::{Membership};
+use crate::member::Membership;
 use futures::TryStreamExt as _;
 use model::{env::Env, time::Timestamp};
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};

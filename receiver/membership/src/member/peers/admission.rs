@@ -8,7 +8,11 @@
 //!
 //! A refused process that holds samples which the other one lacks reports them as a missing disk, and uploads them.
 
-use super::{discovery::{Findings, Reach}, heartbeat::Admission, lineage::Lineage};
+use super::{
+    discovery::{Findings, Reach},
+    heartbeat::Admission,
+    lineage::Lineage,
+};
 use crate::member::{Membership, sample};
 use crate::settings::RingSettings;
 use cluster::member::is_same_address;

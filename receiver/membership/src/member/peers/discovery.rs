@@ -1,16 +1,22 @@
 //! One round of [heartbeats](super::heartbeat): finds members that have moved, and other processes with this node's
 //! data directory.
 
-use proto::peer::{Client, Error};
-use super::{heartbeat::{Admission, Heartbeat, Reply, TIMEOUT}, lineage::Lineage};
-use crate::member::{Membership, PEERS_PER_ROUND, sample, sources::{file}};
+use super::{
+    heartbeat::{Admission, Heartbeat, Reply, TIMEOUT},
+    lineage::Lineage,
+};
+use crate::member::{Membership, PEERS_PER_ROUND, sample, sources::file};
 use cluster::{
     member::is_same_address,
     peers::{CONSENSUS, client, identity_request},
 };
 use futures::future::join_all;
+use proto::peer::{Client, Error};
 use receiver::replicate::transport::GrpcPeers;
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Number of peers contacted per round by a node that is searching for its ring.
 const PEERS_PER_SEARCH: usize = 16;
@@ -100,7 +106,7 @@ impl Membership {
             Err(Error::Unsupported | Error::Refused(_)) if self.group.is_some() => {
                 let request = identity_request(self.id(), self.founder());
                 let response = self.unverified.send(&address, CONSENSUS.with_timeout(TIMEOUT), request);
-let is_same = response.await.is_ok();
+                let is_same = response.await.is_ok();
                 findings.twin = is_same.then(|| Heartbeat::of_older_version(self.gossip.id()));
             }
             Err(_) => {}

@@ -2,12 +2,12 @@
 //!
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
-use super::{lineage::Lineage};
-use crate::member::{Membership};
+use super::lineage::Lineage;
+use crate::member::Membership;
 use cluster::member::{MemberId, check_address};
-use proto::peer::{Client, Error, Method, Topic};
 use model::env::Env;
 use parking_lot::Mutex;
+use proto::peer::{Client, Error, Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -22,11 +22,11 @@ use tokio::sync::watch;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Capability {
-/// Keeps the sections of the ring document, and reads extended limits from them.
-Sections,
-/// A capability of a later release.
-#[serde(other)]
-Unknown,
+    /// Keeps the sections of the ring document, and reads extended limits from them.
+    Sections,
+    /// A capability of a later release.
+    #[serde(other)]
+    Unknown,
 }
 
 /// What this release announces.
@@ -64,14 +64,14 @@ pub(crate) struct Heartbeat {
     is_disk_hanging: bool,
     /// The history of the sender's data directory. `None` until its current run is saved to disk.
     pub(crate) lineage: Option<Lineage>,
-capabilities: Vec<Capability>,
+    capabilities: Vec<Capability>,
 }
 
 impl Topic for Heartbeat {
-const NAME: &'static str = "heartbeat";
-const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT);
-/// `None` from a node of another ring.
-type Reply = Option<Reply>;
+    const NAME: &'static str = "heartbeat";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT);
+    /// `None` from a node of another ring.
+    type Reply = Option<Reply>;
 }
 
 impl Heartbeat {
@@ -130,8 +130,8 @@ pub(crate) struct State {
     pub(crate) leads: BTreeMap<MemberId, String>,
     /// The last heartbeat of each peer, by advertised address.
     pub(crate) heard: BTreeMap<String, PeerReport>,
-/// What each member announced in its last heartbeat.
-capabilities: BTreeMap<MemberId, Vec<Capability>>,
+    /// What each member announced in its last heartbeat.
+    capabilities: BTreeMap<MemberId, Vec<Capability>>,
 }
 
 pub(crate) struct Heartbeats {
@@ -181,7 +181,7 @@ impl Heartbeats {
             }
             (serde_json::to_vec(&state.saved)?, state.saved.own.last_run())
         };
-let result = crate::member::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
+        let result = crate::member::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
         let mut state = self.state.lock();
         match result {
             Ok(()) => state.saved_run = Some(run),
@@ -196,14 +196,14 @@ impl Membership {
         *self.heartbeats.admission.borrow()
     }
 
-/// Whether every other member of the consensus ring has announced `capability` to this process. It can turn false
-/// again, as when a member joins.
-pub(crate) fn all_members_have(&self, capability: Capability) -> bool {
-let Some(document) = self.document() else { return false };
-let announced = &self.heartbeats.state.lock().capabilities;
-let mut others = document.present().filter(|member| Some(member.id) != self.id());
-others.all(|member| announced.get(&member.id).is_some_and(|all| all.contains(&capability)))
-}
+    /// Whether every other member of the consensus ring has announced `capability` to this process. It can turn false
+    /// again, as when a member joins.
+    pub(crate) fn all_members_have(&self, capability: Capability) -> bool {
+        let Some(document) = self.document() else { return false };
+        let announced = &self.heartbeats.state.lock().capabilities;
+        let mut others = document.present().filter(|member| Some(member.id) != self.id());
+        others.all(|member| announced.get(&member.id).is_some_and(|all| all.contains(&capability)))
+    }
 
     fn heartbeat(&self) -> Heartbeat {
         let (durable, state) = (self.ingester.wal_sequences(), self.heartbeats.state.lock());
@@ -219,7 +219,7 @@ others.all(|member| announced.get(&member.id).is_some_and(|all| all.contains(&ca
             admission: self.admission(),
             is_disk_hanging: self.ingester.is_disk_hanging(),
             lineage: durable.map(|(_, durable)| state.saved.own.until(durable)),
-capabilities: CAPABILITIES.to_vec(),
+            capabilities: CAPABILITIES.to_vec(),
         }
     }
 
@@ -243,10 +243,10 @@ capabilities: CAPABILITIES.to_vec(),
             at: now,
         };
         state.heard.insert(peer.address.clone(), heard);
-let announced = peer.member.map(|id| (id, peer.capabilities.clone()));
-state.capabilities.extend(announced);
-if state.heard.len().max(state.capabilities.len()) > PEERS_MAX {
-state.capabilities.clear();
+        let announced = peer.member.map(|id| (id, peer.capabilities.clone()));
+        state.capabilities.extend(announced);
+        if state.heard.len().max(state.capabilities.len()) > PEERS_MAX {
+            state.capabilities.clear();
             state.heard.clear();
         }
         let known = state.saved.seen.get(&peer.disk);
@@ -274,9 +274,11 @@ state.capabilities.clear();
         }
     }
 
-pub(crate) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
-if !self.is_same_ring(caller) { return None; }
-self.hear(caller);
+    pub(crate) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
+        if !self.is_same_ring(caller) {
+            return None;
+        }
+        self.hear(caller);
         let listed = self.document().and_then(|document| {
             let member = document.present().find(|member| Some(member.id) == caller.member)?;
             Some((document.epoch, member.address.clone()))
@@ -287,12 +289,12 @@ self.hear(caller);
             seen,
             listed,
             moved: self.group.iter().flat_map(|group| group.detours()).collect(),
-})
-}
+        })
+    }
 
-/// Sends a heartbeat to whichever process has `address`.
-pub(crate) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
-let reply = client.call(address, &self.heartbeat()).await?;
+    /// Sends a heartbeat to whichever process has `address`.
+    pub(crate) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
+        let reply = client.call(address, &self.heartbeat()).await?;
         let reply = reply.filter(|reply| self.is_same_ring(&reply.sender));
         let mut reply = reply.ok_or_else(|| Error::Unreachable("it belongs to another ring".to_owned()))?;
         self.hear(&reply.sender);

@@ -3,7 +3,13 @@
 //! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its
 //! [position in the file](crate::member::records::file_identity). Older versions send no identity, and confirm their id in a second call.
 
-use crate::member::{Membership, records::{disks::Disks, file_identity::{FileIdentity, hash, is_foreign}}};
+use crate::member::{
+    Membership,
+    records::{
+        disks::Disks,
+        file_identity::{FileIdentity, hash, is_foreign},
+    },
+};
 use axum::{
     Router,
     extract::Request,
@@ -255,7 +261,7 @@ impl fmt::Debug for MemberVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
-use crate::member::records::disks::Disk;
+    use crate::member::records::disks::Disk;
 
     fn outcome(check: Check) -> String {
         match check {

@@ -4,7 +4,7 @@
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
-use super::{disk_history::History};
+use super::disk_history::History;
 use cluster::document::{Document, UnderReplication};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Distinguishes rings that are defined by files. They have no id, so two nodes count as one ring if their files share
 //! addresses.
 
-use super::{disks::Disks};
+use super::disks::Disks;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;

@@ -3,13 +3,17 @@
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
 //! and have no record.
 
-use super::{disks::{Disk, Disks, Records, is_under_replication_repaired}, file_identity::{FileIdentity, is_foreign}, history::{lost_zone, restored_until, zones_of_document}};
-use proto::peer::{Client, Method, Topic};
+use super::{
+    disks::{Disk, Disks, Records, is_under_replication_repaired},
+    file_identity::{FileIdentity, is_foreign},
+    history::{lost_zone, restored_until, zones_of_document},
+};
 use anyhow::Context;
 use cluster::{document::Document, member::MemberId};
 use futures::future::join_all;
 use model::env::Env;
 use parking_lot::RwLock;
+use proto::peer::{Client, Method, Topic};
 use querier::fanout::Zone;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -26,7 +30,6 @@ use std::{
 /// Name of the file in the data directory that stores this disk's id and all disk records.
 const FILE: &str = "ring-disks.json";
 
-
 /// The JSON form of a gossip request, its response and the saved file.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Report {
@@ -41,9 +44,9 @@ pub(crate) struct Report {
 }
 
 impl Topic for Report {
-const NAME: &'static str = "disks";
-const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2));
-type Reply = Self;
+    const NAME: &'static str = "disks";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2));
+    type Reply = Self;
 }
 
 pub(crate) struct Gossip {
@@ -90,7 +93,7 @@ impl Gossip {
             saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             path,
-        client,
+            client,
             env: env.clone(),
         })
     }
@@ -145,9 +148,9 @@ impl Gossip {
         }
     }
 
-pub(crate) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
-self.merge(report, founder);
-self.report(founder)
+    pub(crate) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
+        self.merge(report, founder);
+        self.report(founder)
     }
 
     /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
@@ -184,8 +187,8 @@ self.report(founder)
         claimed.is_some_and(|name| is_foreign(&disks, is_member, name, report.disk, report.file.as_ref()))
     }
 
-fn report(&self, founder: Option<MemberId>) -> Report {
-Report {
+    fn report(&self, founder: Option<MemberId>) -> Report {
+        Report {
             file: self.file_identity(),
             disk: self.id(),
             founder,
@@ -201,7 +204,8 @@ Report {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&self.report(None))?;
-crate::member::replace_file("ring-disks", &self.path, bytes, &self.env).await
+        crate::member::replace_file("ring-disks", &self.path, bytes, &self.env)
+            .await
             .with_context(|| format!("write {}", self.path.display()))?;
         *saved = current;
         Ok(())

@@ -3,8 +3,11 @@
 //! Two facts matter to readers: since when a member's samples have a copy in another zone, and up to when samples may
 //! be on no current member's disk.
 
-use super::{disk_history::History, disks::{Disk, Records}};
-use crate::member::{Membership};
+use super::{
+    disk_history::History,
+    disks::{Disk, Records},
+};
+use crate::member::Membership;
 use cluster::document::{CLOCK_MARGIN_MS, Document};
 use model::time::Timestamp;
 use querier::fanout::Zone;

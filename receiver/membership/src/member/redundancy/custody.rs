@@ -3,7 +3,10 @@
 //! A member publishes what its disk holds. A node that finds itself outside the ring uploads its samples and reports
 //! its disk as drained.
 
-use crate::member::{Membership, PEERS_PER_ROUND, sample, buckets::{bucket::Shared}, records::{disks::Disk}, sources::{file}, peers::{heartbeat::Admission}};
+use crate::member::{
+    Membership, PEERS_PER_ROUND, buckets::bucket::Shared, peers::heartbeat::Admission, records::disks::Disk, sample,
+    sources::file,
+};
 use crate::settings::RingSettings;
 use cluster::member::State;
 use model::time::{TimeRange, Timestamp};

@@ -6,14 +6,14 @@
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
-use crate::member::{Membership};
+use crate::member::Membership;
 use bytes::Bytes;
-use proto::peer::{Client, Method};
 use futures::future::BoxFuture;
 use ingest::Replicas;
 use model::{backoff::Backoff, label::Labels, tenant::Tenant};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use proto::peer::{Client, Method};
 use receiver::{
     replicate::quorum::Rule,
     ring::{NodeIndex, Placement, series_hash::SeriesHasher},
@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const METHOD: Method = Method::new("holes");
 
 const INTERVAL: Duration = Duration::from_millis(250);
-
 
 /// How long no new missed write must have been reported before this member fetches missed writes from its peers.
 const QUIET: Duration = Duration::from_secs(1);
@@ -122,7 +121,7 @@ struct Responders {
 impl Owners {
     async fn exchange(&self, peer: usize, request: Vec<u8>) -> Result<Bytes, String> {
         let node = &self.placement.nodes()[peer];
-let response = self.client.send(&node.address, METHOD, request.into()).await;
+        let response = self.client.send(&node.address, METHOD, request.into()).await;
         let response = response.map_err(|error| error.to_string())?;
         let process = u64::from_le_bytes(*response.first_chunk().ok_or("the response is too short")?);
         match *self.state.lock().processes.entry(process).or_insert(peer) == peer {

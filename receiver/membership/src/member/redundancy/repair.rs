@@ -3,7 +3,11 @@
 //! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
 //! further copies. Progress travels in the [disk records](crate::member::records::disks), so it needs no consensus.
 
-use crate::member::{Membership, buckets::{bucket::Shared}, records::{disks::{Progress, is_under_replication_repaired}}};
+use crate::member::{
+    Membership,
+    buckets::bucket::Shared,
+    records::disks::{Progress, is_under_replication_repaired},
+};
 use crate::settings::RingSettings;
 use cluster::{
     document::{Document, UnderReplication},

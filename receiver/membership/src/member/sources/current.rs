@@ -29,7 +29,7 @@ const LIMITS_FILE: &str = "limits.json";
 
 pub(crate) struct Current {
     pub(crate) limits: Arc<SharedLimits>,
-pub(crate) group: Group,
+    pub(crate) group: Group,
     polled: watch::Sender<Arc<Document>>,
     confirmed: AtomicBool,
     path: PathBuf,
@@ -96,7 +96,10 @@ impl Current {
         let seeds = seeds.iter().filter(|seed| known.find(seed).is_none());
         let peers = members.chain(seeds.map(|seed| (None, seed.clone())));
         let peers = peers.map(|(id, address)| Destination { id, address }).collect();
-        let polled = self.group.poll(&known, crate::member::sample(peers, limit, &self.env)).await;
+        let polled = self
+            .group
+            .poll(&known, crate::member::sample(peers, limit, &self.env))
+            .await;
         let confirmed = polled != Polled::Unconfirmed;
         if let Polled::Newer(document) = polled {
             self.polled.send_replace(document.into());
@@ -109,4 +112,3 @@ impl Current {
         self.confirmed.store(confirmed, Ordering::Release);
     }
 }
-

@@ -4,7 +4,7 @@
 //! with too few endpoints, it keeps its previous ones, provided that those were enough. The file has no history, so
 //! each node records when it last saw a change other than added nodes, and treats older samples as under-replicated.
 
-use crate::member::{Membership};
+use crate::member::Membership;
 use crate::settings::RingSettings;
 use anyhow::Context;
 use cluster::document::CLOCK_MARGIN_MS;

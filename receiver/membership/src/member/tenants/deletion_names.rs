@@ -4,7 +4,7 @@
 //! address while its disk is unknown. A request therefore still applies to a member that changes address, and never to
 //! a node of another ring that shares the bucket.
 
-use crate::member::{Membership};
+use crate::member::Membership;
 use cluster::member::State;
 use std::collections::BTreeSet;
 

@@ -3,86 +3,104 @@
 //! While a member runs a release that drops sections, or this one is cut off from consensus, members send changes to
 //! each other and poll. Afterwards each proposes the entries that its document lacks, so none is lost in an upgrade.
 
-use crate::member::{Membership, sources::{current::Current}, peers::{heartbeat::Capability}};
-use crate::extended_limits::{Spec, shared::{Members, POLL_INTERVAL, SECTION, SharedLimits}};
+use crate::extended_limits::{
+    Spec,
+    shared::{Members, POLL_INTERVAL, SECTION, SharedLimits},
+};
+use crate::member::{Membership, peers::heartbeat::Capability, sources::current::Current};
 use cluster::sections::{EDITS_BYTES_MAX, Edit};
 use model::env::within;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 impl Membership {
-pub(crate) fn shared_limits(&self) -> Option<Arc<SharedLimits>> {
-self.current.as_ref().map(|current| Arc::clone(&current.limits))
-}
+    pub(crate) fn shared_limits(&self) -> Option<Arc<SharedLimits>> {
+        self.current.as_ref().map(|current| Arc::clone(&current.limits))
+    }
 
-/// Whether a change to a section reaches every member, including this one.
-fn uses_sections(&self) -> bool {
-!self.is_out() && !self.lacks_leader() && self.all_members_have(Capability::Sections)
-}
+    /// Whether a change to a section reaches every member, including this one.
+    fn uses_sections(&self) -> bool {
+        !self.is_out() && !self.lacks_leader() && self.all_members_have(Capability::Sections)
+    }
 
-fn other_members(&self, current: &Current) -> Members<'_> {
-Members::of(&current.document(), self.id(), &self.client)
-}
+    fn other_members(&self, current: &Current) -> Members<'_> {
+        Members::of(&current.document(), self.id(), &self.client)
+    }
 
-/// Checks a change of the entry `key`. Returns the edit to propose, if the ring document can take it.
-pub(crate) async fn prepare_limits(&self, current: &Current, key: &str, spec: &Spec) -> anyhow::Result<Option<Edit>> {
-// The change must also supersede entries that have not reached the document yet.
-current.limits.fetch(self.other_members(current)).await;
-let sections = Arc::clone(&current.group.sections().borrow());
-current.limits.adopt(&sections);
-current.limits.check_room(key, spec)?;
-let version = current.limits.next_version(key, current.group.id());
-let edit = Edit::set(SECTION, key, version, spec.to_json().into());
-let is_usable = self.uses_sections() && edit.bytes() <= EDITS_BYTES_MAX;
-Ok((is_usable && !current.limits.stays_unset(key, spec)).then_some(edit))
-}
+    /// Checks a change of the entry `key`. Returns the edit to propose, if the ring document can take it.
+    pub(crate) async fn prepare_limits(
+        &self,
+        current: &Current,
+        key: &str,
+        spec: &Spec,
+    ) -> anyhow::Result<Option<Edit>> {
+        // The change must also supersede entries that have not reached the document yet.
+        current.limits.fetch(self.other_members(current)).await;
+        let sections = Arc::clone(&current.group.sections().borrow());
+        current.limits.adopt(&sections);
+        current.limits.check_room(key, spec)?;
+        let version = current.limits.next_version(key, current.group.id());
+        let edit = Edit::set(SECTION, key, version, spec.to_json().into());
+        let is_usable = self.uses_sections() && edit.bytes() <= EDITS_BYTES_MAX;
+        Ok((is_usable && !current.limits.stays_unset(key, spec)).then_some(edit))
+    }
 
-/// Completes a change after its proposal, with `edit`, was committed. Returns the addresses of the members that had
-/// to be sent the change and did not store it.
-pub(crate) async fn finish_limits(&self, current: &Current, (key, spec): (&str, &Spec), edit: Option<Edit>) -> anyhow::Result<Vec<String>> {
-if let Some(edit) = edit {
-// A leader that has just been rolled back to an earlier release commits the proposal without the edit.
-let mut sections = current.group.sections();
-let applied = async { Some(sections.wait_for(|all| all.covers(&edit)).await.ok()?.clone()) };
-if let Some(Some(sections)) = within(&*self.env.clock, proto::peer::TIMEOUT, applied).await {
-current.limits.adopt(&sections);
-return Ok(Vec::new());
-}
-} else if current.limits.stays_unset(key, spec) {
-return Ok(Vec::new());
-}
-let members = self.other_members(current);
-current.limits.set((key, spec), current.group.id(), members).await
-}
+    /// Completes a change after its proposal, with `edit`, was committed. Returns the addresses of the members that had
+    /// to be sent the change and did not store it.
+    pub(crate) async fn finish_limits(
+        &self,
+        current: &Current,
+        (key, spec): (&str, &Spec),
+        edit: Option<Edit>,
+    ) -> anyhow::Result<Vec<String>> {
+        if let Some(edit) = edit {
+            // A leader that has just been rolled back to an earlier release commits the proposal without the edit.
+            let mut sections = current.group.sections();
+            let applied = async { Some(sections.wait_for(|all| all.covers(&edit)).await.ok()?.clone()) };
+            if let Some(Some(sections)) = within(&*self.env.clock, proto::peer::TIMEOUT, applied).await {
+                current.limits.adopt(&sections);
+                return Ok(Vec::new());
+            }
+        } else if current.limits.stays_unset(key, spec) {
+            return Ok(Vec::new());
+        }
+        let members = self.other_members(current);
+        current.limits.set((key, spec), current.group.id(), members).await
+    }
 
-/// Serves the limits and keeps them up to date, until `stop` is cancelled.
-pub(crate) fn replicate_limits(self: &Arc<Self>, stop: CancellationToken) {
-let Some(current) = self.current.clone() else { return };
-self.handlers.serve(&current, async |current, request| current.limits.respond(request, current.document().founder));
-let node = Arc::clone(self);
-let task = async move { _ = stop.run_until_cancelled(node.follow_limits(&current)).await };
-self.env.spawn.service("ring-shared-limits", Box::pin(task));
-}
+    /// Serves the limits and keeps them up to date, until `stop` is cancelled.
+    pub(crate) fn replicate_limits(self: &Arc<Self>, stop: CancellationToken) {
+        let Some(current) = self.current.clone() else { return };
+        self.handlers.serve(&current, async |current, request| {
+            current.limits.respond(request, current.document().founder)
+        });
+        let node = Arc::clone(self);
+        let task = async move { _ = stop.run_until_cancelled(node.follow_limits(&current)).await };
+        self.env.spawn.service("ring-shared-limits", Box::pin(task));
+    }
 
-async fn follow_limits(&self, current: &Current) {
-let (limits, mut changes) = (&current.limits, current.group.sections());
-// This member's document lacks what was committed while it, or the leader that sent it a snapshot, ran an
-// earlier release. It therefore polls until every peer has had a turn since.
-let mut turns = 0;
-for round in 0_usize.. {
-let sections = Arc::clone(&changes.borrow_and_update());
-let (is_complete, uses_sections) = (limits.adopt(&sections), self.uses_sections());
-if !is_complete || !uses_sections {
-turns = 0;
-}
-if turns < current.document().present().count() {
-turns += usize::from(limits.fetch(self.other_members(current).in_round(round)).await);
-}
-let edits = limits.missing_from(&sections);
-if uses_sections && !edits.is_empty() && let Err(error) = current.group.propose_with(None, edits).await {
-tracing::debug!(%error, "cannot move limits into the ring document; retrying");
-}
-within(&*self.env.clock, POLL_INTERVAL, changes.changed()).await;
-}
-}
+    async fn follow_limits(&self, current: &Current) {
+        let (limits, mut changes) = (&current.limits, current.group.sections());
+        // This member's document lacks what was committed while it, or the leader that sent it a snapshot, ran an
+        // earlier release. It therefore polls until every peer has had a turn since.
+        let mut turns = 0;
+        for round in 0_usize.. {
+            let sections = Arc::clone(&changes.borrow_and_update());
+            let (is_complete, uses_sections) = (limits.adopt(&sections), self.uses_sections());
+            if !is_complete || !uses_sections {
+                turns = 0;
+            }
+            if turns < current.document().present().count() {
+                turns += usize::from(limits.fetch(self.other_members(current).in_round(round)).await);
+            }
+            let edits = limits.missing_from(&sections);
+            if uses_sections
+                && !edits.is_empty()
+                && let Err(error) = current.group.propose_with(None, edits).await
+            {
+                tracing::debug!(%error, "cannot move limits into the ring document; retrying");
+            }
+            within(&*self.env.clock, POLL_INTERVAL, changes.changed()).await;
+        }
+    }
 }

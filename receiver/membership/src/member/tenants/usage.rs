@@ -4,12 +4,12 @@
 //! here is a sample of the ring's. A node that owns none of a tenant's series, because it is a router or outside the
 //! tenant's shard, asks an owner for that estimate.
 
-use crate::member::{Membership};
+use crate::member::Membership;
 use bytes::Bytes;
-use proto::peer::Method;
 use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
+use proto::peer::Method;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::Arc,
@@ -118,7 +118,8 @@ impl Membership {
 
     /// Serves tenants' sample rates to other nodes and polls those nodes for rates, until `stop` is cancelled.
     pub(crate) fn share_rates(self: &Arc<Self>, stop: CancellationToken) {
-self.handlers.serve_bytes(METHOD, self, async |node, ids| Ok(node.report_rates(&ids)));
+        self.handlers
+            .serve_bytes(METHOD, self, async |node, ids| Ok(node.report_rates(&ids)));
         let this = Arc::clone(self);
         let poll = stop.run_until_cancelled_owned(async move {
             loop {
@@ -169,7 +170,7 @@ self.handlers.serve_bytes(METHOD, self, async |node, ids| Ok(node.report_rates(&
 
     async fn poll_rates(&self, address: String, tenants: Vec<Tenant>) {
         let ids: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
-let response = self.client.send(&address, METHOD, ids.join(" ").into()).await;
+        let response = self.client.send(&address, METHOD, ids.join(" ").into()).await;
         let totals: Vec<f64> = serde_json::from_slice(&response.unwrap_or_default()).unwrap_or_default();
         let (now, mut polled) = (self.monotonic(), self.usage.polled.lock());
         for (position, tenant) in tenants.iter().enumerate() {
