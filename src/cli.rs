@@ -14,6 +14,7 @@ use crate::{
     ops::{banner, traces},
     server,
     settings::{self, ServerSettings, ring::CAPNPROTO_PORT},
+    supervisor,
     tools::{self, compact::Compact, maintenance::Maintenance},
 };
 use anyhow::{Context, anyhow};
@@ -270,6 +271,7 @@ fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::R
 }
 
 fn runtime() -> anyhow::Result<Runtime> {
+    supervisor::count_panics();
     started(start_threads)
 }
 
@@ -306,7 +308,9 @@ fn start_threads() -> anyhow::Result<Runtime> {
         .enable_all()
         .build()
         .context("start the runtime")?;
-    runtime.spawn(memory::collect_compute_threads());
+    let env = env::real(runtime.handle().clone());
+    env.spawn
+        .service("compute-memory", Box::pin(memory::collect_compute_threads()));
     Ok(runtime)
 }
 
@@ -348,7 +352,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
         assembly.serve_capnproto(listener, &env, stop.clone())?;
     }
     banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown);
-    stop_on_signal(stop.clone(), hangup, assembly.ruler.clone())?;
+    stop_on_signal(&env, stop.clone(), hangup, assembly.ruler.clone())?;
     // Return the main thread's free memory now. It allocates almost nothing once the server runs, so it would not do so
     // later.
     memory::collect(true);
@@ -413,7 +417,7 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
     banner::print(Role::Compact, settings, address, &web, &bucket.shown);
-    stop_on_signal(stop.clone(), hangup, None)?;
+    stop_on_signal(&env, stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -427,7 +431,7 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
     banner::print(Role::QueryFrontend, &settings, address, &web, "");
-    stop_on_signal(stop.clone(), hangup, None)?;
+    stop_on_signal(&env, stop.clone(), hangup, None)?;
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -471,17 +475,14 @@ fn listen_for_hangup() -> anyhow::Result<Signal> {
 /// Cancels `stop` at the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
 /// reloads the rule files.
 fn stop_on_signal(
+    env: &Env,
     stop: CancellationToken,
     mut hangup: Signal,
     ruler: Option<std::sync::Arc<rules::ruler::Ruler>>,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "signals belong to the process, not to the simulated part"
-    )]
-    tokio::spawn(async move {
+    let follow = async move {
         for again in [false, true] {
             loop {
                 tokio::select! { _ = terminate.recv() => break, _ = interrupt.recv() => break, _ = hangup.recv() => {} }
@@ -499,7 +500,8 @@ fn stop_on_signal(
             tracing::info!("shutting down; a second signal exits immediately");
             stop.cancel();
         }
-    });
+    };
+    env.spawn.service("signals", Box::pin(follow));
     Ok(())
 }
 

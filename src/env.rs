@@ -4,18 +4,19 @@
     reason = "this is what the injected environment stands for in production"
 )]
 
+use crate::supervisor;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Rng, Spawn},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use std::{
     io,
-    sync::Arc,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, mpsc},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{runtime::Handle, sync::oneshot, task::JoinError};
 
 /// Returns the user ID of this process, if `/proc` is available.
 pub fn user() -> Option<u32> {
@@ -94,49 +95,58 @@ impl Spawn for TokioSpawn {
         self.queries.spawn(task);
     }
 
+    fn service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.task(name, Box::pin(supervisor::service(name.to_owned(), task)));
+    }
+
+    fn query_service(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.question(name, Box::pin(supervisor::service(name.to_owned(), task)));
+    }
+
     fn blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        #[cfg(debug_assertions)]
+        let work = supervisor::planted::in_work(name, work);
         let name = name.to_owned();
         let handle = self.current_runtime().spawn_blocking(|| {
             work();
             crate::memory::collect_if_due();
         });
         Box::pin(async move {
-            if let Err(error) = handle.await {
-                tracing::error!(name, %error, "blocking task panicked or was cancelled");
+            if let Err(Ok(panic)) = handle.await.map_err(JoinError::try_into_panic) {
+                supervisor::propagate(&name, panic);
             }
         })
     }
 
     fn background(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-        // Use a dedicated thread, because a thread cannot raise its priority again.
-        let (ended, end) = oneshot::channel();
-        let work = Arc::new(Mutex::new(Some(work)));
-        let there = Arc::clone(&work);
-        let started = self.thread(
-            name,
-            Box::new(move || {
-                lower_priority();
-                let work = there.lock().take();
-                work.into_iter().for_each(|work| work());
-                // The receiver is gone if the process is shutting down.
-                let _ = ended.send(());
-            }),
-        );
+        #[cfg(debug_assertions)]
+        let work = supervisor::planted::in_work(name, work);
+        // Use a dedicated thread, because a thread cannot raise its priority again. It gets the work once it exists.
+        let ((sender, receiver), (ended, end)) = (mpsc::channel(), oneshot::channel());
+        let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            lower_priority();
+            if let Ok(work) = receiver.recv() {
+                // The caller is gone if the process is shutting down.
+                let _ = ended.send(catch_unwind(AssertUnwindSafe(work)));
+            }
+        });
         if let Err(error) = started {
             tracing::warn!(name, %error, "cannot start a background thread; using a serving thread instead");
-            let work = work.lock().take();
-            return work.map_or_else(|| Box::pin(async {}) as _, |work| self.blocking(name, work));
+            return self.blocking(name, work);
         }
+        let _ = sender.send(work);
         let name = name.to_owned();
         Box::pin(async move {
-            if end.await.is_err() {
-                tracing::error!(name, "background task panicked or was cancelled");
+            if let Ok(Err(panic)) = end.await {
+                supervisor::propagate(&name, panic);
             }
         })
     }
 
     fn thread(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<()> {
-        std::thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+        let name = name.to_owned();
+        let thread = std::thread::Builder::new().name(name.clone());
+        thread.spawn(move || supervisor::thread(&name, work)).map(drop)
     }
 }
 
@@ -158,6 +168,7 @@ pub use with_query_runtime as with_questions;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parking_lot::Mutex;
 
     #[tokio::test]
     async fn blocking_work_of_a_query_stays_on_the_query_runtime() {

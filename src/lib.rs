@@ -4,6 +4,7 @@
 //! A module imports only from those above it.
 
 mod memory;
+mod supervisor;
 pub mod env;
 mod data_format;
 pub mod settings;

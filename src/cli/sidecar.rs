@@ -28,7 +28,7 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let bucket = bucket.unwrap_or("none; blocks are not uploaded");
     tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
     banner::print(Role::Sidecar, &settings, addresses.http, &assembly.web, bucket);
-    stop_on_signal(stop.clone(), hangup, None)?;
+    stop_on_signal(&env, stop.clone(), hangup, None)?;
     server::serve_rpc(
         grpc,
         assembly.readiness(),

@@ -125,6 +125,7 @@ pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &Se
 pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
     register(registry, env.clock.now() as f64 / 1000.0);
     dns::register(registry);
+    crate::supervisor::register_metrics(registry);
     registry.register_collector(Box::new(BudgetMetrics(env.memory().clone())));
     registry.register_collector(Box::new(ConnectionMetrics(env.memory().clone())));
 }

@@ -118,7 +118,7 @@ impl Spawn for TestSpawn {
             return Box::pin(async { work() });
         }
         let handle = tokio::task::spawn_blocking(work);
-        // Ignore the join error: as in production, a panic in the blocking work does not propagate to the caller.
+        // Ignore the join error: in production, a panic in blocking work reaches only callers that are services.
         Box::pin(async move { drop(handle.await) })
     }
 

@@ -75,6 +75,7 @@ async fn tick(
     rng: &dyn Rng,
 ) -> Option<Option<Duration>> {
     let inner = weak.upgrade().filter(|inner| !*inner.stop.borrow())?;
+    inner.propagate_panic().await;
     let metrics = inner.raft_metrics();
     update_metrics(&inner, &metrics, leader);
     if let Some(reason) = inner.stopped() {

@@ -47,6 +47,16 @@ impl Inner {
         }
     }
 
+    /// Panics if Raft's core task has. Openraft spawns that task itself, so only the caller can be supervised.
+    pub(super) async fn propagate_panic(&self) {
+        if let Ok(raft) = self.raft()
+            && raft.metrics().has_changed().is_err()
+            && let Err(Fatal::Panicked) = raft.with_raft_state(|_| ()).await
+        {
+            panic!("the Raft core panicked");
+        }
+    }
+
     /// Starts consensus on an open database.
     pub(super) async fn start(&self, mut opened: Opened, config: openraft::Config) -> Result<(), GroupError> {
         opened.documents.publish_on(self.published.clone());
