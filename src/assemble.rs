@@ -146,17 +146,6 @@ pub async fn assemble_on_bucket(
         Role::All if settings.rules.is_separate_role => Role::Rule,
         role => role,
     };
-    assemble_role(role, settings, addresses, env, bucket, stop).await
-}
-
-async fn assemble_role(
-    role: Role,
-    settings: &ServerSettings,
-    addresses: Addresses,
-    env: Env,
-    bucket: Option<Bucket>,
-    stop: CancellationToken,
-) -> anyhow::Result<Assembly> {
     anyhow::ensure!(
         role.queries() || role == Role::Store,
         "the role {role} has an assembly of its own"
@@ -249,6 +238,14 @@ async fn assemble_role(
     Ok(Assembly { ruler, ..assembly })
 }
 
+/// Loads the TLS and authentication settings of the HTTP listener at `address`.
+fn open_web(settings: &ServerSettings, address: SocketAddr, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
+    let web = tenancy::open_web(&settings.tenancy, files)?;
+    let authenticates = web.access().protections.authenticates();
+    warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
+    Ok(web)
+}
+
 fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {
     if !authenticates && !address.ip().to_canonical().is_loopback() {
         tracing::warn!(%address, "the {listener} listener accepts requests from the network without authentication; {remedy}");
@@ -288,14 +285,7 @@ impl Build<'_> {
         ready: watch::Receiver<bool>,
     ) -> anyhow::Result<Assembly> {
         let tenancy = &self.settings.tenancy;
-        let web = tenancy::open_web(tenancy, &self.files)?;
-        let authenticates = web.access().protections.authenticates();
-        warn_if_exposed(
-            "HTTP",
-            self.addresses.http,
-            authenticates,
-            "add credentials to --web.config.file",
-        );
+        let web = open_web(self.settings, self.addresses.http, &self.files)?;
         let refusals = self.refusals(receiver.as_ref());
         web.record_refusals_in(refusals.clone());
         let write_front = self.write_front(receiver.as_ref(), &web)?;

@@ -18,16 +18,6 @@ pub mod cli;
 
 pub use config::Role;
 
-// Re-exports that keep the module paths of earlier releases working.
+mod compat;
 #[doc(hidden)]
-pub use config::{reload as watch, role};
-#[doc(hidden)]
-pub use membership::{limits, readers as members};
-#[doc(hidden)]
-pub use ops::{admin, banner, metrics, status};
-#[doc(hidden)]
-pub use server as serve;
-#[doc(hidden)]
-pub use server::{auth as web, grpc_tls as between, tenancy, tls};
-#[doc(hidden)]
-pub use settings::{bucket as objstore, endpoints as discover, ring};
+pub use compat::*;

@@ -17,6 +17,7 @@ pub(crate) mod sidecar;
 mod listeners;
 pub(crate) mod thanos;
 mod server;
+mod derived;
 pub(crate) mod memory;
 pub(crate) mod relabel;
 pub mod bucket;

@@ -56,3 +56,7 @@ impl Tool {
         }
     }
 }
+
+fn exit_code(is_success: bool) -> ExitCode {
+    ExitCode::from(u8::from(!is_success))
+}

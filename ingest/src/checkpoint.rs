@@ -30,7 +30,7 @@ use std::{
     path::Path,
     sync::Arc,
 };
-use storage::chunk::ENCODING_XOR;
+use storage::{chunk::ENCODING_XOR, file::if_exists};
 use ulid::Ulid;
 
 /// Target size of a checkpoint record's payload.
@@ -236,10 +236,8 @@ pub(crate) fn write(core: &Core, dir: &Path, number: u64, safe: &[Arc<LocalBlock
     let named = |kind: FileKind| dir.join(kind.file_name(number));
     // If nothing was logged since the previous checkpoint, the new one reuses its number. Remove the old parity file
     // first, because a repair with it would corrupt the new checkpoint.
-    match fs.remove_file(&named(FileKind::Parity)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Err(_) => {}
-        Ok(()) => fs.sync_dir(dir)?,
+    if if_exists(fs.remove_file(&named(FileKind::Parity)))?.is_some() {
+        fs.sync_dir(dir)?;
     }
     let written = write_atomically(fs, &named(FileKind::Checkpoint), |file| {
         write_records(core, number, safe, file)

@@ -551,12 +551,9 @@ impl Ingester {
             .into_iter()
             .filter_map(|(position, samples)| Some((self.labels_of(batch, position)?, samples)))
             .collect();
-        let verdicts = Arc::new(Mutex::new(Vec::new()));
-        let out = Arc::clone(&verdicts);
-        let work = move || *out.lock() = look_up(&blocks, probe);
-        self.core.env.spawn.blocking("old samples", Box::new(work)).await;
-        let mut verdicts = verdicts.lock();
-        std::mem::take(&mut *verdicts)
+        let work = move || look_up(&blocks, probe);
+        let verdicts = self.core.env.spawn.run_blocking("old samples", work);
+        verdicts.await.unwrap_or_default()
     }
 
     fn labels_of(&self, batch: &WriteBatch, position: u32) -> Option<Labels> {
@@ -580,12 +577,12 @@ impl Ingester {
             metrics.samples_out_of_order.inc_by(committed.ooo);
             metrics.out_of_order_bytes.set(self.core.head.ooo_bytes() as i64);
         }
-        for exception in &committed.outcome.exceptions {
-            match exception.verdict {
-                Verdict::Duplicate => metrics.samples_duplicate.inc(),
-                Verdict::Rejected(reason) => metrics.rejected(reason).inc(),
-                Verdict::Written => 0,
-            };
+        for run in committed.outcome.exceptions.chunk_by(|a, b| a.verdict == b.verdict) {
+            match run[0].verdict {
+                Verdict::Duplicate => _ = metrics.samples_duplicate.inc_by(run.len() as u64),
+                Verdict::Rejected(reason) => metrics.count_rejected(reason, run.len() as u64),
+                Verdict::Written => {}
+            }
         }
     }
 }

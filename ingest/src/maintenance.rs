@@ -33,6 +33,7 @@ use futures::future::{self, Either};
 use local_retention::FOUND_WITHIN;
 use model::{
     admin::{AdminError, Deleted},
+    env::unless,
     memory::Demand,
     tenant::Tenant,
 };
@@ -617,10 +618,7 @@ impl Maintenance {
     }
 
     async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        match future::select(Box::pin(work), Box::pin(self.core.closed())).await {
-            Either::Left((result, _)) => Some(result),
-            Either::Right(_) => None,
-        }
+        unless(Box::pin(work), self.core.closed()).await
     }
 
     /// Verifies that the bucket has the uploaded blocks, and returns those whose local copies may be deleted.
@@ -714,15 +712,7 @@ impl Maintenance {
 
     /// Runs blocking work on a low-priority thread. Returns `None` if it was interrupted.
     async fn background<T: Send + 'static>(&self, name: &str, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let result = Arc::new(Mutex::new(None));
-        let out = Arc::clone(&result);
-        self.core
-            .env
-            .spawn
-            .background(name, Box::new(move || *out.lock() = Some(work())))
-            .await;
-        let mut result = result.lock();
-        result.take()
+        self.core.env.spawn.run_background(name, work).await
     }
 }
 

@@ -6,21 +6,25 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// The querier's metric handles, shared by all request handlers.
-#[derive(Clone)]
-pub struct Metrics {
-    requests: Family<Request, Counter>,
-    durations: Family<Handler, Histogram, fn() -> Histogram>,
-    /// Running requests, by kind.
-    pub(crate) running: Family<Kind, Gauge>,
-    /// Queued requests, by kind.
-    pub(crate) waiting: Family<Kind, Gauge>,
-    /// Requests rejected because the queue was full, by kind.
-    pub(crate) refused: Family<Kind, Counter>,
-    /// Samples read by evaluations.
-    pub(crate) samples: Counter,
-    /// The number of responses that had a warning.
-    pub(crate) warned: Counter,
+model::metrics! {
+    /// The querier's metric handles, shared by all request handlers.
+    pub struct Metrics {
+        /// Requests completed, by handler and status code
+        requests: Family<Request, Counter> as "requests",
+        /// Time from the request to the first byte of the response
+        durations: Family<Handler, Histogram, fn() -> Histogram> as "request_duration_seconds" =
+            Family::new_with_constructor(duration_histogram),
+        /// Requests in progress
+        pub(crate) running: Family<Kind, Gauge> as "running",
+        /// Requests waiting in the queue
+        pub(crate) waiting: Family<Kind, Gauge> as "waiting",
+        /// Requests rejected because the queue was full
+        pub(crate) refused: Family<Kind, Counter> as "refused",
+        /// Samples read by query evaluation
+        pub(crate) samples: Counter as "samples",
+        /// Responses with a warning
+        pub(crate) warned: Counter as "warned",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -55,44 +59,7 @@ fn duration_histogram() -> Histogram {
 impl Metrics {
     /// Creates the metrics and registers them.
     pub fn new(registry: &mut Registry) -> Self {
-        let metrics = Self {
-            requests: Family::default(),
-            durations: Family::new_with_constructor(duration_histogram),
-            running: Family::default(),
-            waiting: Family::default(),
-            refused: Family::default(),
-            samples: Counter::default(),
-            warned: Counter::default(),
-        };
-        let name = |part: &str| format!("narthex_querier_{part}");
-        registry.register(
-            name("requests"),
-            "Requests completed, by handler and status code",
-            metrics.requests.clone(),
-        );
-        registry.register(
-            name("request_duration_seconds"),
-            "Time from the request to the first byte of the response",
-            metrics.durations.clone(),
-        );
-        registry.register(name("running"), "Requests in progress", metrics.running.clone());
-        registry.register(
-            name("waiting"),
-            "Requests waiting in the queue",
-            metrics.waiting.clone(),
-        );
-        registry.register(
-            name("refused"),
-            "Requests rejected because the queue was full",
-            metrics.refused.clone(),
-        );
-        registry.register(
-            name("samples"),
-            "Samples read by query evaluation",
-            metrics.samples.clone(),
-        );
-        registry.register(name("warned"), "Responses with a warning", metrics.warned.clone());
-        metrics
+        Self::register(registry.sub_registry_with_prefix("narthex_querier"))
     }
 
     /// Records a completed request. `handler` is a route pattern, never client input, which bounds its cardinality.

@@ -1,6 +1,6 @@
 //! Wiring of the compactor: inside a receiver, or as a process of its own.
 
-use super::{Build, local::Local, warn_if_exposed};
+use super::{Build, local::Local, open_web, warn_if_exposed};
 use crate::{
     ops::{
         blocks,
@@ -100,9 +100,7 @@ pub fn assemble_compactor(
     let mut registry = Registry::default();
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
-    let web = tenancy::open_web(&settings.tenancy, &files)?;
-    let authenticates = web.access().protections.authenticates();
-    warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
+    let web = open_web(settings, address, &files)?;
     web.register_metrics(&mut registry);
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);

@@ -1,6 +1,6 @@
 //! Wiring of `narthex query-frontend`.
 
-use super::{compact::process_routes, translate, warn_if_exposed};
+use super::{compact::process_routes, open_web, translate, warn_if_exposed};
 use crate::{
     ops::{
         metrics,
@@ -39,9 +39,7 @@ pub(crate) fn assemble_frontend(
     let mut registry = Registry::default();
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
-    let web = tenancy::open_web(&settings.tenancy, &files)?;
-    let authenticates = web.access().protections.authenticates();
-    warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
+    let web = open_web(settings, address, &files)?;
     web.register_metrics(&mut registry);
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
     let downstream = downstream(settings, env)?;

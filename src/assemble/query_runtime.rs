@@ -12,7 +12,7 @@ use futures::{
     stream,
 };
 use http_body_util::{BodyExt as _, StreamBody};
-use model::env::Env;
+use model::env::{Env, unless};
 use std::pin::pin;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
@@ -58,14 +58,6 @@ pub(super) async fn stream(State(env): State<Env>, request: Request, next: Next)
             frames.poll_recv(context)
         })))
     })
-}
-
-/// Returns the output of `work`, or `None` if `end` completes first.
-async fn unless<T>(work: impl Future<Output = T>, end: impl Future<Output = ()>) -> Option<T> {
-    match select(pin!(work), pin!(end)).await {
-        Either::Left((output, _)) => Some(output),
-        Either::Right(_) => None,
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, receive::with_otlp, store::services_of, translate, warn_if_exposed};
+use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_exposed};
 use crate::{
     ops::{
         metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
@@ -51,14 +51,7 @@ pub(crate) fn assemble_sidecar(
         authenticates,
         "require client certificates in --grpc.config.file",
     );
-    let web = tenancy::open_web(&settings.tenancy, &files)?;
-    let authenticates = web.access().protections.authenticates();
-    warn_if_exposed(
-        "HTTP",
-        addresses.http,
-        authenticates,
-        "add credentials to --web.config.file",
-    );
+    let web = open_web(settings, addresses.http, &files)?;
     web.register_metrics(&mut registry);
     let refusals = Refusals::without_receiver(env, &mut registry);
     web.record_refusals_in(refusals.clone());

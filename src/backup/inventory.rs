@@ -34,10 +34,7 @@ impl Block {
         let meta = match read_meta(store, listing.ulid).await {
             Ok(meta) => Ok(meta),
             Err(BucketError::Invalid { reason, .. }) => Err(format!("meta.json: {reason}")),
-            Err(BucketError::Store {
-                error: object_store::Error::NotFound { .. },
-                ..
-            }) => return Ok(None),
+            Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
         };
         let mark = match listing.is_marked_no_compact() {

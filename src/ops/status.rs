@@ -138,12 +138,9 @@ impl StatusProvider for Status {
             return Box::pin(async { Ok(HeadStats::default()) });
         };
         let tenant = tenant.clone();
-        let result = Arc::new(Mutex::new(None));
-        let result_slot = result.clone();
-        let count = move || *result_slot.lock() = Some(shown(ingester.active_stats(&tenant, limit)));
+        let count = move || shown(ingester.active_stats(&tenant, limit));
         Box::pin(async move {
-            self.env.spawn.blocking("head-stats", Box::new(count)).await;
-            let counted = result.lock().take();
+            let counted = self.env.spawn.run_blocking("head-stats", count).await;
             counted.ok_or_else(|| SelectError::Unavailable("cannot compute head statistics".to_owned()))
         })
     }

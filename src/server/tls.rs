@@ -4,13 +4,11 @@
 
 pub(crate) mod certificate;
 mod allowed_sans;
-mod any_name;
 mod protections;
 
 pub(crate) use protections::Protections;
 
 use allowed_sans::AllowedSans;
-use any_name::AnyName;
 use anyhow::{Context, anyhow, bail, ensure};
 use config::{Secret, reload};
 use model::env::Env;
@@ -233,10 +231,9 @@ impl ClientTls {
                 .dangerous()
                 .set_certificate_verifier(objstore::accept_any_server());
         } else if self.ignore_server_name {
-            let algorithms = config.crypto_provider().signature_verification_algorithms;
             config
                 .dangerous()
-                .set_certificate_verifier(Arc::new(AnyName { roots, algorithms }));
+                .set_certificate_verifier(objstore::accept_any_name(roots));
         }
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)

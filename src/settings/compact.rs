@@ -1,9 +1,6 @@
 //! Settings of the compactor and of retention.
 
-use super::{
-    ServerSettings,
-    values::{duration, positive_duration},
-};
+use super::values::{duration, positive_duration};
 use anyhow::{Context, ensure};
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
@@ -14,9 +11,6 @@ use storage::{
     block::BlockFormat,
     compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule},
 };
-
-/// The compactor's directory inside the data directory.
-const WORK_DIR: &str = "compact";
 
 /// Flags of the compactor.
 #[derive(Debug, Clone, Args)]
@@ -240,51 +234,6 @@ impl CompactSettings {
             self.deduplication_func.get_or_insert(ReplicaFunc::Chain);
             self.deduplication_external_only = true;
         }
-    }
-}
-
-impl ServerSettings {
-    /// The settings of a compactor that works in this process's data directory.
-    pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
-        let flags = &self.compact;
-        let mut settings = CompactorSettings::new(self.data_dir.join(WORK_DIR));
-        settings.default_tenant = self.tenancy.default_tenant()?;
-        settings.consistency_delay = flags.consistency_delay;
-        settings.delete_delay = flags.delete_delay;
-        settings.retention = flags.retention(env)?;
-        settings.selector = super::bucket::selector(&self.store, env)?;
-        settings.downsample = !flags.downsampling_disable;
-        settings.block_format = flags.compact_block_format.into();
-        warn_of_thanos_readers(settings.block_format);
-        if let Some(series) = flags.compact_shard_series {
-            ensure!(
-                flags.compact_block_format == Format::Columnar,
-                "--compact.shard-series needs --compact.block-format=columnar"
-            );
-            settings.shard_series = series as usize;
-        }
-        settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
-            labels: flags.deduplication_replica_labels.clone(),
-            merge: match flags.deduplication_func {
-                None | Some(ReplicaFunc::Gaps) => |replicas| Box::new(ReplicaSamples::new(replicas)),
-                Some(ReplicaFunc::Penalty) => by_penalty,
-                Some(ReplicaFunc::Chain) => by_union,
-            },
-        });
-        settings.keeps_copy_labels = self.is_thanos();
-        settings.deduplicates_series_labels = !flags.deduplication_external_only;
-        ensure!(
-            settings.deduplication.is_some()
-                || (flags.deduplication_func.is_none() && !flags.deduplication_external_only),
-            "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
-        );
-        Ok(settings)
-    }
-
-    /// How long readers with these settings may use a block after it was marked for deletion.
-    pub(crate) fn marked_blocks_served(&self) -> Duration {
-        let delay = self.store.store_ignore_deletion_marks_delay;
-        delay.saturating_add(self.store_sync_interval)
     }
 }
 

@@ -1,9 +1,6 @@
 //! The flags of the query frontend, with Thanos's names where it has the same setting.
 
-use super::{
-    ServerSettings,
-    values::{duration, positive, positive_duration},
-};
+use super::values::{duration, positive, positive_duration};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use config::{Node, Secret, parse_bytes};
@@ -17,13 +14,6 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-
-/// The maximum number of parts into which `narthex query-frontend` splits one query. Many parts help because the
-/// downstream server may use only one core for each.
-const PROXY_PARTS_MAX: usize = 64;
-
-/// How long `narthex query-frontend` reuses results of a server that cannot report changes.
-const PROXY_FOREIGN_TTL: Duration = Duration::from_secs(300);
 
 /// Whether the flag `name` concerns only `narthex query-frontend`.
 pub(crate) fn is_proxy_flag(name: &str) -> bool {
@@ -159,7 +149,12 @@ impl FrontendFlags {
 
     /// Adds the Redis TLS configuration and key namespace to `settings`. If no namespace is configured, one is derived
     /// from `source`, which identifies the data being cached.
-    fn with_redis(&self, mut settings: FrontendSettings, source: &str, env: &Env) -> anyhow::Result<FrontendSettings> {
+    pub(super) fn with_redis(
+        &self,
+        mut settings: FrontendSettings,
+        source: &str,
+        env: &Env,
+    ) -> anyhow::Result<FrontendSettings> {
         let uses_tls = self.redis_url.as_ref().is_some_and(RedisUrl::uses_tls);
         ensure!(
             uses_tls || self.redis_tls_file.is_none(),
@@ -198,46 +193,6 @@ impl FrontendFlags {
     }
 }
 
-impl ServerSettings {
-    /// The settings of the frontend inside a querier.
-    pub(crate) fn embedded_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
-        let file = self
-            .objstore_config_file
-            .as_ref()
-            .filter(|_| self.frontend.redis_url.is_some());
-        let bucket = file
-            .and_then(|path| env.fs.read(path).ok())
-            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        let bucket = bucket.or_else(|| self.objstore_config.clone()).unwrap_or_default();
-        let source = format!("{bucket}\n{:?}", self.endpoints);
-        self.frontend.with_redis(self.frontend.embedded(env), &source, env)
-    }
-
-    /// The settings of `narthex query-frontend`.
-    pub(crate) fn separate_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
-        let (flags, mut settings) = (&self.frontend, self.frontend.embedded(env));
-        settings.parts_max = PROXY_PARTS_MAX;
-        settings.foreign_ttl = flags.foreign_ttl.unwrap_or(PROXY_FOREIGN_TTL);
-        let url = flags
-            .downstream_url
-            .as_ref()
-            .map_or("", Secret::expose)
-            .trim_end_matches('/');
-        let is_loopback = |host: &str| {
-            host == "localhost"
-                || host
-                    .trim_matches(['[', ']'])
-                    .parse()
-                    .is_ok_and(|ip: IpAddr| ip.is_loopback())
-        };
-        let machine = match reqwest::Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(is_loopback)) {
-            true => system_file("/proc/sys/kernel/hostname", env),
-            false => String::new(),
-        };
-        flags.with_redis(settings, &format!("{url}\n{machine}"), env)
-    }
-}
-
 fn short_hash(text: &str) -> String {
     Sha256::digest(text)[..8]
         .iter()
@@ -261,7 +216,7 @@ fn tls_identity(file: &Path, env: &Env) -> anyhow::Result<Option<String>> {
 }
 
 /// Reads a system file. Returns an empty string if it cannot be read.
-fn system_file(path: &str, env: &Env) -> String {
+pub(super) fn system_file(path: &str, env: &Env) -> String {
     String::from_utf8_lossy(&env.fs.read(Path::new(path)).unwrap_or_default()).into_owned()
 }
 

@@ -198,28 +198,8 @@ impl Mark {
         let (version, details, reason) = (1, self.details.clone(), "manual".to_owned());
         match self.marker {
             Marker::Deletion => mark_for_deletion(store, id, &details, now).await?,
-            Marker::NoCompact => {
-                let no_compact_time = now;
-                let mark = NoCompactMark {
-                    id,
-                    version,
-                    details,
-                    no_compact_time,
-                    reason,
-                };
-                write_mark(store, id, &mark).await?;
-            }
-            Marker::NoDownsample => {
-                let no_downsample_time = now;
-                let mark = NoDownsampleMark {
-                    id,
-                    version,
-                    details,
-                    no_downsample_time,
-                    reason,
-                };
-                write_mark(store, id, &mark).await?;
-            }
+            Marker::NoCompact => write_mark(store, id, &NoCompactMark::new(id, &reason, &details, now)).await?,
+            Marker::NoDownsample => write_mark(store, id, &NoDownsampleMark::new(id, &reason, &details, now)).await?,
             Marker::NoQuery => {
                 let no_query_time = now;
                 let mark = NoQueryMark {
@@ -242,10 +222,7 @@ impl Mark {
             Marker::NoDownsample => NO_DOWNSAMPLE_MARK_FILE,
             Marker::NoQuery => NO_QUERY_MARK_FILE,
         };
-        match store.delete(&block_object(id, file)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error).with_context(|| format!("delete {file} of block {id}")),
-        }
+        crate::backup::copy::delete(store, &block_object(id, file)).await
     }
 }
 
@@ -344,17 +321,6 @@ fn labels_of(meta: &BlockMeta) -> String {
     pairs.join(",")
 }
 
-fn marks(listing: &BlockListing) -> String {
-    let marks = [
-        (listing.is_marked_for_deletion(), "deletion"),
-        (listing.is_marked_no_compact(), "no-compact"),
-        (listing.is_marked_no_downsample(), "no-downsample"),
-        (listing.is_marked_no_query(), "no-query"),
-    ];
-    let set: Vec<&str> = marks.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect();
-    set.join(",")
-}
-
 fn bytes_of(listing: &BlockListing) -> u64 {
     listing.files.values().sum()
 }
@@ -368,7 +334,7 @@ fn row(block: &ListedBlock) -> Value {
     let (ulid, bytes, marks) = (
         block.listing.ulid.to_string(),
         bytes_of(&block.listing),
-        marks(&block.listing),
+        block.listing.marks().join(","),
     );
     match &block.meta {
         Ok(meta) => json!({

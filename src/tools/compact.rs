@@ -1,6 +1,6 @@
 //! `narthex compact`, and the bucket tools that run a part of it.
 
-use super::bucket::TempDir;
+use super::{bucket::TempDir, exit_code};
 use crate::{
     ops::banner::say,
     settings::{CompactSettings, ServerSettings, bucket, is_compactor_flag},
@@ -106,10 +106,6 @@ impl Pass {
         }
         let report = compactor.run_once(&|line| say(line)).await?;
         say(&report);
-        Ok(if report.is_success() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(exit_code(report.is_success()))
     }
 }

@@ -1,6 +1,9 @@
 //! `narthex tools bucket convert`: rewrites blocks in another format, with the same samples.
 
-use super::bucket::{Location, TempDir};
+use super::{
+    bucket::{Location, TempDir},
+    exit_code,
+};
 use crate::{
     ops::banner::say,
     settings::compact::{Format, warn_of_thanos_readers},
@@ -111,11 +114,7 @@ impl Convert {
                 }
             });
         }
-        Ok(if converted == blocks.len() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(exit_code(converted == blocks.len()))
     }
 
     fn choose<'a>(&self, all: &'a [Conversion]) -> anyhow::Result<Vec<&'a Conversion>> {

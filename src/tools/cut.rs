@@ -1,6 +1,6 @@
 //! `narthex tools cut`: makes a running process cut its head into blocks and upload them now.
 
-use super::server::{Credentials, server, shown};
+use super::server::{Credentials, call, server};
 use crate::ops::banner::say;
 use anyhow::{Context, bail};
 use clap::Args;
@@ -25,24 +25,8 @@ impl Cut {
     /// Requests the cut and prints one line per block.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let url = format!("{}/api/v1/admin/cut", self.server);
-        let response = self
-            .credentials
-            .client(&self.server, CUT_TIME_MAX)?
-            .post(&url)
-            .send()
-            .await;
-        let url = shown(&url);
-        let response = response.with_context(|| format!("POST {url}"))?;
-        let status = response.status();
-        let body = response
-            .text()
-            .await
-            .with_context(|| format!("read the response of {url}"))?;
-        if !status.is_success() {
-            bail!("{url} answered {status}: {}", body.trim());
-        }
-        let response: serde_json::Value =
-            serde_json::from_str(&body).with_context(|| format!("the response of {url} is not JSON"))?;
+        let client = self.credentials.client(&self.server, CUT_TIME_MAX)?;
+        let response = call(client.post(&url), &url).await?;
         let blocks = response["data"]["blocks"].as_array().cloned().unwrap_or_default();
         for block in &blocks {
             let text = |key: &str| block[key].as_str().unwrap_or_default().to_owned();

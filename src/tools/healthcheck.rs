@@ -1,6 +1,6 @@
 //! `narthex healthcheck`: a readiness probe for container images without a shell or curl.
 
-use super::server::Credentials;
+use super::{exit_code, server::Credentials};
 use crate::{ops::banner::say, settings::listening};
 use anyhow::Context;
 use clap::Args;
@@ -63,11 +63,7 @@ impl Healthcheck {
             "{status}: {}",
             reply.text().await.unwrap_or_default().trim()
         ));
-        Ok(if status.is_success() {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(exit_code(status.is_success()))
     }
 }
 

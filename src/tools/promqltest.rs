@@ -1,5 +1,6 @@
 //! `narthex tools promqltest`: runs PromQL test scripts against this binary's engine.
 
+use super::exit_code;
 use crate::ops::banner::say;
 use anyhow::Context;
 use clap::Args;
@@ -48,11 +49,7 @@ impl Promqltest {
             failed += report.failed;
         }
         say(format_args!("{passed} passed, {failed} failed"));
-        Ok(if failed == 0 {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(exit_code(failed == 0))
     }
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, matcher::Matcher, time::TimeRange};
+use objstore::expand_variables;
 use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
     bucket::read_meta,
@@ -172,33 +173,16 @@ impl Rewrite {
 fn read_as(semantics: Option<Reading>, text: String) -> anyhow::Result<String> {
     match semantics {
         Some(Reading::Query) => Ok(text),
-        Some(Reading::Thanos) => with_variables(&text, |name| {
+        Some(Reading::Thanos) => expand_variables(&text, |name| {
             std::env::var(name).with_context(|| format!("the rewrite configuration uses $({name})"))
         }),
-        None => with_variables(&text, |name| {
+        None => expand_variables(&text, |name| {
             bail!(
                 "Thanos expands $({name}) in the rewrite configuration, and a query does not. Choose with \
                  --rewrite.semantics=thanos or --rewrite.semantics=query"
             )
         }),
     }
-}
-
-/// Replaces each `$(NAME)` by its value.
-fn with_variables(text: &str, value_of: impl Fn(&str) -> anyhow::Result<String>) -> anyhow::Result<String> {
-    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    let mut pieces = text.split("$(");
-    let mut expanded = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        match piece.split_once(')').filter(|(name, _)| is_name(name)) {
-            Some((name, rest)) => {
-                let value = value_of(name)?;
-                expanded.extend([&value, rest]);
-            }
-            None => expanded.extend(["$(", piece]),
-        }
-    }
-    Ok(expanded)
 }
 
 fn deletions(text: &str) -> Result<Vec<(Vec<Matcher>, TimeRange)>, Error> {

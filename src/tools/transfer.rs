@@ -1,6 +1,9 @@
 //! `narthex tools bucket replicate` and `upload-blocks`: copy blocks into a bucket. Both can be repeated.
 
-use super::bucket::{Location, open_given};
+use super::{
+    bucket::{Location, open_given},
+    exit_code,
+};
 use crate::{
     backup::{
         copy::{copy_block, get, get_optional, put},
@@ -111,11 +114,7 @@ impl Replicate {
             }
         }
         say(format_args!("{copied} blocks copied, {failed} failed"));
-        Ok(if failed == 0 {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        })
+        Ok(exit_code(failed == 0))
     }
 
     /// Copies the deletion requests that the target lacks, and returns the IDs of the source's deletions. With

@@ -1,15 +1,20 @@
-//! Atomic, durable replacement of small files: a crash leaves either the old or the new content.
+//! Files that may be missing, and atomic replacement of small files: a crash leaves either the old or the new content.
 
 use model::env::Fs;
 use std::{io, path::Path};
 
+/// Returns `None` in place of the error that a file or directory does not exist.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Atomically and durably replaces the file at `path`. A crash may leave a `.tmp` file behind.
 pub fn replace(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
-    match fs.remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    if_exists(fs.remove_file(&temporary))?;
     let mut file = fs.create(&temporary)?;
     file.append(bytes)?;
     file.sync()?;

@@ -20,10 +20,6 @@ pub mod compact;
 
 use merge::warnings;
 
-// Aliases for module paths in the released API.
+mod compat;
 #[doc(hidden)]
-pub use disk::incremental_sync as paced;
-#[doc(hidden)]
-pub use merge::external_labels as external;
-#[doc(hidden)]
-pub use merge::hash_join as join;
+pub use compat::*;

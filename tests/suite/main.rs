@@ -10,5 +10,7 @@ mod kubernetes;
 mod overload;
 mod packages;
 mod roles;
+#[cfg(debug_assertions)]
+mod supervision;
 mod tenants;
 mod traces;

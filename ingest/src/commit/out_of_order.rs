@@ -321,7 +321,7 @@ pub(crate) fn forget_cut(core: &Core, added: u32) {
             });
             let mut shard = shard.lock();
             if !known.is_empty() {
-                shard.replace_ooo(row, &without(&ooo, &known));
+                shard.replace_ooo(row, &ooo.without(|at| known.contains(at)));
             }
             keep_newest(&mut shard, row, &ooo);
         }
@@ -333,23 +333,6 @@ fn span(samples: &SampleBuffer) -> Option<TimeRange> {
     let histograms = || samples.histograms.iter().map(|sample| sample.at);
     let times = || samples.timestamps.iter().copied().chain(histograms());
     Some(TimeRange::new(times().min()?, times().max()?))
-}
-
-/// Returns the samples whose timestamps are not in `known`.
-fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
-    let is_known = |at: Timestamp| {
-        known.timestamps.binary_search(&at).is_ok()
-            || known.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
-    };
-    let mut left = SampleBuffer::default();
-    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
-        if !is_known(at) {
-            left.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
-        }
-    }
-    let histograms = samples.histograms.iter().filter(|sample| !is_known(sample.at));
-    left.histograms.extend(histograms.cloned());
-    left
 }
 
 /// Restores the invariant that no out-of-order sample is newer than the series' `last_at`. The invariant breaks if

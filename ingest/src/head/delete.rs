@@ -27,7 +27,7 @@ pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut
             any = true;
             continue;
         }
-        let kept = outside(&samples, range);
+        let kept = samples.without(|at| range.contains(at));
         if kept.len() == samples.len() && !samples.is_empty() {
             remaining.push(sealed);
             continue;
@@ -48,16 +48,4 @@ pub(super) fn delete_from(list: &mut Vec<Sealed>, range: TimeRange, chunks: &mut
     }
     *list = remaining;
     any
-}
-
-fn outside(samples: &SampleBuffer, range: TimeRange) -> SampleBuffer {
-    let mut kept = SampleBuffer::default();
-    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
-        if !range.contains(at) {
-            kept.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
-        }
-    }
-    let histograms = samples.histograms.iter().filter(|sample| !range.contains(sample.at));
-    kept.histograms.extend(histograms.cloned());
-    kept
 }

@@ -220,10 +220,7 @@ impl Maintenance {
 
     /// Runs `work` and returns its result, or `None` if it times out or the ingester closes.
     async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
-        match future::select(Box::pin(self.unless_closed(work)), self.core.env.clock.sleep(timeout)).await {
-            Either::Left((done, _)) => done,
-            Either::Right(_) => None,
-        }
+        model::env::within(&*self.core.env.clock, timeout, self.unless_closed(work)).await?
     }
 
     /// Returns the ids of the local blocks with tombstones that are confirmed to be in the bucket. The set is empty if

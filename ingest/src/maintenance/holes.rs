@@ -16,10 +16,9 @@ impl Maintenance {
         &self,
         work: impl FnOnce(&Core) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        let (core, (sender, receiver)) = (Arc::clone(&self.core), oneshot::channel());
-        let work = move || drop(sender.send(work(&core)));
-        self.core.env.spawn.blocking("holes", Box::new(work)).await;
-        receiver.await.map_err(|_| "the task was interrupted")?
+        let core = Arc::clone(&self.core);
+        let done = self.core.env.spawn.run_blocking("holes", move || work(&core));
+        done.await.ok_or("the task was interrupted")?
     }
 
     /// See [`Page::fill`].

@@ -58,13 +58,11 @@ impl Maintenance {
     pub(crate) async fn recover(self: &Arc<Self>) -> Result<Recovered, String> {
         loop {
             let (core, dir) = (Arc::clone(&self.core), self.wal_dir.clone());
-            let (sender, receiver) = tokio::sync::oneshot::channel();
-            let work = move || {
+            let replay = self.core.env.spawn.run_blocking("replay", move || {
                 remove_unfinished(&core);
-                drop(sender.send(recover(&core, &dir)));
-            };
-            self.core.env.spawn.blocking("replay", Box::new(work)).await;
-            let reason = match receiver.await.map_err(|_| "the WAL replay was interrupted")? {
+                recover(&core, &dir)
+            });
+            let reason = match replay.await.ok_or("the WAL replay was interrupted")? {
                 Ok(recovered) => return Ok(recovered),
                 Err(Failure::Log(error)) => return Err(error.to_string()),
                 Err(Failure::Blocks(reason)) => reason,

@@ -8,7 +8,7 @@ use model::{
     select::{Select as _, SelectError, SelectRequest, Series},
     time::{TimeRange, Timestamp},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, error::Error, sync::Arc};
 use storage::{
     block::{Block, BlockMeta, BlockParent, BlockWriter, extras::MetadataSet},
     index::{ChunkRef, Scan},
@@ -41,9 +41,9 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
                 marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
             }
             lost = Some(summary);
-            write(core, &old.tolerating_damage(), meta).map_err(failed)?
+            write(core, &old.tolerating_damage(), meta).map_err(|error| failed(error.to_string()))?
         }
-        written => written.map_err(failed)?,
+        written => written.map_err(|error| failed(error.to_string()))?,
     };
     let block = match written {
         true => Some(core.blocks.open_block(ulid)?.0),
@@ -70,65 +70,30 @@ fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
 }
 
 /// Writes the samples of `old` that are not deleted. Returns whether there were any.
-fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, String> {
-    let mut symbols = BTreeSet::new();
-    each_series(old, true, |series| {
-        for (name, value) in series.labels.iter() {
-            if !symbols.contains(name) {
-                symbols.insert(name.to_owned());
-            }
-            if !symbols.contains(value) {
-                symbols.insert(value.to_owned());
-            }
-        }
-        Ok(())
-    })?;
+fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, Box<dyn Error>> {
+    let symbols = old.symbols_in_use()?;
     let fs = Arc::clone(&core.env.fs);
-    let writer = BlockWriter::create(fs, core.blocks.folder(), meta, symbols);
-    let mut writer = writer.map_err(|error| error.to_string())?;
-    let text = |error: SelectError| error.to_string();
+    let mut writer = BlockWriter::create(fs, core.blocks.folder(), meta, symbols)?;
     let (mut found, mut metadata) = (
-        block_on(old.find_exemplars(&[Vec::new()], TimeRange::ALL)).map_err(text)?,
+        block_on(old.find_exemplars(&[Vec::new()], TimeRange::ALL))?,
         MetadataSet::default(),
     );
-    found
-        .warnings
-        .extend(old.find_metadata(None, &mut metadata).map_err(text)?);
+    found.warnings.extend(old.find_metadata(None, &mut metadata)?);
     found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
     // Drop the exemplars of series that are left without chunks. Such series are not in the new index, and tombstones
     // refer to series in the index, so a later deletion would miss their exemplars.
     let mut orphans = BTreeSet::from_iter(found.items.iter().map(|series| series.labels.clone()));
-    each_series(old, false, |series| {
-        let chunks = series.samples.chunks().map_err(|error| error.to_string())?;
+    old.each_series::<Box<dyn Error>>(false, |series| {
+        let chunks = series.samples.chunks()?;
         if !chunks.is_empty() {
             orphans.remove(&series.labels);
         }
-        writer
-            .add_series(&series.labels, &chunks)
-            .map_err(|error| error.to_string())
+        Ok(writer.add_series(&series.labels, &chunks)?)
     })?;
     found.items.retain(|series| !orphans.contains(&series.labels));
-    let added = writer.add_exemplars(found.items);
-    added
-        .and_then(|()| writer.add_metadata(&metadata.into_entries()))
-        .map_err(|error| error.to_string())?;
-    Ok(writer.finish().map_err(|error| error.to_string())?.is_some())
-}
-
-/// Visits the series of a block, with tombstones applied.
-fn each_series(
-    block: &Block,
-    labels_only: bool,
-    mut visit: impl FnMut(&Series) -> Result<(), String>,
-) -> Result<(), String> {
-    let text = |error: SelectError| error.to_string();
-    let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
-    request.labels_only = labels_only;
-    let mut set = block_on(block.select(request)).map_err(text)?;
-    while let Some(batch) = block_on(set.next()) {
-        batch.map_err(text)?.iter().try_for_each(&mut visit)?;
-    }
-    Ok(())
+    writer.add_exemplars(found.items)?;
+    writer.add_metadata(&metadata.into_entries())?;
+    Ok(writer.finish()?.is_some())
 }
 
 /// Logs the damaged parts of a block's only copy. Returns a summary and the time ranges of the lost samples, ignoring

@@ -18,6 +18,7 @@ use futures::{
 };
 use model::{
     backoff::Backoff,
+    env::unless,
     time::{BLOCK_RANGE_MS, block_start},
 };
 use std::{
@@ -115,7 +116,7 @@ pub(crate) async fn ship(
     refill(&mut queues);
     if let Some(check) = core.upload_check.get()
         && queues.iter().any(|queue| !queue.waiting.is_empty())
-        && let Either::Left((Err(reason), _)) = future::select(check(), Box::pin(core.closed())).await
+        && let Some(Err(reason)) = unless(check(), core.closed()).await
     {
         return vec![reason];
     }
@@ -221,18 +222,15 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
 
 /// [`LocalBlock::verify`] on a background thread.
 async fn verify(core: &Core, local: &Arc<LocalBlock>) -> io::Result<Result<(), String>> {
-    let verified = Arc::new(Mutex::new(None));
-    let (out, block) = (Arc::clone(&verified), Arc::clone(local));
-    let work = Box::new(move || *out.lock() = Some(block.verify()));
-    core.env.spawn.background("verify", work).await;
-    let verified = verified.lock().take();
-    verified.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+    let block = Arc::clone(local);
+    let verified = core.env.spawn.run_background("verify", move || block.verify());
+    verified.await.ok_or(io::ErrorKind::Interrupted)?
 }
 
 async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) -> Result<(), String> {
     let upload = upload(core, bucket, local);
     // A cancelled upload leaves objects that readers ignore, and the next attempt resumes from them.
-    let Either::Left((uploaded, _)) = future::select(Box::pin(upload), Box::pin(core.closed())).await else {
+    let Some(uploaded) = unless(Box::pin(upload), core.closed()).await else {
         return Err("the ingester is shutting down".into());
     };
     match uploaded {

@@ -22,6 +22,7 @@ use std::{
 use storage::{
     bucket::{Corrections, DeletionRequest, DeletionState},
     file,
+    file::if_exists,
 };
 use ulid::Ulid;
 
@@ -97,10 +98,7 @@ impl DeletionLog {
     /// Reads the deletion records in `folder`, and removes undo blocks that no record names, which a crash can leave
     /// behind.
     pub(crate) fn open(fs: Arc<dyn Fs>, folder: PathBuf) -> io::Result<Self> {
-        let entries = match fs.list(&folder) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            entries => entries?,
-        };
+        let entries = if_exists(fs.list(&folder))?.unwrap_or_default();
         let since = fs.read(&folder.join(SINCE_FILE)).ok();
         let log = Self {
             since: Mutex::new(since.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok())),
@@ -194,10 +192,8 @@ impl DeletionLog {
 
     /// Removes the record of a deletion that has no undo block.
     pub(crate) fn remove(&self, id: Ulid) -> io::Result<()> {
-        match self.fs.remove_file(&self.path(id)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => self.records.lock().remove(&id),
-        };
+        if_exists(self.fs.remove_file(&self.path(id)))?;
+        self.records.lock().remove(&id);
         self.fs.sync_dir(&self.folder)
     }
 

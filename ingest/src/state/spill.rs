@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use storage::disk::incremental_sync::Paced;
+use storage::{disk::incremental_sync::Paced, file::if_exists};
 
 /// The maximum size of a spill file. Larger amounts of sealed chunks are split across several files.
 const FILE_BYTES: usize = 128 << 20;
@@ -32,10 +32,7 @@ fn folder(core: &Core) -> PathBuf {
 
 /// Removes the spill files of an earlier process.
 pub(crate) fn clean(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
-    match fs.remove_dir(&dir.join("chunks")) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_exists(fs.remove_dir(&dir.join("chunks"))).map(drop)
 }
 
 /// Moves full buffers of sealed chunks to files once they total `spill_bytes`. Buffers that cannot be moved stay on the

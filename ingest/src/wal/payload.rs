@@ -197,7 +197,7 @@ pub(crate) fn encode_metadata<'a>(out: &mut Vec<u8>, tenant: &Tenant, all: impl 
     put_tenant(out, tenant);
     for metadata in all {
         put_bytes(out, metadata.family.as_bytes());
-        out.push(metric_type_code(metadata.kind));
+        out.push(metadata.kind as u8);
         put_bytes(out, metadata.unit.as_bytes());
         put_bytes(out, metadata.help.as_bytes());
     }
@@ -217,20 +217,6 @@ pub(crate) fn decode_metadata(payload: &[u8]) -> Result<(Tenant, Vec<Metadata>),
         });
     }
     Ok((tenant, all))
-}
-
-/// Returns the metric type's code, which is the same as in remote write.
-fn metric_type_code(kind: MetricType) -> u8 {
-    match kind {
-        MetricType::Unknown => 0,
-        MetricType::Counter => 1,
-        MetricType::Gauge => 2,
-        MetricType::Histogram => 3,
-        MetricType::GaugeHistogram => 4,
-        MetricType::Summary => 5,
-        MetricType::Info => 6,
-        MetricType::StateSet => 7,
-    }
 }
 
 /// Appends an exemplar of series `number` to an exemplar record's payload.

@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use storage::disk::incremental_sync::Paced;
+use storage::{disk::incremental_sync::Paced, file::if_exists};
 
 /// The metadata of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -329,9 +329,7 @@ pub(crate) fn write_atomically<T>(
     path: &Path,
     write: impl FnOnce(&mut dyn File) -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
-    let temporary = Path::new(&temporary);
+    let temporary = &path.with_added_extension("tmp");
     let mut file = Paced::new(create_fresh(fs, temporary)?);
     let written = write(&mut file).and_then(|written| {
         file.sync()?;
@@ -350,10 +348,7 @@ pub(crate) fn write_atomically<T>(
 /// Creates a file, replacing any left by an earlier attempt. It is kept out of the page cache, since only replay reads
 /// it.
 fn create_fresh(fs: &dyn Fs, path: &Path) -> io::Result<Box<dyn File>> {
-    match fs.remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    if_exists(fs.remove_file(path))?;
     let mut file = fs.create(path)?;
     file.keep_out_of_cache();
     Ok(file)

@@ -1,10 +1,10 @@
-//! Checks the code structure: dependencies between crates, module order, and which crates may use certain libraries.
+//! Checks the code structure: dependencies between crates, module order and cycles, which crates may use certain
+//! libraries, and that new public types can grow.
 //!
-//! The checks read manifests and `crate::` paths. Each maps text to a list of violations, so it can be tested on bad
-//! input.
+//! The checks read manifests and source text. Each maps text to a list of violations, so it can be tested on bad input.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -161,126 +161,226 @@ fn crate_list_matches_workspace_members() {
     }
 }
 
-/// Returns the modules that `lib.rs` declares, in order.
-fn modules(lib: &str) -> Vec<&str> {
-    let declared = lib.lines().filter_map(|line| {
-        line.trim_start_matches("pub(crate) ")
-            .trim_start_matches("pub ")
-            .strip_prefix("mod ")
-    });
-    declared.filter_map(|rest| rest.strip_suffix(';')).collect()
+/// Returns the modules that `code` declares, in order.
+fn modules(code: &str) -> Vec<&str> {
+    let declared = code
+        .lines()
+        .filter_map(|line| line.strip_suffix(';')?.split_once("mod "));
+    declared
+        .filter(|(before, _)| before.is_empty() || before.starts_with("pub"))
+        .map(|(_, name)| name)
+        .collect()
 }
 
-/// Returns a violation for each `crate::` path in `text` to a module that `lib.rs` declares after `module`.
-fn order_violations(order: &[&str], module: &str, text: &str) -> Vec<String> {
-    let position = |name: &str| order.iter().position(|module| *module == name);
-    let Some(own) = position(module) else { return Vec::new() };
-    let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-    let mut violations = Vec::new();
-    for (number, line) in code
-        .lines()
-        .enumerate()
-        .filter(|(_, line)| !line.trim_start().starts_with("//"))
-    {
-        for used in used_modules(line) {
-            if position(used).is_some_and(|position| position > own) {
-                violations.push(format!(
-                    "{module}, line {}: uses crate::{used}, which lib.rs declares below it",
-                    number + 1
-                ));
+/// The segments of a path. That of a module starts below the crate root.
+type Segments = Vec<String>;
+
+/// The source text of each module of a crate.
+type Sources = BTreeMap<Segments, String>;
+
+/// Reads the library in `folder`, without comment lines and test modules.
+fn sources(folder: &str) -> Sources {
+    let (src, mut sources) = (root().join(folder).join("src"), Sources::new());
+    let mut pending = vec![Segments::new()];
+    while let Some(module) = pending.pop() {
+        let path = src.join(module.join("/"));
+        let files = [path.join("lib.rs"), path.join("mod.rs"), path.with_extension("rs")];
+        let code = product_code(&read(files.iter().find(|file| file.exists()).unwrap_or(&path)));
+        pending.extend(
+            modules(&code)
+                .iter()
+                .map(|name| [&module[..], &[name.to_string()]].concat()),
+        );
+        sources.insert(module, code);
+    }
+    sources
+}
+
+/// Removes comment lines, and top-level items that only tests compile.
+fn product_code(text: &str) -> String {
+    let (mut code, mut is_test) = (String::new(), false);
+    for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
+        is_test |= line.starts_with("#[cfg(test)") || line.starts_with("#[cfg(all(test");
+        if is_test {
+            is_test = line.starts_with(' ') || !line.ends_with([';', '}']);
+        } else {
+            code.extend([line, "\n"]);
+        }
+    }
+    code
+}
+
+/// Splits off the identifier at the start of `text`, which may be empty.
+fn identifier(text: &str) -> (&str, &str) {
+    text.split_at(
+        text.find(|c: char| !c.is_alphanumeric() && c != '_')
+            .unwrap_or(text.len()),
+    )
+}
+
+/// Expands the path or `use` tree at the start of `text` into `paths`, and returns the text after it.
+fn expand<'a>(text: &'a str, mut prefix: Segments, paths: &mut Vec<Segments>) -> &'a str {
+    if let Some(mut list) = text.strip_prefix('{') {
+        while !list.trim_start().starts_with('}') && !list.is_empty() {
+            let rest = expand(list.trim_start(), prefix.clone(), paths);
+            list = rest
+                .trim_start_matches(|c| c != ',' && c != '}')
+                .trim_start_matches(',');
+        }
+        return list.trim_start().get(1..).unwrap_or_default();
+    }
+    let (name, rest) = identifier(text);
+    match name {
+        "crate" => prefix.clear(),
+        "super" => drop(prefix.pop()),
+        "self" | "" => {}
+        _ => prefix.push(name.to_owned()),
+    }
+    if let Some(rest) = rest.strip_prefix("::") {
+        return expand(rest, prefix, paths);
+    }
+    paths.push(prefix);
+    rest
+}
+
+/// Returns what `module` names by paths that start with `crate` or `super`. A name that a parent only imports from one
+/// of its children counts as that child's.
+fn imports(sources: &Sources, module: &Segments) -> Vec<Segments> {
+    let (code, mut paths) = (&sources[module], Vec::new());
+    for (start, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        if !code[..start].ends_with("::") && !code[..start].ends_with("(in ") {
+            expand(&code[start..], module.clone(), &mut paths);
+        }
+    }
+    for path in &mut paths {
+        let depth = common_depth(module, path);
+        let (parent, mut used) = (&sources[&path[..depth]], Vec::new());
+        for (start, keyword) in parent.match_indices("use ") {
+            expand(&parent[start + keyword.len()..], path[..depth].to_vec(), &mut used);
+        }
+        let is_in_module = |path: &Segments| path.get(..=depth).is_some_and(|module| sources.contains_key(module));
+        if !is_in_module(path)
+            && let Some(origin) = used
+                .into_iter()
+                .find(|used| used.last() == path.get(depth) && is_in_module(used))
+        {
+            *path = origin;
+        }
+    }
+    paths
+}
+
+fn common_depth(a: &[String], b: &[String]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// Returns the names that each module, with its children, imports from each of its siblings.
+fn sibling_imports(sources: &Sources) -> BTreeMap<(Segments, Segments), BTreeSet<String>> {
+    let mut edges = BTreeMap::<_, BTreeSet<_>>::new();
+    for module in sources.keys() {
+        for path in imports(sources, module) {
+            let depth = common_depth(module, &path);
+            if let Some((from, to)) = module.get(..=depth).zip(path.get(..=depth))
+                && sources.contains_key(to)
+            {
+                edges
+                    .entry((from.to_vec(), to.to_vec()))
+                    .or_default()
+                    .extend(path.last().cloned());
             }
         }
+    }
+    edges
+}
+
+/// Returns the imports from a module that `lib.rs` declares later, and those in a cycle of nested sibling modules.
+fn import_violations(sources: &Sources) -> Vec<String> {
+    let (edges, order) = (sibling_imports(sources), modules(&sources[&Segments::new()]));
+    let position = |module: &Segments| order.iter().position(|name| *name == module[0]);
+    let reaches = |start: &Segments, goal: &Segments| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        while let Some(module) = pending.pop() {
+            let next = edges.keys().filter(|(from, to)| from == module && seen.insert(to));
+            pending.extend(next.map(|(_, to)| to));
+        }
+        seen.contains(goal)
+    };
+    let mut violations = Vec::new();
+    for ((from, to), names) in &edges {
+        let fault = match from.len() {
+            1 if position(to) > position(from) => "which lib.rs declares below it",
+            2.. if reaches(to, from) => "in a cycle",
+            _ => continue,
+        };
+        violations.push(format!(
+            "{} uses {names:?} of {}, {fault}",
+            from.join("::"),
+            to.join("::")
+        ));
     }
     violations
 }
 
-/// Returns the first segment of each `crate::` path in a line, including those in `crate::{a::x, b}`.
-fn used_modules(line: &str) -> Vec<&str> {
-    let word = |text: &'_ str| text.len() - text.trim_start_matches(|c: char| c.is_alphanumeric() || c == '_').len();
-    let mut used = Vec::new();
-    for (start, _) in line.match_indices("crate::") {
-        let rest = &line[start + "crate::".len()..];
-        let Some(list) = rest.strip_prefix('{') else {
-            used.push(&rest[..word(rest)]);
-            continue;
-        };
-        let mut depth = 0;
-        let mut fresh = true;
-        for (index, character) in list.char_indices() {
-            match character {
-                '{' => depth += 1,
-                '}' if depth == 0 => break,
-                '}' => depth -= 1,
-                ',' if depth == 0 => fresh = true,
-                _ if fresh && !character.is_whitespace() => {
-                    used.push(&list[index..index + word(&list[index..])]);
-                    fresh = false;
-                }
-                _ => {}
-            }
-        }
+#[test]
+fn modules_follow_their_declared_order_and_have_no_cycles() {
+    let mut violations = Vec::new();
+    for (folder, name, _) in CRATES {
+        let faults = import_violations(&sources(folder));
+        violations.extend(faults.iter().map(|fault| format!("{name}: {fault}")));
     }
-    used
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    assert!(
+        sibling_imports(&sources("storage")).len() > 100,
+        "the check saw too few imports"
+    );
 }
 
-/// Collects the Rust files under `folder`, except `lib.rs` and `tests.rs`, each with its top-level module.
-fn files_by_module(folder: &Path, top: Option<&str>, found: &mut Vec<(String, PathBuf)>) {
-    let mut entries: Vec<PathBuf> = std::fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .collect();
-    entries.sort();
-    for path in entries {
-        let stem = path.file_stem().unwrap().to_str().unwrap().to_owned();
-        let module = top.unwrap_or(&stem).to_owned();
-        if path.is_dir() {
-            files_by_module(&path, Some(&module), found);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && stem != "lib" && stem != "tests" {
-            found.push((module, path));
+/// Returns the public types in `code` that cannot gain a variant or field without breaking their users: enums, and
+/// structs without a private field, unless they are `#[non_exhaustive]`.
+fn exhaustive_types(code: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for (start, keyword) in code
+        .match_indices("\npub struct ")
+        .chain(code.match_indices("\npub enum "))
+    {
+        let attributes = code[..=start].rsplit("\n\n").next().unwrap_or_default();
+        let (name, rest) = identifier(&code[start + keyword.len()..]);
+        let head = rest.lines().next().unwrap_or_default();
+        let has_private_field = if head.ends_with([';', '}']) {
+            head.split_once('(')
+                .is_some_and(|(_, fields)| !fields.starts_with("pub "))
+        } else {
+            let body = rest.lines().skip(1).take_while(|line| !line.starts_with(['}', ')']));
+            let mut fields = body.filter_map(|line| line.strip_prefix("    "));
+            fields.any(|field| field.starts_with(|c: char| c.is_alphabetic() || c == '_') && !field.starts_with("pub "))
+        };
+        if !attributes.contains("#[non_exhaustive]") && (keyword.contains("enum") || !has_private_field) {
+            names.push(name);
         }
     }
+    names
 }
 
 #[test]
-fn modules_import_only_from_modules_declared_before_them() {
+fn new_public_types_are_non_exhaustive() {
     let mut violations = Vec::new();
-    let mut seen = BTreeMap::new();
     for (folder, name, _) in CRATES {
-        let src = root().join(folder).join("src");
-        let lib = read(&src.join("lib.rs"));
-        let order = modules(&lib);
-        seen.insert(*name, order.len());
-        let mut files = Vec::new();
-        files_by_module(&src, None, &mut files);
-        for (module, path) in files {
-            // Join multi-line `use crate::{…}` lists, because the check works line by line.
-            let text = joined_lists(&read(&path));
-            violations.extend(
-                order_violations(&order, &module, &text)
-                    .into_iter()
-                    .map(|fault| format!("{name}: {fault}")),
-            );
+        let lines = include_str!("exhaustive_types.txt").lines();
+        let own = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+        let mut released: Vec<&str> = own.flat_map(str::split_whitespace).collect();
+        for (module, code) in sources(folder) {
+            for found in exhaustive_types(&code) {
+                match released.iter().position(|name| *name == found) {
+                    Some(index) => _ = released.swap_remove(index),
+                    None => violations.push(format!("{name}::{}::{found}", module.join("::"))),
+                }
+            }
         }
     }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
-    assert!(seen["model"] >= 5, "the check saw no modules: {seen:?}");
-}
-
-/// Joins each `use crate::{` list into one line and leaves other lines unchanged.
-fn joined_lists(text: &str) -> String {
-    let mut joined = String::with_capacity(text.len());
-    let mut depth: usize = 0;
-    for line in text.lines() {
-        if depth > 0 || line.contains("crate::{") {
-            depth = (depth + line.matches('{').count()).saturating_sub(line.matches('}').count());
-            joined.push_str(line);
-            joined.push(if depth > 0 { ' ' } else { '\n' });
-        } else {
-            joined.push_str(line);
-            joined.push('\n');
-        }
-    }
-    joined
+    assert!(
+        violations.is_empty(),
+        "make these private or #[non_exhaustive]: {violations:#?}"
+    );
 }
 
 #[test]
@@ -295,23 +395,56 @@ fn every_crate_starts_with_a_doc_comment() {
 }
 
 #[test]
-fn forbidden_dependencies_and_module_order_violations_are_detected() {
+fn forbidden_dependencies_are_detected() {
     let manifest = "[package]\nname = \"promql\"\n\n[dependencies]\nmodel.workspace = true\nstorage.workspace = true\nprost = \"1\"\n\n[dev-dependencies]\nnode.workspace = true\n";
     let violations = dependency_violations("promql", &["model"], manifest);
     assert_eq!(violations.len(), 2, "{violations:?}");
+}
 
-    let order = modules("//! x\npub mod low;\nmod middle;\npub(crate) mod high;\n");
-    assert_eq!(order, ["low", "middle", "high"]);
-    assert_eq!(order_violations(&order, "low", "use crate::high::Thing;\n").len(), 1);
-    assert_eq!(order_violations(&order, "high", "use crate::low::Thing;\n").len(), 0);
-    let list = joined_lists("use crate::{\n    low::{A, B},\n    high::C,\n};\n");
-    assert_eq!(order_violations(&order, "middle", &list).len(), 1);
+#[test]
+fn import_violations_are_detected() {
+    let count = |module: &str, text: &str| {
+        let files = [
+            ("", "pub mod low;\nmod middle;\npub(crate) mod high;"),
+            ("low", "mod a;\nmod b;\nmod c;\npub use c::C;"),
+            ("low a", ""),
+            ("low b", "use super::a::A;"),
+            ("low c", "use super::{Parent, b};"),
+            ("middle", ""),
+            ("high", ""),
+            (module, text),
+        ];
+        let files = files.map(|(path, text)| (path.split_whitespace().map(String::from).collect(), product_code(text)));
+        import_violations(&files.into()).len()
+    };
+    assert_eq!(count("middle", "use crate::high::Thing;"), 1);
+    assert_eq!(count("high", "use crate::low::Thing;"), 0);
     assert_eq!(
-        order_violations(&order, "low", "// crate::high is fine in a comment\n").len(),
+        count("middle", "use crate::{\n    low::{A as D, B},\n    high::C,\n};"),
+        1
+    );
+    assert_eq!(count("middle", "// crate::high is fine in a comment"), 0);
+    assert_eq!(
+        count("middle", "#[cfg(test)]\nmod tests {\n    use crate::high::X;\n}"),
         0
     );
-    assert_eq!(
-        order_violations(&order, "low", "#[cfg(test)]\nmod tests { use crate::high::X; }\n").len(),
-        0
-    );
+    assert_eq!(count("middle", "#[cfg(test)]\nmod tests;\nuse crate::high::X;"), 1);
+    assert_eq!(count("low a", "use super::Parent;"), 0);
+    assert_eq!(count("low a", "fn f() { crate::low::b::f() }"), 2);
+    assert_eq!(count("low a inner", "use super::super::b::B;"), 2);
+    assert_eq!(count("low a", "use super::C;"), 3);
+}
+
+#[test]
+fn exhaustive_types_are_detected() {
+    let items = [
+        "#[non_exhaustive]\n#[derive(Debug)]\npub enum Open {\n    A,\n}",
+        "pub struct Fields {\n    #[serde(default)]\n    pub a: u8,\n}",
+        "pub struct Private {\n    pub a: u8,\n    pub(crate) b: u8,\n}",
+        "pub struct Tuple(pub u8);",
+        "pub struct Opaque(u8);",
+        "pub(crate) struct Internal;",
+        "pub enum Closed {\n    A,\n}",
+    ];
+    assert_eq!(exhaustive_types(&items.join("\n\n")), ["Fields", "Tuple", "Closed"]);
 }

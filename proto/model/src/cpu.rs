@@ -81,8 +81,4 @@ fn run_with_avx2<T>(work: impl FnOnce() -> T) -> T {
 
 // Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
 #[doc(hidden)]
-pub use with_cpu_features as on_this;
-#[doc(hidden)]
-pub use yield_if_due as give_way;
-#[doc(hidden)]
-pub use yield_in_loop as give_way_at_times;
+pub use {with_cpu_features as on_this, yield_if_due as give_way, yield_in_loop as give_way_at_times};

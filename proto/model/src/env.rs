@@ -57,6 +57,15 @@ pub async fn within<T>(clock: &dyn Clock, limit: Duration, work: impl Future<Out
     }
 }
 
+/// Returns the output of `work`, or `None` if `end` completes first.
+pub async fn unless<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        _ = end => None,
+    }
+}
+
 /// A source of random numbers.
 pub trait Rng: Send + Sync {
     /// 64 random bits.

@@ -13,6 +13,7 @@ pub mod tenant;
 pub mod memory;
 pub mod env;
 pub mod trace;
+mod metrics;
 pub mod quota;
 pub mod label;
 pub mod identity;

@@ -1,25 +1,27 @@
 //! Metric metadata: type, unit and help text.
 
 /// The type of a metric family, with the numbers that remote write 2.0 uses.
+///
+/// The discriminants are those of remote write. The WAL and blocks store them too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum MetricType {
     /// The type is unspecified.
     #[default]
-    Unknown,
+    Unknown = 0,
     /// A value that only increases or resets.
-    Counter,
+    Counter = 1,
     /// A value that can increase and decrease.
-    Gauge,
+    Gauge = 2,
     /// Classic or native histogram.
-    Histogram,
+    Histogram = 3,
     /// Histogram whose buckets may shrink.
-    GaugeHistogram,
+    GaugeHistogram = 4,
     /// Precomputed quantiles.
-    Summary,
+    Summary = 5,
     /// A series with the constant value 1, whose labels carry the information.
-    Info,
+    Info = 6,
     /// A set of boolean states, with one series for each state.
-    StateSet,
+    StateSet = 7,
 }
 
 impl MetricType {

@@ -286,11 +286,10 @@ pub async fn offload<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let ((sender, receiver), waiter) = (oneshot::channel(), Arc::new(()));
+    let waiter = Arc::new(());
     let watched = Arc::downgrade(&waiter);
-    let work = inherit_blocking(move || drop(sender.send(WAITER.sync_scope(watched, work))));
-    spawn.blocking(name, Box::new(work)).await;
-    let output = receiver.await.ok();
+    let work = inherit_blocking(move || WAITER.sync_scope(watched, work));
+    let output = spawn.run_blocking(name, work).await;
     drop(waiter);
     output
 }

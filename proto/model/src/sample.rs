@@ -84,6 +84,26 @@ impl SampleBuffer {
         self.timestamps.is_empty() && self.histograms.is_empty()
     }
 
+    /// Whether there is a sample at `at`.
+    pub fn contains(&self, at: Timestamp) -> bool {
+        self.timestamps.binary_search(&at).is_ok()
+            || self.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
+    }
+
+    /// Returns a copy without the samples at the times that `is_removed` selects.
+    #[must_use]
+    pub fn without(&self, is_removed: impl Fn(Timestamp) -> bool) -> Self {
+        let mut kept = Self::default();
+        for (index, (&at, &value)) in self.timestamps.iter().zip(&self.values).enumerate() {
+            if !is_removed(at) {
+                kept.push_float_started(at, value, self.starts.get(index).copied().unwrap_or(0));
+            }
+        }
+        let histograms = self.histograms.iter().filter(|sample| !is_removed(sample.at));
+        kept.histograms.extend(histograms.cloned());
+        kept
+    }
+
     /// Appends `run[index]`. Its reset hint refers to its predecessor in `run`, so the hint is cleared if the buffer
     /// ends with a different sample.
     pub fn push_histogram_of(&mut self, run: &[HistogramSample], index: usize) {

@@ -63,7 +63,7 @@ impl V1Encoder {
     /// Adds metadata of a metric family.
     pub fn metadata(&mut self, metadata: &Metadata) {
         self.message.clear();
-        put_integer(&mut self.message, 1, type_number(metadata.kind));
+        put_integer(&mut self.message, 1, metadata.kind as u64);
         put_bytes(&mut self.message, 2, metadata.family.as_bytes());
         put_bytes(&mut self.message, 4, metadata.help.as_bytes());
         put_bytes(&mut self.message, 5, metadata.unit.as_bytes());
@@ -131,7 +131,7 @@ impl V2Encoder {
         if let Some(metadata) = metadata {
             let (help, unit) = (self.symbol(&metadata.help), self.symbol(&metadata.unit));
             self.message.clear();
-            put_integer(&mut self.message, 1, type_number(metadata.kind));
+            put_integer(&mut self.message, 1, metadata.kind as u64);
             put_integer(&mut self.message, 3, u64::from(help));
             put_integer(&mut self.message, 4, u64::from(unit));
             put_bytes(&mut series, 5, &self.message);
@@ -175,19 +175,5 @@ impl V2Encoder {
             put_varint(out, packed.len() as u64);
             out.extend_from_slice(&packed);
         }
-    }
-}
-
-/// The number of a metric type, the same in both versions.
-fn type_number(kind: MetricType) -> u64 {
-    match kind {
-        MetricType::Unknown => 0,
-        MetricType::Counter => 1,
-        MetricType::Gauge => 2,
-        MetricType::Histogram => 3,
-        MetricType::GaugeHistogram => 4,
-        MetricType::Summary => 5,
-        MetricType::Info => 6,
-        MetricType::StateSet => 7,
     }
 }

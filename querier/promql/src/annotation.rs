@@ -95,7 +95,7 @@ impl Annotations {
                 // Send only the metric name. The receiving process rebuilds the note from it and merges the summaries
                 // of the bucket corrections.
                 (Note::ForcedMonotonicity(metric), Some(_)) => metric.to_string(),
-                _ => note.to_string(),
+                _ => note.text(),
             };
             let (is_warning, span) = (note.is_warning(), entry.span);
             Some((RenderedNote { text, is_warning, span }, entry.repair))
@@ -138,19 +138,19 @@ impl Annotations {
         let rendered = std::mem::take(&mut self.rendered).into_iter();
         let mut rendered: BTreeMap<String, RenderedNote> = rendered.map(|note| (note.text.clone(), note)).collect();
         for (note, mut entry) in self.in_order() {
-            if !rendered.is_empty()
-                && let Some(same) = rendered.remove(&note.to_string())
+            let text = note.text();
+            if let Some(same) = rendered.remove(&text)
                 && same.span.start > entry.span.start
             {
                 entry.span = same.span;
             }
             let (line, column) = entry.span.line_col(query);
             let text = match entry.repair {
-                Some(repair) => format!("{note}{repair} ({line}:{column})"),
+                Some(repair) => format!("{text}{repair} ({line}:{column})"),
                 None if entry.occurrences > 1 && matches!(note, Note::StartOverlap(_)) => {
-                    format!("{note} ({} occurrences) ({line}:{column})", entry.occurrences)
+                    format!("{text} ({} occurrences) ({line}:{column})", entry.occurrences)
                 }
-                None => format!("{note} ({line}:{column})"),
+                None => format!("{text} ({line}:{column})"),
             };
             if note.is_warning() {
                 warnings.push(text)

@@ -7,13 +7,7 @@ use std::fmt::Write;
 
 /// Returns `text` in double quotes with Go's escapes.
 pub fn quote(text: &str) -> String {
-    let mut quoted = String::with_capacity(text.len() + 2);
-    quoted.push('"');
-    for c in text.chars() {
-        push_escaped(&mut quoted, c, '"');
-    }
-    quoted.push('"');
-    quoted
+    quote_bytes(text.as_bytes())
 }
 
 /// Like [`quote`], but for bytes. Invalid UTF-8 is escaped as `\xNN`.

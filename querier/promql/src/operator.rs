@@ -10,6 +10,7 @@ pub(crate) mod column;
 mod encoding;
 mod absent;
 mod accumulate;
+mod accumulation;
 mod aggregate;
 mod binary;
 mod call;

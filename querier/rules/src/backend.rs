@@ -1,6 +1,6 @@
 //! The traits through which rules run their queries (`Source`) and store their output (`Sink`).
 
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use model::{
     label::Labels,
     sample::{FloatSample, HistogramSample},
@@ -14,6 +14,7 @@ use promql::{
 };
 use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
 use querier::Querier;
+use std::panic::AssertUnwindSafe;
 
 /// Maximum number of series per remote write request.
 pub(crate) const REQUEST_SERIES_MAX: usize = 2000;
@@ -91,6 +92,18 @@ pub trait Sink: Send + Sync {
     }
 }
 
+/// Turns a panic in `query` into a failure. Rule groups are services, and a tenant's query must not stop the process.
+fn isolated<'a>(
+    query: impl Future<Output = Result<Value, Failure>> + Send + 'a,
+) -> BoxFuture<'a, Result<Value, Failure>> {
+    let failure = |_| Failure::Permanent("internal error: the query panicked".into());
+    Box::pin(
+        AssertUnwindSafe(query)
+            .catch_unwind()
+            .map(move |caught| caught.map_err(failure)?),
+    )
+}
+
 impl Source for Querier {
     fn query<'a>(
         &'a self,
@@ -99,7 +112,7 @@ impl Source for Querier {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        Box::pin(async move { Ok(self.evaluate(tenant, instant(expr, at), partial).await?.value) })
+        isolated(async move { Ok(self.evaluate(tenant, instant(expr, at), partial).await?.value) })
     }
 
     fn query_internal<'a>(
@@ -109,7 +122,7 @@ impl Source for Querier {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        Box::pin(async move { Ok(self.evaluate_internal(tenant, instant(expr, at), partial).await?.value) })
+        isolated(async move { Ok(self.evaluate_internal(tenant, instant(expr, at), partial).await?.value) })
     }
 }
 

@@ -73,14 +73,21 @@ pub struct Notifier {
     this: Weak<Self>,
 }
 
-#[derive(Default)]
-struct Metrics {
-    sent: Counter,
-    dropped: Counter,
-    errors: Counter,
-    undelivered: Counter,
-    queued: Gauge,
-    discovered: Gauge,
+model::metrics! {
+    struct Metrics {
+        /// Alerts that an Alertmanager accepted
+        sent: Counter as "alerts_sent",
+        /// Alerts dropped from a full queue or rejected by an Alertmanager
+        dropped: Counter as "alerts_dropped",
+        /// Failed requests to an Alertmanager
+        errors: Counter as "errors",
+        /// Alerts in failed requests while no other Alertmanager accepted any; they are retried
+        undelivered: Counter as "alerts_undelivered",
+        /// Alerts queued for the Alertmanager that has the most
+        queued: Gauge as "queue_length",
+        /// Alertmanagers discovered
+        discovered: Gauge as "alertmanagers",
+    }
 }
 
 /// How one tenant's alerts reach one Alertmanager.
@@ -221,30 +228,7 @@ impl Notifier {
         registry: &mut Registry,
         stop: CancellationToken,
     ) -> Arc<Self> {
-        let metrics = Metrics::default();
-        let registry = registry.sub_registry_with_prefix("narthex_notifier");
-        registry.register(
-            "alerts_sent",
-            "Alerts that an Alertmanager accepted",
-            metrics.sent.clone(),
-        );
-        registry.register(
-            "alerts_dropped",
-            "Alerts dropped from a full queue or rejected by an Alertmanager",
-            metrics.dropped.clone(),
-        );
-        registry.register("errors", "Failed requests to an Alertmanager", metrics.errors.clone());
-        registry.register(
-            "alerts_undelivered",
-            "Alerts in failed requests while no other Alertmanager accepted any; they are retried",
-            metrics.undelivered.clone(),
-        );
-        registry.register(
-            "queue_length",
-            "Alerts queued for the Alertmanager that has the most",
-            metrics.queued.clone(),
-        );
-        registry.register("alertmanagers", "Alertmanagers discovered", metrics.discovered.clone());
+        let metrics = Metrics::register(registry.sub_registry_with_prefix("narthex_notifier"));
         let notifier = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             settings,

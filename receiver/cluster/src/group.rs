@@ -235,7 +235,7 @@ impl Group {
                 published,
                 document,
                 settings,
-                metrics: Metrics::register(registry),
+                metrics: Metrics::new(registry),
                 stop,
                 misplaced: watch::Sender::new(false),
             });

@@ -191,11 +191,7 @@ async fn blocking<T: Send + 'static>(
     spawn: &dyn Spawn,
     work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
 ) -> Result<T, DiskError> {
-    let (sender, receiver) = oneshot::channel();
-    spawn
-        .blocking("cluster-store", Box::new(move || drop(sender.send(work()))))
-        .await;
-    receiver.await.unwrap_or_else(|_| {
+    spawn.run_blocking("cluster-store", work).await.unwrap_or_else(|| {
         let error = std::io::Error::other("cancelled: the process is stopping");
         Err(DiskError::Io {
             verb: "work on",

@@ -2,7 +2,7 @@
 
 use super::{
     bad_request,
-    group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, Id, PUSH_TIME},
+    group::{FAILURE_TIME, Family, GROUP_BYTES_MAX, Group, Id, PUSH_TIME, Version},
 };
 use crate::{
     limits::RequestLimits,
@@ -66,7 +66,29 @@ fn encode_metadata(metadata: &Metadata) -> Vec<u8> {
     encoder.finish()
 }
 
-pub(super) fn gauge(labels: &Labels, value: f64, help: &str) -> Family {
+impl Group {
+    /// Returns the group's push time and failure time gauges, or nothing for a tombstone.
+    pub(super) fn gauges(&self) -> Vec<Family> {
+        let gauges = [
+            (
+                PUSH_TIME,
+                self.pushed,
+                "Unix time of the last successful push to this group.",
+            ),
+            (
+                FAILURE_TIME,
+                self.failed,
+                "Unix time of the last rejected push to this group.",
+            ),
+        ];
+        let gauge = |(name, version, help): (&str, Version, &str)| {
+            gauge(&self.gauge_labels(name), version.at as f64 / 1000.0, help)
+        };
+        gauges.into_iter().filter(|_| self.is_live()).map(gauge).collect()
+    }
+}
+
+fn gauge(labels: &Labels, value: f64, help: &str) -> Family {
     let mut data = encode_metadata(&Metadata {
         family: labels.metric_name().to_owned(),
         kind: MetricType::Gauge,

@@ -146,26 +146,6 @@ impl Group {
         self.key.with(METRIC_NAME, name)
     }
 
-    /// Returns the group's push time and failure time gauges, or nothing for a tombstone.
-    pub(super) fn gauges(&self) -> Vec<Family> {
-        let gauges = [
-            (
-                PUSH_TIME,
-                self.pushed,
-                "Unix time of the last successful push to this group.",
-            ),
-            (
-                FAILURE_TIME,
-                self.failed,
-                "Unix time of the last rejected push to this group.",
-            ),
-        ];
-        let gauge = |(name, version, help): (&str, Version, &str)| {
-            super::body::gauge(&self.gauge_labels(name), version.at as f64 / 1000.0, help)
-        };
-        gauges.into_iter().filter(|_| self.is_live()).map(gauge).collect()
-    }
-
     /// Whether a series could belong to both groups.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
         self.key

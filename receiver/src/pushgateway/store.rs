@@ -391,12 +391,8 @@ impl Store {
             written.inspect_err(|_| drop(fs.remove_file(&temporary)))?;
             fs.sync_dir(&dir)
         };
-        let (sender, receiver) = tokio::sync::oneshot::channel();
-        self.env
-            .spawn
-            .blocking("pushgateway", Box::new(move || drop(sender.send(work()))))
-            .await;
-        let result = receiver.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let result = self.env.spawn.run_blocking("pushgateway", work).await;
+        let result = result.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
         result.map_err(|error| format!("cannot store the group on disk: {error}"))
     }
 }

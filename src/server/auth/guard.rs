@@ -350,15 +350,6 @@ fn credentials(headers: &HeaderMap) -> Credentials {
     }
 }
 
-// An alias of `Guard::handle` for callers that use the released name `stand`.
-impl Guard {
-    #[doc(hidden)]
-    #[inline]
-    pub async fn stand(guard: Arc<Self>, request: Request, next: Next) -> Response {
-        Self::handle(guard, request, next).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

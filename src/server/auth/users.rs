@@ -108,11 +108,9 @@ impl Users {
             return true;
         }
         let _checking = self.checking.lock().await;
-        let is_correct = Arc::new(Mutex::new(false));
-        let (result, password) = (Arc::clone(&is_correct), password.to_owned());
-        let check = move || *result.lock() = bcrypt::verify(password, hash.expose()).unwrap_or(false);
-        spawn.blocking("bcrypt", Box::new(check)).await;
-        let is_correct = *is_correct.lock() && known.is_some();
+        let password = password.to_owned();
+        let check = move || bcrypt::verify(password, hash.expose()).unwrap_or(false);
+        let is_correct = spawn.run_blocking("bcrypt", check).await == Some(true) && known.is_some();
         if is_correct {
             let mut verified = self.verified.lock();
             if verified.len() >= VERIFIED_MAX {

@@ -19,7 +19,8 @@ mod s3;
 
 use anyhow::{Context, bail};
 pub use builder::http_client;
-pub use tls::{TlsConfig, accept_any_server};
+pub use tls::{TlsConfig, accept_any_name, accept_any_server};
+pub use variables::expand_variables;
 
 use config::Node;
 use model::env::Env;

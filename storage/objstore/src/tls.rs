@@ -33,13 +33,12 @@ pub struct TlsConfig {
 
 /// A verifier for `insecure_skip_verify`.
 pub fn accept_any_server() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Verifier {
-        trusted: Vec::new(),
-        roots: RootCertStore::empty(),
-        name: None,
-        skip: true,
-        algorithms: crypto::ring::default_provider().signature_verification_algorithms,
-    })
+    Arc::new(Verifier::new(RootCertStore::empty(), Check::Nothing))
+}
+
+/// A verifier that accepts every server certificate of these authorities, whichever names it has.
+pub fn accept_any_name(roots: RootCertStore) -> Arc<dyn ServerCertVerifier> {
+    Arc::new(Verifier::new(roots, Check::Chain))
 }
 
 impl TlsConfig {
@@ -94,16 +93,11 @@ impl TlsConfig {
         }
         let name = non_empty(&self.server_name).filter(|_| for_store);
         let provider = Arc::new(crypto::ring::default_provider());
-        let verifier = Verifier {
-            trusted,
-            roots,
-            name: name
-                .map(|name| name.to_owned().try_into())
-                .transpose()
-                .context("server_name")?,
-            skip: skip_verify || self.insecure_skip_verify,
-            algorithms: provider.signature_verification_algorithms,
-        };
+        let name = name.map(|name| name.to_owned().try_into()).transpose();
+        let check = Check::ChainAndName(name.context("server_name")?);
+        let skips = skip_verify || self.insecure_skip_verify;
+        let mut verifier = Verifier::new(roots, if skips { Check::Nothing } else { check });
+        verifier.trusted = trusted;
         let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         if cert_file.is_empty() {
@@ -132,9 +126,27 @@ fn certificates(path: &str, env: &Env) -> anyhow::Result<Vec<CertificateDer<'sta
 struct Verifier {
     trusted: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
-    name: Option<ServerName<'static>>,
-    skip: bool,
+    check: Check,
     algorithms: WebPkiSupportedAlgorithms,
+}
+
+#[derive(Debug, PartialEq)]
+enum Check {
+    Nothing,
+    Chain,
+    /// Without a name, that of the host is expected.
+    ChainAndName(Option<ServerName<'static>>),
+}
+
+impl Verifier {
+    fn new(roots: RootCertStore, check: Check) -> Self {
+        Self {
+            trusted: Vec::new(),
+            roots,
+            check,
+            algorithms: crypto::ring::default_provider().signature_verification_algorithms,
+        }
+    }
 }
 
 fn is_current(certificate: &[u8], now: UnixTime) -> bool {
@@ -153,12 +165,14 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.skip {
+        if self.check != Check::Nothing {
             let parsed = ParsedCertificate::try_from(leaf)?;
             if !(self.trusted.contains(leaf) && is_current(leaf, now)) {
                 verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)?;
             }
-            verify_server_name(&parsed, self.name.as_ref().unwrap_or(host))?;
+            if let Check::ChainAndName(name) = &self.check {
+                verify_server_name(&parsed, name.as_ref().unwrap_or(host))?;
+            }
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -169,7 +183,7 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.skip {
+        match self.check == Check::Nothing {
             true => Ok(HandshakeSignatureValid::assertion()),
             false => crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms),
         }
@@ -181,7 +195,7 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.skip {
+        match self.check == Check::Nothing {
             true => Ok(HandshakeSignatureValid::assertion()),
             false => crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms),
         }

@@ -30,24 +30,30 @@ impl Variables {
         self.get("HOME").map(|home| PathBuf::from(home).join(path))
     }
 
-    /// Replaces each `$(NAME)`, where a name consists of letters, digits and `_`. An unset variable is an error.
+    /// Applies [`expand_variables`]. An unset variable is an error.
     pub(super) fn expand(&self, text: &str) -> anyhow::Result<Secret> {
-        let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-        let mut pieces = text.split("$(");
-        let mut out = pieces.next().unwrap_or_default().to_owned();
-        for piece in pieces {
-            match piece.split_once(')').filter(|(name, _)| is_name(name)) {
-                Some((name, rest)) => {
-                    let unset = || format!("the bucket configuration uses $({name}), which is not in the environment");
-                    out.extend([self.0.get(name).with_context(unset)?.expose(), rest]);
-                }
-                None => out.extend(["$(", piece]),
-            }
-        }
-        Ok(out.into())
+        let value_of = |name: &str| {
+            let unset = || format!("the bucket configuration uses $({name}), which is not in the environment");
+            Ok(self.0.get(name).with_context(unset)?.expose().to_owned())
+        };
+        expand_variables(text, value_of).map(Secret::from)
     }
 }
 
 pub(super) fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
+}
+
+/// Replaces each `$(NAME)` as Thanos does, where a name consists of letters, digits and `_`.
+pub fn expand_variables(text: &str, value_of: impl Fn(&str) -> anyhow::Result<String>) -> anyhow::Result<String> {
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let mut pieces = text.split("$(");
+    let mut expanded = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.split_once(')').filter(|(name, _)| is_name(name)) {
+            Some((name, rest)) => expanded.extend([&value_of(name)?, rest]),
+            None => expanded.extend(["$(", piece]),
+        }
+    }
+    Ok(expanded)
 }

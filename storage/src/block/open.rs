@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     file,
+    file::if_exists,
     index::{ChunkRef, Index, IndexError},
 };
 use bytes::Bytes;
@@ -125,11 +126,8 @@ impl Block {
         let mut extras = Vec::new();
         for name in [EXEMPLARS_FILE, METADATA_FILE] {
             if listed_size(&meta, name).is_some() {
-                let bytes = match fs.map_what_is_there(&dir.join(name)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Bytes::new(),
-                    mapped => Bytes::from_owner(mapped?),
-                };
-                extras.push((name, bytes));
+                let mapped = if_exists(fs.map_what_is_there(&dir.join(name)))?;
+                extras.push((name, mapped.map(Bytes::from_owner).unwrap_or_default()));
             }
         }
         let named = meta.thanos.as_ref().map_or(0, |thanos| thanos.segment_files.len());
@@ -268,19 +266,4 @@ fn open_segments(fs: &dyn Fs, dir: &Path) -> Result<Vec<Bytes>, BlockError> {
         segments.push(bytes);
     }
     Ok(segments)
-}
-
-// Former method names, kept because earlier releases exposed them.
-impl Block {
-    #[doc(hidden)]
-    #[inline]
-    pub fn suspect(&self, error: &dyn std::fmt::Display) {
-        self.mark_damaged(error);
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn bearing_damage(&self) -> Self {
-        self.tolerating_damage()
-    }
 }

@@ -8,7 +8,7 @@ use crate::{
     index::{ChunkRef, FoundSeries, IndexError, Matching, Scan},
     warnings::{A_CHUNK, Gaps},
 };
-use futures::future::BoxFuture;
+use futures::{executor::block_on, future::BoxFuture};
 use inventory::BlockInventory;
 use model::{
     identity::Identity,
@@ -21,7 +21,7 @@ use model::{
     },
     time::TimeRange,
 };
-use std::{future::ready, sync::Arc};
+use std::{collections::BTreeSet, future::ready, sync::Arc};
 
 /// Estimated memory of a series in a batch.
 const SERIES_BYTES: usize = 256;
@@ -51,7 +51,7 @@ impl Select for Block {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move { self.names(&matchers, range, limit).await })
+        Box::pin(async move { self.labels(None, &matchers, range, limit).await })
     }
 
     fn label_values(
@@ -61,11 +61,40 @@ impl Select for Block {
         range: TimeRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<LabelList, SelectError>> {
-        Box::pin(async move { self.values(&name, &matchers, range, limit).await })
+        Box::pin(async move { self.labels(Some(&name), &matchers, range, limit).await })
     }
 }
 
 impl Block {
+    /// Visits the series that are not wholly deleted, in order, on the calling thread.
+    pub fn each_series<E: From<SelectError>>(
+        &self,
+        labels_only: bool,
+        mut visit: impl FnMut(&Series) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
+        request.labels_only = labels_only;
+        let mut set = block_on(self.select(request))?;
+        while let Some(batch) = block_on(set.next()) {
+            batch?.iter().try_for_each(&mut visit)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the label names and values of the series that are not wholly deleted.
+    pub fn symbols_in_use(&self) -> Result<BTreeSet<String>, SelectError> {
+        let mut symbols = BTreeSet::new();
+        self.each_series::<SelectError>(true, |series| {
+            for text in series.labels.iter().flat_map(|(name, value)| [name, value]) {
+                if !symbols.contains(text) {
+                    symbols.insert(text.to_owned());
+                }
+            }
+            Ok(())
+        })?;
+        Ok(symbols)
+    }
+
     /// The series with tombstones that have no sample left in `range`, ascending.
     fn deleted_series(&self, range: TimeRange) -> Result<Vec<u32>, IndexError> {
         let tombstones = self.inner.tombstones();
@@ -83,21 +112,10 @@ impl Block {
         Ok(deleted)
     }
 
-    async fn names(&self, matchers: &[Matcher], range: TimeRange, limit: usize) -> Result<LabelList, SelectError> {
-        if !self.inner.meta.range().overlaps(range) {
-            return Ok(LabelList::default());
-        }
-        let corrupt = |error| self.inner.corrupt(error);
-        let deleted = self.deleted_series(range).map_err(corrupt)?;
-        let mut pace = Pace::bounded();
-        let names = self.inner.index.names_except(matchers, &deleted, &mut pace).await;
-        pace.check()?;
-        label_list(names.map_err(corrupt)?, limit)
-    }
-
-    async fn values(
+    /// Lists the values of the label `name`, or without one the label names.
+    async fn labels(
         &self,
-        name: &str,
+        name: Option<&str>,
         matchers: &[Matcher],
         range: TimeRange,
         limit: usize,
@@ -108,11 +126,13 @@ impl Block {
         let corrupt = |error| self.inner.corrupt(error);
         let deleted = self.deleted_series(range).map_err(corrupt)?;
         let mut pace = Pace::bounded();
-        let values = (self.inner.index)
-            .values_except(name, matchers, &deleted, &mut pace)
-            .await;
+        let index = &self.inner.index;
+        let items = match name {
+            None => index.names_except(matchers, &deleted, &mut pace).await,
+            Some(name) => index.values_except(name, matchers, &deleted, &mut pace).await,
+        };
         pace.check()?;
-        label_list(values.map_err(corrupt)?, limit)
+        label_list(items.map_err(corrupt)?, limit)
     }
 }
 
@@ -211,14 +231,8 @@ impl BlockSet {
 
     /// Returns whether the series has a chunk whose part within the query range is not fully deleted.
     fn has_any_left(&self, found: &FoundSeries) -> bool {
-        let deleted = self.tombstones.of(found.id);
-        let is_gone = |chunk: &ChunkRef| {
-            let (min, max) = (chunk.min_time.max(self.range.min), chunk.max_time.min(self.range.max));
-            deleted
-                .iter()
-                .any(|interval| interval.min <= min && max <= interval.max)
-        };
-        deleted.is_empty() || !found.chunks.iter().all(is_gone)
+        let is_gone = |chunk: &ChunkRef| self.tombstones.cover(found.id, chunk.range().intersect(self.range));
+        self.tombstones.of(found.id).is_empty() || !found.chunks.iter().all(is_gone)
     }
 
     fn next_batch(&mut self) -> Option<Result<IdentifiedBatch, SelectError>> {

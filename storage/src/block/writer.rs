@@ -9,6 +9,7 @@ use super::{
 use crate::{
     chunk::{self, ChunkError, column::chunk_count, is_histogram},
     columnar,
+    file::if_exists,
     index::{ChunkRef, IndexStats, IndexWriteError, IndexWriter},
     sink::Durability,
 };
@@ -179,12 +180,8 @@ impl BlockWriter {
         let ulid = meta.ulid;
         let temporary = folder.join(format!("{ulid}{CREATION_SUFFIX}"));
         let io = |error| BlockWriteError::Io { ulid, error };
-        match fs.remove_dir(&temporary) {
-            // The leftovers of an earlier attempt were removed.
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io(error)),
-        }
+        // Remove the leftovers of an earlier attempt.
+        if_exists(fs.remove_dir(&temporary)).map_err(io)?;
         meta.stats = BlockStats::default();
         Ok(Self {
             fs,
@@ -572,11 +569,7 @@ pub fn remove_leftovers(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
 /// after a crash in between. After an error, calling it again resumes the deletion.
 pub fn remove_block(fs: &dyn Fs, folder: &Path, ulid: Ulid) -> io::Result<()> {
     let unnamed = folder.join(format!("{ulid}{DELETION_SUFFIX}"));
-    let ignore_not_found = |done: io::Result<()>| match done {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
-    };
-    ignore_not_found(fs.rename(&folder.join(ulid.to_string()), &unnamed))?;
+    if_exists(fs.rename(&folder.join(ulid.to_string()), &unnamed))?;
     fs.sync_dir(folder)?;
-    ignore_not_found(fs.remove_dir(&unnamed))
+    if_exists(fs.remove_dir(&unnamed)).map(drop)
 }

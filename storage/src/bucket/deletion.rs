@@ -29,7 +29,7 @@ pub use state::{
 pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
 pub use undo::{UndoBlocks, clear_undo_staging, undo_staging};
 
-use super::BucketError;
+use super::{BucketError, object};
 use crate::block::{BlockMeta, extras::content_span};
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
@@ -414,31 +414,12 @@ fn object_of(id: Ulid) -> Path {
 /// Stores a request. Repeating the call is harmless.
 pub async fn write_deletion(store: &dyn ObjectStore, request: &DeletionRequest) -> Result<(), BucketError> {
     let path = object_of(request.id);
-    let bytes = serde_json::to_vec(request).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-    check_size(&path, bytes.len() as u64)?;
-    let put = store.put(&path, PutPayload::from(bytes)).await;
-    put.map(drop).map_err(BucketError::store(format!("write {path}")))
-}
-
-fn check_size(path: &Path, bytes: u64) -> Result<(), BucketError> {
-    if bytes <= REQUEST_BYTES_MAX {
-        return Ok(());
-    }
-    let reason = format!("deletion request is too large ({bytes} bytes, limit {REQUEST_BYTES_MAX})");
-    Err(BucketError::invalid(path, reason))
+    object::write(store, &path, object::to_json(&path, request, REQUEST_BYTES_MAX)?).await
 }
 
 /// Reads a JSON object; `None` if it does not exist.
 async fn read_object<T: DeserializeOwned>(store: &dyn ObjectStore, path: &Path) -> Result<Option<T>, BucketError> {
-    let got = match store.get(path).await {
-        Ok(got) => got,
-        Err(object_store::Error::NotFound { .. }) => return Ok(None),
-        Err(error) => return Err(BucketError::store(format!("read {path}"))(error)),
-    };
-    check_size(path, got.meta.size)?;
-    let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;
-    let object = serde_json::from_slice(&bytes).map_err(|error| BucketError::invalid(path, error.to_string()));
-    object.map(Some)
+    object::read_json(store, path, REQUEST_BYTES_MAX).await
 }
 
 /// Reads one request; `None` if it does not exist, as after its cancellation.

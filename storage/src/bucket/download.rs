@@ -110,10 +110,9 @@ async fn download(
             Some(file) => file,
             None => Paced::new(env.fs.create(path)?),
         };
-        let (sender, receiver) = oneshot::channel();
-        let append = move || drop(sender.send(file.append(&bytes).map(|()| file)));
-        env.spawn.blocking("download", Box::new(append)).await;
-        written = Some(receiver.await.map_err(io::Error::other)??);
+        let append = move || file.append(&bytes).map(|()| file);
+        let appended = env.spawn.run_blocking("download", append).await;
+        written = Some(appended.ok_or_else(|| io::Error::other("the task was interrupted"))??);
     }
     if written.is_none() {
         env.fs.create(path)?;

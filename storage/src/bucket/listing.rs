@@ -2,6 +2,7 @@
 
 use super::{
     BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object,
+    object,
 };
 use crate::block::{BlockMeta, META_FILE};
 use futures::TryStreamExt as _;
@@ -25,6 +26,18 @@ pub struct BlockListing {
 }
 
 impl BlockListing {
+    /// The names of the block's marks, as the tools and the web UI show them.
+    pub fn marks(&self) -> Vec<&'static str> {
+        let files = [
+            DELETION_MARK_FILE,
+            NO_COMPACT_MARK_FILE,
+            NO_DOWNSAMPLE_MARK_FILE,
+            NO_QUERY_MARK_FILE,
+        ];
+        let present = files.into_iter().filter(|file| self.files.contains_key(*file));
+        present.filter_map(|file| file.strip_suffix("-mark.json")).collect()
+    }
+
     /// Returns whether the block has its `meta.json`, which is uploaded last.
     pub fn is_complete(&self) -> bool {
         self.files.contains_key(META_FILE)
@@ -82,17 +95,7 @@ pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, Block
 /// Reads and validates a block's `meta.json`.
 pub async fn read_meta(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockMeta, BucketError> {
     let path = block_object(ulid, META_FILE);
-    let got = store
-        .get(&path)
-        .await
-        .map_err(BucketError::store(format!("read {path}")))?;
-    if got.meta.size > META_BYTES_MAX {
-        return Err(BucketError::invalid(
-            &path,
-            format!("meta.json is too large: {} bytes", got.meta.size),
-        ));
-    }
-    let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;
+    let (_, bytes) = object::read(store, &path, META_BYTES_MAX).await?;
     let meta = BlockMeta::from_json(&bytes).map_err(|reason| BucketError::invalid(&path, reason))?;
     if meta.ulid != ulid {
         return Err(BucketError::invalid(

@@ -10,7 +10,7 @@
 //! {"written": …, "blocks": [{"ulid": …, "modified": …, "files": {…}, "meta": {…}}, …]}
 //! ```
 
-use super::{BlockListing, BucketError};
+use super::{BlockListing, BucketError, object};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
@@ -111,30 +111,17 @@ impl Manifest {
 /// Reads the manifest and its [`manifest_tag`]. Returns `None` if it does not exist and an error if it is corrupt.
 pub async fn read_manifest(store: &dyn ObjectStore) -> Result<Option<(Manifest, String)>, BucketError> {
     let path = Path::from(MANIFEST_FILE);
-    let got = match store.get(&path).await {
-        Ok(got) => got,
-        Err(object_store::Error::NotFound { .. }) => return Ok(None),
-        Err(error) => return Err(BucketError::store(format!("read {path}"))(error)),
+    let Some((found, bytes)) = object::if_exists(object::read(store, &path, MANIFEST_BYTES_MAX).await)? else {
+        return Ok(None);
     };
-    if got.meta.size > MANIFEST_BYTES_MAX {
-        let reason = format!("the manifest is too large: {} bytes", got.meta.size);
-        return Err(BucketError::invalid(&path, reason));
-    }
-    let tag = tag_of(&got.meta);
-    let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;
     Manifest::from_bytes(&bytes)
-        .map(|manifest| Some((manifest, tag)))
+        .map(|manifest| Some((manifest, tag_of(&found))))
         .map_err(|reason| BucketError::invalid(&path, reason))
 }
 
 /// Returns a tag that changes when the manifest is rewritten, or `None` if there is no manifest.
 pub async fn manifest_tag(store: &dyn ObjectStore) -> Result<Option<String>, BucketError> {
-    let path = Path::from(MANIFEST_FILE);
-    match store.head(&path).await {
-        Ok(object) => Ok(Some(tag_of(&object))),
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        Err(error) => Err(BucketError::store(format!("look for {path}"))(error)),
-    }
+    Ok(object::head(store, &MANIFEST_FILE.into()).await?.as_ref().map(tag_of))
 }
 
 fn tag_of(object: &ObjectMeta) -> String {
@@ -153,8 +140,7 @@ pub async fn write_manifest(store: &dyn ObjectStore, manifest: &Manifest) -> Res
             "it would be too large; readers list the bucket instead",
         ));
     }
-    let put = store.put(&path, PutPayload::from(bytes)).await;
-    put.map_err(BucketError::store(format!("write {path}")))?;
+    object::write(store, &path, bytes).await?;
     Ok(manifest_tag(store).await?.unwrap_or_default())
 }
 

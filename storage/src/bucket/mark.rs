@@ -3,7 +3,7 @@
 
 use super::{
     BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_dir,
-    block_object,
+    block_object, delete_object, object,
 };
 use crate::block::META_FILE;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -83,8 +83,34 @@ impl Mark for DeletionMark {
     const FILE: &'static str = DELETION_MARK_FILE;
 }
 
+impl NoCompactMark {
+    /// Creates the mark of block `id`. `now` is in seconds since the Unix epoch.
+    pub fn new(id: Ulid, reason: &str, details: &str, now: i64) -> Self {
+        Self {
+            id,
+            version: 1,
+            details: details.to_owned(),
+            no_compact_time: now,
+            reason: reason.to_owned(),
+        }
+    }
+}
+
 impl Mark for NoCompactMark {
     const FILE: &'static str = NO_COMPACT_MARK_FILE;
+}
+
+impl NoDownsampleMark {
+    /// Creates the mark of block `id`. `now` is in seconds since the Unix epoch.
+    pub fn new(id: Ulid, reason: &str, details: &str, now: i64) -> Self {
+        Self {
+            id,
+            version: 1,
+            details: details.to_owned(),
+            no_downsample_time: now,
+            reason: reason.to_owned(),
+        }
+    }
 }
 
 impl Mark for NoDownsampleMark {
@@ -100,22 +126,7 @@ const MARK_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a block's mark of type `M`, or returns `None` if it has none.
 pub async fn read_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid) -> Result<Option<M>, BucketError> {
-    let path = block_object(ulid, M::FILE);
-    let got = match store.get(&path).await {
-        Ok(got) => got,
-        Err(object_store::Error::NotFound { .. }) => return Ok(None),
-        Err(error) => return Err(BucketError::store(format!("read {path}"))(error)),
-    };
-    if got.meta.size > MARK_BYTES_MAX {
-        return Err(BucketError::invalid(
-            &path,
-            format!("the marker is too large: {} bytes", got.meta.size),
-        ));
-    }
-    let bytes = got.bytes().await.map_err(BucketError::store(format!("read {path}")))?;
-    serde_json::from_slice(&bytes)
-        .map(Some)
-        .map_err(|error| BucketError::invalid(&path, error.to_string()))
+    object::read_json(store, &block_object(ulid, M::FILE), MARK_BYTES_MAX).await
 }
 
 /// Marks a block for deletion unless it is already marked. `now` is in Unix seconds.
@@ -140,12 +151,7 @@ pub async fn mark_for_deletion(
 /// Writes a block's mark, replacing an existing one of the same type.
 pub async fn write_mark<M: Mark>(store: &dyn ObjectStore, ulid: Ulid, mark: &M) -> Result<(), BucketError> {
     let path = block_object(ulid, M::FILE);
-    let bytes = serde_json::to_vec(mark).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-    store
-        .put(&path, PutPayload::from(bytes))
-        .await
-        .map_err(BucketError::store(format!("write {path}")))?;
-    Ok(())
+    object::write(store, &path, object::to_json(&path, mark, u64::MAX)?).await
 }
 
 /// Deletes a block. `meta.json` goes first so that readers never see a partial block, and the deletion mark last so
@@ -162,12 +168,4 @@ pub async fn delete_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), Buc
     let deletions = futures::stream::iter(rest.map(|path| async move { delete_object(store, &path).await }));
     deletions.buffer_unordered(8).try_collect::<()>().await?;
     delete_object(store, &mark).await
-}
-
-/// Deletes an object. A missing object is not an error.
-pub(crate) async fn delete_object(store: &dyn ObjectStore, path: &object_store::path::Path) -> Result<(), BucketError> {
-    match store.delete(path).await {
-        Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(BucketError::store(format!("delete {path}"))(error)),
-    }
 }

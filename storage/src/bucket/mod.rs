@@ -20,6 +20,7 @@
 #[expect(dead_code, reason = "only the simulation reads some details of a request")]
 pub(crate) mod faulty;
 mod layout;
+mod object;
 mod deletion;
 mod listing;
 mod mark;
@@ -50,12 +51,12 @@ pub use layout::{
 };
 pub use listing::{BlockListing, list_blocks, read_meta};
 pub use manifest::{MANIFEST_FILE, Manifest, ManifestBlock, manifest_tag, read_manifest, write_manifest};
-pub(crate) use mark::delete_object;
 pub use mark::{
     DeletionMark, Mark, NoCompactMark, NoDownsampleMark, NoQueryMark, delete_block, mark_for_deletion, read_mark,
     write_mark,
 };
 pub use metered::MeteredBucket;
+pub(crate) use object::delete_object;
 pub use presence::missing_blocks;
 pub use removed::removed_blocks;
 pub(crate) use removed::{forget_removal, prune_removals, record_removal};
@@ -91,6 +92,15 @@ pub enum BucketError {
 }
 
 impl BucketError {
+    /// Whether the object does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Store { error, .. } if matches!(error, object_store::Error::NotFound { .. }))
+    }
+
+    pub(crate) fn is_missing_or_invalid(&self) -> bool {
+        self.is_not_found() || matches!(self, Self::Invalid { .. })
+    }
+
     pub(crate) fn store(what: impl Into<String>) -> impl FnOnce(object_store::Error) -> Self {
         let what = what.into();
         move |error| Self::Store { what, error }

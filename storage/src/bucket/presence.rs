@@ -40,13 +40,7 @@ pub async fn missing_blocks(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) ->
                 }
             }
             // The block was deleted since the listing, or is unreadable.
-            Err(
-                BucketError::Invalid { .. }
-                | BucketError::Store {
-                    error: object_store::Error::NotFound { .. },
-                    ..
-                },
-            ) => {}
+            Err(error) if error.is_missing_or_invalid() => {}
             Err(error) => return Err(error),
         }
     }

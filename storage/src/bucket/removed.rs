@@ -3,7 +3,7 @@
 //!
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
 
-use super::BucketError;
+use super::{BucketError, object};
 use futures::TryStreamExt as _;
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
@@ -22,28 +22,22 @@ const RECORD_BYTES_MAX: u64 = 16 << 20;
 /// Records that the block `ulid` with these sources is deleted on purpose.
 pub(crate) async fn record_removal(store: &dyn ObjectStore, ulid: Ulid, sources: &[Ulid]) -> Result<(), BucketError> {
     let path = Path::from(format!("{REMOVED_DIR}/{ulid}.json"));
-    let json = serde_json::to_vec(sources).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-    let put = store.put(&path, json.into()).await;
-    put.map(drop).map_err(BucketError::store(format!("write {path}")))
+    object::write(store, &path, object::to_json(&path, &sources, u64::MAX)?).await
 }
 
 /// Deletes the removal record of a block that is in use again.
 pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
-    super::mark::delete_object(store, &Path::from(format!("{REMOVED_DIR}/{ulid}.json"))).await
+    object::delete_object(store, &Path::from(format!("{REMOVED_DIR}/{ulid}.json"))).await
 }
 
 /// Returns the IDs of the level-1 blocks whose raw samples were recently deleted on purpose, such as by retention.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
     let mut blocks = BTreeSet::new();
     for record in list(store).await? {
-        if record.size > RECORD_BYTES_MAX {
-            continue;
+        match object::read_json::<Vec<Ulid>>(store, &record.location, RECORD_BYTES_MAX).await {
+            Err(BucketError::Invalid { .. }) => {}
+            sources => blocks.extend(sources?.unwrap_or_default()),
         }
-        let json = match async { store.get(&record.location).await?.bytes().await }.await {
-            Err(object_store::Error::NotFound { .. }) => continue,
-            json => json.map_err(BucketError::store(format!("read {}", record.location)))?,
-        };
-        blocks.extend(serde_json::from_slice::<Vec<Ulid>>(&json).unwrap_or_default());
     }
     Ok(blocks)
 }
@@ -52,7 +46,7 @@ pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, B
 pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
     for record in list(store).await? {
         if now.saturating_sub(record.last_modified.timestamp_millis()) > KEPT_MS {
-            super::mark::delete_object(store, &record.location).await?;
+            object::delete_object(store, &record.location).await?;
         }
     }
     Ok(())

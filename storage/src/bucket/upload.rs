@@ -1,7 +1,7 @@
 //! Uploads local blocks. Each object is verified before the block becomes visible, and a retry skips objects that are
 //! already uploaded.
 
-use super::{BucketError, LocalFile, StoredBytes, block_object};
+use super::{BucketError, LocalFile, StoredBytes, block_object, object};
 use crate::block::{
     Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
     extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
@@ -393,24 +393,14 @@ async fn put(store: &dyn ObjectStore, path: &ObjectPath, content: Content<'_>) -
 
 /// Returns an object's size, or `None` if it does not exist.
 pub(super) async fn size_in_bucket(store: &dyn ObjectStore, path: &ObjectPath) -> Result<Option<u64>, BucketError> {
-    match store.head(path).await {
-        Ok(object) => Ok(Some(object.size)),
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        Err(error) => Err(BucketError::store(format!("look for {path}"))(error)),
-    }
+    Ok(object::head(store, path).await?.map(|found| found.size))
 }
 
 /// Returns the block's `meta.json` from the bucket, or `None` if it is missing or invalid.
 async fn meta_in_bucket(store: &dyn ObjectStore, ulid: ulid::Ulid) -> Result<Option<BlockMeta>, BucketError> {
     match super::read_meta(store, ulid).await {
         Ok(meta) => Ok(Some(meta)),
-        Err(
-            BucketError::Store {
-                error: object_store::Error::NotFound { .. },
-                ..
-            }
-            | BucketError::Invalid { .. },
-        ) => Ok(None),
+        Err(error) if error.is_missing_or_invalid() => Ok(None),
         Err(error) => Err(error),
     }
 }

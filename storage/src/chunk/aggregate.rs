@@ -3,11 +3,7 @@
 //! One aggregate chunk wraps up to five ordinary chunks, each with one sample per downsampling window.
 //! docs/block-format.md has the layout.
 
-use super::{
-    ChunkError, ENCODING_XOR, XorReader,
-    column::{ENCODING_AGGREGATE_COLUMN, aggregates},
-    put_uvarint, sample_count,
-};
+use super::{ChunkError, ENCODING_XOR, XorReader, put_uvarint, sample_count};
 use crate::cursor::Cursor;
 use bytes::Bytes;
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};
@@ -41,44 +37,6 @@ impl Aggregate {
 }
 
 pub(crate) const MISSING: ChunkError = ChunkError::Malformed("an aggregate is missing");
-
-/// Whether `chunk` holds downsampled windows, as an aggregate chunk or as a column.
-pub(crate) fn is_downsampled(chunk: &Chunk) -> bool {
-    matches!(chunk.encoding, ENCODING_AGGREGATE | ENCODING_AGGREGATE_COLUMN)
-}
-
-/// Appends the windows in `range` of any aggregate but a float counter to `out`. Returns false if it is absent.
-pub(crate) fn read(
-    chunk: &Chunk,
-    aggregate: Aggregate,
-    range: TimeRange,
-    out: &mut SampleBuffer,
-) -> Result<bool, ChunkError> {
-    if chunk.encoding == ENCODING_AGGREGATE_COLUMN {
-        return aggregates::decode(&chunk.data, aggregate, range, out).map(|()| true);
-    }
-    find(&chunk.data, aggregate)?.map_or(Ok(false), |(encoding, data)| {
-        super::decode(encoding, data, range, out).map(|()| true)
-    })
-}
-
-/// Returns the samples of the counter aggregate, and for floats the last raw value. See [`decode_counter`].
-pub(crate) fn read_counter(chunk: &Chunk) -> Result<(SampleBuffer, Option<f64>), ChunkError> {
-    if chunk.encoding == ENCODING_AGGREGATE_COLUMN {
-        return aggregates::decode_counter(&chunk.data);
-    }
-    let mut samples = SampleBuffer::default();
-    let last_raw = match find(&chunk.data, Aggregate::Counter)?.ok_or(MISSING)? {
-        (ENCODING_XOR, data) => {
-            let count = sample_count(ENCODING_XOR, data)?.into();
-            samples.timestamps.reserve(count);
-            samples.values.reserve(count);
-            decode_counter(data, &mut samples)?
-        }
-        (encoding, data) => super::decode(encoding, data, TimeRange::ALL, &mut samples).map(|()| None)?,
-    };
-    Ok((samples, last_raw))
-}
 
 /// Finds one aggregate in the data of an aggregate chunk. Returns its encoding and data, or `None` if it is absent.
 pub fn find(data: &[u8], aggregate: Aggregate) -> Result<Option<(u8, &[u8])>, ChunkError> {
@@ -152,6 +110,23 @@ pub fn decode_counter(data: &[u8], out: &mut SampleBuffer) -> Result<Option<f64>
         last = Some((at, value));
     }
     Ok(last.map(|(_, value)| value))
+}
+
+/// Ends a [note](super::note).
+pub(super) const NOTE_MAGIC: &[u8; 8] = b"NTXNOTE1";
+pub(super) const NOTE_ENTRY_BYTES: usize = 17;
+
+/// Splits a count aggregate into its encoded samples and its note entries.
+pub(super) fn split_note(counts: &[u8]) -> (&[u8], &[u8]) {
+    let parts = || {
+        let (entries, rest) = counts.strip_suffix(NOTE_MAGIC)?.split_last()?;
+        rest.split_at_checked(rest.len().checked_sub(usize::from(*entries) * NOTE_ENTRY_BYTES)?)
+    };
+    parts().unwrap_or((counts, &[]))
+}
+
+pub(super) fn has_note(data: &[u8]) -> bool {
+    matches!(find(data, Aggregate::Count), Ok(Some((_, counts))) if !split_note(counts).1.is_empty())
 }
 
 #[cfg(test)]

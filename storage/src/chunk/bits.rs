@@ -158,6 +158,50 @@ impl<'a> BitReader<'a> {
     }
 }
 
+/// An XOR-encoded float with its own window of significant bits.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct XorField {
+    pub(super) value: u64,
+    leading: u32,
+    trailing: u32,
+}
+
+impl XorField {
+    pub(super) fn read_first(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError> {
+        self.value = bits.read(64)?;
+        Ok(())
+    }
+
+    pub(super) fn read_next(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError> {
+        if !bits.read_bit()? {
+            return Ok(());
+        }
+        let window_is_new = bits.read_bit()?;
+        self.read_change(bits, window_is_new)
+    }
+
+    #[inline(always)]
+    pub(super) fn read_change(&mut self, bits: &mut BitReader<'_>, window_is_new: bool) -> Result<(), ChunkError> {
+        if window_is_new {
+            self.leading = bits.read(5)? as u32;
+            let significant = match bits.read(6)? {
+                0 => 64,
+                significant => significant as u32,
+            };
+            if self.leading + significant > 64 {
+                return Err(ChunkError::Malformed("a window of value bits is wider than a value"));
+            }
+            self.trailing = 64 - self.leading - significant;
+        }
+        self.value ^= bits.read(64 - self.leading - self.trailing)? << self.trailing;
+        Ok(())
+    }
+
+    pub(super) fn float(&self) -> f64 {
+        f64::from_bits(self.value)
+    }
+}
+
 /// Payload width of a varbit integer, indexed by the number of ones in its prefix.
 const WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
 

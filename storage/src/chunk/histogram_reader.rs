@@ -4,7 +4,7 @@
 
 use super::{
     ChunkError, ENCODING_FLOAT_HISTOGRAM, ENCODING_FLOAT_HISTOGRAM_START, ENCODING_HISTOGRAM, ENCODING_HISTOGRAM_START,
-    bits::BitReader,
+    bits::{BitReader, XorField},
     layout::Layout,
     start::{COUNT_MASK, StartReader},
 };
@@ -143,44 +143,6 @@ impl Frame<'_> {
             }
         }
         Ok(())
-    }
-}
-
-/// An XOR-encoded float with its own window of significant bits.
-#[derive(Debug, Clone, Copy, Default)]
-struct XorField {
-    value: u64,
-    leading: u32,
-    trailing: u32,
-}
-
-impl XorField {
-    fn read_first(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError> {
-        self.value = bits.read(64)?;
-        Ok(())
-    }
-
-    fn read_next(&mut self, bits: &mut BitReader<'_>) -> Result<(), ChunkError> {
-        if !bits.read_bit()? {
-            return Ok(());
-        }
-        if bits.read_bit()? {
-            self.leading = bits.read(5)? as u32;
-            let significant = match bits.read(6)? {
-                0 => 64,
-                significant => significant as u32,
-            };
-            if self.leading + significant > 64 {
-                return Err(ChunkError::Malformed("a window of value bits is wider than a value"));
-            }
-            self.trailing = 64 - self.leading - significant;
-        }
-        self.value ^= bits.read(64 - self.leading - self.trailing)? << self.trailing;
-        Ok(())
-    }
-
-    fn float(&self) -> f64 {
-        f64::from_bits(self.value)
     }
 }
 

@@ -17,9 +17,10 @@ mod series_decoder;
 mod xor_writer;
 mod xor2;
 pub mod aggregate;
+pub(crate) mod column;
+pub(crate) mod downsampled;
 pub mod windows;
 pub(crate) mod note;
-pub(crate) mod column;
 mod column_samples;
 pub mod digest;
 

@@ -1,19 +1,16 @@
 //! Notes in which the compactor records the downsampling windows that it combined in an aggregate chunk.
 //!
 //! The note follows the last sample of the count aggregate, where decoders ignore it, so it survives StoreAPI and
-//! Thanos. It consists of entries (a kind byte and two big-endian times), their number, and [`MAGIC`].
+//! Thanos. It consists of entries (a kind byte and two big-endian times), their number, and [`NOTE_MAGIC`].
 
 use super::{
-    aggregate::{self, Aggregate, ENCODING_AGGREGATE, RESOLUTION_5M},
+    aggregate::{self, Aggregate, ENCODING_AGGREGATE, NOTE_ENTRY_BYTES, NOTE_MAGIC, RESOLUTION_5M, split_note},
     windows::{resolution_of, window_of},
 };
 use model::{
     select::Chunk,
     time::{TimeRange, Timestamp},
 };
-
-const MAGIC: &[u8; 8] = b"NTXNOTE1";
-const ENTRY_BYTES: usize = 17;
 
 /// Maximum entries of one kind in a chunk. Further ones are merged into the last.
 const ENTRIES_MAX: usize = 16;
@@ -29,15 +26,6 @@ pub(crate) struct Note {
     pub(crate) uncertain: Vec<TimeRange>,
 }
 
-/// Splits a count aggregate into its encoded samples and its note entries.
-fn split(counts: &[u8]) -> (&[u8], &[u8]) {
-    let parts = || {
-        let (entries, rest) = counts.strip_suffix(MAGIC)?.split_last()?;
-        rest.split_at_checked(rest.len().checked_sub(usize::from(*entries) * ENTRY_BYTES)?)
-    };
-    parts().unwrap_or((counts, &[]))
-}
-
 impl Note {
     /// Reads the notes of all aggregate chunks in `chunks` and combines them into one.
     pub(crate) fn of<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> Self {
@@ -46,7 +34,7 @@ impl Note {
             let Ok(Some((_, counts))) = aggregate::find(&chunk.data, Aggregate::Count) else {
                 continue;
             };
-            for [kind, times @ ..] in split(counts).1.as_chunks::<ENTRY_BYTES>().0 {
+            for [kind, times @ ..] in split_note(counts).1.as_chunks::<NOTE_ENTRY_BYTES>().0 {
                 let times = times.as_chunks().0;
                 let span = TimeRange::new(i64::from_be_bytes(times[0]), i64::from_be_bytes(times[1]));
                 match *kind {
@@ -83,8 +71,8 @@ impl Note {
             let Some((encoding, counts)) = parts[0].filter(|_| !entries.is_empty()) else {
                 continue;
             };
-            let number = [(entries.len() / ENTRY_BYTES) as u8];
-            let counts = [split(counts).0, &entries, &number, MAGIC].concat();
+            let number = [(entries.len() / NOTE_ENTRY_BYTES) as u8];
+            let counts = [split_note(counts).0, &entries, &number, NOTE_MAGIC].concat();
             parts[0] = Some((encoding, &counts));
             *chunk = aggregate::encode(TimeRange::new(chunk.min_time, chunk.max_time), parts);
         }

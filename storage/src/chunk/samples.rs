@@ -1,9 +1,8 @@
 //! Implements `Samples` for chunks that are already in memory.
 
 use super::{
-    ChunkError, ENCODING_XOR,
-    aggregate::is_downsampled,
-    decode,
+    ChunkError, ENCODING_XOR, decode,
+    downsampled::is_downsampled,
     series_decoder::{CHUNKS_MIN, SeriesDecoder},
     windows::resolution_of,
     xor_lanes::{LANES, lane_samples},

@@ -4,7 +4,7 @@ use super::{
     ChunkError, ENCODING_XOR, HistogramChunk, XOR_APPEND_ROOM, XorAppender, XorReader,
     aggregate::{self, Aggregate, RESOLUTION_1H, RESOLUTION_5M},
     column::{aggregates, expand_aggregates, is_column},
-    decode,
+    decode, downsampled,
 };
 use model::{
     sample::SampleBuffer,
@@ -42,7 +42,7 @@ pub fn with_neighbours(range: TimeRange, resolution: i64) -> TimeRange {
 /// a window, except the last one and, after a histogram reset, the first. A chunk whose timestamps fit both 5m and 1h
 /// windows counts as 5m.
 pub fn resolution_of(chunk: &Chunk) -> i64 {
-    if !aggregate::is_downsampled(chunk) {
+    if !downsampled::is_downsampled(chunk) {
         return 0;
     }
     let ends = |at: Timestamp, resolution| window_of(at, resolution).max == at;

@@ -3,7 +3,11 @@
 //! Prometheus writes them when configured to; Narthex only reads them. Unlike in XOR chunks, deltas of deltas are in
 //! two's complement, and stale markers have their own code that leaves the XOR baseline unchanged.
 
-use super::{ChunkError, bits::BitReader, start::StartReader};
+use super::{
+    ChunkError,
+    bits::{BitReader, XorField},
+    start::StartReader,
+};
 use model::{
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
     time::{TimeRange, Timestamp},
@@ -18,11 +22,9 @@ struct Reader<'a> {
     at: Timestamp,
     delta: i64,
     /// Bits of the last value that was not a stale marker.
-    value: u64,
+    float: XorField,
     /// Whether the current sample is a stale marker.
     stale: bool,
-    leading: u32,
-    trailing: u32,
     read: u16,
     total: u16,
 }
@@ -35,10 +37,8 @@ pub(super) fn decode(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> 
         starts: StartReader::new(starts),
         at: 0,
         delta: 0,
-        value: 0,
+        float: XorField::default(),
         stale: false,
-        leading: 0,
-        trailing: 0,
         read: 0,
         total: u16::from_be_bytes([high, low]),
     };
@@ -53,7 +53,11 @@ pub(super) fn decode(chunk: &[u8], range: TimeRange, out: &mut SampleBuffer) -> 
             break;
         }
         if reader.at >= range.min {
-            let bits = if reader.stale { STALE_NAN_BITS } else { reader.value };
+            let bits = if reader.stale {
+                STALE_NAN_BITS
+            } else {
+                reader.float.value
+            };
             out.push_float_started(reader.at, f64::from_bits(bits), start);
         }
     }
@@ -69,7 +73,7 @@ impl Reader<'_> {
                 self.at = self.bits.read_varint()?;
                 let value = self.bits.read(64)?;
                 self.stale = is_stale(f64::from_bits(value));
-                self.value = if self.stale { 0 } else { value };
+                self.float.value = if self.stale { 0 } else { value };
             }
             1 => {
                 self.delta = self.bits.read_uvarint()? as i64;
@@ -96,7 +100,7 @@ impl Reader<'_> {
             0 => return Ok(()),
             1 => {
                 let window_is_new = self.bits.read_bit()?;
-                return self.read_xor(window_is_new);
+                return self.float.read_change(&mut self.bits, window_is_new);
             }
             2 => 13,
             3 => 20,
@@ -121,26 +125,10 @@ impl Reader<'_> {
         self.bits.consume((ones + 1).min(3))?;
         self.stale = ones == 3;
         match ones {
-            1 => self.read_xor(false),
-            2 => self.read_xor(true),
+            1 => self.float.read_change(&mut self.bits, false),
+            2 => self.float.read_change(&mut self.bits, true),
             _ => Ok(()),
         }
-    }
-
-    fn read_xor(&mut self, window_is_new: bool) -> Result<(), ChunkError> {
-        if window_is_new {
-            self.leading = self.bits.read(5)? as u32;
-            let significant = match self.bits.read(6)? {
-                0 => 64,
-                significant => significant as u32,
-            };
-            if self.leading + significant > 64 {
-                return Err(ChunkError::Malformed("a window of value bits is wider than a value"));
-            }
-            self.trailing = 64 - self.leading - significant;
-        }
-        self.value ^= self.bits.read(64 - self.leading - self.trailing)? << self.trailing;
-        Ok(())
     }
 }
 

@@ -10,11 +10,6 @@ pub(super) async fn in_background<T: Send + 'static>(
     env: &Env,
     work: impl FnOnce() -> Result<T, CompactError> + Send + 'static,
 ) -> Result<T, CompactError> {
-    let (sender, receiver) = oneshot::channel();
-    env.spawn
-        .background("compact", Box::new(move || drop(sender.send(work()))))
-        .await;
-    receiver
-        .await
-        .map_err(|_| io::Error::other("the compaction thread ended early"))?
+    let done = env.spawn.run_background("compact", work).await;
+    done.ok_or_else(|| io::Error::other("the compaction thread ended early"))?
 }

@@ -65,7 +65,7 @@ impl Stored {
     async fn read_if_present(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
         let (ulid, is_marked) = (listing.ulid, listing.is_marked_for_deletion());
         match Self::read(store, listing).await {
-            Err(error) if is_not_found(&error) => {
+            Err(error) if error.is_not_found() => {
                 // A listed file was not found. That is an error only if the block is still complete and has no deletion
                 // mark; otherwise the block was deleted after it was listed.
                 let listing = if is_marked {
@@ -345,8 +345,4 @@ pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
 fn unserved_owner(meta: &BlockMeta) -> Option<(String, Labels)> {
     let labels = &meta.thanos.as_ref()?.labels;
     Some((labels.get(TENANT_LABEL)?.clone(), Labels::new(labels).ok()?))
-}
-
-pub(super) fn is_not_found(error: &BucketError) -> bool {
-    matches!(error, BucketError::Store { error, .. } if matches!(error, object_store::Error::NotFound { .. }))
 }

@@ -1,9 +1,12 @@
 //! Copies exemplars and metadata from the inputs of a job to its result, one two-hour window at a time.
 
 use super::{error::CompactError, input::LocalBlock};
-use crate::block::{
-    BlockWriter,
-    extras::{self, EXEMPLARS_FILE, METADATA_FILE, MetadataSet, Page},
+use crate::{
+    block::{
+        BlockWriter,
+        extras::{self, EXEMPLARS_FILE, METADATA_FILE, MetadataSet, Page},
+    },
+    file::if_exists,
 };
 use model::{
     env::Fs,
@@ -40,11 +43,8 @@ impl<'a> File<'a> {
         if extras::listed_size(&self.block.meta, self.name).is_none() {
             return Ok(Vec::new());
         }
-        let decoded = match self.fs.map(&self.block.dir.join(self.name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => decode(&[]),
-            mapped => decode(&mapped?),
-        };
-        decoded.or_else(|reason| {
+        let mapped = if_exists(self.fs.map(&self.block.dir.join(self.name)))?;
+        decode(mapped.as_deref().unwrap_or_default()).or_else(|reason| {
             let error = CompactError::damaged(self.block.meta.ulid, format!("{}: {reason}", self.name));
             if !self.salvage {
                 return Err(error);

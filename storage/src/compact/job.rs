@@ -612,13 +612,7 @@ pub(super) async fn quarantine(
     reason: &str,
     now: Timestamp,
 ) -> Result<(), BucketError> {
-    let mark = NoCompactMark {
-        id: ulid,
-        version: 1,
-        details: reason.to_owned(),
-        no_compact_time: now / 1000,
-        reason: QUARANTINE_REASON.to_owned(),
-    };
+    let mark = NoCompactMark::new(ulid, QUARANTINE_REASON, reason, now / 1000);
     write_mark(store, ulid, &mark).await?;
     tracing::error!(block = %ulid, reason, "block quarantined; run `narthex tools bucket verify --repair`");
     Ok(())
@@ -635,38 +629,18 @@ pub(super) async fn keep_apart(
     now: Timestamp,
 ) -> Result<(), BucketError> {
     tracing::warn!("{details}");
-    let mark = NoCompactMark {
-        id,
-        version: 1,
-        details,
-        no_compact_time: now / 1000,
-        reason: FALSE_STEP_REASON.to_owned(),
-    };
+    let mark = NoCompactMark::new(id, FALSE_STEP_REASON, &details, now / 1000);
     write_mark(store, id, &mark).await
 }
 
 /// Adds no-compact and no-downsample marks to a block that is deleted without a replacement. Thanos's compactor ignores
 /// a deletion mark for half of its delete delay, and would otherwise merge the samples into a new block.
 async fn exclude(store: &dyn ObjectStore, block: &Candidate, now: i64) -> Result<(), BucketError> {
-    let (id, details, reason) = (block.ulid, EMPTIED_BY_REWRITE.to_owned(), "manual".to_owned());
+    let id = block.ulid;
     if !block.no_compact {
-        let mark = NoCompactMark {
-            id,
-            version: 1,
-            details: details.clone(),
-            no_compact_time: now,
-            reason: reason.clone(),
-        };
-        write_mark(store, id, &mark).await?;
+        write_mark(store, id, &NoCompactMark::new(id, "manual", EMPTIED_BY_REWRITE, now)).await?;
     }
-    let mark = NoDownsampleMark {
-        id,
-        version: 1,
-        details,
-        no_downsample_time: now,
-        reason,
-    };
-    write_mark(store, id, &mark).await
+    write_mark(store, id, &NoDownsampleMark::new(id, "manual", EMPTIED_BY_REWRITE, now)).await
 }
 
 async fn copy_mark(store: &dyn ObjectStore, from: Ulid, to: Ulid, name: &str) -> Result<(), BucketError> {

@@ -5,7 +5,10 @@
 
 use crate::bucket::{BucketError, delete_object};
 use futures::future::{Either, select};
-use model::{env::Clock, time::Timestamp};
+use model::{
+    env::{Clock, unless},
+    time::Timestamp,
+};
 use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
@@ -117,10 +120,7 @@ impl Leases {
         if !self.acquire(name).await? {
             return Ok(None);
         }
-        let outcome = match select(work, Box::pin(self.keep(name))).await {
-            Either::Left((outcome, _)) => outcome.map(Some),
-            Either::Right(_) => Ok(None),
-        };
+        let outcome = unless(work, Box::pin(self.keep(name))).await.transpose();
         self.release(name).await;
         outcome
     }

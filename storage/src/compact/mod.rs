@@ -50,7 +50,7 @@ pub use recovery::missing_successors;
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};
 
-use crate::bucket::ObjectStore;
+use crate::{bucket::ObjectStore, file::if_exists};
 use catalog::Catalog;
 use lease::Leases;
 use metrics::CompactorMetrics;
@@ -165,10 +165,7 @@ impl Compactor {
 
     async fn pass(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
         let _lock = self.lock().await?;
-        match self.env.fs.remove_dir(&job::Scratch::root(&self.settings)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-            _ => {}
-        }
+        if_exists(self.env.fs.remove_dir(&job::Scratch::root(&self.settings)))?;
         let leases = match self.leases.take() {
             Some(leases) => leases,
             None => Leases::open(Arc::clone(&self.store), Arc::clone(&self.env.clock), self.id()).await?,

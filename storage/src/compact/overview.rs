@@ -64,12 +64,6 @@ struct TimelineBlock {
 impl TimelineBlock {
     fn of(stored: &Stored) -> Option<Self> {
         let (meta, listing) = (stored.valid_meta()?, &stored.listing);
-        let marks = [
-            ("deletion", listing.is_marked_for_deletion()),
-            ("no-compact", listing.is_marked_no_compact()),
-            ("no-downsample", listing.is_marked_no_downsample()),
-            ("no-query", listing.is_marked_no_query()),
-        ];
         Some(Self {
             id: meta.ulid,
             min_time: meta.min_time,
@@ -84,10 +78,7 @@ impl TimelineBlock {
             series: meta.stats.num_series,
             samples: meta.stats.num_samples,
             bytes: listing.files.values().sum(),
-            marks: marks
-                .into_iter()
-                .filter_map(|(mark, is_set)| is_set.then_some(mark))
-                .collect(),
+            marks: listing.marks(),
             quarantine: stored.quarantine.clone(),
         })
     }

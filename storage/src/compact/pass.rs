@@ -1,7 +1,7 @@
 //! One pass over the bucket: scan, plan and execute in rounds until nothing more can be done.
 
 use super::{
-    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, is_not_found},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON},
     cleanup::{Garbage, Successor, await_uploads, find_garbage},
     clock,
     error::CompactError,
@@ -277,7 +277,7 @@ impl Pass<'_> {
                         has_damage = true;
                     }
                     // Another compactor has replaced and deleted the block since the scan.
-                    Err(CompactError::Bucket(error)) if is_not_found(&error) => {}
+                    Err(CompactError::Bucket(error)) if error.is_not_found() => {}
                     Err(error) => self.fail("verify a block before its inputs are deleted", &error),
                 }
             }
@@ -433,7 +433,7 @@ impl Pass<'_> {
                 "skipped"
             }
             Err(CompactError::Obsolete) => "skipped",
-            Err(CompactError::Bucket(error)) if is_not_found(&error) && self.lost_input(job).await => "skipped",
+            Err(CompactError::Bucket(error)) if error.is_not_found() && self.lost_input(job).await => "skipped",
             Err(CompactError::Damaged { ulid, reason }) => {
                 self.quarantine(ulid, &reason).await;
                 "quarantined"

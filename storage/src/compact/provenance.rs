@@ -81,14 +81,8 @@ pub async fn block_of_thanos(store: &dyn ObjectStore) -> Result<Option<Ulid>, Bu
     for meta in metas {
         match meta {
             Ok(meta) if is_of_thanos(&meta) => return Ok(Some(meta.ulid)),
-            Ok(_)
-            | Err(
-                BucketError::Invalid { .. }
-                | BucketError::Store {
-                    error: object_store::Error::NotFound { .. },
-                    ..
-                },
-            ) => {}
+            Ok(_) => {}
+            Err(error) if error.is_missing_or_invalid() => {}
             Err(error) => failure = Some(error),
         }
     }

@@ -8,7 +8,7 @@ use crate::{
     chunk::{
         ChunkSamples,
         aggregate::{self, Aggregate, ENCODING_AGGREGATE},
-        decode, distinct, encode_samples, sample_count,
+        decode, distinct, downsampled, encode_samples, sample_count,
     },
     downsample::{Overlapping, downsample},
 };
@@ -183,7 +183,7 @@ pub(super) fn check_chunk(chunk: &Chunk) -> Result<(), String> {
         ENCODING_AGGREGATE => aggregate::find(&chunk.data, Aggregate::Counter)
             .and_then(|_| downsample(std::slice::from_ref(chunk), aggregate::RESOLUTION_1H))
             .map(drop),
-        _ if aggregate::is_downsampled(chunk) => {
+        _ if downsampled::is_downsampled(chunk) => {
             downsample(std::slice::from_ref(chunk), aggregate::RESOLUTION_1H).map(drop)
         }
         encoding => decode(encoding, &chunk.data, TimeRange::ALL, &mut samples),

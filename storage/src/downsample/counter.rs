@@ -5,7 +5,7 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::part::{AggregateChunk, Piece, Projection, within};
-use crate::chunk::{ChunkError, aggregate::read_counter, windows::window_of};
+use crate::chunk::{ChunkError, downsampled::read_counter, windows::window_of};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},

@@ -4,6 +4,7 @@ use super::window::{Column, MISALIGNED, MISSING, ends_chunk, read_column, window
 use crate::chunk::{
     ChunkError,
     aggregate::{self, Aggregate},
+    downsampled,
 };
 use model::{
     sample::SampleBuffer,
@@ -135,7 +136,7 @@ impl FloatWindows {
         let Some(&first_window) = count.timestamps.first() else {
             return Ok(());
         };
-        let (counter, Some(last_raw)) = aggregate::read_counter(chunk)? else {
+        let (counter, Some(last_raw)) = downsampled::read_counter(chunk)? else {
             return Err(MISSING);
         };
         let first_raw = (counter.timestamps[0].min(first_window), counter.values[0]);

@@ -26,7 +26,7 @@ pub use part::Projection;
 use crate::chunk::{
     ChunkError,
     aggregate::{self, Aggregate, ENCODING_AGGREGATE},
-    decode, is_histogram,
+    decode, downsampled, is_histogram,
     note::Note,
 };
 use floats::FloatWindows;
@@ -39,7 +39,7 @@ pub fn downsample(chunks: &[Chunk], resolution: i64) -> Result<Vec<Chunk>, Chunk
     let (mut floats, mut histograms) = (FloatWindows::new(resolution), HistogramWindows::new(resolution));
     let mut samples = SampleBuffer::default();
     for chunk in chunks {
-        if aggregate::is_downsampled(chunk) {
+        if downsampled::is_downsampled(chunk) {
             if chunk.encoding == ENCODING_AGGREGATE
                 && aggregate::find(&chunk.data, Aggregate::Sum)?.is_some_and(|(encoding, _)| is_histogram(encoding))
             {

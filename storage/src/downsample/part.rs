@@ -3,6 +3,7 @@
 use crate::chunk::{
     ChunkError,
     aggregate::{self, Aggregate},
+    downsampled,
     note::Note,
     windows::{first_raw_time, raw_counter_at, resolution_of, window_of},
 };
@@ -168,7 +169,12 @@ pub(super) struct AggregateChunk {
 impl AggregateChunk {
     /// Wraps the aggregate chunks among one HA replica's `chunks`, sorted by time. Raw chunks are left out.
     pub(super) fn all(chunks: &[Chunk], replica: usize, origin: usize) -> Vec<Self> {
-        let mut chunks = Vec::from_iter(chunks.iter().filter(|chunk| aggregate::is_downsampled(chunk)).cloned());
+        let mut chunks = Vec::from_iter(
+            chunks
+                .iter()
+                .filter(|chunk| downsampled::is_downsampled(chunk))
+                .cloned(),
+        );
         chunks.sort_by_key(|chunk| chunk.min_time);
         let mut previous_end = Timestamp::MIN;
         let describe = |chunk: Chunk| {
@@ -196,7 +202,7 @@ impl AggregateChunk {
     pub(super) fn windows(&self) -> Result<Vec<Window>, ChunkError> {
         let column = |aggregate| {
             let mut column = SampleBuffer::default();
-            aggregate::read(&self.chunk, aggregate, TimeRange::ALL, &mut column).map(|_| column)
+            downsampled::read(&self.chunk, aggregate, TimeRange::ALL, &mut column).map(|_| column)
         };
         let (counts, sums) = (column(Aggregate::Count)?, column(Aggregate::Sum)?);
         let (minima, maxima) = (column(Aggregate::Min)?.values, column(Aggregate::Max)?.values);
@@ -242,7 +248,7 @@ impl AggregateChunk {
             Projection::Max => Aggregate::Max,
             Projection::Average | Projection::Counter => return self.read_averages(range, out),
         };
-        match (aggregate::read(&self.chunk, aggregate, range, out)?, aggregate) {
+        match (downsampled::read(&self.chunk, aggregate, range, out)?, aggregate) {
             (true, _) => Ok(()),
             // Chunks of native histograms have no min or max aggregate.
             (false, Aggregate::Min | Aggregate::Max) => self.read_averages(range, out),

@@ -3,6 +3,7 @@
 use crate::chunk::{
     CHUNK_SAMPLES, ChunkError, ENCODING_XOR, XorAppender,
     aggregate::{self, Aggregate, RESOLUTION_1H},
+    downsampled,
 };
 use model::{
     sample::SampleBuffer,
@@ -25,7 +26,7 @@ pub(super) fn ends_chunk(windows: u16, last: Timestamp, next: Timestamp) -> bool
 /// Decodes one aggregate, which must be present.
 pub(super) fn read_column(chunk: &Chunk, aggregate: Aggregate) -> Result<SampleBuffer, ChunkError> {
     let mut column = SampleBuffer::default();
-    aggregate::read(chunk, aggregate, TimeRange::ALL, &mut column)?
+    downsampled::read(chunk, aggregate, TimeRange::ALL, &mut column)?
         .then_some(column)
         .ok_or(MISSING)
 }

@@ -162,17 +162,16 @@ impl Shared {
         let permit = Arc::clone(&self.header_builds).acquire_owned().await;
         let needed = Table::memory_needed(&file, &shard).map_err(|error| damaged(&error))?;
         let charge = self.charge(needed, "the labels of a block cannot be indexed")?;
-        let ((sender, receiver), entry) = (tokio::sync::oneshot::channel(), shard.clone());
+        let entry = shard.clone();
         let build = move || {
             let built = Header::build(&file, &entry);
             charge.set(built.as_ref().map_or(0, Vec::len));
             drop(permit);
-            drop(sender.send(built.map(|bytes| Resident { bytes, _charge: charge })));
+            built.map(|bytes| Resident { bytes, _charge: charge })
         };
-        self.env.spawn.blocking("index-header", Box::new(build)).await;
-        let built = receiver
-            .await
-            .map_err(io::Error::other)?
+        let built = self.env.spawn.run_blocking("index-header", build).await;
+        let built = built
+            .ok_or_else(|| io::Error::other("the task was interrupted"))?
             .map_err(|error| damaged(&error))?;
 
         let (location, discard) = (

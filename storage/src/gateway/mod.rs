@@ -310,14 +310,5 @@ impl SelectTenants for Gateway {
     }
 }
 
-// Aliases for names in the released API.
-impl Gateway {
-    #[doc(hidden)]
-    #[inline]
-    pub fn aside(&self) -> Vec<(Ulid, UnreadableBlock)> {
-        self.unreadable_blocks()
-    }
-}
-
 #[cfg(test)]
 mod tests;

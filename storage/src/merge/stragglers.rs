@@ -4,6 +4,7 @@ use futures::{
     future::{BoxFuture, Either, select},
     stream::{FuturesUnordered, StreamExt as _},
 };
+use model::env::unless;
 use std::{future::Future, pin::pin};
 
 /// Awaits the numbered futures in `requests` concurrently and returns their outputs. Before each wait, `grace_period`
@@ -27,10 +28,7 @@ pub async fn await_responses<F: Future>(
         let missing: Vec<usize> = missing.map(|(number, _)| *number).collect();
         let next = match grace_period(&missing) {
             None => waiting.next().await,
-            Some(timeout) => match select(pin!(waiting.next()), timeout).await {
-                Either::Left((next, _)) => next,
-                Either::Right(_) => None,
-            },
+            Some(timeout) => unless(waiting.next(), timeout).await.flatten(),
         };
         let Some((index, response)) = next else { break };
         responses[index].1 = Some(response);

@@ -9,6 +9,7 @@ use super::{
     series::{HeadSeries, Mapped, Value, samples_in},
     summary::{Skip, Summary},
 };
+use crate::file::if_exists;
 use model::{
     env::{Entry as DirEntry, Fs},
     label::Labels,
@@ -120,10 +121,7 @@ fn numbered(entries: &[DirEntry], dir: &Path, prefix: &str) -> Vec<(u64, PathBuf
 }
 
 fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<DirEntry>> {
-    match fs.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries,
-    }
+    if_exists(fs.list(dir)).map(Option::unwrap_or_default)
 }
 
 /// Returns a log's segments in replay order: those in the newest checkpoint, then the later ones.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     block::{Block, BlockMeta, BlockWriteError, BlockWriter},
-    chunk::{decode, encode_samples},
+    chunk::{decode, encode_samples, windows::window_of},
 };
 use futures::executor::block_on;
 use model::{
@@ -188,16 +188,12 @@ impl Import<'_> {
     /// Copies a Prometheus block, adding external labels and dropping tombstoned samples. Returns `None` if nothing
     /// remains.
     fn rewrite(&self, block: &Block) -> Result<Option<BlockMeta>, ImportError> {
-        let mut symbols = BTreeSet::new();
-        each_series(block, true, |series| {
-            add_symbols(&mut symbols, &series.labels);
-            Ok(())
-        })?;
+        let symbols = block.symbols_in_use()?;
         let old = block.meta();
         let mut meta = self.meta(old.ulid, old.min_time, old.max_time);
         meta.compaction.clone_from(&old.compaction);
         let mut writer = BlockWriter::create(Arc::clone(&self.fs), self.folder, meta, symbols)?;
-        each_series(block, false, |series| {
+        block.each_series::<ImportError>(false, |series| {
             let chunks = series.samples.chunks()?;
             Ok(writer.add_series(&series.labels, &chunks)?)
         })?;
@@ -213,16 +209,16 @@ impl Import<'_> {
         new_ulid: &NewUlid<'_>,
         summary: &mut Summary,
     ) -> Result<Option<BlockMeta>, ImportError> {
-        let range = window_of(start);
+        let range = window_of(start, BLOCK_RANGE_MS);
         for block in old.iter().filter(|block| block.meta().range().overlaps(range)) {
-            each_series(block, false, |known| {
+            block.each_series::<ImportError>(false, |known| {
                 if let Some(chunks) = series.get_mut(&known.labels) {
                     let (mut held, mut samples) = (SampleBuffer::default(), SampleBuffer::default());
                     known.samples.read(range, &mut held)?;
                     for chunk in &*chunks {
                         decode(chunk.encoding, &chunk.data, range, &mut samples).expect("the chunk was just encoded");
                     }
-                    let left = without(&samples, &held);
+                    let left = samples.without(|at| held.contains(at));
                     summary.skip(Skip::InBlocks, (samples.len() - left.len()) as u64);
                     *chunks = encode_samples(&left);
                 }
@@ -233,9 +229,10 @@ impl Import<'_> {
         if series.is_empty() {
             return Ok(None);
         }
-        let mut symbols = BTreeSet::new();
-        series.keys().for_each(|labels| add_symbols(&mut symbols, labels));
         let series: Vec<_> = series.into_iter().collect();
+        let pairs = series.iter().flat_map(|(labels, _)| labels.iter());
+        let mut symbols = BTreeSet::new();
+        symbols.extend(pairs.flat_map(|(name, value)| [name, value]));
         // Limit the block to its samples' time range. The full two-hour range would overlap the next block with these
         // labels, and overlapping blocks halt Thanos's compactor.
         let chunks = || series.iter().flat_map(|(_, chunks)| chunks);
@@ -254,15 +251,6 @@ impl Import<'_> {
     }
 }
 
-/// Returns the two-hour block range that contains `at`, saturating at the limits of `i64`.
-fn window_of(at: Timestamp) -> TimeRange {
-    let offset = at.rem_euclid(BLOCK_RANGE_MS);
-    TimeRange::new(
-        at.saturating_sub(offset),
-        at.saturating_add(BLOCK_RANGE_MS - 1 - offset),
-    )
-}
-
 /// Adds a series to each block range in which it has samples.
 fn split(labels: &Labels, samples: &SampleBuffer, windows: &mut BTreeMap<Timestamp, Window>) {
     let (mut floats, mut histograms) = (0, 0);
@@ -274,7 +262,7 @@ fn split(labels: &Labels, samples: &SampleBuffer, windows: &mut BTreeMap<Timesta
         else {
             return;
         };
-        let range = window_of(at);
+        let range = window_of(at, BLOCK_RANGE_MS);
         let within = part(samples, range);
         (floats, histograms) = (floats + within.timestamps.len(), histograms + within.histograms.len());
         windows
@@ -282,43 +270,4 @@ fn split(labels: &Labels, samples: &SampleBuffer, windows: &mut BTreeMap<Timesta
             .or_default()
             .insert(labels.clone(), encode_samples(&within));
     }
-}
-
-fn each_series(
-    block: &Block,
-    labels_only: bool,
-    mut visit: impl FnMut(&Series) -> Result<(), ImportError>,
-) -> Result<(), ImportError> {
-    let mut request = SelectRequest::new(Vec::new(), TimeRange::ALL);
-    request.labels_only = labels_only;
-    let mut set = block_on(block.select(request))?;
-    while let Some(batch) = block_on(set.next()) {
-        batch?.iter().try_for_each(&mut visit)?;
-    }
-    Ok(())
-}
-
-fn add_symbols(symbols: &mut BTreeSet<String>, labels: &Labels) {
-    for text in labels.iter().flat_map(|(name, value)| [name, value]) {
-        if !symbols.contains(text) {
-            symbols.insert(text.to_owned());
-        }
-    }
-}
-
-/// Returns the `samples` whose timestamps are not in `known`.
-fn without(samples: &SampleBuffer, known: &SampleBuffer) -> SampleBuffer {
-    let is_known = |at: Timestamp| {
-        known.timestamps.binary_search(&at).is_ok()
-            || known.histograms.binary_search_by_key(&at, |sample| sample.at).is_ok()
-    };
-    let mut left = SampleBuffer::default();
-    for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
-        if !is_known(at) {
-            left.push_float_started(at, value, samples.starts.get(index).copied().unwrap_or(0));
-        }
-    }
-    let histograms = samples.histograms.iter().filter(|sample| !is_known(sample.at));
-    left.histograms.extend(histograms.cloned());
-    left
 }

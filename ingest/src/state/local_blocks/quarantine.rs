@@ -19,6 +19,7 @@ use std::{
 use storage::{
     block::{BlockMeta, META_FILE},
     file,
+    file::if_exists,
 };
 use ulid::Ulid;
 
@@ -99,10 +100,7 @@ impl Quarantine {
 
     /// The blocks in the directory.
     pub(crate) fn blocks(&self) -> io::Result<Vec<Ulid>> {
-        let entries = match self.fs.list(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
+        let entries = if_exists(self.fs.list(&self.dir))?.unwrap_or_default();
         let blocks = entries.iter().filter(|entry| entry.is_dir);
         Ok(blocks.filter_map(|entry| Ulid::from_string(&entry.name).ok()).collect())
     }

@@ -7,6 +7,8 @@ use crate::{
 use model::histogram::text::Shortest;
 use std::{borrow::Cow, fmt};
 
+const QUANTILE_DOCS: &str = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
+
 /// An operation that combined histograms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum HistogramOperation {
@@ -16,32 +18,64 @@ pub(crate) enum HistogramOperation {
 }
 
 /// A warning or info about a query result. Metric names may be empty.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub(crate) enum Note<'a> {
     // Warnings.
+    #[error("ratio value should be between -1 and 1, got {got}, capping to {capped}")]
     InvalidRatio { got: Bits, capped: i8 },
+    #[error("quantile value should be between 0 and 1, got {0}")]
     InvalidQuantile(Bits),
+    #[error("bucket label \"le\" is missing or has a malformed value of {}{}", quote(.value), for_metric(.metric))]
     BadBucketLabel { metric: Cow<'a, str>, value: Cow<'a, str> },
+    #[error("encountered a mix of histograms and floats for metric name {}", quote(.0))]
     FloatsAndHistograms(Cow<'a, str>),
+    #[error("encountered a mix of histograms and floats for aggregation")]
     FloatsAndHistogramsAggregated,
+    #[error("vector contains a mix of classic and native histograms{}", for_metric(.0))]
     ClassicAndNative(Cow<'a, str>),
+    #[error("this native histogram metric is not a counter: {}", quote(.0))]
     NotCounterHistogram(Cow<'a, str>),
+    #[error("this native histogram metric is not a gauge: {}", quote(.0))]
     NotGaugeHistogram(Cow<'a, str>),
+    #[error(
+        "vector contains a mix of histograms with exponential and custom buckets schemas for metric name {}",
+        quote(.0)
+    )]
     ExponentialAndCustom(Cow<'a, str>),
+    #[error("incompatible bucket layout encountered for binary operator {0}")]
     IncompatibleLayouts(BinaryOp),
+    #[error("conflicting counter resets during histogram {0}")]
     ConflictingResets(HistogramOperation),
+    #[error("sample has start time that overlaps with previous sample timestamp for metric {}", quote(.0))]
     StartOverlap(Cow<'a, str>),
+    #[error("sort is ineffective for range queries since results are always ordered by labels")]
     SortInRange,
     // Infos.
+    #[error("metric might not be a counter, name does not end in _total/_sum/_count/_bucket: {}", quote(.0))]
     PossibleNonCounter(Cow<'a, str>),
+    #[error(
+        "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\", got {}: {}",
+        quote(.kind), quote(.metric)
+    )]
     PossibleNonCounterType { metric: Cow<'a, str>, kind: Cow<'a, str> },
+    #[error("input to histogram_quantile needed to be fixed for monotonicity (see {QUANTILE_DOCS}){}", for_metric(.0))]
     ForcedMonotonicity(Cow<'a, str>),
+    #[error("incompatible sample types encountered for binary operator \"{op}\": {left} {op} {right}")]
     IncompatibleTypes { left: Kind, op: BinaryOp, right: Kind },
+    #[error("ignored histogram in {0} aggregation")]
     HistogramIgnored(AggregateOp),
+    #[error("ignored histograms in a range containing both floats and histograms for metric name {}", quote(.0))]
     HistogramIgnoredInRange(Cow<'a, str>),
+    #[error("input to histogram_quantile has NaN observations, result is NaN{}", for_metric(.0))]
     NanQuantile(Cow<'a, str>),
+    #[error("input to histogram_quantile has NaN observations, result is skewed higher{}", for_metric(.0))]
     SkewedQuantile(Cow<'a, str>),
+    #[error(
+        "input to histogram_fraction has NaN observations, which are excluded from all fractions{}",
+        for_metric(.0)
+    )]
     NanInFraction(Cow<'a, str>),
+    #[error("mismatched custom buckets were reconciled during {0}")]
     ReconciledBounds(HistogramOperation),
 }
 
@@ -93,6 +127,12 @@ impl fmt::Display for HistogramOperation {
 }
 
 impl Note<'_> {
+    /// Returns the message with its level.
+    pub(super) fn text(&self) -> String {
+        let level = if self.is_warning() { "warning" } else { "info" };
+        format!("PromQL {level}: {self}")
+    }
+
     pub(super) fn is_warning(&self) -> bool {
         match self {
             Note::InvalidRatio { .. }
@@ -157,178 +197,10 @@ impl Note<'_> {
     }
 }
 
-/// Displays ` for metric name "up"`, or nothing if the name is empty.
-struct ForMetric<'a>(&'a str);
-
-impl fmt::Display for ForMetric<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            write!(f, " for metric name {}", quote(self.0))
-        }
+/// Returns ` for metric name "up"`, or nothing if the name is empty.
+fn for_metric(name: &str) -> String {
+    match name {
+        "" => String::new(),
+        _ => format!(" for metric name {}", quote(name)),
     }
-}
-
-impl fmt::Display for Note<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_warning() {
-            f.write_str("PromQL warning: ")?;
-            return self.fmt_warning(f);
-        }
-        f.write_str("PromQL info: ")?;
-        self.fmt_info(f)
-    }
-}
-
-impl Note<'_> {
-    fn fmt_warning(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Note::InvalidRatio { got, capped } => {
-                write!(
-                    f,
-                    "ratio value should be between -1 and 1, got {got}, capping to {capped}"
-                )
-            }
-            Note::InvalidQuantile(got) => write!(f, "quantile value should be between 0 and 1, got {got}"),
-            Note::BadBucketLabel { metric, value } => {
-                let (value, metric) = (quote(value), ForMetric(metric));
-                write!(
-                    f,
-                    "bucket label \"le\" is missing or has a malformed value of {value}{metric}"
-                )
-            }
-            Note::FloatsAndHistograms(metric) => {
-                write!(
-                    f,
-                    "encountered a mix of histograms and floats for metric name {}",
-                    quote(metric)
-                )
-            }
-            Note::FloatsAndHistogramsAggregated => {
-                f.write_str("encountered a mix of histograms and floats for aggregation")
-            }
-            Note::ClassicAndNative(metric) => {
-                write!(
-                    f,
-                    "vector contains a mix of classic and native histograms{}",
-                    ForMetric(metric)
-                )
-            }
-            Note::NotCounterHistogram(metric) => {
-                write!(f, "this native histogram metric is not a counter: {}", quote(metric))
-            }
-            Note::NotGaugeHistogram(metric) => {
-                write!(f, "this native histogram metric is not a gauge: {}", quote(metric))
-            }
-            Note::ExponentialAndCustom(metric) => {
-                let metric = quote(metric);
-                write!(
-                    f,
-                    "vector contains a mix of histograms with exponential and custom buckets schemas for metric name {metric}"
-                )
-            }
-            Note::IncompatibleLayouts(op) => {
-                write!(f, "incompatible bucket layout encountered for binary operator {op}")
-            }
-            Note::ConflictingResets(operation) => {
-                write!(f, "conflicting counter resets during histogram {operation}")
-            }
-            Note::StartOverlap(metric) => {
-                let metric = quote(metric);
-                write!(
-                    f,
-                    "sample has start time that overlaps with previous sample timestamp for metric {metric}"
-                )
-            }
-            Note::SortInRange => {
-                f.write_str("sort is ineffective for range queries since results are always ordered by labels")
-            }
-            Note::PossibleNonCounter(_)
-            | Note::PossibleNonCounterType { .. }
-            | Note::ForcedMonotonicity(_)
-            | Note::IncompatibleTypes { .. }
-            | Note::HistogramIgnored(_)
-            | Note::HistogramIgnoredInRange(_)
-            | Note::NanQuantile(_)
-            | Note::SkewedQuantile(_)
-            | Note::NanInFraction(_)
-            | Note::ReconciledBounds(_) => Ok(()),
-        }
-    }
-
-    fn fmt_info(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Note::PossibleNonCounter(metric) => {
-                let (suffixes, metric) = ("_total/_sum/_count/_bucket", quote(metric));
-                write!(
-                    f,
-                    "metric might not be a counter, name does not end in {suffixes}: {metric}"
-                )
-            }
-            Note::PossibleNonCounterType { metric, kind } => {
-                let wanted = "__type__ label is not set to \"counter\" or \"histogram\"";
-                write!(
-                    f,
-                    "metric might not be a counter, {wanted}, got {}: {}",
-                    quote(kind),
-                    quote(metric)
-                )
-            }
-            Note::ForcedMonotonicity(metric) => {
-                let see = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
-                let metric = ForMetric(metric);
-                write!(
-                    f,
-                    "input to histogram_quantile needed to be fixed for monotonicity (see {see}){metric}"
-                )
-            }
-            Note::IncompatibleTypes { left, op, right } => {
-                let operator = op.as_str();
-                write!(
-                    f,
-                    "incompatible sample types encountered for binary operator {operator:?}: {left} {op} {right}"
-                )
-            }
-            Note::HistogramIgnored(op) => write!(f, "ignored histogram in {op} aggregation"),
-            Note::HistogramIgnoredInRange(metric) => {
-                write!(
-                    f,
-                    "ignored histograms in a range containing both floats and histograms for metric name {}",
-                    quote(metric)
-                )
-            }
-            Note::NanQuantile(metric) => fmt_nan_observations(f, "is NaN", metric),
-            Note::SkewedQuantile(metric) => fmt_nan_observations(f, "is skewed higher", metric),
-            Note::NanInFraction(metric) => {
-                let what = "input to histogram_fraction has NaN observations";
-                write!(f, "{what}, which are excluded from all fractions{}", ForMetric(metric))
-            }
-            Note::ReconciledBounds(operation) => {
-                write!(f, "mismatched custom buckets were reconciled during {operation}")
-            }
-            Note::InvalidRatio { .. }
-            | Note::InvalidQuantile(_)
-            | Note::BadBucketLabel { .. }
-            | Note::FloatsAndHistograms(_)
-            | Note::FloatsAndHistogramsAggregated
-            | Note::ClassicAndNative(_)
-            | Note::NotCounterHistogram(_)
-            | Note::NotGaugeHistogram(_)
-            | Note::ExponentialAndCustom(_)
-            | Note::IncompatibleLayouts(_)
-            | Note::ConflictingResets(_)
-            | Note::StartOverlap(_)
-            | Note::SortInRange => Ok(()),
-        }
-    }
-}
-
-/// Writes the info for a quantile of a histogram with NaN observations.
-fn fmt_nan_observations(f: &mut fmt::Formatter<'_>, result: &str, metric: &str) -> fmt::Result {
-    let metric = ForMetric(metric);
-    write!(
-        f,
-        "input to histogram_quantile has NaN observations, result {result}{metric}"
-    )
 }

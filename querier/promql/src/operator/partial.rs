@@ -9,7 +9,7 @@ use crate::{
     ast::Span,
     operator::{
         Evaluator, Selected, Settings, Shared,
-        aggregate::Accumulation,
+        accumulation::Accumulation,
         budget::{Budget, Charge},
         column::{Cells, Column, Matrix, is_metadata, metadata},
         counts::Counts,

@@ -7,84 +7,43 @@ use prometheus_client::{
     registry::Registry,
 };
 
-pub(super) struct Metrics {
-    pub(super) evaluations: Counter,
-    pub(super) failures: Counter,
-    pub(super) missed: Counter,
-    pub(super) late: Counter,
-    pub(super) refused: Counter,
-    pub(super) loaded: Gauge,
-    pub(super) owned: Gauge,
-    pub(super) waiting: Gauge,
-    pub(super) invalid: Gauge,
-    pub(super) reloaded: Gauge,
-    pub(super) synced: Gauge,
-    pub(super) watchdogs: Gauge,
-    pub(super) watchdog_fired: Gauge,
+model::metrics! {
+    pub(super) struct Metrics {
+        /// Rule evaluations
+        pub(super) evaluations: Counter as "evaluations",
+        /// Rule evaluations that failed
+        pub(super) failures: Counter as "evaluation_failures",
+        /// Evaluations of recording rules that were missed and not caught up
+        pub(super) missed: Counter as "recordings_missed",
+        /// Group evaluations skipped because the previous one took too long
+        pub(super) late: Counter as "group_iterations_missed",
+        /// Rule groups that the API refused because their tenant's share of --memory.limit is full
+        pub(super) refused: Counter as "groups_refused",
+        /// Rule groups that this process has loaded
+        pub(super) loaded: Gauge as "groups_loaded",
+        /// Rule groups that this process evaluates
+        pub(super) owned: Gauge as "groups_owned",
+        /// Rule groups that are due and wait for a slot of --rule.concurrency
+        pub(super) waiting: Gauge as "groups_waiting",
+        /// Rule groups in the bucket that this process cannot parse or has no memory for
+        pub(super) invalid: Gauge as "groups_invalid",
+        /// Whether the last reload of the rule files succeeded
+        pub(super) reloaded: Gauge as "last_reload_successful",
+        /// Whether the rules in the bucket could be read at the last attempt
+        pub(super) synced: Gauge as "last_sync_successful",
+        /// Watchdog rules that this process has loaded
+        pub(super) watchdogs: Gauge as "watchdogs_loaded",
+        /// When this process last evaluated a watchdog rule that fired
+        pub(super) watchdog_fired: Gauge as "watchdog_last_firing_timestamp_seconds",
+    }
 }
 
 impl Metrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let mut counter = |name, help| {
-            let counter = Counter::default();
-            registry.register(name, help, counter.clone());
-            counter
-        };
-        let evaluations = counter("evaluations", "Rule evaluations");
-        let failures = counter("evaluation_failures", "Rule evaluations that failed");
-        let missed = counter(
-            "recordings_missed",
-            "Evaluations of recording rules that were missed and not caught up",
-        );
-        let late = counter(
-            "group_iterations_missed",
-            "Group evaluations skipped because the previous one took too long",
-        );
-        let refused = counter(
-            "groups_refused",
-            "Rule groups that the API refused because their tenant's share of --memory.limit is full",
-        );
-        let mut gauge = |name, help, value| {
-            let gauge = Gauge::default();
-            gauge.set(value);
-            registry.register(name, help, gauge.clone());
-            gauge
-        };
-        Self {
-            evaluations,
-            failures,
-            missed,
-            late,
-            refused,
-            loaded: gauge("groups_loaded", "Rule groups that this process has loaded", 0),
-            owned: gauge("groups_owned", "Rule groups that this process evaluates", 0),
-            waiting: gauge(
-                "groups_waiting",
-                "Rule groups that are due and wait for a slot of --rule.concurrency",
-                0,
-            ),
-            invalid: gauge(
-                "groups_invalid",
-                "Rule groups in the bucket that this process cannot parse or has no memory for",
-                0,
-            ),
-            watchdogs: gauge("watchdogs_loaded", "Watchdog rules that this process has loaded", 0),
-            watchdog_fired: gauge(
-                "watchdog_last_firing_timestamp_seconds",
-                "When this process last evaluated a watchdog rule that fired",
-                0,
-            ),
-            reloaded: gauge(
-                "last_reload_successful",
-                "Whether the last reload of the rule files succeeded",
-                1,
-            ),
-            synced: gauge(
-                "last_sync_successful",
-                "Whether the rules in the bucket could be read at the last attempt",
-                1,
-            ),
-        }
+        let metrics = Self::register(registry);
+        metrics.reloaded.set(1);
+        metrics.synced.set(1);
+        metrics
     }
 }
 

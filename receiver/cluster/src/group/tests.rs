@@ -174,6 +174,17 @@ fn weight(group: &Group, weight: u32) -> Command {
 }
 
 #[tokio::test]
+#[should_panic = "the Raft core panicked"]
+async fn panic_of_the_raft_core_is_propagated() {
+    let node = Node::new(&Arc::default(), 1);
+    let group = node.start().await;
+    let raft = group.inner.raft().unwrap();
+    raft.external_request(|_| panic!("planted"));
+    wait_until("the core has ended", || raft.metrics().has_changed().is_err()).await;
+    group.inner.propagate_panic().await;
+}
+
+#[tokio::test]
 async fn single_member_ring_bootstraps_once_and_survives_restart() {
     let network = Arc::default();
     let node = Node::new(&network, 1);

@@ -76,10 +76,7 @@ fn whole_windows(range: TimeRange, resolution: i64) -> TimeRange {
     if resolution <= 0 {
         return range;
     }
-    TimeRange::new(
-        window_of(range.min, resolution).min,
-        window_of(range.max, resolution).max,
-    )
+    crate::chunk::windows::whole_windows(range, resolution)
 }
 
 /// Appends to `out` what is left of `chunk` outside the ascending, disjoint `intervals`. An untouched chunk is passed

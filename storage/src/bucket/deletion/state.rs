@@ -7,9 +7,10 @@
 //! ```
 
 use super::{
-    BucketError, Corrections, DELETIONS_DIR, DeletionRequest, READS_IN_FLIGHT, check_size, object_of, read_deletion,
-    read_object, read_request,
+    BucketError, Corrections, DELETIONS_DIR, DeletionRequest, READS_IN_FLIGHT, REQUEST_BYTES_MAX, object_of,
+    read_deletion, read_object, read_request,
 };
+use crate::bucket::object;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     admin::{Cancellation, DeletionReport, DeletionStatus},
@@ -204,31 +205,17 @@ impl StoredDeletion {
         }
         let id = self.request.id();
         let (path, original) = (path_of(id, CANCELLED), object_of(id));
-        let put = store.put(&path, encode(&path, &*self.request)?).await;
-        put.map_err(BucketError::store(format!("write {path}")))?;
-        delete(store, &original).await
+        object::write(store, &path, object::to_json(&path, &*self.request, REQUEST_BYTES_MAX)?).await?;
+        object::delete_object(store, &original).await
     }
 
     /// Removes all of this deletion's objects from the bucket. Call it only once the deletion applies to no block.
     pub(crate) async fn remove(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
         for extension in [REQUEST, CANCELLED, DECISION, UNDO] {
-            delete(store, &path_of(self.request.id(), extension)).await?;
+            object::delete_object(store, &path_of(self.request.id(), extension)).await?;
         }
         Ok(())
     }
-}
-
-pub(super) async fn delete(store: &dyn ObjectStore, path: &Path) -> Result<(), BucketError> {
-    match store.delete(path).await {
-        Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-        Err(error) => Err(BucketError::store(format!("delete {path}"))(error)),
-    }
-}
-
-fn encode(path: &Path, object: &impl Serialize) -> Result<PutPayload, BucketError> {
-    let bytes = serde_json::to_vec(object).map_err(|error| BucketError::invalid(path, error.to_string()))?;
-    check_size(path, bytes.len() as u64)?;
-    Ok(bytes.into())
 }
 
 /// All requests with their states, cancelled ones included, oldest first. Fails if one is unreadable.
@@ -285,20 +272,21 @@ pub async fn decide_deletion(store: &dyn ObjectStore, id: Ulid, decision: &Decis
         return Ok(earlier);
     }
     let path = path_of(id, DECISION);
-    let payload = encode(&path, decision)?;
+    let payload = object::to_json(&path, decision, REQUEST_BYTES_MAX)?;
     let missing = || BucketError::invalid(&path, "the object is missing after it was written");
     for _ in 0..CONDITIONAL_PUTS {
         // Read the object back, because the error does not distinguish a lost race from a service without conditional
         // puts.
-        let put = store.put_opts(&path, payload.clone(), PutMode::Create.into()).await;
+        let put = store
+            .put_opts(&path, payload.clone().into(), PutMode::Create.into())
+            .await;
         match read_decision(store, id).await? {
             Some(stored) => return Ok(stored),
             None if put.is_ok() => return Err(missing()),
             None => {}
         }
     }
-    let put = store.put(&path, payload).await;
-    put.map_err(BucketError::store(format!("write {path}")))?;
+    object::write(store, &path, payload).await?;
     read_decision(store, id).await?.ok_or_else(missing)
 }
 

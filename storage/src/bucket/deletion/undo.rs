@@ -8,8 +8,9 @@
 
 use super::{
     BucketError, read_object,
-    state::{UNDO, delete, path_of},
+    state::{UNDO, path_of},
 };
+use crate::bucket::object;
 use futures::TryStreamExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path, prefix::PrefixStore};
 use serde::{Deserialize, Serialize};
@@ -44,9 +45,7 @@ impl UndoBlocks {
     /// Writes this record for the deletion `id`.
     pub async fn write(&self, store: &dyn ObjectStore, id: Ulid) -> Result<(), BucketError> {
         let path = Self::path(id);
-        let bytes = serde_json::to_vec(self).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-        let put = store.put(&path, bytes.into()).await;
-        put.map(drop).map_err(BucketError::store(format!("write {path}")))
+        object::write(store, &path, object::to_json(&path, self, u64::MAX)?).await
     }
 }
 
@@ -62,7 +61,7 @@ pub async fn clear_undo_staging(store: &dyn ObjectStore, scope: &[&str]) -> Resu
     let prefix = Path::from_iter([STAGING_DIR].iter().chain(scope).copied());
     let listed: Result<Vec<_>, _> = store.list(Some(&prefix)).try_collect().await;
     for object in listed.map_err(BucketError::store(format!("list {prefix}")))? {
-        delete(store, &object.location).await?;
+        object::delete_object(store, &object.location).await?;
     }
     Ok(())
 }

@@ -5,9 +5,7 @@ use crate::{
     chunk::{
         ChunkError, ENCODING_XOR, ENCODING_XOR2, XorReader,
         aggregate::{self, Aggregate, ENCODING_AGGREGATE},
-        decode, has_trailer,
-        note::Note,
-        sample_count,
+        decode, has_trailer, sample_count,
         series_decoder::SeriesDecoder,
     },
     cursor::put_uvarint,
@@ -137,7 +135,7 @@ fn same_bits(a: &[f64], b: &[f64]) -> bool {
 
 /// Decodes an aggregate chunk of floats, if it has the usual shape and no note.
 fn read_aggregates(chunk: &Chunk) -> Option<Aggregates> {
-    if chunk.encoding != ENCODING_AGGREGATE || Note::of([chunk]) != Note::default() {
+    if chunk.encoding != ENCODING_AGGREGATE || aggregate::has_note(&chunk.data) {
         return None;
     }
     let part = |aggregate| match aggregate::find(&chunk.data, aggregate) {

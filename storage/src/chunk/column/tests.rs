@@ -2,7 +2,7 @@ use super::*;
 use crate::{
     chunk::{
         aggregate::{Aggregate, RESOLUTION_1H, RESOLUTION_5M},
-        encode_floats, encode_samples,
+        downsampled, encode_floats, encode_samples,
         note::Note,
         windows::{first_raw_time, resolution_of},
     },
@@ -101,9 +101,9 @@ proptest! {
         let chunks = downsample(&encode_samples(&samples), if is_hourly { RESOLUTION_1H } else { RESOLUTION_5M }).unwrap();
         let [min, max] = ends.map(|end| samples.timestamps[end % samples.len()]);
         let read = |chunk: &Chunk| {
-            let (mut out, last_raw) = aggregate::read_counter(chunk).unwrap();
+            let (mut out, last_raw) = downsampled::read_counter(chunk).unwrap();
             for part in &Aggregate::ALL[..4] {
-                assert!(aggregate::read(chunk, *part, TimeRange::new(min, max), &mut out).unwrap());
+                assert!(downsampled::read(chunk, *part, TimeRange::new(min, max), &mut out).unwrap());
             }
             let bits = Vec::from_iter(out.values.into_iter().chain(last_raw).map(f64::to_bits));
             let hourly = downsample(std::slice::from_ref(chunk), RESOLUTION_1H);

@@ -1,0 +1,209 @@
+//! The running totals of all groups of an aggregation.
+
+use crate::{
+    annotation::{Annotations, Note},
+    ast::{AggregateOp, Span},
+    function::math::{self, quantile},
+    operator::{
+        Evaluator, Scratch, Shared,
+        accumulate::Accumulator,
+        budget::{Budget, Charge},
+        column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
+        encoding::{Reader, Writer, malformed},
+        grouping::{GroupFinder, groups},
+        instant::{series_cells, single_sample_cell},
+        part::{PART_SERIES_MIN, Part, Share},
+        range::is_range_function,
+        scalar::Scalars,
+    },
+    plan::{Aggregate, Grid, Instant, Kind, Yield},
+    query::{QueryError, SAMPLE_BYTES},
+};
+use model::{cpu::yield_in_loop, label::Labels, select::Series};
+use std::sync::Arc;
+
+/// The running state of all groups of an aggregation.
+pub(super) struct Accumulation {
+    op: AggregateOp,
+    /// Position of the aggregated expression in the query.
+    span: Span,
+    grid: Grid,
+    finder: GroupFinder,
+    /// The state of each group, indexed by the group's index in `finder`.
+    groups: Vec<Group>,
+    /// An empty accumulator, cloned for each new group.
+    blank: Accumulator,
+    /// The memory charged for the groups.
+    charge: Charge,
+    /// Number of groups already charged by [`Self::charge_groups`].
+    charged: usize,
+}
+
+/// Estimated memory of a group apart from its labels and per-step state.
+const GROUP_BYTES: usize = 256;
+
+#[derive(Default)]
+struct Group {
+    /// Whether any series of the group is marked for name removal.
+    drop_name: bool,
+    /// The group's running aggregate; `None` until a series contributes a value.
+    total: Option<Accumulator>,
+    /// Bytes charged for histograms received from other processes.
+    histogram_bytes: usize,
+}
+
+impl Accumulation {
+    pub(super) fn new(budget: &Arc<Budget>, aggregate: &Aggregate, grid: Grid) -> Result<Self, QueryError> {
+        budget.reserve_steps(grid.count)?;
+        let op = aggregate.op;
+        let blank = Accumulator::new(op, grid.count);
+        Ok(Self {
+            op,
+            span: aggregate.inner.span,
+            grid,
+            finder: GroupFinder::new(&aggregate.grouping, aggregate.without),
+            groups: Vec::new(),
+            blank: blank.ok_or_else(|| QueryError::Internal(format!("{op} cannot be accumulated")))?,
+            charge: budget.charge_samples(0)?,
+            charged: 0,
+        })
+    }
+
+    /// Returns the index of a series' group, creating the group if needed.
+    pub(super) fn group_index(&mut self, labels: &Labels, drop_name: bool) -> Result<usize, QueryError> {
+        let group_index = self.finder.group_index(labels);
+        if group_index == self.groups.len() {
+            self.groups.push(Group::default());
+            self.charge.grow_labels(self.finder.labels()[group_index].text_len())?;
+        }
+        self.groups[group_index].drop_name |= drop_name;
+        Ok(group_index)
+    }
+
+    /// Adds a series to its group.
+    pub(super) fn add(
+        &mut self,
+        labels: &Labels,
+        drop_name: bool,
+        cells: &Cells,
+        notes: &mut Annotations,
+    ) -> Result<(), QueryError> {
+        if cells.is_empty() {
+            return Ok(());
+        }
+        let group_index = self.group_index(labels, drop_name)?;
+        let (op, span) = (self.op, self.span);
+        let mut note = |note: Note<'_>| notes.add(note, span);
+        self.total(group_index)?.add(op, cells, labels, &mut note);
+        Ok(())
+    }
+
+    #[inline(never)]
+    pub(super) fn add_all(&mut self, matrix: &Matrix, notes: &mut Annotations) -> Result<(), QueryError> {
+        matrix
+            .columns
+            .iter()
+            .try_for_each(|column| self.add(&column.labels, column.drop_name, &column.cells, notes))
+    }
+
+    /// Merges into the groups the partial result that one thread computed.
+    pub(super) fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
+        for (group_index, share) in part.take_shares() {
+            yield_in_loop();
+            match (share, &mut self.groups[group_index].total) {
+                (Share::Series(cells), _) => self.total(group_index)?.add_floats(&cells),
+                (Share::Several(several), Some(total)) => total.join(&several),
+                (Share::Several(several), none) => {
+                    *none = Some(several);
+                    self.charge.grow(self.grid.count)?;
+                }
+            }
+        }
+        let (op, span) = (self.op, self.span);
+        for (group_index, labels, cells) in &part.histogram_series {
+            let mut note = |note: Note<'_>| notes.add(note, span);
+            self.total(*group_index)?.add(op, cells, labels, &mut note);
+        }
+        Ok(())
+    }
+
+    /// Returns a group's accumulator, creating and charging it on first use.
+    fn total(&mut self, group_index: usize) -> Result<&mut Accumulator, QueryError> {
+        let total = &mut self.groups[group_index].total;
+        if total.is_none() {
+            self.charge.grow(self.grid.count)?;
+        }
+        Ok(total.get_or_insert_with(|| self.blank.clone()))
+    }
+
+    /// Charges the groups created since the last call to the query's budget. This is needed once the series that the
+    /// groups came from are released, because the series' charge no longer covers them.
+    pub(super) fn charge_groups(&mut self) -> Result<(), QueryError> {
+        let new = &self.finder.labels()[self.charged..];
+        self.charged += new.len();
+        let bytes = new.iter().map(|labels| GROUP_BYTES + labels.text_len());
+        self.charge.grow_bytes(bytes.sum())
+    }
+
+    /// Encodes the groups that have a value. Returns `None` if a group's histograms had incompatible schemas.
+    pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
+        for (labels, group) in self.finder.into_labels().iter().zip(self.groups) {
+            if let Some(total) = group.total {
+                out.labels(labels);
+                out.flag(group.drop_name);
+                total.encode(out)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Adds the groups encoded by another process.
+    pub(super) fn add_encoded(&mut self, input: &mut Reader<'_>) -> Result<(), QueryError> {
+        let mut other = self.blank.clone();
+        while !input.is_empty() {
+            let (labels, drop_name) = input.labels().zip(input.flag()).ok_or_else(malformed)?;
+            other.decode(input).ok_or_else(malformed)?;
+            let group_index = self.group_index(&labels, drop_name)?;
+            let total = self.total(group_index)?;
+            total.join(&other);
+            let before = input.0.len();
+            total.add_encoded_histograms(input).ok_or_else(malformed)?;
+            // Estimate the group's histogram memory as twice the largest encoded input so far. The group keeps the
+            // first histograms plus their Kahan compensation terms, and later histograms are mostly added in place.
+            let bytes = 2 * (before - input.0.len());
+            let charged = &mut self.groups[group_index].histogram_bytes;
+            self.charge.grow_bytes(bytes.saturating_sub(*charged))?;
+            *charged = bytes.max(*charged);
+        }
+        self.charge_groups()
+    }
+
+    /// Returns the groups as columns, in order of first occurrence.
+    #[inline(never)]
+    pub(super) fn finish(self, notes: &mut Annotations) -> Vec<Column> {
+        let Self {
+            finder,
+            groups,
+            span,
+            charge,
+            ..
+        } = self;
+        let column = |(labels, group): (Labels, Group)| {
+            yield_in_loop();
+            let cells = group.total?.finish(&mut |note| notes.add(note, span));
+            (!cells.is_empty()).then_some(Column {
+                labels,
+                drop_name: group.drop_name,
+                cells,
+            })
+        };
+        let columns = finder
+            .into_labels()
+            .into_iter()
+            .zip(groups)
+            .filter_map(column)
+            .collect();
+        drop(charge);
+        columns
+    }
+}

@@ -1,0 +1,108 @@
+//! Settings of the compactor and the query frontend that derive from several groups of flags.
+
+use super::{
+    ServerSettings,
+    compact::{Format, ReplicaFunc, warn_of_thanos_readers},
+    frontend::system_file,
+};
+use anyhow::ensure;
+use model::env::Env;
+use querier::{
+    dedup::gap_fill::{ReplicaSamples, by_penalty, by_union},
+    frontend::FrontendSettings,
+};
+use std::{net::IpAddr, time::Duration};
+use storage::compact::{CompactorSettings, Deduplication};
+
+/// The compactor's directory inside the data directory.
+const WORK_DIR: &str = "compact";
+
+/// The maximum number of parts into which `narthex query-frontend` splits one query. Many parts help because the
+/// downstream server may use only one core for each.
+const PROXY_PARTS_MAX: usize = 64;
+
+/// How long `narthex query-frontend` reuses results of a server that cannot report changes.
+const PROXY_FOREIGN_TTL: Duration = Duration::from_secs(300);
+
+impl ServerSettings {
+    /// The settings of a compactor that works in this process's data directory.
+    pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
+        let flags = &self.compact;
+        let mut settings = CompactorSettings::new(self.data_dir.join(WORK_DIR));
+        settings.default_tenant = self.tenancy.default_tenant()?;
+        settings.consistency_delay = flags.consistency_delay;
+        settings.delete_delay = flags.delete_delay;
+        settings.retention = flags.retention(env)?;
+        settings.selector = super::bucket::selector(&self.store, env)?;
+        settings.downsample = !flags.downsampling_disable;
+        settings.block_format = flags.compact_block_format.into();
+        warn_of_thanos_readers(settings.block_format);
+        if let Some(series) = flags.compact_shard_series {
+            ensure!(
+                flags.compact_block_format == Format::Columnar,
+                "--compact.shard-series needs --compact.block-format=columnar"
+            );
+            settings.shard_series = series as usize;
+        }
+        settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
+            labels: flags.deduplication_replica_labels.clone(),
+            merge: match flags.deduplication_func {
+                None | Some(ReplicaFunc::Gaps) => |replicas| Box::new(ReplicaSamples::new(replicas)),
+                Some(ReplicaFunc::Penalty) => by_penalty,
+                Some(ReplicaFunc::Chain) => by_union,
+            },
+        });
+        settings.keeps_copy_labels = self.is_thanos();
+        settings.deduplicates_series_labels = !flags.deduplication_external_only;
+        ensure!(
+            settings.deduplication.is_some()
+                || (flags.deduplication_func.is_none() && !flags.deduplication_external_only),
+            "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
+        );
+        Ok(settings)
+    }
+
+    /// How long readers with these settings may use a block after it was marked for deletion.
+    pub(crate) fn marked_blocks_served(&self) -> Duration {
+        let delay = self.store.store_ignore_deletion_marks_delay;
+        delay.saturating_add(self.store_sync_interval)
+    }
+
+    /// The settings of the frontend inside a querier.
+    pub(crate) fn embedded_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
+        let file = self
+            .objstore_config_file
+            .as_ref()
+            .filter(|_| self.frontend.redis_url.is_some());
+        let bucket = file
+            .and_then(|path| env.fs.read(path).ok())
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let bucket = bucket.or_else(|| self.objstore_config.clone()).unwrap_or_default();
+        let source = format!("{bucket}\n{:?}", self.endpoints);
+        self.frontend.with_redis(self.frontend.embedded(env), &source, env)
+    }
+
+    /// The settings of `narthex query-frontend`.
+    pub(crate) fn separate_frontend(&self, env: &Env) -> anyhow::Result<FrontendSettings> {
+        let (flags, mut settings) = (&self.frontend, self.frontend.embedded(env));
+        settings.parts_max = PROXY_PARTS_MAX;
+        settings.foreign_ttl = flags.foreign_ttl.unwrap_or(PROXY_FOREIGN_TTL);
+        let url = flags
+            .downstream_url
+            .as_ref()
+            .map_or("", Secret::expose)
+            .trim_end_matches('/');
+        let is_loopback = |host: &str| {
+            host == "localhost"
+                || host
+                    .trim_matches(['[', ']'])
+                    .parse()
+                    .is_ok_and(|ip: IpAddr| ip.is_loopback())
+        };
+        let machine = match reqwest::Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(is_loopback)) {
+            true => system_file("/proc/sys/kernel/hostname", env),
+            false => String::new(),
+        };
+        flags.with_redis(settings, &format!("{url}\n{machine}"), env)
+    }
+}
