@@ -1,6 +1,6 @@
 //! Wiring of the compactor: inside a receiver, or as a process of its own.
 
-use super::{Build, local::Local, open_web, warn_if_exposed};
+use super::{Build, local::Local, open_web};
 use crate::{
     ops::{
         blocks,

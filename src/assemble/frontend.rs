@@ -1,6 +1,6 @@
 //! Wiring of `narthex query-frontend`.
 
-use super::{compact::process_routes, open_web, translate, warn_if_exposed};
+use super::{compact::process_routes, open_web, translate};
 use crate::{
     ops::{
         metrics,

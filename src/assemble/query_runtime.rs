@@ -7,13 +7,9 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use futures::{
-    future::{Either, select},
-    stream,
-};
+use futures::stream;
 use http_body_util::{BodyExt as _, StreamBody};
 use model::env::{Env, unless};
-use std::pin::pin;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument as _;
 

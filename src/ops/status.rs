@@ -7,7 +7,6 @@ use crate::{
 use futures::future::BoxFuture;
 use ingest::{Cardinality, Ingester};
 use model::{admin::Administer, env::Env, rules::RuleSource, select::SelectError, tenant::Tenant, time::Timestamp};
-use parking_lot::Mutex;
 use proto::thanos::inventory::RulesAndTargets;
 use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;

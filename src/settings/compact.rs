@@ -1,15 +1,14 @@
 //! Settings of the compactor and of retention.
 
 use super::values::{duration, positive_duration};
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, external::is_hidden, tenant::Tenant};
-use querier::dedup::gap_fill::{ReplicaSamples, by_penalty, by_union};
 use std::{path::PathBuf, time::Duration};
 use storage::{
     block::BlockFormat,
-    compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule},
+    compact::{Periods, Retention, SeriesRule},
 };
 
 /// Flags of the compactor.
@@ -29,11 +28,11 @@ pub struct CompactSettings {
         value_enum,
         default_value = "thanos"
     )]
-    compact_block_format: Format,
+    pub(super) compact_block_format: Format,
 
     /// Most series in one shard of a columnar block; default: 131072
     #[arg(long = "compact.shard-series", env = "NARTHEX_COMPACT_SHARD_SERIES", value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
-    compact_shard_series: Option<u32>,
+    pub(super) compact_shard_series: Option<u32>,
 
     /// Pause between two passes of the compactor
     #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
@@ -62,11 +61,11 @@ pub struct CompactSettings {
         value_name = "NAME",
         value_enum
     )]
-    deduplication_func: Option<ReplicaFunc>,
+    pub(super) deduplication_func: Option<ReplicaFunc>,
 
     /// Look for the replica labels only among external labels, and keep series labels of those names
     #[arg(long = "deduplication.external-only", env = "NARTHEX_DEDUPLICATION_EXTERNAL_ONLY", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
-    deduplication_external_only: bool,
+    pub(super) deduplication_external_only: bool,
 
     /// Keep samples this long at every resolution, such as 90d; 0s keeps them forever
     #[arg(long = "retention", env = "NARTHEX_RETENTION", value_name = "DURATION", default_value = "0s", value_parser = period)]
@@ -134,7 +133,7 @@ impl From<Format> for BlockFormat {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum ReplicaFunc {
+pub(super) enum ReplicaFunc {
     /// Fill the gaps of one replica from the others, as queries do
     Gaps,
     /// Thanos's penalty algorithm

@@ -6,6 +6,7 @@ use super::{
     frontend::system_file,
 };
 use anyhow::ensure;
+use config::Secret;
 use model::env::Env;
 use querier::{
     dedup::gap_fill::{ReplicaSamples, by_penalty, by_union},

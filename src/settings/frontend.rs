@@ -9,7 +9,6 @@ use objstore::TlsConfig;
 use querier::frontend::{FrontendSettings, RedisUrl};
 use sha2::{Digest as _, Sha256};
 use std::{
-    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,

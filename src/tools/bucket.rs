@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};
 use futures::StreamExt as _;
 use model::env::{Env, Fs};
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::ObjectStore;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

@@ -2,7 +2,6 @@
 
 use super::server::{Credentials, call, server};
 use crate::ops::banner::say;
-use anyhow::{Context, bail};
 use clap::Args;
 use std::{process::ExitCode, time::Duration};
 

@@ -13,7 +13,6 @@ use crate::{
     },
     wal::tombstones::Deletion,
 };
-use futures::future::{self, Either};
 use model::{
     admin::{AdminError, Deleted},
     external::rewrite_selectors,

@@ -8,7 +8,6 @@ use crate::{
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc};
-use tokio::sync::oneshot;
 
 impl Maintenance {
     /// Runs work on a thread of normal priority, since commits wait for the locks that it takes.

@@ -4,10 +4,7 @@
 
 use crate::state::{Core, local_blocks::LocalBlock, new_ulid};
 use futures::executor::block_on;
-use model::{
-    select::{Select as _, SelectError, SelectRequest, Series},
-    time::{TimeRange, Timestamp},
-};
+use model::time::{TimeRange, Timestamp};
 use std::{collections::BTreeSet, error::Error, sync::Arc};
 use storage::{
     block::{Block, BlockMeta, BlockParent, BlockWriter, extras::MetadataSet},

@@ -4,12 +4,9 @@
 //! backoff while others continue. A corrupt block is quarantined together with the reason. Quarantining changes the
 //! head, so a maintenance round does it, not the upload task.
 
-use crate::{
-    lock::Mutex,
-    state::{
-        Core,
-        local_blocks::{LocalBlock, is_process_error},
-    },
+use crate::state::{
+    Core,
+    local_blocks::{LocalBlock, is_process_error},
 };
 use futures::{
     StreamExt as _,

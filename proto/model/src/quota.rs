@@ -16,7 +16,6 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
-use tokio::sync::oneshot;
 
 /// The suffix that marks an error message as retryable. A suffix is used because StoreAPI errors carry only text.
 pub const TRY_AGAIN: &str = "try again later";

@@ -5,7 +5,7 @@
 
 use crate::histogram;
 use crate::protobuf::{put_bytes, put_double, put_integer, put_tag, put_varint, wire};
-use model::metadata::{Metadata, MetricType};
+use model::metadata::Metadata;
 use model::sample::{Exemplar, FloatSample, HistogramSample};
 use std::collections::HashMap;
 

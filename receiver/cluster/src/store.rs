@@ -24,7 +24,7 @@ use std::{
     path::Path,
     sync::Arc,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. Log entries are commands, and applying one yields the resulting epoch or an

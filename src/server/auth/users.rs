@@ -10,10 +10,7 @@ use config::Secret;
 use model::env::Spawn;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use std::{
-    collections::{HashMap, HashSet},
-    sync::Arc,
-};
+use std::collections::{HashMap, HashSet};
 
 /// The capacity of the cache of verified passwords.
 const VERIFIED_MAX: usize = 1_000;

@@ -37,7 +37,7 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
+use object_store::{ObjectStore, path::Path};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{

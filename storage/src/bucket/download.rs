@@ -14,7 +14,6 @@ use futures::TryStreamExt as _;
 use model::env::{Env, File as _, Fs};
 use object_store::{GetOptions, GetResult, GetResultPayload, ObjectStore, path::Path as ObjectPath};
 use std::{collections::BTreeMap, io, ops::Range, path::Path};
-use tokio::sync::oneshot;
 use ulid::Ulid;
 
 /// Objects are read in ranges of this size, which bounds memory and the cost of a retry.

@@ -7,7 +7,7 @@ use super::{
 use crate::block::{BlockMeta, META_FILE};
 use futures::TryStreamExt as _;
 use model::time::Timestamp;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::ObjectStore;
 use std::collections::BTreeMap;
 use ulid::Ulid;
 

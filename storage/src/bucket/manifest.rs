@@ -13,7 +13,7 @@
 use super::{BlockListing, BucketError, object};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
+use object_store::{ObjectMeta, ObjectStore, path::Path};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::block::META_FILE;
 use futures::{StreamExt as _, TryStreamExt as _};
-use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
+use object_store::ObjectStore;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use ulid::Ulid;
 

@@ -6,7 +6,7 @@
 use super::{BucketError, object};
 use futures::TryStreamExt as _;
 use model::time::Timestamp;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
+use object_store::{ObjectMeta, ObjectStore, path::Path};
 use std::collections::BTreeSet;
 use ulid::Ulid;
 

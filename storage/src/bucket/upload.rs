@@ -9,8 +9,7 @@ use crate::block::{
 use bytes::Bytes;
 use model::{env::Fs, time::Timestamp};
 use object_store::{
-    Extensions, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutResult, WriteMultipart,
-    path::Path as ObjectPath,
+    Extensions, ObjectStore, PutMultipartOptions, PutOptions, PutResult, WriteMultipart, path::Path as ObjectPath,
 };
 use std::{
     collections::BTreeMap,

@@ -3,7 +3,7 @@
 //! One aggregate chunk wraps up to five ordinary chunks, each with one sample per downsampling window.
 //! docs/block-format.md has the layout.
 
-use super::{ChunkError, ENCODING_XOR, XorReader, put_uvarint, sample_count};
+use super::{ChunkError, XorReader, put_uvarint};
 use crate::cursor::Cursor;
 use bytes::Bytes;
 use model::{sample::SampleBuffer, select::Chunk, time::TimeRange};

@@ -3,7 +3,6 @@
 use super::error::CompactError;
 use model::env::Env;
 use std::io;
-use tokio::sync::oneshot;
 
 /// Runs `work` on a low-priority thread.
 pub(super) async fn in_background<T: Send + 'static>(

@@ -4,7 +4,6 @@
 //! and the next pass removes one of them.
 
 use crate::bucket::{BucketError, delete_object};
-use futures::future::{Either, select};
 use model::{
     env::{Clock, unless},
     time::Timestamp,

@@ -1,11 +1,11 @@
 //! Awaits all sources concurrently and abandons redundant ones after a grace period.
 
 use futures::{
-    future::{BoxFuture, Either, select},
+    future::BoxFuture,
     stream::{FuturesUnordered, StreamExt as _},
 };
 use model::env::unless;
-use std::{future::Future, pin::pin};
+use std::future::Future;
 
 /// Awaits the numbered futures in `requests` concurrently and returns their outputs. Before each wait, `grace_period`
 /// is called with the numbers of those that are pending or have failed. If the future it returns completes before the

@@ -10,13 +10,12 @@ use crate::{
     block::{Block, BlockMeta, BlockWriteError, BlockWriter},
     chunk::{decode, encode_samples, windows::window_of},
 };
-use futures::executor::block_on;
 use model::{
     env::Fs,
     label::Labels,
     sample::SampleBuffer,
-    select::{Chunk, Select as _, SelectError, SelectRequest, Series},
-    time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
+    select::{Chunk, SelectError},
+    time::{BLOCK_RANGE_MS, Timestamp},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,23 +3,18 @@
 use crate::{
     annotation::{Annotations, Note},
     ast::{AggregateOp, Span},
-    function::math::{self, quantile},
     operator::{
-        Evaluator, Scratch, Shared,
         accumulate::Accumulator,
         budget::{Budget, Charge},
-        column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
+        column::{Cells, Column, Matrix},
         encoding::{Reader, Writer, malformed},
-        grouping::{GroupFinder, groups},
-        instant::{series_cells, single_sample_cell},
-        part::{PART_SERIES_MIN, Part, Share},
-        range::is_range_function,
-        scalar::Scalars,
+        grouping::GroupFinder,
+        part::{Part, Share},
     },
-    plan::{Aggregate, Grid, Instant, Kind, Yield},
-    query::{QueryError, SAMPLE_BYTES},
+    plan::{Aggregate, Grid},
+    query::QueryError,
 };
-use model::{cpu::yield_in_loop, label::Labels, select::Series};
+use model::{cpu::yield_in_loop, label::Labels};
 use std::sync::Arc;
 
 /// The running state of all groups of an aggregation.
@@ -27,12 +22,12 @@ pub(super) struct Accumulation {
     op: AggregateOp,
     /// Position of the aggregated expression in the query.
     span: Span,
-    grid: Grid,
-    finder: GroupFinder,
+    pub(super) grid: Grid,
+    pub(super) finder: GroupFinder,
     /// The state of each group, indexed by the group's index in `finder`.
     groups: Vec<Group>,
     /// An empty accumulator, cloned for each new group.
-    blank: Accumulator,
+    pub(super) blank: Accumulator,
     /// The memory charged for the groups.
     charge: Charge,
     /// Number of groups already charged by [`Self::charge_groups`].

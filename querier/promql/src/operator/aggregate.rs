@@ -5,19 +5,16 @@
 //! floating-point rounding deterministic.
 
 use crate::{
-    annotation::{Annotations, Note},
+    annotation::Note,
     ast::{AggregateOp, Span},
     function::math::{self, quantile},
     operator::{
         Evaluator, Scratch, Shared,
-        accumulate::Accumulator,
         accumulation::Accumulation,
-        budget::{Budget, Charge},
         column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
-        encoding::{Reader, Writer, malformed},
-        grouping::{GroupFinder, groups},
+        grouping::groups,
         instant::{series_cells, single_sample_cell},
-        part::{PART_SERIES_MIN, Part, Share},
+        part::{PART_SERIES_MIN, Part},
         partial::State,
         range::is_range_function,
         scalar::Scalars,
@@ -26,7 +23,6 @@ use crate::{
     query::{QueryError, SAMPLE_BYTES},
 };
 use model::{cpu::yield_in_loop, label::Labels, select::Series};
-use std::sync::Arc;
 
 /// Returns how many series to evaluate per batch. For small batches, waking threads costs more than it saves; large
 /// ones fall out of the CPU cache before they are accumulated.

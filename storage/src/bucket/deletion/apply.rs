@@ -11,7 +11,7 @@ use crate::{
         column::{expand_all, is_column},
         decode, encode_samples,
         note::Note,
-        windows::{retain_windows, window_of},
+        windows::retain_windows,
     },
 };
 use model::{

@@ -17,7 +17,7 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, path::Path};
+use object_store::{ObjectStore, PutMode, path::Path};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;

@@ -5,6 +5,7 @@ use crate::{
 };
 use futures::executor::block_on;
 use model::{label::Labels, sample::SampleBuffer};
+use object_store::{ObjectStoreExt as _, PutPayload};
 use object_store::{PutMode, memory::InMemory};
 
 fn block(number: u128, sources: &[u128]) -> BlockMeta {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::bucket::object;
 use futures::TryStreamExt as _;
-use object_store::{ObjectStore, ObjectStoreExt as _, path::Path, prefix::PrefixStore};
+use object_store::{ObjectStore, path::Path, prefix::PrefixStore};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
 use ulid::Ulid;
