@@ -410,7 +410,7 @@ mod tests {
     use crate::{block::BlockWriter, bucket::read_meta, chunk::encode_floats};
     use futures::executor::block_on;
     use model::{env::memory::MemoryFs, label::Labels};
-    use object_store::memory::InMemory;
+    use object_store::{ObjectStoreExt as _, memory::InMemory};
     use std::sync::Arc;
     use ulid::Ulid;
 

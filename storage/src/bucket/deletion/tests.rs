@@ -5,8 +5,7 @@ use crate::{
 };
 use futures::executor::block_on;
 use model::{label::Labels, sample::SampleBuffer};
-use object_store::{ObjectStoreExt as _, PutPayload};
-use object_store::{PutMode, memory::InMemory};
+use object_store::{ObjectStoreExt as _, PutMode, PutPayload, memory::InMemory};
 
 fn block(number: u128, sources: &[u128]) -> BlockMeta {
     let labels = [("zone", "a"), ("replica", "1")].map(|(name, value)| (name.into(), value.into()));
