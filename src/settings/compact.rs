@@ -1,22 +1,15 @@
 //! Settings of the compactor and of retention.
 
-use super::{
-    ServerSettings,
-    values::{duration, positive_duration},
-};
-use anyhow::{Context, ensure};
+use super::values::{duration, positive_duration};
+use anyhow::Context;
 use clap::{Args, ValueEnum};
 use config::{Error, Node, reload};
 use model::{env::Env, external::is_hidden, tenant::Tenant};
-use querier::dedup::gap_fill::{ReplicaSamples, by_penalty, by_union};
 use std::{path::PathBuf, time::Duration};
 use storage::{
     block::BlockFormat,
-    compact::{CompactorSettings, Deduplication, Periods, Retention, SeriesRule},
+    compact::{Periods, Retention, SeriesRule},
 };
-
-/// The compactor's directory inside the data directory.
-const WORK_DIR: &str = "compact";
 
 /// Flags of the compactor.
 #[derive(Debug, Clone, Args)]
@@ -35,11 +28,11 @@ pub struct CompactSettings {
         value_enum,
         default_value = "thanos"
     )]
-    compact_block_format: Format,
+    pub(super) compact_block_format: Format,
 
     /// Most series in one shard of a columnar block; default: 131072
     #[arg(long = "compact.shard-series", env = "NARTHEX_COMPACT_SHARD_SERIES", value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
-    compact_shard_series: Option<u32>,
+    pub(super) compact_shard_series: Option<u32>,
 
     /// Pause between two passes of the compactor
     #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
@@ -68,11 +61,11 @@ pub struct CompactSettings {
         value_name = "NAME",
         value_enum
     )]
-    deduplication_func: Option<ReplicaFunc>,
+    pub(super) deduplication_func: Option<ReplicaFunc>,
 
     /// Look for the replica labels only among external labels, and keep series labels of those names
     #[arg(long = "deduplication.external-only", env = "NARTHEX_DEDUPLICATION_EXTERNAL_ONLY", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
-    deduplication_external_only: bool,
+    pub(super) deduplication_external_only: bool,
 
     /// Keep samples this long at every resolution, such as 90d; 0s keeps them forever
     #[arg(long = "retention", env = "NARTHEX_RETENTION", value_name = "DURATION", default_value = "0s", value_parser = period)]
@@ -140,7 +133,7 @@ impl From<Format> for BlockFormat {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum ReplicaFunc {
+pub(super) enum ReplicaFunc {
     /// Fill the gaps of one replica from the others, as queries do
     Gaps,
     /// Thanos's penalty algorithm
@@ -240,51 +233,6 @@ impl CompactSettings {
             self.deduplication_func.get_or_insert(ReplicaFunc::Chain);
             self.deduplication_external_only = true;
         }
-    }
-}
-
-impl ServerSettings {
-    /// The settings of a compactor that works in this process's data directory.
-    pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
-        let flags = &self.compact;
-        let mut settings = CompactorSettings::new(self.data_dir.join(WORK_DIR));
-        settings.default_tenant = self.tenancy.default_tenant()?;
-        settings.consistency_delay = flags.consistency_delay;
-        settings.delete_delay = flags.delete_delay;
-        settings.retention = flags.retention(env)?;
-        settings.selector = super::bucket::selector(&self.store, env)?;
-        settings.downsample = !flags.downsampling_disable;
-        settings.block_format = flags.compact_block_format.into();
-        warn_of_thanos_readers(settings.block_format);
-        if let Some(series) = flags.compact_shard_series {
-            ensure!(
-                flags.compact_block_format == Format::Columnar,
-                "--compact.shard-series needs --compact.block-format=columnar"
-            );
-            settings.shard_series = series as usize;
-        }
-        settings.deduplication = (!flags.deduplication_replica_labels.is_empty()).then(|| Deduplication {
-            labels: flags.deduplication_replica_labels.clone(),
-            merge: match flags.deduplication_func {
-                None | Some(ReplicaFunc::Gaps) => |replicas| Box::new(ReplicaSamples::new(replicas)),
-                Some(ReplicaFunc::Penalty) => by_penalty,
-                Some(ReplicaFunc::Chain) => by_union,
-            },
-        });
-        settings.keeps_copy_labels = self.is_thanos();
-        settings.deduplicates_series_labels = !flags.deduplication_external_only;
-        ensure!(
-            settings.deduplication.is_some()
-                || (flags.deduplication_func.is_none() && !flags.deduplication_external_only),
-            "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
-        );
-        Ok(settings)
-    }
-
-    /// How long readers with these settings may use a block after it was marked for deletion.
-    pub(crate) fn marked_blocks_served(&self) -> Duration {
-        let delay = self.store.store_ignore_deletion_marks_delay;
-        delay.saturating_add(self.store_sync_interval)
     }
 }
 

@@ -8,7 +8,6 @@ use crate::{
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc};
-use tokio::sync::oneshot;
 
 impl Maintenance {
     /// Runs work on a thread of normal priority, since commits wait for the locks that it takes.
@@ -16,10 +15,9 @@ impl Maintenance {
         &self,
         work: impl FnOnce(&Core) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
-        let (core, (sender, receiver)) = (Arc::clone(&self.core), oneshot::channel());
-        let work = move || drop(sender.send(work(&core)));
-        self.core.env.spawn.blocking("holes", Box::new(work)).await;
-        receiver.await.map_err(|_| "the task was interrupted")?
+        let core = Arc::clone(&self.core);
+        let done = self.core.env.spawn.run_blocking("holes", move || work(&core));
+        done.await.ok_or("the task was interrupted")?
     }
 
     /// See [`Page::fill`].

@@ -14,7 +14,6 @@ use futures::TryStreamExt as _;
 use model::env::{Env, File as _, Fs};
 use object_store::{GetOptions, GetResult, GetResultPayload, ObjectStore, path::Path as ObjectPath};
 use std::{collections::BTreeMap, io, ops::Range, path::Path};
-use tokio::sync::oneshot;
 use ulid::Ulid;
 
 /// Objects are read in ranges of this size, which bounds memory and the cost of a retry.
@@ -110,10 +109,9 @@ async fn download(
             Some(file) => file,
             None => Paced::new(env.fs.create(path)?),
         };
-        let (sender, receiver) = oneshot::channel();
-        let append = move || drop(sender.send(file.append(&bytes).map(|()| file)));
-        env.spawn.blocking("download", Box::new(append)).await;
-        written = Some(receiver.await.map_err(io::Error::other)??);
+        let append = move || file.append(&bytes).map(|()| file);
+        let appended = env.spawn.run_blocking("download", append).await;
+        written = Some(appended.ok_or_else(|| io::Error::other("the task was interrupted"))??);
     }
     if written.is_none() {
         env.fs.create(path)?;

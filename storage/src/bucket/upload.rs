@@ -1,7 +1,7 @@
 //! Uploads local blocks. Each object is verified before the block becomes visible, and a retry skips objects that are
 //! already uploaded.
 
-use super::{BucketError, LocalFile, StoredBytes, block_object};
+use super::{BucketError, LocalFile, StoredBytes, block_object, object};
 use crate::block::{
     Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
     extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
@@ -9,8 +9,7 @@ use crate::block::{
 use bytes::Bytes;
 use model::{env::Fs, time::Timestamp};
 use object_store::{
-    Extensions, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutResult, WriteMultipart,
-    path::Path as ObjectPath,
+    Extensions, ObjectStore, PutMultipartOptions, PutOptions, PutResult, WriteMultipart, path::Path as ObjectPath,
 };
 use std::{
     collections::BTreeMap,
@@ -393,24 +392,14 @@ async fn put(store: &dyn ObjectStore, path: &ObjectPath, content: Content<'_>) -
 
 /// Returns an object's size, or `None` if it does not exist.
 pub(super) async fn size_in_bucket(store: &dyn ObjectStore, path: &ObjectPath) -> Result<Option<u64>, BucketError> {
-    match store.head(path).await {
-        Ok(object) => Ok(Some(object.size)),
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        Err(error) => Err(BucketError::store(format!("look for {path}"))(error)),
-    }
+    Ok(object::head(store, path).await?.map(|found| found.size))
 }
 
 /// Returns the block's `meta.json` from the bucket, or `None` if it is missing or invalid.
 async fn meta_in_bucket(store: &dyn ObjectStore, ulid: ulid::Ulid) -> Result<Option<BlockMeta>, BucketError> {
     match super::read_meta(store, ulid).await {
         Ok(meta) => Ok(Some(meta)),
-        Err(
-            BucketError::Store {
-                error: object_store::Error::NotFound { .. },
-                ..
-            }
-            | BucketError::Invalid { .. },
-        ) => Ok(None),
+        Err(error) if error.is_missing_or_invalid() => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -421,7 +410,7 @@ mod tests {
     use crate::{block::BlockWriter, bucket::read_meta, chunk::encode_floats};
     use futures::executor::block_on;
     use model::{env::memory::MemoryFs, label::Labels};
-    use object_store::memory::InMemory;
+    use object_store::{ObjectStoreExt as _, memory::InMemory};
     use std::sync::Arc;
     use ulid::Ulid;
 

@@ -1,10 +1,11 @@
 //! Awaits all sources concurrently and abandons redundant ones after a grace period.
 
 use futures::{
-    future::{BoxFuture, Either, select},
+    future::BoxFuture,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use std::{future::Future, pin::pin};
+use model::env::unless;
+use std::future::Future;
 
 /// Awaits the numbered futures in `requests` concurrently and returns their outputs. Before each wait, `grace_period`
 /// is called with the numbers of those that are pending or have failed. If the future it returns completes before the
@@ -27,10 +28,7 @@ pub async fn await_responses<F: Future>(
         let missing: Vec<usize> = missing.map(|(number, _)| *number).collect();
         let next = match grace_period(&missing) {
             None => waiting.next().await,
-            Some(timeout) => match select(pin!(waiting.next()), timeout).await {
-                Either::Left((next, _)) => next,
-                Either::Right(_) => None,
-            },
+            Some(timeout) => unless(waiting.next(), timeout).await.flatten(),
         };
         let Some((index, response)) = next else { break };
         responses[index].1 = Some(response);
