@@ -11,13 +11,14 @@ use crate::{
         stats::{self, HeadStats},
     },
     series_admission::SeriesAdmission,
-    settings::{IngestSettings, SyncPolicy, TenantLabels, ThanosRole},
+    settings::{IngestSettings, SyncPolicy, TenantLabels, TenantWindow, ThanosRole},
     state::{
         Core, ReplayState,
         deletions::DeletionLog,
         late_memory::OooMemory,
         local_blocks::{LocalBlock, LocalBlocks, read_series},
         replica_label, spill,
+        starts::{Prepare, Starts},
     },
     wal::{Wal, log::Log, tombstones::Deletion, writer::Writer},
 };
@@ -50,7 +51,6 @@ use tokio::sync::watch;
 mod versions;
 mod coverage;
 mod series_limits;
-mod starts;
 mod health;
 mod deletions;
 mod holes;
@@ -97,9 +97,31 @@ pub struct ReplayProgress {
     pub ready: bool,
 }
 
+/// The optional parts of an [`Ingester`].
+#[derive(Default)]
+#[non_exhaustive]
+pub struct IngesterParts {
+    /// The external labels of individual tenants.
+    pub tenant_labels: TenantLabels,
+    /// Whether it is a ring member. Members cut equal samples into equal chunks, so a querier reads only one of them.
+    pub is_replica: bool,
+    /// The Thanos component that it replaces.
+    pub thanos: Option<ThanosRole>,
+    /// How long the bucket keeps any of a tenant's samples, at any resolution; `None` is for ever. Older backfill is
+    /// rejected, and older local data is neither queried nor uploaded a second time.
+    pub retention: Option<Arc<TenantWindow>>,
+    /// The age at which a tenant's exemplars are hidden from queries.
+    pub exemplar_retention: Option<Box<TenantWindow>>,
+    /// Enables storing start timestamps. It must succeed once before the first is logged, because older releases cannot
+    /// read such records.
+    pub prepare_starts: Option<Box<Prepare>>,
+    /// Whether to add a sample of zero at each start timestamp that is newer than the newest sample of its series.
+    pub adds_zeros: bool,
+}
+
 /// Accepts samples, keeps the newest in memory, and cuts them into blocks.
 pub struct Ingester {
-    core: Arc<Core>,
+    pub(crate) core: Arc<Core>,
     maintenance: Arc<Maintenance>,
     /// The data directory's lock, held until shutdown.
     lock: Mutex<Option<Box<dyn Send + Sync>>>,
@@ -115,48 +137,14 @@ impl Ingester {
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::open_with_labels(env, settings, TenantLabels::new(), bucket, registry)
+        Self::with_parts(env, settings, IngesterParts::default(), bucket, registry)
     }
 
-    /// Like [`Self::open`], with external labels for individual tenants.
-    pub fn open_with_labels(
-        env: Env,
-        settings: IngestSettings,
-        tenant_labels: TenantLabels,
-        bucket: Arc<dyn ObjectStore>,
-        registry: &mut Registry,
-    ) -> Result<Arc<Self>, OpenError> {
-        Self::open_as(env, settings, (tenant_labels, false, None), bucket, registry)
-    }
-
-    /// Like [`Self::open_with_labels`] for a member of a ring. Members cut equal samples into equal chunks, which lets a
-    /// querier read only one of them.
-    pub fn open_replica(
-        env: Env,
-        settings: IngestSettings,
-        tenant_labels: TenantLabels,
-        bucket: Arc<dyn ObjectStore>,
-        registry: &mut Registry,
-    ) -> Result<Arc<Self>, OpenError> {
-        Self::open_as(env, settings, (tenant_labels, true, None), bucket, registry)
-    }
-
-    /// Like [`Self::open_with_labels`], as a replacement for a Thanos component.
-    pub fn open_for_thanos(
-        env: Env,
-        settings: IngestSettings,
-        (tenant_labels, role): (TenantLabels, ThanosRole),
-        bucket: Arc<dyn ObjectStore>,
-        registry: &mut Registry,
-    ) -> Result<Arc<Self>, OpenError> {
-        let is_replica = role == ThanosRole::Receiver;
-        Self::open_as(env, settings, (tenant_labels, is_replica, Some(role)), bucket, registry)
-    }
-
-    fn open_as(
+    /// Like [`Self::open`], with optional parts.
+    pub fn with_parts(
         env: Env,
         mut settings: IngestSettings,
-        (tenant_labels, is_replica, thanos): (TenantLabels, bool, Option<ThanosRole>),
+        parts: IngesterParts,
         bucket: Arc<dyn ObjectStore>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, OpenError> {
@@ -187,9 +175,9 @@ impl Ingester {
         // parent that cannot be read was not created here.
         dir.ancestors().skip(1).for_each(|above| drop(env.fs.sync_dir(above)));
         let core = Arc::new(Core {
-            starts: Default::default(),
+            starts: Starts::new(parts.prepare_starts, parts.adds_zeros),
             head: Head::new(env.rng.next_u64()),
-            series_admission: SeriesAdmission::new(&env, is_replica, registry),
+            series_admission: SeriesAdmission::new(&env, parts.is_replica, registry),
             salt: env.rng.next_u64() as u32,
             extras: Mutex::new(Extras::default()),
             committer: Mutex::default(),
@@ -201,14 +189,14 @@ impl Ingester {
             spilling: Mutex::default(),
             blocks,
             replica,
-            is_replica,
+            is_replica: parts.is_replica,
             are_uploads_paused: false.into(),
             upload_check: OnceLock::new(),
-            thanos,
+            thanos: parts.thanos,
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
-            tenant_labels: Mutex::new(tenant_labels),
-            retention: Mutex::new(None),
-            exemplar_retention: Default::default(),
+            tenant_labels: Mutex::new(parts.tenant_labels),
+            retention: Mutex::new(parts.retention),
+            exemplar_retention: parts.exemplar_retention.map(OnceLock::from).unwrap_or_default(),
             settings,
             env,
         });
@@ -232,18 +220,6 @@ impl Ingester {
     /// Replaces the external labels of individual tenants. Blocks that are already in the bucket keep theirs.
     pub fn set_tenant_labels(&self, labels: TenantLabels) {
         *self.core.tenant_labels.lock() = labels;
-    }
-
-    /// Sets how long the bucket keeps any of a tenant's samples, at any resolution; `None` is for ever. Older backfill is
-    /// rejected, and older local data is neither queried nor uploaded a second time.
-    pub fn set_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
-        *self.core.retention.lock() = Some(Arc::new(of_tenant));
-    }
-
-    /// Sets a function that gives each tenant's exemplar retention period, if any. Older exemplars are hidden from
-    /// queries. Only the first call has an effect.
-    pub fn set_exemplar_retention(&self, of_tenant: impl Fn(&Tenant) -> Option<Duration> + Send + Sync + 'static) {
-        self.core.exemplar_retention.get_or_init(|| Box::new(of_tenant));
     }
 
     /// The external labels that queries show on the series of `tenant`.

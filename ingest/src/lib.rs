@@ -27,6 +27,7 @@ mod replay;
 mod maintenance;
 mod ingester;
 mod labelled;
+mod compat;
 #[cfg(test)]
 mod any_bytes;
 #[cfg(test)]
@@ -34,7 +35,7 @@ mod bench;
 
 pub use head::HeadMemory;
 pub use holes::Replicas;
-pub use ingester::{Ingester, OpenError, ReplayProgress};
+pub use ingester::{Ingester, IngesterParts, OpenError, ReplayProgress};
 pub use labelled::Labelled;
 pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;

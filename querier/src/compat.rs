@@ -1,7 +1,13 @@
-//! The methods of earlier releases that have new names. Re-exports stay in the modules whose paths they keep.
+//! The methods of earlier releases that have been replaced. Re-exports stay in the modules whose paths they keep.
 
-use crate::fanout::{FailureTolerance, Fanout};
-use crate::{cluster::Cluster, frontend::Frontend, limits::ReadLimits, service::Querier, usage::Tracker};
+use crate::{
+    cluster::Cluster,
+    fanout::{FailureTolerance, Fanout},
+    frontend::Frontend,
+    limits::ReadLimits,
+    service::Querier,
+    usage::Tracker,
+};
 use model::env::Clock;
 use std::sync::{Arc, atomic::Ordering};
 

@@ -58,21 +58,8 @@ pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyh
 }
 
 impl Build<'_> {
-    /// Tells the ingester the retention, and starts the embedded compactor if the process has one.
+    /// Starts the embedded compactor if the process has one.
     pub(super) fn start_compactor(&mut self, local: &Local) -> anyhow::Result<()> {
-        if let Some(ingester) = &local.ingester {
-            let retention = self.settings.compact.retention(&self.env)?;
-            CompactSettings::warn_if_minutes(&retention);
-            let periods = retention.clone();
-            let of_exemplars = move |tenant: &model::tenant::Tenant| {
-                Some(periods.exemplar_period(tenant.as_str())).filter(|period| !period.is_zero())
-            };
-            if let Some(gateway) = &local.gateway {
-                gateway.set_exemplar_retention(of_exemplars.clone());
-            }
-            ingester.set_exemplar_retention(of_exemplars);
-            ingester.set_retention(move |tenant| retention.periods(tenant.as_str()).longest());
-        }
         let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
             return Ok(());
         };

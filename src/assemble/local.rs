@@ -1,13 +1,16 @@
 //! Wiring of the process's own data: the bucket, the store gateway and the ingester.
 
 use super::{Build, labels, translate};
-use crate::{data_format, settings::bucket};
+use crate::{
+    data_format,
+    settings::{ServerSettings, bucket, compact::CompactSettings},
+};
 use anyhow::{Context, anyhow};
 use config::Role;
-use ingest::{Ingester, ThanosRole};
+use ingest::{Ingester, IngesterParts, ThanosRole};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
-use model::{admin::Administer, env::Env, error::compat::Foreign, label::Labels};
+use model::{admin::Administer, env::Env, error::compat::Foreign, label::Labels, tenant::Tenant};
 use querier::Source;
 use std::{
     path::Path,
@@ -87,23 +90,11 @@ impl Build<'_> {
         local.bucket = Some(store.clone());
         local.bucket_shown = bucket.shown;
         if self.role.ingests() {
-            let (ingest, labels) = (
-                translate::ingest(settings, &self.book),
-                membership::member::tenant_labels(&settings.base.to_ring_settings(), env),
-            );
-            let names_ring = settings.ring_file.is_some() || !settings.cluster_join.is_empty();
-            let open = match self.role == Role::Receive || names_ring || settings.cluster_replication_factor > 1 {
-                true => Ingester::open_replica,
-                false => Ingester::open_with_labels,
-            };
-            let ingester = if settings.is_thanos() {
-                let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
-                let role = if is_ruler {
-                    ThanosRole::Ruler(default.clone())
-                } else {
-                    ThanosRole::Receiver
-                };
-                let ingester = Ingester::open_for_thanos(env.clone(), ingest, (labels, role), store, registry)?;
+            let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
+            let parts = ingester_parts(self.role, settings, &default, gateway, env)?;
+            let ingest = translate::ingest(settings, &self.book);
+            let ingester = Ingester::with_parts(env.clone(), ingest, parts, store, registry)?;
+            if settings.is_thanos() {
                 let head = Arc::downgrade(&ingester);
                 gateway.show_own_blocks(is_ruler, move |tenant, stored| {
                     let head = head.upgrade()?;
@@ -119,18 +110,8 @@ impl Build<'_> {
                     // shows its local blocks.
                     own.find(|own| is_embedded || own == stored || (own.is_empty() && *stored == unlabelled))
                 });
-                ingester
-            } else {
-                open(env.clone(), ingest, labels, store, registry)?
-            };
+            }
             data_format::record(&*env.fs, &settings.data_dir)?;
-            if translate::stores_starts(settings) {
-                let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
-                ingester.store_start_timestamps(move || data_format::raise(&*fs, &dir));
-            }
-            if translate::adds_zeros(settings) {
-                ingester.add_zeros_at_start_timestamps();
-            }
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
                 ingester: ingester.clone(),
@@ -139,6 +120,40 @@ impl Build<'_> {
         }
         Ok(local)
     }
+}
+
+/// Returns the ingester's parts, and gives `gateway` the same exemplar retention.
+fn ingester_parts(
+    role: Role,
+    settings: &ServerSettings,
+    default: &Tenant,
+    gateway: &Gateway,
+    env: &Env,
+) -> anyhow::Result<IngesterParts> {
+    let mut parts = IngesterParts::default();
+    parts.tenant_labels = membership::member::tenant_labels(&settings.base.to_ring_settings(), env);
+    parts.thanos = settings.is_thanos().then(|| match settings.is_thanos_ruler() {
+        true => ThanosRole::Ruler(default.clone()),
+        false => ThanosRole::Receiver,
+    });
+    let names_ring = settings.ring_file.is_some() || !settings.cluster_join.is_empty();
+    parts.is_replica = match &parts.thanos {
+        Some(thanos) => *thanos == ThanosRole::Receiver,
+        None => role == Role::Receive || names_ring || settings.cluster_replication_factor > 1,
+    };
+    let retention = settings.compact.retention(env)?;
+    CompactSettings::warn_if_minutes(&retention);
+    let periods = retention.clone();
+    let of_exemplars = move |id: &Tenant| Some(periods.exemplar_period(id.as_str())).filter(|age| !age.is_zero());
+    gateway.set_exemplar_retention(of_exemplars.clone());
+    parts.exemplar_retention = Some(Box::new(of_exemplars));
+    parts.retention = Some(Arc::new(move |tenant| retention.periods(tenant.as_str()).longest()));
+    if translate::stores_starts(settings) {
+        let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
+        parts.prepare_starts = Some(Box::new(move || data_format::raise(&*fs, &dir)));
+    }
+    parts.adds_zeros = translate::adds_zeros(settings);
+    Ok(parts)
 }
 
 /// Adds a `chown` hint to a permission error, the usual first failure of a container with a host-mounted data

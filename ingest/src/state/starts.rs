@@ -46,6 +46,14 @@ fn has_starts(batch: &WriteBatch) -> bool {
 }
 
 impl Starts {
+    pub(crate) fn new(prepare: Option<Box<Prepare>>, adds_zeros: bool) -> Self {
+        Self {
+            prepare: prepare.map(OnceLock::from).unwrap_or_default(),
+            adds_zeros: adds_zeros.into(),
+            ..Self::default()
+        }
+    }
+
     /// Prepares the data directory for start timestamps if `batch` is the first that has any. This must succeed before
     /// the batch is committed, or its start timestamps are not stored.
     pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {

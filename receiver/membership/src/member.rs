@@ -473,11 +473,8 @@ impl Membership {
             self.gossip.disks.write().set_members(members, self.env.clock.now());
         }
         // Build on the blocking pool: the largest rings take up to a second.
-        let built = Arc::new(Mutex::new(None));
-        let result = built.clone();
-        let build = move || *result.lock() = Some(Ring::new(document));
-        self.env.spawn.blocking("ring", Box::new(build)).await;
-        let Some(ring) = built.lock().take() else { return };
+        let built = self.env.spawn.run_blocking("ring", || Ring::new(document)).await;
+        let Some(ring) = built else { return };
         let own = ring.nodes().iter().position(|node| node.id == id);
         tracing::info!(
             epoch = ring.document().epoch,
@@ -507,10 +504,10 @@ impl Membership {
 
 /// Replaces a file atomically, in a blocking task called `name`.
 async fn replace_file(name: &'static str, path: &Path, bytes: Vec<u8>, env: &Env) -> io::Result<()> {
-    let (fs, path, (sender, result)) = (env.fs.clone(), path.to_owned(), tokio::sync::oneshot::channel());
-    let write = move || drop(sender.send(storage::file::replace(&*fs, &path, &bytes)));
-    env.spawn.blocking(name, Box::new(write)).await;
-    result.await.map_err(|_| io::ErrorKind::Interrupted)?
+    let (fs, path) = (env.fs.clone(), path.to_owned());
+    let write = move || storage::file::replace(&*fs, &path, &bytes);
+    let result = env.spawn.run_blocking(name, write).await;
+    result.ok_or(io::ErrorKind::Interrupted)?
 }
 
 /// Up to `limit` of `peers`, chosen at random.

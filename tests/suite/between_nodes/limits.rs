@@ -151,7 +151,7 @@ async fn limits_that_an_earlier_release_stored_move_into_the_ring_document() {
 }
 
 /// Whether a file at or below `path` contains `text`.
-fn contains(path: &std::path::Path, text: &str) -> bool {
+fn contains(path: &Path, text: &str) -> bool {
     match path.read_dir() {
         Ok(entries) => entries.flatten().any(|entry| contains(&entry.path(), text)),
         Err(_) => String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).contains(text),
