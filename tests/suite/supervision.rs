@@ -19,13 +19,13 @@ const INGESTER: &str = "ingest wal spill series-memory ingest-bucket ingest-admi
     team-costs wal.work:wal cut.work:ingest-admin team-costs.work:team-costs";
 const PROCESS: &str = "signals compute-memory grpc watch-file readiness write-readiness health churn usage";
 const RING: &str = "cluster-caretaker deletions members member-labels ring-custody ring-history ring-holes ring-life \
-    ring-limits ring-rates ring-repair ring-shared-limits ring-sharing";
+    ring-rates ring-repair ring-shared-limits ring-sharing";
 const RULES: &str = "ruler rule-group rule-reader alertmanager alertmanager-discovery";
 const REMOTE_RULES: &str = "query-discovery rule-catch-up";
 const RULE_OUTPUT: &str = "rule-remote-write";
 const START_UP: &str = "ring-admission replay.work:ingest memory-budget.work:memory-budget capnproto.work:capnproto";
 const ROUTER: &str = "push-client";
-const QUERIER: &str = "endpoints cluster-follower";
+const QUERIER: &str = "endpoints cluster-follower ring-limits";
 const SIDECAR: &str = "reloader shipper";
 
 const GROUP: &str = "{name: g, interval: 1s, rules: [{record: r, expr: vector(1)}, {alert: A, expr: vector(1)}]}";
