@@ -37,8 +37,6 @@ pub mod slots;
 pub mod limits;
 pub mod admission;
 
-// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
+mod compat;
 #[doc(hidden)]
-pub use cpu as processor;
-#[doc(hidden)]
-pub use cpu::prefetch as near;
+pub use compat::*;

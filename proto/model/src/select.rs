@@ -518,12 +518,3 @@ impl SeriesSet for ReadySet {
         self.blocks.clone()
     }
 }
-
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-impl SelectRequest {
-    #[doc(hidden)]
-    #[inline]
-    pub fn asks_block(&self, ulid: &str) -> bool {
-        self.includes_block(ulid)
-    }
-}

@@ -278,12 +278,3 @@ pub struct PushDown {
     /// samples. The read returns only the series that were not aggregated remotely.
     pub aggregation: Option<Arc<dyn Aggregation>>,
 }
-
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-impl SelectRequest {
-    #[doc(hidden)]
-    #[inline]
-    pub fn asks_bucket_block(&self, ulid: &str) -> bool {
-        self.includes_bucket_block(ulid)
-    }
-}
