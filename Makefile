@@ -26,8 +26,9 @@ help: ## list the targets
 test: peers lint ui ## the lints, the web UI, `cargo test`, and the tests that need real peers
 	CARGO=$(CARGO) ./loadtest/run-tests
 
-test-release: peers build gate ## the release build starts, serves and opens released data, and the instruction gate holds
-	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e -- --include-ignored first_minutes:: released::
+test-release: peers build gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
+	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e --test suite -- \
+		--include-ignored first_minutes:: released:: store_gateway_memory
 
 peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl, actionlint)
 	./loadtest/install-peers $(S3)

@@ -86,7 +86,9 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
         let log = || cluster.nodes[0].server.as_ref().expect("the node runs").log();
         let logged = log().len();
         std::fs::write(file(0), r#"[{"endpoints": ["a:1"], "algorithm": "ketama"}]"#)?;
-        until("the invalid file is reported", || log()[logged..].contains("ring.json"))?;
+        until("the invalid file is reported", || {
+            log()[logged..].contains("ring file: reload failed")
+        })?;
         progress.wait(5_000)?;
         for number in 0..2 {
             write_file(&file(number), &addresses, 4)?;

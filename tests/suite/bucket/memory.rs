@@ -190,6 +190,7 @@ async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures the release build: make test-release"]
 async fn store_gateway_memory_is_bounded_over_a_thousand_blocks() {
     stays_small(1, false).await;
 }
