@@ -19,7 +19,6 @@ mod lookup;
 mod served;
 
 pub use completeness::{FailureTolerance, Zone};
-pub(crate) use failures::{SOURCE_FAILED, UNKNOWN_MEMBERS};
 pub use pushdown::Scans;
 
 use crate::{
@@ -28,15 +27,14 @@ use crate::{
 };
 use assignment::{Peer, Topology};
 use failures::Failures;
-use futures::future::BoxFuture;
 use grace_period::GracePeriod;
 use model::{
     env::Clock,
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, PushDown, ReadySet, Regroup,
-        Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, ReadySet,
+        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -362,8 +360,6 @@ struct TenantFanout {
     trace: Trace,
 }
 
-type Pending<'a, T> = BoxFuture<'a, Result<T, SelectError>>;
-
 impl TenantFanout {
     /// Plans and reads a selector. With `work`, it returns `None` if push-down is not possible; the caller then repeats
     /// the call without `work`.
@@ -598,24 +594,3 @@ impl Select for TenantFanout {
 
 #[doc(hidden)]
 pub use FailureTolerance as Spare;
-
-// Aliases that keep the names from an earlier release compiling.
-impl Fanout {
-    #[doc(hidden)]
-    #[inline]
-    pub fn with_patience(self, clock: Arc<dyn Clock>) -> Self {
-        self.with_grace_period(clock)
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn set_lack(&self, reason: Option<&'static str>) {
-        self.set_incomplete_reason(reason);
-    }
-
-    #[doc(hidden)]
-    #[inline]
-    pub fn set_replicas_spare(&self, spare: FailureTolerance) {
-        self.set_failure_tolerance(spare);
-    }
-}

@@ -7,12 +7,14 @@
 //! Modules are listed in reading order; a module imports only from those above it.
 #![warn(missing_docs)]
 
+pub mod error;
 pub mod time;
 pub mod backoff;
 pub mod tenant;
 pub mod memory;
 pub mod env;
 pub mod trace;
+mod metrics;
 pub mod quota;
 pub mod label;
 pub mod identity;
@@ -35,8 +37,6 @@ pub mod slots;
 pub mod limits;
 pub mod admission;
 
-// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
+mod compat;
 #[doc(hidden)]
-pub use cpu as processor;
-#[doc(hidden)]
-pub use cpu::prefetch as near;
+pub use compat::*;

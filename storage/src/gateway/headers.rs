@@ -19,8 +19,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::Mapped,
+    error::ErrorKind::Overload,
     memory::{Charge, Consumer},
-    quota::TRY_AGAIN,
 };
 use object_store::path::Path as ObjectPath;
 use std::{cmp::Reverse, collections::HashSet, io, ops::Range, path::Path, sync::Arc};
@@ -162,17 +162,16 @@ impl Shared {
         let permit = Arc::clone(&self.header_builds).acquire_owned().await;
         let needed = Table::memory_needed(&file, &shard).map_err(|error| damaged(&error))?;
         let charge = self.charge(needed, "the labels of a block cannot be indexed")?;
-        let ((sender, receiver), entry) = (tokio::sync::oneshot::channel(), shard.clone());
+        let entry = shard.clone();
         let build = move || {
             let built = Header::build(&file, &entry);
             charge.set(built.as_ref().map_or(0, Vec::len));
             drop(permit);
-            drop(sender.send(built.map(|bytes| Resident { bytes, _charge: charge })));
+            built.map(|bytes| Resident { bytes, _charge: charge })
         };
-        self.env.spawn.blocking("index-header", Box::new(build)).await;
-        let built = receiver
-            .await
-            .map_err(io::Error::other)?
+        let built = self.env.spawn.run_blocking("index-header", build).await;
+        let built = built
+            .ok_or_else(|| io::Error::other("the task was interrupted"))?
             .map_err(|error| damaged(&error))?;
 
         let (location, discard) = (
@@ -206,7 +205,7 @@ impl Shared {
     fn charge(&self, bytes: usize, problem: &str) -> Result<Charge, Failure> {
         let budget = self.env.memory();
         let charge = budget.charge(Consumer::Reads);
-        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {TRY_AGAIN}"));
+        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {Overload}"));
         charge.try_grow(budget.read_demand(bytes), bytes).map_err(refused)?;
         Ok(charge)
     }
