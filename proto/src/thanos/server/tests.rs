@@ -1,7 +1,8 @@
 use super::{super::message::SeriesResult, *};
+use futures::future::BoxFuture;
 use model::{
     sample::SampleBuffer,
-    select::{BLOCK_ID, Chunk, LabelList, ReadySet, Samples},
+    select::{BLOCK_ID, Chunk, LabelList, ReadySet, Samples, Series},
 };
 
 /// A source with two blocks and no series.

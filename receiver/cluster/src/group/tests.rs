@@ -626,5 +626,5 @@ async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
         &TestRng::new(std::process::id().into()),
     )
     .await;
-    assert_eq!(peeked.unwrap(), (groups[2].id(), (*groups[2].document()).clone()));
+    assert_eq!(peeked.unwrap(), (groups[2].id(), groups[2].document()));
 }
