@@ -1,9 +1,5 @@
 //! Tests `narthex tools import` with the real binary: data written by real Prometheus servers can be queried
 //! afterwards.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a test that starts processes and waits for them"
-)]
 
 use loadtest::harness::{
     process::{Process, free_address, narthex_command},

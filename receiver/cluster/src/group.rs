@@ -53,8 +53,8 @@ const SNAPSHOT_AFTER: u64 = 1000;
 /// Number of entries kept in the log after a snapshot, for slightly lagging members.
 const ENTRIES_KEPT: u64 = 500;
 
-/// Log entries per message, which are about 2 MiB if all are of the largest size.
-const ENTRIES_PER_MESSAGE: u64 = 64;
+/// Log entries per message, at most about 128 KiB. A message must arrive within a heartbeat, and retries do not shrink it.
+const ENTRIES_PER_MESSAGE: u64 = 4;
 
 /// Snapshot bytes per message. The JSON encoding is about four times as large.
 const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;

@@ -23,7 +23,7 @@ impl Membership {
 
     #[doc(hidden)]
     pub fn set_bucket_deleter(&self, deleter: Arc<dyn Administer>) {
-        self.deleter.with_bucket.get_or_init(|| deleter);
+        *self.deleter.with_bucket.lock() = Some(deleter);
     }
 
     #[doc(hidden)]

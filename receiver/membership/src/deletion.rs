@@ -12,16 +12,13 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
+use parking_lot::Mutex;
 use proto::{
     grpc::unary::UnaryClient,
     peer::{Client, Handlers, Method, Topic},
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Timeout for another member's response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -95,7 +92,7 @@ impl ForwardedDeletion {
 pub(crate) struct Deleter {
     own: Arc<dyn Administer>,
     /// Deletes from this node and then from its bucket.
-    pub(crate) with_bucket: OnceLock<Arc<dyn Administer>>,
+    pub(crate) with_bucket: Mutex<Option<Arc<dyn Administer>>>,
     is_allowed: bool,
 }
 
@@ -104,7 +101,7 @@ impl Deleter {
     pub(crate) fn serve(own: Arc<dyn Administer>, is_allowed: bool, handlers: &Handlers) -> Arc<Self> {
         let deleter = Arc::new(Self {
             own,
-            with_bucket: OnceLock::new(),
+            with_bucket: Mutex::default(),
             is_allowed,
         });
         for method in [ForwardedDeletion::METHOD, Method::new(WITH_ID)] {
@@ -118,8 +115,8 @@ impl Deleter {
             return Err("it runs without --web.enable-admin-api".to_owned());
         }
         let deletion: ForwardedDeletion = serde_json::from_slice(&request).map_err(|error| error.to_string())?;
-        let with_bucket = self.with_bucket.get().filter(|_| deletion.bucket);
-        let (bucket, own) = (with_bucket.is_some(), with_bucket.unwrap_or(&self.own));
+        let with_bucket = self.with_bucket.lock().clone().filter(|_| deletion.bucket);
+        let (bucket, own) = (with_bucket.is_some(), with_bucket.as_ref().unwrap_or(&self.own));
         let (tenant, selectors, range) = deletion.read()?;
         tracing::info!(%tenant, ?selectors, ?range, "deleting series at the request of another member");
         let deleted = own.delete_series(&tenant, selectors, range).await;

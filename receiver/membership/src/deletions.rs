@@ -91,7 +91,7 @@ impl Deletions {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let with_bucket = || gateway.deleting_after(Arc::new(Labelled(ingester.clone())));
-        membership.deleter.with_bucket.get_or_init(with_bucket);
+        membership.deleter.with_bucket.lock().get_or_insert_with(with_bucket);
         let deletions = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             catch_up: catch_up::State::new(registry),

@@ -8,10 +8,7 @@ use loadtest::harness::{
     process::{Launch, Server},
     wait::try_until,
 };
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::{Path, PathBuf};
 
 /// Creates a subdirectory.
 pub(crate) fn folder(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {

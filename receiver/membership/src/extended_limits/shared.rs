@@ -163,20 +163,16 @@ impl SharedLimits {
         saved.map(|()| silent)
     }
 
-    /// Applies the entries of the ring document. Returns false if one must be fetched from a peer, because the
-    /// document holds only its version.
-    pub(crate) fn adopt(&self, sections: &Sections) -> bool {
-        let mut is_complete = true;
+    /// Applies the entries of the ring document, except those of which it holds only the version.
+    pub(crate) fn adopt(&self, sections: &Sections) {
         for (key, &sections::Entry { version, ref value, .. }) in sections.entries(SECTION) {
-            if self.version(key) < Some(version) {
-                match value.as_object().cloned() {
-                    Some(limits) => self.merge([(key.clone(), Entry { version, limits })].into()),
-                    None => is_complete = false,
-                }
+            if self.version(key) < Some(version)
+                && let Some(limits) = value.as_object().cloned()
+            {
+                self.merge([(key.clone(), Entry { version, limits })].into());
             }
         }
         self.save_or_log();
-        is_complete
     }
 
     /// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. Of an entry that is
@@ -198,9 +194,9 @@ impl SharedLimits {
         edits
     }
 
-    /// Fetches the entries of `members`. Returns whether all responded.
-    pub(crate) async fn fetch(&self, members: Members<'_>) -> bool {
-        self.exchange(members, Entries::new()).await.is_empty()
+    /// Fetches the entries of `members`.
+    pub(crate) async fn fetch(&self, members: Members<'_>) {
+        self.exchange(members, Entries::new()).await;
     }
 
     /// Handles a peer's request.

@@ -182,6 +182,9 @@ impl Membership {
     }
 
     async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
+        // Responses are large, so they get connections of their own and do not delay other requests.
+        let peers = cluster::peers::GrpcPeers::verified(self.security.clone(), self.verifier());
+        let client = cluster::peers::client(Arc::new(peers), self.env.clock.clone());
         let mut schedule = Schedule::default();
         loop {
             self.env.clock.sleep(INTERVAL).await;
@@ -192,7 +195,7 @@ impl Membership {
             {
                 continue;
             }
-            let Some(owners) = self.owners().filter(|owners| owners.quorum().is_some()) else {
+            let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {
                 continue;
             };
             let filled = self.ingester.fill_holes(owners.clone()).await;
@@ -213,7 +216,7 @@ impl Membership {
     }
 
     /// Returns the peers to fill holes from, or `None` if this node is not a member or the replication factor is 1.
-    fn owners(&self) -> Option<Arc<Owners>> {
+    fn owners(&self, client: &Client) -> Option<Arc<Owners>> {
         let (placement, own) = self.replicator.own_placement()?;
         let peers = BTreeMap::from_iter(self.replicator.peers());
         let nodes = placement.nodes().iter().enumerate();
@@ -227,7 +230,7 @@ impl Membership {
             Arc::new(Owners {
                 placement,
                 own,
-                client: self.client.clone(),
+                client: client.clone(),
                 state,
             })
         })

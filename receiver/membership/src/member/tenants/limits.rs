@@ -1,7 +1,7 @@
 //! Keeps the extended limits in the ring document.
 //!
 //! While a member runs a release that drops sections, or this one is cut off from consensus, members send changes to
-//! each other and poll. Afterwards each proposes the entries that its document lacks, so none is lost in an upgrade.
+//! each other. Afterwards the leader proposes the entries that the document lacks, so none is lost in an upgrade.
 
 use crate::extended_limits::{
     Spec,
@@ -81,20 +81,15 @@ impl Membership {
 
     async fn follow_limits(&self, current: &Current) {
         let (limits, mut changes) = (&current.limits, current.group.sections());
-        // This member's document lacks what was committed while it, or the leader that sent it a snapshot, ran an
-        // earlier release. It therefore polls until every peer has had a turn since.
-        let mut turns = 0;
         for round in 0_usize.. {
             let sections = Arc::clone(&changes.borrow_and_update());
-            let (is_complete, uses_sections) = (limits.adopt(&sections), self.uses_sections());
-            if !is_complete || !uses_sections {
-                turns = 0;
-            }
-            if turns < current.document().present().count() {
-                turns += usize::from(limits.fetch(self.other_members(current).in_round(round)).await);
-            }
+            limits.adopt(&sections);
+            // A member cannot tell whether its document is current: the leader may not reach it, or an earlier release may
+            // have dropped the section. If nothing differs, this exchanges only a digest.
+            limits.fetch(self.other_members(current).in_round(round)).await;
             let edits = limits.missing_from(&sections);
-            if uses_sections
+            if current.group.status().leader == Some(current.group.id())
+                && self.uses_sections()
                 && !edits.is_empty()
                 && let Err(error) = current.group.propose_with(None, edits).await
             {
