@@ -37,7 +37,11 @@ struct Server {
 
 fn client() -> reqwest::ClientBuilder {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder().no_proxy().timeout(Duration::from_secs(20))
+    // Tests block the runtime while they run tools, so the client would not notice that an idle connection was closed.
+    Client::builder()
+        .pool_max_idle_per_host(0)
+        .no_proxy()
+        .timeout(Duration::from_secs(20))
 }
 
 async fn start(data: &Path, flags: &[&str], scheme: &'static str, client: Client) -> Server {

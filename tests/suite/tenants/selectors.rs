@@ -233,7 +233,12 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
             200
         );
     }
-    populate(&first, "default-tenant", end).await;
+    // Just after a join, a series can still go to a member that does not own it, where it is not counted.
+    until_async("the owners have all series", || async {
+        populate(&first, "default-tenant", end).await;
+        data(&first, "all", "/api/v1/status/tsdb").await["headStats"]["numSeries"].as_u64() >= Some(4)
+    })
+    .await;
     populate(&first, "other", end).await;
     let push = first.client.put(first.url("/metrics/job/hidden_job/team/hidden-b"));
     assert_eq!(status(push.bearer_auth("all").body("hidden_push 1\n")).await, 200);

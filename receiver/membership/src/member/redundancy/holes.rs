@@ -183,7 +183,7 @@ impl Membership {
 
     async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
         // Responses are large, so they get connections of their own and do not delay other requests.
-        let peers = cluster::peers::GrpcPeers::verified(self.security.clone(), self.verifier());
+        let peers = receiver::replicate::transport::GrpcPeers::verified(self.security.clone(), self.verifier());
         let client = cluster::peers::client(Arc::new(peers), self.env.clock.clone());
         let mut schedule = Schedule::default();
         loop {
