@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [test, test-release]
+        targets: [test, test-release, package]
     runs-on: ubuntu-24.04
     # The tests compare with Debian 12's Prometheus.
     container:

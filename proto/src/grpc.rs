@@ -170,7 +170,7 @@ pub(crate) fn causes(error: &dyn StdError) -> String {
 /// Formats a gRPC status as a message for operators.
 pub(crate) fn describe_status(status: &Status) -> String {
     match (status.message(), status.source()) {
-        (message, _) if Foreign::NotGrpc.is_in(message) => {
+        (message, _) if status.code() == tonic::Code::Internal && Foreign::NotGrpc.is_in(message) => {
             "responds, but not with gRPC: use the port of its gRPC listener (--grpc.address), not its HTTP port"
                 .to_owned()
         }

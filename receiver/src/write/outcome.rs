@@ -130,7 +130,7 @@ impl Tally {
             let series = slice.origins.get(exception.series as usize);
             request.reject(series, (reason, 1, at), &mut self.rejections, || {
                 let labels = series.map_or_else(String::new, |origin| request.describe(origin));
-                format!("{reason} for series {labels}{}", advice(reason, at))
+                rejection_message(reason, &labels, at)
             });
         }
         self.written.floats += written.floats;
@@ -139,13 +139,16 @@ impl Tally {
     }
 }
 
-/// Returns a hint to append to a rejection whose cause is not obvious without knowing the settings.
-fn advice(reason: Reason, at: Option<Timestamp>) -> String {
+/// Describes a rejection, with a hint if its cause is not obvious without knowing the settings.
+fn rejection_message(reason: Reason, labels: &str, at: Option<Timestamp>) -> String {
     match reason {
         Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {
-            format!(": its timestamp seems to be {InSeconds}, not milliseconds")
+            // The cause precedes the labels, which may be truncated.
+            format!("{reason}: its timestamp seems to be {InSeconds}, not milliseconds, for series {labels}")
         }
-        Reason::TooOld => ": the retention and --write.out-of-order-window set how old a sample may be".to_owned(),
-        _ => String::new(),
+        Reason::TooOld => format!(
+            "{reason} for series {labels}: the retention and --write.out-of-order-window set how old a sample may be"
+        ),
+        _ => format!("{reason} for series {labels}"),
     }
 }

@@ -4,7 +4,7 @@
 //! for some seconds, and then fail at once until a background request succeeds.
 
 use futures::{
-    StreamExt as _,
+    FutureExt as _, StreamExt as _,
     future::{Either, select},
 };
 use model::env::Env;
@@ -13,6 +13,7 @@ use object_store::{
 };
 use std::{
     ops::Range,
+    panic::AssertUnwindSafe,
     pin::pin,
     sync::{
         Arc,
@@ -117,7 +118,16 @@ impl CircuitBreaker {
                 clock.sleep(TICK).await;
             }
         };
-        self.env.spawn.task("bucket-silence", Box::pin(probe));
+        let is_open = Arc::downgrade(&self.is_open);
+        let task = async move {
+            // Without a probe, nothing would ever close the breaker.
+            if AssertUnwindSafe(probe).catch_unwind().await.is_err()
+                && let Some(is_open) = is_open.upgrade()
+            {
+                is_open.store(false, Ordering::Relaxed);
+            }
+        };
+        self.env.spawn.task("bucket-silence", Box::pin(task));
     }
 }
 

@@ -42,6 +42,15 @@ pub fn is_refusal(text: &str) -> bool {
 
 /// Whether `message` has `phrase` outside double quotes, backticks and label sets.
 fn says(message: &str, phrase: &str) -> bool {
+    // Prometheus's wording puts a user's text after these words without quoting it.
+    const BEFORE_INPUT: [&str; 4] = [
+        "error parsing regexp:",
+        "in label_replace():",
+        "in label_join():",
+        "conflicting label:",
+    ];
+    let input = BEFORE_INPUT.iter().filter_map(|words| message.find(words)).min();
+    let message = &message[..input.unwrap_or(message.len())];
     // Each line starts unquoted, because the one before may have been truncated within a label.
     message.contains(phrase)
         && message

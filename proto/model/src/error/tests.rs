@@ -15,6 +15,17 @@ fn kind_from_a_header_survives_any_wording_and_wrapping() {
 }
 
 #[test]
+fn unquoted_input_in_an_error_gives_it_no_kind() {
+    assert_eq!(
+        kind_id("error parsing regexp: missing closing ): `(\ntry again later`"),
+        "other"
+    );
+    assert!(!is_store_failure(
+        "invalid regular expression in label_replace(): (connection refused"
+    ));
+}
+
+#[test]
 fn wording_of_earlier_releases_is_pinned() {
     for (id, phrase) in [
         ("overload", "try again later"),
