@@ -159,12 +159,7 @@ pub async fn assemble_on_bucket(
     }
     let (security, authenticates) = grpc_tls::open(role, settings, &files)?;
     let security = capnproto::adapt_dialling(security, &settings.capnproto, addresses.grpc.port());
-    warn_if_exposed(
-        "gRPC",
-        addresses.grpc,
-        authenticates,
-        "require client certificates in --grpc.config.file",
-    );
+    warn_if_grpc_exposed(addresses.grpc, authenticates);
     let mut build = Build {
         role,
         default_tenant: settings.tenancy.default_tenant()?,
@@ -244,6 +239,11 @@ fn open_web(settings: &ServerSettings, address: SocketAddr, files: &SettingsFile
     let authenticates = web.access().protections.authenticates();
     warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
     Ok(web)
+}
+
+fn warn_if_grpc_exposed(address: SocketAddr, authenticates: bool) {
+    let remedy = "require client certificates in --grpc.config.file";
+    warn_if_exposed("gRPC", address, authenticates, remedy);
 }
 
 fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {

@@ -217,13 +217,19 @@ pub(crate) enum Served<R> {
 /// shared.
 type Flight = OnceCell<Option<Arc<Merged>>>;
 
-#[derive(Default)]
-struct Metrics {
-    hits: Counter,
-    misses: Counter,
-    parts: Counter,
-    merged: Counter,
-    fallbacks: Counter,
+model::metrics! {
+    struct Metrics {
+        /// Cells of range queries read from the cache
+        hits: Counter as "cache_hits",
+        /// Cacheable cells that were not in the cache
+        misses: Counter as "cache_misses",
+        /// Evaluations of parts of range queries
+        parts: Counter as "parts",
+        /// Queries served by an identical concurrent one
+        merged: Counter as "merged_queries",
+        /// Queries repeated whole because their parts could not be joined
+        fallbacks: Counter as "fallbacks",
+    }
 }
 
 /// The state that all queries of a process share.
@@ -273,35 +279,8 @@ fn millis(duration: Duration) -> i64 {
 impl Frontend {
     /// A frontend with its metrics in `registry`.
     pub fn new(env: Env, settings: FrontendSettings, registry: &mut Registry) -> Self {
-        let (metrics, registry) = (
-            Metrics::default(),
-            registry.sub_registry_with_prefix("narthex_frontend"),
-        );
-        for (name, help, counter) in [
-            (
-                "cache_hits",
-                "Cells of range queries read from the cache",
-                &metrics.hits,
-            ),
-            (
-                "cache_misses",
-                "Cacheable cells that were not in the cache",
-                &metrics.misses,
-            ),
-            ("parts", "Evaluations of parts of range queries", &metrics.parts),
-            (
-                "merged_queries",
-                "Queries served by an identical concurrent one",
-                &metrics.merged,
-            ),
-            (
-                "fallbacks",
-                "Queries repeated whole because their parts could not be joined",
-                &metrics.fallbacks,
-            ),
-        ] {
-            registry.register(name, help, counter.clone());
-        }
+        let registry = registry.sub_registry_with_prefix("narthex_frontend");
+        let metrics = Metrics::register(registry);
         Self {
             cache: Cache::new(&env, &settings, registry),
             env,

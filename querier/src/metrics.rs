@@ -44,11 +44,6 @@ pub(crate) struct Kind {
     pub(crate) kind: &'static str,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct SourceName {
-    source: String,
-}
-
 /// Creates a request duration histogram. It has bounds at 40 s and 90 s, the thresholds of the Thanos mixin's alerts.
 fn duration_histogram() -> Histogram {
     Histogram::new([
@@ -69,27 +64,22 @@ impl Metrics {
     }
 }
 
-/// Counts the failures of a fan-out's sources.
-#[derive(Clone)]
-pub(crate) struct SourceMetrics {
-    failures: Family<SourceName, Counter>,
+model::metrics! {
+    /// Counts the failures of a fan-out's sources.
+    pub(crate) struct SourceMetrics {
+        /// Failed requests to a source
+        failures: Family<[(&'static str, String); 1], Counter> as "narthex_querier_source_failures",
+    }
 }
 
 impl SourceMetrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
-        let failures = Family::<SourceName, Counter>::default();
-        let help = "Failed requests to a source";
-        registry.register("narthex_querier_source_failures", help, failures.clone());
-        Self { failures }
+        Self::register(registry)
     }
 
     /// Counts a failure of `source`. The label's cardinality is bounded, because source names come from the operator or
     /// the ring, not from clients.
     pub(crate) fn failed(&self, source: &str) {
-        self.failures
-            .get_or_create(&SourceName {
-                source: source.to_owned(),
-            })
-            .inc();
+        self.failures.get_or_create(&[("source", source.to_owned())]).inc();
     }
 }

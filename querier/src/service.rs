@@ -258,10 +258,7 @@ impl Querier {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, NotFinished> {
         let started = self.env.clock.monotonic();
-        let permit = self
-            .within(self.settings.timeout, self.lookups.enter(tenant))
-            .await
-            .ok_or(NotFinished::InQueue)??;
+        let permit = self.enter_lookup(tenant).await?;
         let waited = self.env.clock.monotonic().saturating_sub(started);
         let (mut sender, receiver) = oneshot::channel();
         let work = move || {

@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_exposed};
+use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_grpc_exposed};
 use crate::{
     ops::{
         metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
@@ -45,12 +45,7 @@ pub(crate) fn assemble_sidecar(
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let (security, authenticates) = grpc_tls::open(Role::Sidecar, settings, &files)?;
-    warn_if_exposed(
-        "gRPC",
-        addresses.grpc,
-        authenticates,
-        "require client certificates in --grpc.config.file",
-    );
+    warn_if_grpc_exposed(addresses.grpc, authenticates);
     let web = open_web(settings, addresses.http, &files)?;
     web.register_metrics(&mut registry);
     let refusals = Refusals::without_receiver(env, &mut registry);

@@ -3,58 +3,62 @@
 use querier::status::OtherCall;
 use receiver::api::{otlp, text};
 
+const JSON: &str = "application/json";
+const PLAIN: &str = "text/plain";
+const PROTOBUF: &str = "application/x-protobuf";
+
+/// The defaults of a route that only serves GET.
+const GET: OtherCall = OtherCall {
+    path: "",
+    methods: &["get"],
+    tag: "process",
+    about: "",
+    body: "",
+    answers: &[],
+};
+
 /// The routes that every process serves.
 const ALWAYS: &[OtherCall] = &[
     OtherCall {
         path: "/",
-        methods: &["get"],
-        tag: "process",
         about: "How to send samples and run queries. Browsers get the web UI.",
-        body: "",
-        answers: &[("200", "A short introduction.", "text/plain")],
+        answers: &[("200", "A short introduction.", PLAIN)],
+        ..GET
     },
     OtherCall {
         path: "/-/healthy",
-        methods: &["get"],
-        tag: "process",
         about: "Liveness check.",
-        body: "",
-        answers: &[("200", "The process is running.", "text/plain")],
+        answers: &[("200", "The process is running.", PLAIN)],
+        ..GET
     },
     OtherCall {
         path: "/-/ready",
-        methods: &["get"],
-        tag: "process",
         about: "Readiness check.",
-        body: "",
         answers: &[
-            ("200", "The process is ready.", "text/plain"),
-            ("503", "Not ready; the body reports start-up progress.", "text/plain"),
+            ("200", "The process is ready.", PLAIN),
+            ("503", "Not ready; the body reports start-up progress.", PLAIN),
         ],
+        ..GET
     },
     OtherCall {
         path: "/metrics",
-        methods: &["get"],
-        tag: "process",
         about: "The metrics of the process itself.",
-        body: "",
         answers: &[(
             "200",
             "Text format 0.0.4, or OpenMetrics if the client accepts it.",
-            "text/plain",
+            PLAIN,
         )],
+        ..GET
     },
     OtherCall {
         path: "/api/v1/blocks",
-        methods: &["get"],
-        tag: "process",
         about: "The blocks in the bucket, of all tenants, and those that are quarantined.",
-        body: "",
         answers: &[
-            ("200", "The meta.json of each block.", "application/json"),
-            ("404", "This process has no bucket.", "application/json"),
-            ("503", "The bucket cannot be listed.", "application/json"),
+            ("200", "The meta.json of each block.", JSON),
+            ("404", "This process has no bucket.", JSON),
+            ("503", "The bucket cannot be listed.", JSON),
         ],
+        ..GET
     },
     OtherCall {
         path: "/api/v1/admin/flush",
@@ -66,11 +70,11 @@ const ALWAYS: &[OtherCall] = &[
             (
                 "200",
                 "The uploaded blocks and undo blocks, the limits file, and under `problems` why the bucket may still lack samples.",
-                "application/json",
+                JSON,
             ),
-            ("403", "The admin API is disabled.", "application/json"),
-            ("404", "This process does not ingest samples.", "application/json"),
-            ("503", "The ring is not known yet.", "application/json"),
+            ("403", "The admin API is disabled.", JSON),
+            ("404", "This process does not ingest samples.", JSON),
+            ("503", "The ring is not known yet.", JSON),
         ],
     },
     OtherCall {
@@ -80,14 +84,10 @@ const ALWAYS: &[OtherCall] = &[
         about: "Cuts the head into blocks, uploads them and lists them. Needs --web.enable-admin-api.",
         body: "",
         answers: &[
-            ("200", "The uploaded blocks.", "application/json"),
-            ("403", "The admin API is disabled.", "application/json"),
-            ("404", "This process does not ingest samples.", "application/json"),
-            (
-                "503",
-                "The cut or upload is incomplete; it is safe to retry.",
-                "application/json",
-            ),
+            ("200", "The uploaded blocks.", JSON),
+            ("403", "The admin API is disabled.", JSON),
+            ("404", "This process does not ingest samples.", JSON),
+            ("503", "The cut or upload is incomplete; it is safe to retry.", JSON),
         ],
     },
 ];
@@ -139,29 +139,27 @@ const VIEWS: &[(&str, &str)] = &[
 const RING: &[OtherCall] = &[
     OtherCall {
         path: "/ring",
-        methods: &["get"],
         tag: "ring",
         about: "The ring as a table.",
-        body: "",
         answers: &[("200", "A page.", "text/html")],
+        ..GET
     },
     OtherCall {
         path: "/api/v1/cluster/ring",
-        methods: &["get"],
         tag: "ring",
         about: "The ring: its epoch, replication factor and members.",
-        body: "",
-        answers: &[("200", "The ring.", "application/json")],
+        answers: &[("200", "The ring.", JSON)],
+        ..GET
     },
     OtherCall {
         path: "/api/v1/cluster/ring/{change}",
         methods: &["post"],
         tag: "ring",
         about: "Changes the ring, as `narthex tools ring` does.",
-        body: "application/json",
+        body: JSON,
         answers: &[
-            ("200", "The ring after the change.", "application/json"),
-            ("default", "Why the change was refused.", "application/json"),
+            ("200", "The ring after the change.", JSON),
+            ("default", "Why the change was refused.", JSON),
         ],
     },
 ];
@@ -172,17 +170,17 @@ const WRITE: OtherCall = OtherCall {
     methods: &["get", "post"],
     tag: "write",
     about: "Remote write 1.0 and 2.0, compressed with snappy, zstd or gzip. GET returns usage instructions.",
-    body: "application/x-protobuf",
+    body: PROTOBUF,
     answers: &[
-        ("200", "For GET: usage instructions.", "text/plain"),
+        ("200", "For GET: usage instructions.", PLAIN),
         ("204", "Every sample is stored, and synced to disk.", ""),
         (
             "400",
             "The samples named in the body were rejected permanently; the others are stored.",
-            "text/plain",
+            PLAIN,
         ),
-        ("415", "Unsupported content encoding or message type.", "text/plain"),
-        ("503", "Temporary failure; retry the request.", "text/plain"),
+        ("415", "Unsupported content encoding or message type.", PLAIN),
+        ("503", "Temporary failure; retry the request.", PLAIN),
     ],
 };
 
@@ -190,23 +188,23 @@ const TEXT: OtherCall = OtherCall {
     path: text::IMPORT_PATH,
     methods: &["get", "post", "put"],
     about: "Prometheus or OpenMetrics text. Takes the parameters extra_label and timestamp.",
-    body: "text/plain",
+    body: PLAIN,
     ..WRITE
 };
 
 const INFLUX: OtherCall = OtherCall {
     about: "Influx line protocol. Takes the parameters precision, db, bucket and extra_label.",
-    body: "text/plain",
+    body: PLAIN,
     answers: &[
-        ("200", "For GET: usage instructions.", "text/plain"),
+        ("200", "For GET: usage instructions.", PLAIN),
         ("204", "Every sample is stored, and synced to disk.", ""),
         (
             "400",
             "The lines named in the body were rejected; the others are stored.",
-            "application/json",
+            JSON,
         ),
-        ("413", "The request is too large.", "application/json"),
-        ("503", "Temporary failure; retry the request.", "application/json"),
+        ("413", "The request is too large.", JSON),
+        ("503", "Temporary failure; retry the request.", JSON),
     ],
     ..WRITE
 };
@@ -223,7 +221,7 @@ const PING: OtherCall = OtherCall {
 const HEALTH: OtherCall = OtherCall {
     path: text::HEALTH_PATH,
     about: "The health check of Influx clients.",
-    answers: &[("200", "The process is running.", "application/json")],
+    answers: &[("200", "The process is running.", JSON)],
     ..PING
 };
 
@@ -232,8 +230,8 @@ const INFLUX_QUERY: OtherCall = OtherCall {
     methods: &["get", "post"],
     about: "The InfluxQL statements, in the parameter q, that clients send before they write, such as CREATE DATABASE.",
     answers: &[
-        ("200", "A result for each statement.", "application/json"),
-        ("400", "A statement is missing or not supported.", "application/json"),
+        ("200", "A result for each statement.", JSON),
+        ("400", "A statement is missing or not supported.", JSON),
     ],
     ..PING
 };
@@ -243,17 +241,13 @@ const PUSH: OtherCall = OtherCall {
     methods: &["put", "post", "delete"],
     tag: "write",
     about: "Replaces, updates or deletes a Pushgateway group. The key is the job, then any /LABEL/VALUE pairs.",
-    body: "text/plain",
+    body: PLAIN,
     answers: &[
         ("200", "The group and its samples are stored.", ""),
         ("202", "The group is deleted.", ""),
-        (
-            "400",
-            "The push is invalid, inconsistent or over a limit.",
-            "text/plain",
-        ),
-        ("413", "The request is too large.", "text/plain"),
-        ("503", "Temporary failure; retry the request.", "text/plain"),
+        ("400", "The push is invalid, inconsistent or over a limit.", PLAIN),
+        ("413", "The request is too large.", PLAIN),
+        ("503", "Temporary failure; retry the request.", PLAIN),
     ],
 };
 
@@ -263,8 +257,8 @@ const GROUPS: OtherCall = OtherCall {
     about: "The tenant's Pushgateway groups.",
     body: "",
     answers: &[
-        ("200", "The groups.", "application/json"),
-        ("503", "Temporary failure; retry the request.", "text/plain"),
+        ("200", "The groups.", JSON),
+        ("503", "Temporary failure; retry the request.", PLAIN),
     ],
     ..PUSH
 };
@@ -283,15 +277,11 @@ const OTLP: OtherCall = OtherCall {
         (
             "200",
             "The points are stored, except those counted in partial_success.",
-            "application/x-protobuf",
+            PROTOBUF,
         ),
-        (
-            "400",
-            "The request is malformed or too large.",
-            "application/x-protobuf",
-        ),
-        ("415", "Unsupported content type or encoding.", "text/plain"),
-        ("503", "Temporary failure; retry the request.", "application/x-protobuf"),
+        ("400", "The request is malformed or too large.", PROTOBUF),
+        ("415", "Unsupported content type or encoding.", PLAIN),
+        ("503", "Temporary failure; retry the request.", PROTOBUF),
     ],
     ..WRITE
 };
@@ -304,18 +294,10 @@ const RULES: OtherCall = OtherCall {
     body: "application/yaml",
     answers: &[
         ("200", "The groups.", "application/yaml"),
-        ("202", "The change is stored.", "application/json"),
-        ("400", "The group is invalid.", "application/json"),
-        (
-            "404",
-            "There is no such group, or the API is disabled.",
-            "application/json",
-        ),
-        (
-            "503",
-            "The bucket is unavailable; retry the request.",
-            "application/json",
-        ),
+        ("202", "The change is stored.", JSON),
+        ("400", "The group is invalid.", JSON),
+        ("404", "There is no such group, or the API is disabled.", JSON),
+        ("503", "The bucket is unavailable; retry the request.", JSON),
     ],
 };
 
@@ -327,11 +309,7 @@ const RELOAD: OtherCall = OtherCall {
     body: "",
     answers: &[
         ("200", "The files are in use.", ""),
-        (
-            "500",
-            "A file is invalid; the previous rules keep running.",
-            "application/json",
-        ),
+        ("500", "A file is invalid; the previous rules keep running.", JSON),
     ],
 };
 
@@ -347,7 +325,7 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
         answers: &[(
             "200",
             "The envelope of the query API, with warnings for nodes that did not respond.",
-            "application/json",
+            JSON,
         )],
     }));
     if takes_samples {

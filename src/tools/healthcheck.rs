@@ -34,16 +34,11 @@ impl Healthcheck {
     pub async fn run(self) -> anyhow::Result<ExitCode> {
         let wait = Duration::try_from_secs_f64(self.timeout).context("--timeout")?;
         let client = self.credentials.probe_client(wait)?;
+        let target = ready_url(self.http_address);
         let reply = match &self.url {
             Some(url) => client.get(url).send().await,
-            None if self.credentials.uses_tls() => {
-                client
-                    .get(format!("https://{}", ready_url(self.http_address)))
-                    .send()
-                    .await
-            }
+            None if self.credentials.uses_tls() => client.get(format!("https://{target}")).send().await,
             None => {
-                let target = ready_url(self.http_address);
                 let plain = client.get(format!("http://{target}")).send().await;
                 // A TLS listener responds with 426, or in earlier versions with something other than HTTP.
                 let needs_tls = match &plain {

@@ -107,11 +107,7 @@ impl Prometheus {
 
     /// Calls `/api/v1/{path}`, which must be a quick route, and notes whether the server hangs.
     pub(crate) async fn probe<T: DeserializeOwned>(&self, path: &str) -> Result<Reply<T>, SelectError> {
-        let reply = tokio::select! {
-            biased;
-            reply = self.request(path, &[]) => Some(reply),
-            () = self.clock.sleep(self.probe_timeout) => None,
-        };
+        let reply = model::env::within(&*self.clock, self.probe_timeout, self.request(path, &[])).await;
         self.hangs.send_replace(reply.is_none());
         reply.unwrap_or_else(|| Err(self.error(HANGS)))
     }

@@ -42,9 +42,18 @@ pub struct Shipper {
     reported: BTreeSet<Ulid>,
     /// Whether the tenant of the earlier uploads has been checked.
     is_tenant_checked: bool,
-    uploads: Counter,
-    failures: Counter,
-    pending: Gauge,
+    metrics: Metrics,
+}
+
+model::metrics! {
+    struct Metrics {
+        /// Blocks of Prometheus that were uploaded
+        uploads: Counter as "narthex_sidecar_uploads",
+        /// Upload passes of the sidecar that failed
+        failures: Counter as "narthex_sidecar_upload_failures",
+        /// Finished blocks of Prometheus that await upload
+        pending: Gauge as "narthex_sidecar_blocks_pending",
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -88,31 +97,13 @@ impl Shipper {
         env.fs
             .list(&settings.dir)
             .with_context(|| format!("list {}", settings.dir.display()))?;
-        let (uploads, failures, pending) = (Counter::default(), Counter::default(), Gauge::default());
-        registry.register(
-            "narthex_sidecar_uploads",
-            "Blocks of Prometheus that were uploaded",
-            uploads.clone(),
-        );
-        registry.register(
-            "narthex_sidecar_upload_failures",
-            "Upload passes of the sidecar that failed",
-            failures.clone(),
-        );
-        registry.register(
-            "narthex_sidecar_blocks_pending",
-            "Finished blocks of Prometheus that await upload",
-            pending.clone(),
-        );
         let shipper = Self {
             settings,
             bucket,
             env: env.clone(),
             reported: BTreeSet::new(),
             is_tenant_checked: false,
-            uploads,
-            failures,
-            pending,
+            metrics: Metrics::register(registry),
         };
         if let (_, Err(error)) = shipper.state() {
             tracing::error!(
@@ -136,7 +127,7 @@ impl Shipper {
     pub async fn sync(&mut self, external: &Labels) -> anyhow::Result<()> {
         let labels = external.iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
         self.upload_all(&labels.collect()).await.inspect_err(|_| {
-            self.failures.inc();
+            self.metrics.failures.inc();
         })
     }
 
@@ -170,7 +161,7 @@ impl Shipper {
         self.reported.retain(|ulid| present.contains(ulid));
         // Upload oldest first, so that a compactor never compacts across a missing block.
         pending.sort_by_key(|meta| (meta.min_time, meta.compaction.level, meta.ulid));
-        self.pending.set(pending.len() as i64);
+        self.metrics.pending.set(pending.len() as i64);
         let compacted = pending.iter().filter(|meta| meta.compaction.level > 1);
         let sources = compacted
             .flat_map(|meta| meta.compaction.sources.iter().copied())
@@ -194,7 +185,7 @@ impl Shipper {
                 let (path, now) = (dir.join(ulid.to_string()), self.env.clock.now());
                 match upload_block_as(&*self.bucket, &*fs, &path, labels.clone(), "sidecar", now).await {
                     Ok(upload) => {
-                        self.uploads.inc_by((upload.objects > 0).into());
+                        self.metrics.uploads.inc_by((upload.objects > 0).into());
                         tracing::info!(block = %ulid, bytes = upload.bytes, "uploaded a block");
                     }
                     // Thanos has already uploaded this block, with a different file list in its metadata.
@@ -207,7 +198,7 @@ impl Shipper {
                 }
             }
             missing.retain(|source| !sources.contains(source));
-            self.pending.dec();
+            self.metrics.pending.dec();
             uploaded.insert(ulid);
             outcome = outcome.and(self.save(&uploaded));
         }

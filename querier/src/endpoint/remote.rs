@@ -244,13 +244,9 @@ impl Shared {
     /// Awaits `outcome` within the endpoint timeout.
     async fn within<T>(&self, outcome: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
         let timeout = self.settings.timeout;
-        match select(pin!(outcome), pin!(self.env.clock.sleep(timeout))).await {
-            Either::Left((outcome, _)) => outcome,
-            Either::Right(_) => {
-                let text = format!("no response within {} s", timeout.as_secs_f64());
-                Err(SelectError::Unavailable(text))
-            }
-        }
+        let timed_out = || SelectError::Unavailable(format!("no response within {} s", timeout.as_secs_f64()));
+        let outcome = model::env::unless(outcome, self.env.clock.sleep(timeout)).await;
+        outcome.ok_or_else(timed_out)?
     }
 
     /// Rechecks a failed endpoint with an `Info` call, if a recheck is due. If the call is too slow, the endpoint's

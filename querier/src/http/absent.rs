@@ -2,7 +2,7 @@
 //! so they validate the request and return an empty result.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     params::{ApiRequest, atoi},
 };
 use ::http::StatusCode;
@@ -15,7 +15,7 @@ fn constant(data: &str) -> ApiResponse {
 }
 
 /// Validates the request and returns an empty list, because the gRPC Targets API carries no metadata.
-pub(super) async fn targets_metadata(request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn targets_metadata(request: ApiRequest) -> ApiResult {
     if atoi(request.first("limit")).is_err() && !request.first("limit").is_empty() {
         return Err(ApiError::bad_data("limit must be a number"));
     }

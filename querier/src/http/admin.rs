@@ -3,7 +3,7 @@
 mod dry_run;
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorType},
+    answer::{ApiError, ApiResponse, ApiResult, ErrorType},
     catalogue,
     lookup::selectors,
     params::{ApiRequest, FORM_BYTES_MAX, receive},
@@ -36,7 +36,7 @@ const RESTRICTING_NAMES: [&str; 18] = [
     "query", "limit", "test", "check", "noop",
 ];
 
-pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: Request) -> ApiResult<Response> {
     let (parts, body) = request.into_parts();
     let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;
     let api_request = ApiRequest::with_body(parts, body.clone()).await?;
@@ -94,14 +94,14 @@ pub(super) fn unknown_parameters<'a>(
     api_request: &'a ApiRequest,
     path: &str,
     is_refused: fn(&str) -> bool,
-) -> Result<Vec<&'a str>, ApiError> {
+) -> ApiResult<Vec<&'a str>> {
     let call = catalogue::call(path);
     let names = api_request.pairs().iter().map(|(name, _)| name.as_str());
     let unknown = Vec::from_iter(names.filter(|name| !call.names(name)));
     let Some(name) = unknown.iter().find(|name| is_refused(name)) else {
         return Ok(unknown);
     };
-    let known = Vec::from_iter(call.parameters.iter().map(|parameter| parameter.name)).join(", ");
+    let known = Vec::from_iter(call.parameters().map(|parameter| parameter.name)).join(", ");
     Err(ApiError::bad_data(format!(
         "unknown parameter {}; the parameters are {known}",
         quote(name)
@@ -110,7 +110,7 @@ pub(super) fn unknown_parameters<'a>(
 
 /// Returns warnings for the parameters and body that a deletion ignores. Fails if they may have been meant to restrict
 /// it.
-fn ignored_by_deletion(api_request: &ApiRequest, body: &[u8]) -> Result<Vec<String>, ApiError> {
+fn ignored_by_deletion(api_request: &ApiRequest, body: &[u8]) -> ApiResult<Vec<String>> {
     let unknown = unknown_parameters(api_request, "/api/v1/admin/tsdb/delete_series", may_restrict)?;
     let warning = |name: &&str| format!("unknown parameter {} was ignored", quote(name));
     let mut warnings = Vec::from_iter(unknown.first().map(warning));
@@ -151,7 +151,7 @@ fn may_restrict(name: &str) -> bool {
 }
 
 /// Parses a boolean parameter that defaults to false. Fails if it is empty or has conflicting values.
-fn switch(api_request: &ApiRequest, name: &str) -> Result<bool, ApiError> {
+fn switch(api_request: &ApiRequest, name: &str) -> ApiResult<bool> {
     let first = api_request.first(name);
     match api_request.all(name).any(|value| value.is_empty() || value != first) {
         true => Err(ApiError::parameter(name, "it must have one value, true or false")),
@@ -173,7 +173,7 @@ async fn count(
     api_request: &ApiRequest,
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
-) -> Result<ApiResponse, ApiError> {
+) -> ApiResult {
     let select = querier.select_finest(&api_request.tenants, &as_stored(querier));
     let account = querier.evaluator.account(&api_request.tenant);
     let counting = async move { Affected::count(&*select, selectors, range, account).await };
@@ -192,7 +192,7 @@ async fn count(
 pub(super) async fn cancel_deletion(
     State(querier): State<Arc<Querier>>,
     api_request: ApiRequest,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     let admin = enabled(&querier)?;
     unknown_parameters(&api_request, "/api/v1/admin/tsdb/cancel_deletion", |_| true)?;
     let id = api_request.first("id");
@@ -217,10 +217,7 @@ pub(super) async fn cancel_deletion(
     }
 }
 
-pub(super) async fn deletions(
-    State(querier): State<Arc<Querier>>,
-    api_request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn deletions(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> ApiResult {
     let reports = enabled(&querier)?.deletion_reports(&api_request.tenant).await?;
     let mut response = ApiResponse::new();
     let json = response.json.raw("[");
@@ -250,15 +247,12 @@ pub(super) async fn deletions(
 pub(super) async fn clean_tombstones(
     State(querier): State<Arc<Querier>>,
     api_request: ApiRequest,
-) -> Result<StatusCode, ApiError> {
+) -> ApiResult<StatusCode> {
     enabled(&querier)?.clean_tombstones(&api_request.tenant).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) async fn snapshot(
-    State(querier): State<Arc<Querier>>,
-    api_request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn snapshot(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> ApiResult {
     let admin = enabled(&querier)?;
     let skip_head = api_request.flag("skip_head", false).map_err(|_| {
         let text = quote(api_request.first("skip_head"));
@@ -271,7 +265,7 @@ pub(super) async fn snapshot(
     Ok(response)
 }
 
-fn enabled(querier: &Querier) -> Result<Arc<dyn Administer>, ApiError> {
+fn enabled(querier: &Querier) -> ApiResult<Arc<dyn Administer>> {
     querier
         .status
         .admin()

@@ -1,7 +1,7 @@
 //! Runs each API call with its memory charged to the quota for reads, and under the limits of its tenants.
 
 use super::{
-    answer::{ApiError, ErrorType},
+    answer::{ApiError, ApiResult, ErrorType},
     catalogue::Call,
     params::tenants_of,
     result::PIECE_BYTES,
@@ -38,7 +38,7 @@ pub(super) async fn admit(
     State((admission, call)): State<(Arc<Admission>, &'static Call)>,
     mut request: Request,
     next: Next,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     let Admission {
         env,
         limits,

@@ -25,6 +25,8 @@ const ANNOTATIONS_MAX: usize = 10;
 /// The `Retry-After` of a rejected request. It is short because most queries finish quickly.
 const RETRY_AFTER_SECONDS: &str = "2";
 
+pub(crate) type ApiResult<T = ApiResponse> = Result<T, ApiError>;
+
 /// A successful response being built. The caller writes the data to `json`.
 pub(crate) struct ApiResponse {
     pub(crate) json: Json,

@@ -1,7 +1,7 @@
 //! `/api/v1/status/cardinality`: which labels and values make up the series of a selector.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     lookup::{select_any, selectors},
     params::ApiRequest,
 };
@@ -19,10 +19,7 @@ use std::sync::Arc;
 /// Estimated memory of one entry of the response, without its name.
 const ENTRY_BYTES: usize = 96;
 
-pub(super) async fn breakdown(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn breakdown(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     if request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }

@@ -26,11 +26,34 @@ pub(super) struct Call {
     pub(super) about: &'static str,
     /// The body of a POST or PUT.
     pub(super) body: BodyKind,
-    /// The parameters, in the order of the OpenAPI document.
-    pub(super) parameters: &'static [Parameter],
+    /// The parameters, in groups that calls share and in the order of the OpenAPI document.
+    pub(super) parameters: &'static [&'static [Parameter]],
     /// The successful response.
     pub(super) response: ResponseKind,
 }
+
+/// The defaults of an entry: a status call without parameters.
+const GET_CALL: Call = Call {
+    path: "",
+    verbs: &[Verb::Get],
+    tag: "status",
+    about: "",
+    body: BodyKind::Form,
+    parameters: &[],
+    response: ResponseKind::Nothing,
+};
+
+const QUERY_CALL: Call = Call {
+    verbs: &[Verb::Get, Verb::Post],
+    tag: "query",
+    ..GET_CALL
+};
+
+const ADMIN_CALL: Call = Call {
+    verbs: &[Verb::Post, Verb::Put],
+    tag: "admin",
+    ..GET_CALL
+};
 
 /// An HTTP method. GET implies HEAD, and every path serves OPTIONS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +130,11 @@ pub(super) enum ResponseKind {
 }
 
 impl Call {
+    /// Returns the parameters of all groups.
+    pub(super) fn parameters(&self) -> impl Iterator<Item = &'static Parameter> {
+        self.parameters.iter().copied().flatten()
+    }
+
     /// Whether a request may name several tenants.
     pub(super) fn takes_several_tenants(&self) -> bool {
         let route = self.path.trim_start_matches("/api/v1");
@@ -132,7 +160,7 @@ impl Call {
 
     /// Returns whether the call declares `parameter`.
     pub(super) fn names(&self, parameter: &str) -> bool {
-        self.parameters.iter().any(|known| known.name == parameter)
+        self.parameters().any(|known| known.name == parameter)
     }
 }
 

@@ -2,7 +2,7 @@
 //! split query.
 
 use super::{
-    answer::ApiError,
+    answer::ApiResult,
     json::Json,
     params::ApiRequest,
     result::{write_float, write_histogram_point},
@@ -74,7 +74,7 @@ impl<'a> Evaluation<'a> {
         api_request: &'a ApiRequest,
         times: Times,
         by_step: bool,
-    ) -> Result<Self, ApiError> {
+    ) -> ApiResult<Self> {
         let settings = &querier.settings;
         let timeout = api_request.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
         let lookback_ms = api_request.lookback()?;

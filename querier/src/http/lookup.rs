@@ -1,7 +1,7 @@
 //! Lookups, the calls that evaluate no PromQL: label names and values, series, metadata and exemplars.
 
 use super::{
-    answer::{ApiError, ApiResponse, json_response},
+    answer::{ApiError, ApiResponse, ApiResult, json_response},
     json::Json,
     params::{ApiRequest, atoi, unescape_name},
     result::PIECE_BYTES,
@@ -46,7 +46,7 @@ const SELECTORS_AT_ONCE: usize = 8;
 const STREAMS_MAX: usize = 4;
 
 /// Parses the `match[]` selectors, each of which needs a matcher that does not match the empty string.
-pub(super) async fn selectors(querier: &Querier, request: &ApiRequest) -> Result<Vec<Vec<Matcher>>, ApiError> {
+pub(super) async fn selectors(querier: &Querier, request: &ApiRequest) -> ApiResult<Vec<Vec<Matcher>>> {
     selectors_that(querier, request, |set| !set.iter().all(Matcher::matches_empty)).await
 }
 
@@ -55,7 +55,7 @@ pub(super) async fn selectors_that(
     querier: &Querier,
     request: &ApiRequest,
     is_enough: impl Fn(&[Matcher]) -> bool,
-) -> Result<Vec<Vec<Matcher>>, ApiError> {
+) -> ApiResult<Vec<Vec<Matcher>>> {
     let texts: Vec<String> = request
         .all("match[]")
         .map(str::to_owned)
@@ -92,7 +92,7 @@ pub(super) async fn selectors_that(
 }
 
 /// Parses the `query` parameter on a blocking thread, so that a long one delays no other request.
-pub(super) async fn parsed(querier: &Querier, request: &ApiRequest) -> Result<Result<Expr, ParseError>, ApiError> {
+pub(super) async fn parsed(querier: &Querier, request: &ApiRequest) -> ApiResult<Result<Expr, ParseError>> {
     let (text, parser) = (request.first("query").to_owned(), querier.parser);
     hold_syntax(&text)?.keep();
     let parsed = querier.lookup(&request.tenant, async move { parse(&text, parser) });
@@ -131,10 +131,7 @@ impl Bound {
     }
 }
 
-pub(super) async fn label_names(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     list(&querier, &request, None).await
 }
 
@@ -142,7 +139,7 @@ pub(super) async fn label_values(
     State(querier): State<Arc<Querier>>,
     Path(name): Path<String>,
     request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+) -> ApiResult {
     let name = unescape_name(&name);
     if name.is_empty() {
         return Err(ApiError::bad_data(format!("invalid label name: {}", quote(&name))));
@@ -151,7 +148,7 @@ pub(super) async fn label_values(
 }
 
 /// Responds with the values of the label `name`, or with label names if it is `None`.
-async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> Result<ApiResponse, ApiError> {
+async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> ApiResult {
     let bound = Bound::new(request.limit()?, querier.settings.items_max);
     let range = request.range()?;
     let sets = selectors(querier, request).await?;
@@ -215,7 +212,7 @@ fn union(mut lists: Vec<LabelList>) -> LabelList {
     all
 }
 
-pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     if request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
@@ -370,10 +367,7 @@ async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn
     Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
-pub(super) async fn metadata(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn metadata(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let number = |name: &str| match request.first(name) {
         "" => Ok(usize::MAX),
         text => match atoi(text) {
@@ -416,10 +410,7 @@ fn write_metadata(response: &mut ApiResponse, entries: &[Metadata], entries_max:
     json.raw("]");
 }
 
-pub(super) async fn exemplars(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let range = request.range()?;
     if range.is_empty() {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));

@@ -85,7 +85,7 @@ fn describe_path(call: &Call) -> Value {
     let describe = |verb: &Verb| {
         let in_body = *verb != Verb::Get && call.body == BodyKind::Form;
         let in_url = |parameter: &&Parameter| !in_body || parameter.kind == Kind::Path;
-        let parameters = call.parameters.iter().filter(in_url).map(describe_parameter).collect();
+        let parameters = call.parameters().filter(in_url).map(describe_parameter).collect();
         let mut operation = operation(
             verb.as_str(),
             call.path,
@@ -148,7 +148,7 @@ fn describe_parameter(parameter: &Parameter) -> Value {
 /// Describes the call's parameters as a form body.
 fn describe_form(call: &Call) -> Value {
     let (mut properties, mut examples, mut required) = (json!({}), json!({}), Vec::new());
-    for parameter in call.parameters.iter().filter(|parameter| parameter.kind != Kind::Path) {
+    for parameter in call.parameters().filter(|parameter| parameter.kind != Kind::Path) {
         properties[parameter.name] = parameter_schema(parameter);
         properties[parameter.name]["description"] = parameter.about.into();
         if !parameter.example.is_empty() {

@@ -1,7 +1,7 @@
 //! Parses an API request: its parameters, tenants and headers.
 
 use super::{
-    answer::ApiError,
+    answer::{ApiError, ApiResult},
     catalogue::Call,
     time::{TIME_MAX, TIME_MIN, parse_duration, parse_nanoseconds, parse_time},
 };
@@ -82,7 +82,7 @@ pub struct DefaultRange(pub TimeRange);
 impl<S: Send + Sync> FromRequest<S> for ApiRequest {
     type Rejection = ApiError;
 
-    async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, _state: &S) -> ApiResult<Self> {
         let (parts, body) = request.into_parts();
         let body = match Form::of(&parts) {
             Some(_) => receive(body, FORM_BYTES_MAX, |error| form_error(error)).await?,
@@ -93,7 +93,7 @@ impl<S: Send + Sync> FromRequest<S> for ApiRequest {
 }
 
 /// Reads a body of at most `limit` bytes, charging it to the current read. `unreadable` builds the error if that fails.
-pub(super) async fn receive(body: Body, limit: usize, unreadable: fn(&str) -> ApiError) -> Result<Bytes, ApiError> {
+pub(super) async fn receive(body: Body, limit: usize, unreadable: fn(&str) -> ApiError) -> ApiResult<Bytes> {
     let unreadable = |error: &dyn Display| unreadable(&format!("{error} (the limit is {limit} bytes)"));
     let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
     while let Some(chunk) = chunks.next().await {
@@ -133,7 +133,7 @@ impl Form {
 
 impl ApiRequest {
     /// Parses the parameters from the URL and the form body. Fails if a query or selector is blocked for the tenant.
-    pub(super) async fn with_body(parts: Parts, body: Bytes) -> Result<Self, ApiError> {
+    pub(super) async fn with_body(parts: Parts, body: Bytes) -> ApiResult<Self> {
         let request = match Form::of(&parts) {
             None => Self::new(parts, &[])?,
             Some(Form::Encoded) => Self::new(parts, &body)?,
@@ -152,7 +152,7 @@ impl ApiRequest {
     }
 
     /// Parses a request with the URL-encoded body `form`, which may be empty.
-    pub(crate) fn new(parts: Parts, form: &[u8]) -> Result<Self, ApiError> {
+    pub(crate) fn new(parts: Parts, form: &[u8]) -> ApiResult<Self> {
         let call = parts.extensions.get::<&'static Call>().copied();
         let restricted = |tenants: TenantSet| tenants.restricted(parts.extensions.get().cloned());
         let tenants = restricted(tenants_of(&parts.headers)?.showing(parts.extensions.get().cloned()));
@@ -183,7 +183,7 @@ impl ApiRequest {
 }
 
 /// The tenants that the headers name. If both headers are present, they must agree.
-pub(super) fn tenants_of(headers: &HeaderMap) -> Result<TenantSet, ApiError> {
+pub(super) fn tenants_of(headers: &HeaderMap) -> ApiResult<TenantSet> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
     let [thanos, org] = TENANT_HEADERS.map(header);
     if !thanos.into_iter().chain(org).any(|ids| ids.contains('|')) {
@@ -204,7 +204,7 @@ fn form_error(what: impl Display) -> ApiError {
     ApiError::bad_data(format!("error parsing form values: {what}"))
 }
 
-fn read_pairs(encoded: &[u8], pairs: &mut Vec<(String, String)>) -> Result<(), ApiError> {
+fn read_pairs(encoded: &[u8], pairs: &mut Vec<(String, String)>) -> ApiResult<()> {
     for pair in encoded.split(|byte| *byte == b'&') {
         for (name, value) in form_urlencoded::parse(pair) {
             if had_invalid_utf8(pair, &value) {
@@ -237,7 +237,7 @@ fn had_invalid_utf8(encoded: &[u8], decoded: &str) -> bool {
 }
 
 /// Reads the fields of a multipart form. File parts are skipped, since no call uses them.
-async fn read_parts(body: Bytes, boundary: String, pairs: &mut Vec<(String, String)>) -> Result<(), ApiError> {
+async fn read_parts(body: Bytes, boundary: String, pairs: &mut Vec<(String, String)>) -> ApiResult<()> {
     let body = stream::iter([Ok::<_, Infallible>(body)]);
     let mut parts = Multipart::new(body, boundary);
     while let Some(part) = parts.next_field().await.map_err(form_error)? {
@@ -251,7 +251,7 @@ async fn read_parts(body: Bytes, boundary: String, pairs: &mut Vec<(String, Stri
     Ok(())
 }
 
-fn add_pair(pairs: &mut Vec<(String, String)>, name: String, value: String) -> Result<(), ApiError> {
+fn add_pair(pairs: &mut Vec<(String, String)>, name: String, value: String) -> ApiResult<()> {
     if pairs.len() == PARAMETERS_MAX {
         return Err(form_error(format_args!("more than {PARAMETERS_MAX} parameters")));
     }
@@ -291,12 +291,12 @@ impl ApiRequest {
     }
 
     /// Parses a required time parameter.
-    pub(crate) fn time(&self, name: &str) -> Result<Timestamp, ApiError> {
+    pub(crate) fn time(&self, name: &str) -> ApiResult<Timestamp> {
         parse_time(self.first(name)).map_err(|error| ApiError::parameter(name, error))
     }
 
     /// Parses a time parameter, or returns `default` if it is absent.
-    pub(crate) fn time_or(&self, name: &str, default: Timestamp) -> Result<Timestamp, ApiError> {
+    pub(crate) fn time_or(&self, name: &str, default: Timestamp) -> ApiResult<Timestamp> {
         match self.first(name) {
             "" => Ok(default),
             text => parse_time(text)
@@ -306,7 +306,7 @@ impl ApiRequest {
 
     /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. Fails if the range
     /// is longer than the tenant may read.
-    pub(crate) fn range(&self) -> Result<TimeRange, ApiError> {
+    pub(crate) fn range(&self) -> ApiResult<TimeRange> {
         let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
         let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
         self.limits.check_range(range, range.max != TIME_MAX)?;
@@ -326,7 +326,7 @@ impl ApiRequest {
     }
 
     /// Returns `step` in nanoseconds.
-    pub(crate) fn step(&self) -> Result<i64, ApiError> {
+    pub(crate) fn step(&self) -> ApiResult<i64> {
         if let (Some(DefaultStep(least)), "") = (self.default_step, self.first("step")) {
             let seconds = self.time("end")?.saturating_sub(self.time("start")?) / 1000 / 250;
             return Ok(seconds.max(least.as_secs() as i64).saturating_mul(1_000_000_000));
@@ -335,7 +335,7 @@ impl ApiRequest {
     }
 
     /// Returns `timeout`, if given; a negative one counts as zero.
-    pub(crate) fn timeout(&self) -> Result<Option<Duration>, ApiError> {
+    pub(crate) fn timeout(&self) -> ApiResult<Option<Duration>> {
         match self.first("timeout") {
             "" => Ok(None),
             text => {
@@ -346,7 +346,7 @@ impl ApiRequest {
     }
 
     /// Returns `lookback_delta` in milliseconds, if given.
-    pub(crate) fn lookback(&self) -> Result<Option<i64>, ApiError> {
+    pub(crate) fn lookback(&self) -> ApiResult<Option<i64>> {
         match self.first("lookback_delta") {
             "" => Ok(None),
             text => {
@@ -359,7 +359,7 @@ impl ApiRequest {
 
     /// Parses `max_source_resolution`. An explicit duration is a strict limit. Otherwise coarser data is used where
     /// nothing finer exists.
-    pub(crate) fn resolution(&self, step_ms: i64, is_auto_by_default: bool) -> Result<Resolution, ApiError> {
+    pub(crate) fn resolution(&self, step_ms: i64, is_auto_by_default: bool) -> ApiResult<Resolution> {
         const NAME: &str = "max_source_resolution";
         let preferred = match self.first(NAME) {
             "" if !is_auto_by_default => 0,
@@ -377,7 +377,7 @@ impl ApiRequest {
     }
 
     /// Returns `limit`; 0 means no limit.
-    pub(crate) fn limit(&self) -> Result<usize, ApiError> {
+    pub(crate) fn limit(&self) -> ApiResult<usize> {
         let text = self.first("limit");
         if text.is_empty() {
             return Ok(0);
@@ -388,16 +388,16 @@ impl ApiRequest {
 
     /// Returns the read options from `partial_response`, `dedup` and `replicaLabels[]`, as in Thanos. `dedup` also
     /// accepts the name of an algorithm.
-    pub(crate) fn read_options(&self, settings: &QuerierSettings) -> Result<ReadOptions, ApiError> {
+    pub(crate) fn read_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
         self.read_options_or(settings, settings.partial_response)
     }
 
     /// Like [`Self::read_options`] for responses that cannot carry warnings: partial responses are off by default.
-    pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> Result<ReadOptions, ApiError> {
+    pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
         self.read_options_or(settings, false)
     }
 
-    fn read_options_or(&self, settings: &QuerierSettings, partial: bool) -> Result<ReadOptions, ApiError> {
+    fn read_options_or(&self, settings: &QuerierSettings, partial: bool) -> ApiResult<ReadOptions> {
         let partial = self.flag("partial_response", partial)?;
         let request: Vec<String> = self.all("replicaLabels[]").map(str::to_owned).collect();
         let named = Dedup::named(self.first("dedup"));
@@ -415,7 +415,7 @@ impl ApiRequest {
     }
 
     /// The selectors of `storeMatch[]`. As in Thanos, only their matchers on `__address__` count.
-    pub(crate) fn store_selectors(&self) -> Result<Vec<Vec<Matcher>>, ApiError> {
+    pub(crate) fn store_selectors(&self) -> ApiResult<Vec<Vec<Matcher>>> {
         let texts = self.pairs.iter().filter(|(name, _)| name == STORE_MATCH);
         let texts = Vec::from_iter(texts.map(|(_, text)| text.as_str()));
         if !compiles_quickly(&texts.concat()) {
@@ -433,13 +433,13 @@ impl ApiRequest {
     }
 
     /// Returns the source for this request, with its tenants, store selectors, read options and limits applied.
-    pub(crate) fn select(&self, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
+    pub(crate) fn select(&self, querier: &Querier) -> ApiResult<Arc<dyn Select>> {
         self.select_of(&self.tenants, querier)
     }
 
     /// Runs `read` for the tenants of the request. If Thanos's query frontend may have added the tenant header
     /// ([`IfUnnamed`]), adds a warning when the request might have returned more without that header.
-    pub(crate) async fn list<'a, T, F>(&'a self, read: impl Fn(&'a TenantSet) -> F) -> Result<Listed<T>, ApiError>
+    pub(crate) async fn list<'a, T, F>(&'a self, read: impl Fn(&'a TenantSet) -> F) -> ApiResult<Listed<T>>
     where
         F: Future<Output = Result<Listed<T>, ApiError>>,
     {
@@ -459,7 +459,7 @@ impl ApiRequest {
 
     /// Like [`Self::select`], but for `tenants`, which is one of the tenant sets that [`Self::list`] passes to its
     /// callback.
-    pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> Result<Arc<dyn Select>, ApiError> {
+    pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> ApiResult<Arc<dyn Select>> {
         let (sources, read_options) = (
             querier.sources(&self.store_selectors()?),
             self.read_options(&querier.settings)?,
@@ -469,7 +469,7 @@ impl ApiRequest {
     }
 
     /// Parses a boolean parameter, or returns `default` if it is absent.
-    pub(crate) fn flag(&self, name: &str, default: bool) -> Result<bool, ApiError> {
+    pub(crate) fn flag(&self, name: &str, default: bool) -> ApiResult<bool> {
         match self.first(name) {
             "" => Ok(default),
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),

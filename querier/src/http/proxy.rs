@@ -12,7 +12,7 @@ pub use downstream::Transport;
 
 use super::{
     admit::{Admission, admit},
-    answer::ApiError,
+    answer::{ApiError, ApiResult},
     catalogue::{CALLS, Call},
     layers, mount,
     params::{ApiRequest, DefaultRange, FORM_BYTES_MAX, WholeQuery, receive},
@@ -156,7 +156,7 @@ impl Proxy {
         tenant: &Tenant,
         timeout: Duration,
         work: impl Future<Output = Result<Response, ApiError>>,
-    ) -> Result<Response, ApiError> {
+    ) -> ApiResult<Response> {
         let admitted = async {
             let permit = self.gate.enter(tenant).await?;
             let response = work.await?;
@@ -167,7 +167,7 @@ impl Proxy {
     }
 
     /// Fails if a PromQL query covers more time than its tenant may read.
-    async fn check_span(&self, api_request: &ApiRequest, times: Times) -> Result<(), ApiError> {
+    async fn check_span(&self, api_request: &ApiRequest, times: Times) -> ApiResult<()> {
         if api_request.limits.values.range_max.is_none() {
             return Ok(());
         }
@@ -208,7 +208,7 @@ impl Proxy {
     }
 }
 
-async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> Result<Response, ApiError> {
+async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult<Response> {
     let (parts, body) = request.into_parts();
     let call = parts.extensions.get::<&'static Call>().copied();
     let body = receive(body, FORM_BYTES_MAX, |error| ApiError::bad_data(error)).await?;

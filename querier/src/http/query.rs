@@ -1,7 +1,7 @@
 //! `query` and `query_range`: PromQL over HTTP.
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorType, json_response},
+    answer::{ApiError, ApiResponse, ApiResult, ErrorType, json_response},
     evaluation::Evaluation,
     explain,
     json::Json,
@@ -39,13 +39,13 @@ const POINTS_MAX: i128 = 11_000;
 /// report its own timeout first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
-pub(super) async fn instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let limit = request.limit()?;
     let at = request.time_or("time", querier.env.clock.now())?;
     run(&querier, &request, Times::Instant(at), limit).await
 }
 
-pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<Response, ApiError> {
+pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let limit = request.limit()?;
     let (start, end, step_ms) = range_of(&request)?;
     let frontend = querier.frontend.get();
@@ -53,25 +53,19 @@ pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiReque
     run(&querier, &request, Times::Range { start, end, step_ms }, limit).await
 }
 
-pub(super) async fn explain_instant(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn explain_instant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let at = request.time_or("time", querier.env.clock.now())?;
     plan_only(&querier, &request, Times::Instant(at)).await
 }
 
-pub(super) async fn explain_range(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn explain_range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let (start, end, step_ms) = range_of(&request)?;
     plan_only(&querier, &request, Times::Range { start, end, step_ms }).await
 }
 
 /// Explains how the query would be read. It evaluates the query, but each selector is only planned and returns no
 /// series.
-async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Result<ApiResponse, ApiError> {
+async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> ApiResult {
     let evaluation = Evaluation::new(querier, request, times, false)?;
     let (evaluated, reads) = Box::pin(observe(querier.env.clock.clone(), Depth::Plan, evaluation.run(times))).await;
     let warnings = match evaluated {
@@ -83,10 +77,7 @@ async fn plan_only(querier: &Querier, request: &ApiRequest, times: Times) -> Res
 }
 
 /// Handles `query_versions`: returns the data versions by which a frontend in another process validates its cache.
-pub(super) async fn versions(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn versions(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let range = |text: &str| {
         let (first, last) = text.split_once(',')?;
         Some(TimeRange::new(first.parse().ok()?, last.parse().ok()?))
@@ -109,7 +100,7 @@ pub(super) async fn versions(
 
 /// Parses the `cells` parameter, `FIRST,WIDTH,COUNT`, into consecutive ranges of steps. A separate query frontend sends
 /// it to learn which data version the evaluation read for each range that it caches.
-fn cells_of(request: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiError> {
+fn cells_of(request: &ApiRequest, times: Times) -> ApiResult<Vec<TimeRange>> {
     let Times::Range { step_ms, .. } = times else {
         return Ok(Vec::new());
     };
@@ -130,7 +121,7 @@ fn cells_of(request: &ApiRequest, times: Times) -> Result<Vec<TimeRange>, ApiErr
 }
 
 /// Start, end and step of a range query.
-pub(super) fn range_of(request: &ApiRequest) -> Result<(Timestamp, Timestamp, i64), ApiError> {
+pub(super) fn range_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp, i64)> {
     let start = request.time("start")?;
     let end = request.time("end")?;
     if end < start {
@@ -156,7 +147,7 @@ pub(super) fn range_of(request: &ApiRequest) -> Result<(Timestamp, Timestamp, i6
     Ok((start, end, step_ms))
 }
 
-async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: usize) -> Result<Response, ApiError> {
+async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: usize) -> ApiResult<Response> {
     let stats = Stats::of(request.first("stats"));
     let evaluation = Evaluation::new(querier, request, times, stats == Stats::ByStep)?;
     let mut running = querier

@@ -5,7 +5,7 @@
 //! plain text.
 
 use super::{
-    answer::{ApiError, ErrorType},
+    answer::{ApiError, ApiResult, ErrorType},
     params::{ApiRequest, receive},
     result::PIECE_BYTES,
     stream::{self, Aborted},
@@ -62,7 +62,7 @@ pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) 
     })
 }
 
-async fn respond(querier: &Arc<Querier>, request: Request) -> Result<Response, ApiError> {
+async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response> {
     let (parts, body) = request.into_parts();
     let api_request = ApiRequest::new(parts, &[])?;
     let read_options = api_request.strict_read_options(&querier.settings)?;
@@ -136,7 +136,7 @@ fn timed_out() -> ApiError {
     ApiError::new(ErrorType::Timeout, "timed out reading the series")
 }
 
-fn decode(body: &[u8]) -> Result<ReadRequest, ApiError> {
+fn decode(body: &[u8]) -> ApiResult<ReadRequest> {
     let _decompressed = Hold::of(body.len() * SNAPPY_RATIO_MAX)?;
     let mut decompressor = Decompressor::default();
     let message = decompressor
@@ -166,7 +166,7 @@ fn unreadable(what: impl Display) -> ApiError {
 
 /// Converts a remote read query to a select request. Hints may narrow the time range; the other hints are useless when
 /// every sample is returned.
-fn select_request(query: &Query, account: Arc<dyn Account>) -> Result<SelectRequest, ApiError> {
+fn select_request(query: &Query, account: Arc<dyn Account>) -> ApiResult<SelectRequest> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
         Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
             true => SelectError::from(error).into(),
@@ -208,7 +208,7 @@ async fn samples(
     select: &dyn Select,
     requests: Vec<SelectRequest>,
     mut claim: Claim,
-) -> Result<Message, ApiError> {
+) -> ApiResult<Message> {
     let samples_max = querier.settings.remote_read_samples_max;
     let mut encoder = SamplesEncoder::default();
     let mut count = 0;
@@ -259,7 +259,7 @@ fn encode_batch(
     batch: Vec<Series>,
     range: TimeRange,
     room: usize,
-) -> Result<Option<usize>, ApiError> {
+) -> ApiResult<Option<usize>> {
     let mut added = 0;
     let mut buffer = SampleBuffer::default();
     for series in batch {
@@ -315,7 +315,7 @@ fn streamed(querier: &Arc<Querier>, first: Option<Vec<u8>>, mut frames: Frames, 
 
 impl Frames {
     /// Returns the next frames, about `PIECE_BYTES` in total; `None` at the end.
-    async fn next(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+    async fn next(&mut self) -> ApiResult<Option<Vec<u8>>> {
         loop {
             let Some(mut current) = self.next_batch().await? else {
                 return Ok(None);
@@ -336,7 +336,7 @@ impl Frames {
     }
 
     /// Returns the current query with a batch of series loaded, moving on to the next query if needed.
-    async fn next_batch(&mut self) -> Result<Option<Current>, ApiError> {
+    async fn next_batch(&mut self) -> ApiResult<Option<Current>> {
         loop {
             if let Some(mut current) = self.current.take() {
                 if current.batch.len() > 0 {

@@ -1,7 +1,7 @@
 //! `/api/v1/rules`, `/api/v1/alerts` and `/api/v1/alertmanagers`.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     json::Json,
     lookup::selectors,
     params::{ApiRequest, atoi},
@@ -23,15 +23,11 @@ use model::{
 use promql::format::quote;
 use std::{sync::Arc, time::Duration};
 
-async fn groups(querier: &Querier, request: &ApiRequest) -> Result<Listed<GroupStatus>, ApiError> {
+async fn groups(querier: &Querier, request: &ApiRequest) -> ApiResult<Listed<GroupStatus>> {
     request.list(|tenants| groups_of(querier, request, tenants)).await
 }
 
-async fn groups_of(
-    querier: &Querier,
-    request: &ApiRequest,
-    tenants: &TenantSet,
-) -> Result<Listed<GroupStatus>, ApiError> {
+async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet) -> ApiResult<Listed<GroupStatus>> {
     let read_options = request.read_options(&querier.settings)?;
     let mut all = match querier.status.rules() {
         Some(source) => source.groups(&request.tenant).await?,
@@ -49,7 +45,7 @@ async fn groups_of(
 }
 
 /// Fails if the list is incomplete and the request wants no partial response.
-pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> Result<Listed<T>, ApiError> {
+pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> ApiResult<Listed<T>> {
     match list.warnings.first() {
         Some(warning) if !read_options.partial => Err(SelectError::Unavailable(warning.clone()).into()),
         _ => Ok(list),
@@ -67,7 +63,7 @@ fn token(group: &GroupStatus) -> String {
     )
 }
 
-pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let selectors = selectors(&querier, &request).await?;
     let alerting = match request.first("type").to_ascii_lowercase().as_str() {
         "" => None,
@@ -150,7 +146,7 @@ pub(super) async fn rules(State(querier): State<Arc<Querier>>, request: ApiReque
 }
 
 /// Parses the pagination parameters. Returns the maximum number of groups, and the token of the first group to return.
-fn page(request: &ApiRequest) -> Result<(usize, &str), ApiError> {
+fn page(request: &ApiRequest) -> ApiResult<(usize, &str)> {
     let (limit, token) = (request.first("group_limit"), request.first("group_next_token"));
     let (parameter, reason) = match (limit, atoi(limit)) {
         ("", _) if token.is_empty() => return Ok((usize::MAX, token)),
@@ -243,7 +239,7 @@ fn write_alert(json: &mut Json, alert: &Alert) {
     json.key("value").value(alert.value).raw("}");
 }
 
-pub(super) async fn alerts(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn alerts(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let Listed { items, warnings } = groups(&querier, &request).await?;
     let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("{\"alerts\":[");

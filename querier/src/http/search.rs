@@ -9,7 +9,7 @@ mod best;
 mod score;
 
 use super::{
-    answer::{ApiError, ApiResponse, ErrorType},
+    answer::{ApiError, ApiResponse, ApiResult, ErrorType},
     json::Json,
     lookup::{list_names, selectors},
     params::{ApiRequest, atoi, unescape_name},
@@ -52,25 +52,16 @@ const COMPARED_AT_ONCE: usize = 100;
 /// The suffixes that a metric name may add to its family name.
 const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_count", "_sum", "_created", "_info"];
 
-pub(super) async fn metric_names(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<Response, ApiError> {
+pub(super) async fn metric_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let with_metadata = request.flag("include_metadata", false)?;
     respond(&querier, &request, Some(METRIC_NAME.to_owned()), with_metadata).await
 }
 
-pub(super) async fn label_names(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<Response, ApiError> {
+pub(super) async fn label_names(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     respond(&querier, &request, None, false).await
 }
 
-pub(super) async fn label_values(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<Response, ApiError> {
+pub(super) async fn label_values(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let label = unescape_name(request.first("label"));
     respond(&querier, &request, Some(label), false).await
 }
@@ -81,7 +72,7 @@ async fn respond(
     request: &ApiRequest,
     label: Option<String>,
     with_metadata: bool,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Response> {
     if !querier.settings.search {
         let text = "the search API is experimental and disabled; start with --enable-feature=search-api to enable it";
         return Err(ApiError::new(ErrorType::Disabled, text));
@@ -140,7 +131,7 @@ struct SearchRequest {
 }
 
 impl SearchRequest {
-    async fn read(querier: &Querier, request: &ApiRequest, label: Option<String>) -> Result<Self, ApiError> {
+    async fn read(querier: &Querier, request: &ApiRequest, label: Option<String>) -> ApiResult<Self> {
         let names_max = querier.settings.items_max;
         let by_score = word(request, "sort_by", &[("alpha", false), ("score", true)])?;
         let descending = match request.first("sort_dir") {
@@ -201,7 +192,7 @@ impl SearchRequest {
 }
 
 /// Parses the search terms and the fuzzy matching options.
-fn terms(request: &ApiRequest) -> Result<SearchTerms, ApiError> {
+fn terms(request: &ApiRequest) -> ApiResult<SearchTerms> {
     let algorithm = word(
         request,
         "fuzz_alg",
@@ -237,7 +228,7 @@ fn terms(request: &ApiRequest) -> Result<SearchTerms, ApiError> {
 }
 
 /// Parses a parameter that takes one of `words`; the first is the default.
-fn word<T: Copy>(request: &ApiRequest, name: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
+fn word<T: Copy>(request: &ApiRequest, name: &str, words: &[(&str, T)]) -> ApiResult<T> {
     let text = request.first(name);
     words
         .iter()
@@ -247,7 +238,7 @@ fn word<T: Copy>(request: &ApiRequest, name: &str, words: &[(&str, T)]) -> Resul
 }
 
 /// Parses an optional non-negative integer parameter.
-fn number(request: &ApiRequest, name: &str) -> Result<Option<usize>, ApiError> {
+fn number(request: &ApiRequest, name: &str) -> ApiResult<Option<usize>> {
     let text = request.first(name);
     if text.is_empty() {
         return Ok(None);

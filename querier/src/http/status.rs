@@ -1,7 +1,7 @@
 //! The status routes: build information, configuration and head statistics.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     exposition::{families, write_families},
     params::{ApiRequest, atoi},
     time::format_rfc3339,
@@ -88,7 +88,7 @@ pub(super) async fn runtimeinfo(State(querier): State<Arc<Querier>>) -> ApiRespo
     response
 }
 
-pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let limit = match request.first("limit") {
         "" => STATS_ENTRIES,
         text => atoi(text)
@@ -134,11 +134,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
 }
 
 /// Returns the statistics of the tenant's heads across all nodes, together with any warnings.
-async fn head_stats(
-    querier: &Querier,
-    request: &ApiRequest,
-    limit: usize,
-) -> Result<(HeadStats, Vec<String>), ApiError> {
+async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> ApiResult<(HeadStats, Vec<String>)> {
     let (cluster, tenant, selector) = (querier.cluster(), &request.tenant, request.tenants.selector());
     let (heads, failures) = match selector.is_none() && cluster.statuses().is_empty() {
         true => Default::default(),

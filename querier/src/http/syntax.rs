@@ -1,7 +1,7 @@
 //! `format_query` and `parse_query`: a query pretty-printed or as a syntax tree. No samples are read.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     lookup::parsed,
     params::ApiRequest,
 };
@@ -14,20 +14,14 @@ use std::sync::Arc;
 /// Memory for printing one token: a node of the JSON tree and its text, or a deeply indented line.
 const PRINTED_BYTES_PER_TOKEN: usize = 4 << 10;
 
-pub(super) async fn format_query(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn format_query(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let (text, _hold) = printed(&querier, &request, print::pretty).await?;
     let mut response = ApiResponse::new();
     response.json.string(&text);
     Ok(response)
 }
 
-pub(super) async fn parse_query(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn parse_query(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let (text, _hold) = printed(&querier, &request, |expr| print::json(expr).to_string()).await?;
     let mut response = ApiResponse::new();
     response.json.raw(&text);
@@ -36,11 +30,7 @@ pub(super) async fn parse_query(
 
 /// Parses the query parameter and formats it with `print` on a blocking thread. Returns the text and its memory
 /// reservation.
-async fn printed(
-    querier: &Querier,
-    request: &ApiRequest,
-    print: fn(&Expr) -> String,
-) -> Result<(String, Hold), ApiError> {
+async fn printed(querier: &Querier, request: &ApiRequest, print: fn(&Expr) -> String) -> ApiResult<(String, Hold)> {
     let expr = parsed(querier, request).await?;
     let expr = expr.map_err(|error| ApiError::unparsed("query", &error))?;
     let hold = Hold::of(count_tokens(request.first("query")) * PRINTED_BYTES_PER_TOKEN)?;

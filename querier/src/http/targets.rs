@@ -1,7 +1,7 @@
 //! `/api/v1/targets` and `/api/v1/scrape_pools`: the targets of the Prometheus servers behind sidecars.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiResponse, ApiResult},
     json::Json,
     params::ApiRequest,
     rules::{allowed, seconds, time_or_never},
@@ -17,7 +17,7 @@ use std::{
 };
 
 /// Targets in order, with those of HA replicas merged: the most recent scrape is shown.
-async fn fetch(querier: &Querier, request: &ApiRequest, state: TargetState) -> Result<Listed<Target>, ApiError> {
+async fn fetch(querier: &Querier, request: &ApiRequest, state: TargetState) -> ApiResult<Listed<Target>> {
     request.list(|tenants| fetch_of(querier, request, tenants, state)).await
 }
 
@@ -26,7 +26,7 @@ async fn fetch_of(
     request: &ApiRequest,
     tenants: &TenantSet,
     state: TargetState,
-) -> Result<Listed<Target>, ApiError> {
+) -> ApiResult<Listed<Target>> {
     let read_options = request.read_options(&querier.settings)?;
     let Some(inventory) = querier.status.inventory() else {
         return Ok(Listed::default());
@@ -63,7 +63,7 @@ fn pool(target: &Target) -> &str {
     }
 }
 
-pub(super) async fn targets(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
+pub(super) async fn targets(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let state = match request.first("state").to_ascii_lowercase().as_str() {
         "" | "any" => Some(TargetState::Any),
         "active" => Some(TargetState::Active),
@@ -135,10 +135,7 @@ fn write_active(json: &mut Json, discovered: &Labels, scrape: &Scrape) {
         .raw("}");
 }
 
-pub(super) async fn scrape_pools(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn scrape_pools(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
     let Listed { items, warnings } = fetch(&querier, &request, TargetState::Active).await?;
     let pools: BTreeSet<&str> = items.iter().map(pool).collect();
     let mut response = ApiResponse::new().warned(warnings);

@@ -2,7 +2,7 @@
 
 use super::{
     admin::unknown_parameters,
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     catalogue,
     params::ApiRequest,
     time::parse_duration,
@@ -57,28 +57,21 @@ impl ApiRequest {
     }
 }
 
-pub(super) async fn of_tenant(
-    State(querier): State<Arc<Querier>>,
-    request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
-    querier
-        .lookup(
-            &request.tenant.clone(),
-            Box::pin(report(querier.clone(), request, false)),
-        )
-        .await?
+pub(super) async fn of_tenant(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
+    respond(querier, request, false).await
 }
 
-pub(super) async fn of_all(State(querier): State<Arc<Querier>>, request: ApiRequest) -> Result<ApiResponse, ApiError> {
-    querier
-        .lookup(
-            &request.tenant.clone(),
-            Box::pin(report(querier.clone(), request, true)),
-        )
-        .await?
+pub(super) async fn of_all(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
+    respond(querier, request, true).await
 }
 
-async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: bool) -> Result<ApiResponse, ApiError> {
+async fn respond(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: bool) -> ApiResult {
+    let tenant = request.tenant.clone();
+    let work = Box::pin(report(querier.clone(), request, is_cluster_wide));
+    querier.lookup(&tenant, work).await?
+}
+
+async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: bool) -> ApiResult {
     let mut options = options(&request, is_cluster_wide).await?;
     let mut tenants = vec![request.tenants.clone().showing(None)];
     if request.tenants.selector().is_some() {
@@ -134,17 +127,17 @@ async fn subject(querier: &Querier, tenants: &TenantSet) -> Subject {
 }
 
 /// Refuses what would be ignored, since a mistyped parameter could leave a metric unprotected.
-fn check_parameters(request: &ApiRequest) -> Result<(), ApiError> {
+fn check_parameters(request: &ApiRequest) -> ApiResult<()> {
     const PATH: &str = "/api/v1/usage/metrics";
     unknown_parameters(request, PATH, |_| true)?;
-    let mut known = catalogue::call(PATH).parameters.iter();
+    let mut known = catalogue::call(PATH).parameters();
     match known.find(|parameter| !parameter.repeated && request.all(parameter.name).count() > 1) {
         Some(parameter) => Err(ApiError::parameter(parameter.name, "it may be given only once")),
         None => Ok(()),
     }
 }
 
-async fn options(request: &ApiRequest, is_cluster_wide: bool) -> Result<Options, ApiError> {
+async fn options(request: &ApiRequest, is_cluster_wide: bool) -> ApiResult<Options> {
     check_parameters(request)?;
     let given = |name: &str| Some(request.first(name).to_owned()).filter(|text| !text.is_empty());
     let period = |name: &str, min: i64, max: i64| match given(name).map(|text| parse_duration(&text)).transpose() {

@@ -1,7 +1,7 @@
 //! Cluster-wide views: the stores, and running and slow queries.
 
 use super::{
-    answer::{ApiError, ApiResponse},
+    answer::{ApiError, ApiResponse, ApiResult},
     params::ApiRequest,
     time::format_rfc3339,
 };
@@ -60,10 +60,7 @@ async fn queries(querier: &Querier, tenants: Option<String>) -> ApiResponse {
     ApiResponse::of(&all).warned(warnings)
 }
 
-pub(super) async fn cancel_query(
-    State(querier): State<Arc<Querier>>,
-    api_request: ApiRequest,
-) -> Result<ApiResponse, ApiError> {
+pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, api_request: ApiRequest) -> ApiResult {
     let request = CancelQuery {
         tenants: api_request.tenants.to_string(),
         id: api_request.first("id").to_owned(),

@@ -201,11 +201,7 @@ impl<'a> Expansion<'a> {
         let samples = match self.setting.expander.map(|expander| &expander.env.clock) {
             Some(clock) => {
                 let (begun, left) = (clock.monotonic(), QUERY_TIME_MAX.checked_sub(*time).ok_or_else(late)?);
-                let samples = tokio::select! {
-                    biased;
-                    samples = query => Some(samples),
-                    () = clock.sleep(left) => None,
-                };
+                let samples = model::env::within(&**clock, left, query).await;
                 *time += clock.monotonic().saturating_sub(begun);
                 samples.ok_or_else(late)?
             }

@@ -1,11 +1,8 @@
 //! The catalogue entries of the cluster-wide views and of the frontend's cache validation.
 
 use super::{
-    BodyKind, Call, Kind, ResponseKind,
-    Verb::{Get, Post, Put},
-    parameters::{
-        DEDUP, LOOKBACK, PARTIAL, QUERY, REPLICA_LABELS, RESOLUTION, STEP, TIMEOUT, parameter, repeated, required,
-    },
+    ADMIN_CALL, Call, GET_CALL, Kind, QUERY_CALL, ResponseKind,
+    parameters::{LOOKBACK, MERGING, QUERY, RESOLUTION, STEP, TIMEOUT, parameter, repeated, required},
     shapes::{LABELS, Shape, TEXTS, always, sometimes},
 };
 
@@ -25,12 +22,9 @@ const QUERIES: Shape = Shape::List(&Shape::Object(&[
 
 pub(super) const TENANT_QUERIES: Call = Call {
     path: "/api/v1/status/queries",
-    verbs: &[Get],
-    tag: "status",
     about: "The tenant's running and recent slow queries, on this node and on those that it reads from.",
-    body: BodyKind::Form,
-    parameters: &[],
     response: ResponseKind::Data(Shape::Object(&[always("active", QUERIES), always("slow", QUERIES)])),
+    ..GET_CALL
 };
 
 pub(super) const ALL_QUERIES: Call = Call {
@@ -41,26 +35,20 @@ pub(super) const ALL_QUERIES: Call = Call {
 
 pub(super) const CANCEL_QUERY: Call = Call {
     path: "/api/v1/admin/queries/cancel",
-    verbs: &[Post, Put],
-    tag: "admin",
     about: "Cancels a running query of the tenant, on whichever node it runs.",
-    body: BodyKind::Form,
-    parameters: &[required(parameter(
+    parameters: &[&[required(parameter(
         "id",
         Kind::Text,
         "The id of the query.",
         "5f0c2d9a41b7e386",
-    ))],
+    ))]],
     response: ResponseKind::Data(Shape::Object(&[always("canceled", Shape::Flag)])),
+    ..ADMIN_CALL
 };
 
 pub(super) const STORES: Call = Call {
     path: "/api/v1/stores",
-    verbs: &[Get],
-    tag: "status",
     about: "The endpoints and the other ring members, by component, with their labels and last error.",
-    body: BodyKind::Form,
-    parameters: &[],
     response: ResponseKind::Data(Shape::Map(&Shape::List(&Shape::Object(&[
         always("name", Shape::Text),
         always("lastCheck", Shape::Text),
@@ -69,29 +57,27 @@ pub(super) const STORES: Call = Call {
         always("minTime", Shape::Integer),
         always("maxTime", Shape::Integer),
     ])))),
+    ..GET_CALL
 };
 
 pub(super) const QUERY_VERSIONS: Call = Call {
     path: "/api/v1/query_versions",
-    verbs: &[Get, Post],
-    tag: "query",
     about: "For ranges of steps of a range query, versions that change whenever the result may. For caches.",
-    body: BodyKind::Form,
     parameters: &[
-        QUERY,
-        STEP,
-        repeated(parameter(
-            "steps[]",
-            Kind::Text,
-            "The first and last evaluation time of a range, in milliseconds.",
-            "1709247600000,1709251200000",
-        )),
-        TIMEOUT,
-        LOOKBACK,
-        PARTIAL,
-        DEDUP,
-        REPLICA_LABELS,
-        RESOLUTION,
+        &[
+            QUERY,
+            STEP,
+            repeated(parameter(
+                "steps[]",
+                Kind::Text,
+                "The first and last evaluation time of a range, in milliseconds.",
+                "1709247600000,1709251200000",
+            )),
+            TIMEOUT,
+            LOOKBACK,
+        ],
+        MERGING,
+        &[RESOLUTION],
     ],
     response: ResponseKind::Data(Shape::Object(&[
         always(
@@ -100,4 +86,5 @@ pub(super) const QUERY_VERSIONS: Call = Call {
         ),
         sometimes("versions", TEXTS),
     ])),
+    ..QUERY_CALL
 };

@@ -119,3 +119,10 @@ pub(super) const RESOLUTION: Parameter = parameter(
     "0s",
 );
 pub(super) const METRIC: Parameter = parameter("metric", Kind::Text, "Name of one metric family.", "up");
+
+/// The options of an evaluation.
+pub(super) const EVALUATION: &[Parameter] = &[TIMEOUT, LIMIT, LOOKBACK, STATS, SOURCE_STATS, ANALYZE];
+/// How the responses of the sources are merged.
+pub(super) const MERGING: &[Parameter] = &[PARTIAL, DEDUP, REPLICA_LABELS];
+/// [`MERGING`], and which sources are read.
+pub(super) const SOURCES: &[Parameter] = &[PARTIAL, DEDUP, REPLICA_LABELS, STORE_MATCH];

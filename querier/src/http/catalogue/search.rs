@@ -3,7 +3,7 @@
 use super::{
     BodyKind, Call, Kind, Parameter, ResponseKind,
     Verb::{Get, Post},
-    parameters::{DEDUP, END, MATCH, PARTIAL, REPLICA_LABELS, START, parameter, repeated, required},
+    parameters::{END, MATCH, MERGING, START, parameter, repeated, required},
 };
 
 const SEARCH: Parameter = repeated(parameter(
@@ -61,6 +61,19 @@ const BATCH_SIZE: Parameter = parameter(
     "10",
 );
 
+/// How names are matched and ranked.
+const MATCHING: &[Parameter] = &[
+    SEARCH,
+    FUZZ_THRESHOLD,
+    FUZZ_ALG,
+    CASE_SENSITIVE,
+    SORT_BY,
+    SORT_DIR,
+    INCLUDE_SCORE,
+];
+/// Which series are searched, and how many results are sent.
+const SCOPE: &[Parameter] = &[LIMIT, BATCH_SIZE, MATCH, START, END];
+
 pub(super) const METRIC_NAMES: Call = Call {
     path: "/api/v1/search/metric_names",
     verbs: &[Get, Post],
@@ -69,27 +82,15 @@ pub(super) const METRIC_NAMES: Call = Call {
          the response is JSON: batches of results, then the status and whether there are more.",
     body: BodyKind::Form,
     parameters: &[
-        SEARCH,
-        FUZZ_THRESHOLD,
-        FUZZ_ALG,
-        CASE_SENSITIVE,
-        SORT_BY,
-        SORT_DIR,
-        INCLUDE_SCORE,
-        parameter(
+        MATCHING,
+        &[parameter(
             "include_metadata",
             Kind::Flag,
             "Whether to include type, help text and unit, if known.",
             "true",
-        ),
-        LIMIT,
-        BATCH_SIZE,
-        MATCH,
-        START,
-        END,
-        PARTIAL,
-        DEDUP,
-        REPLICA_LABELS,
+        )],
+        SCOPE,
+        MERGING,
     ],
     response: ResponseKind::Raw("application/x-ndjson"),
 };
@@ -97,23 +98,7 @@ pub(super) const METRIC_NAMES: Call = Call {
 pub(super) const LABEL_NAMES: Call = Call {
     path: "/api/v1/search/label_names",
     about: "Searches label names, like /api/v1/search/metric_names.",
-    parameters: &[
-        SEARCH,
-        FUZZ_THRESHOLD,
-        FUZZ_ALG,
-        CASE_SENSITIVE,
-        SORT_BY,
-        SORT_DIR,
-        INCLUDE_SCORE,
-        LIMIT,
-        BATCH_SIZE,
-        MATCH,
-        START,
-        END,
-        PARTIAL,
-        DEDUP,
-        REPLICA_LABELS,
-    ],
+    parameters: &[MATCHING, SCOPE, MERGING],
     ..METRIC_NAMES
 };
 
@@ -121,22 +106,15 @@ pub(super) const LABEL_VALUES: Call = Call {
     path: "/api/v1/search/label_values",
     about: "Searches the values of a label, like /api/v1/search/metric_names.",
     parameters: &[
-        required(parameter("label", Kind::Text, "Name of the label.", "instance")),
-        SEARCH,
-        FUZZ_THRESHOLD,
-        FUZZ_ALG,
-        CASE_SENSITIVE,
-        SORT_BY,
-        SORT_DIR,
-        INCLUDE_SCORE,
-        LIMIT,
-        BATCH_SIZE,
-        MATCH,
-        START,
-        END,
-        PARTIAL,
-        DEDUP,
-        REPLICA_LABELS,
+        &[required(parameter(
+            "label",
+            Kind::Text,
+            "Name of the label.",
+            "instance",
+        ))],
+        MATCHING,
+        SCOPE,
+        MERGING,
     ],
     ..METRIC_NAMES
 };

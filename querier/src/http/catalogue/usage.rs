@@ -61,7 +61,7 @@ pub(super) const OF_TENANT: Call = Call {
     tag: "status",
     about: "What each of the tenant's metrics and teams costs, who reads each metric, and what could be saved.",
     body: BodyKind::Form,
-    parameters: &[
+    parameters: &[&[
         parameter("unused", Kind::Flag, "List only unused metrics.", "false"),
         parameter(
             "metric",
@@ -95,7 +95,7 @@ pub(super) const OF_TENANT: Call = Call {
             "up",
         )),
         LIMIT,
-    ],
+    ]],
     response: ResponseKind::Data(Shape::Object(&[
         always("since", Shape::Integer),
         always("completeSince", TIME),

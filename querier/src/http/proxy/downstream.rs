@@ -3,7 +3,7 @@
 use super::Proxy;
 use crate::{
     access::{ENFORCED_HEADER, SELECTOR_HEADER},
-    http::answer::{ApiError, ErrorType},
+    http::answer::{ApiError, ApiResult, ErrorType},
     limits::LIMITS_HEADER,
 };
 use ::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header, response::Parts};
@@ -145,12 +145,7 @@ impl Proxy {
     }
 
     /// Sends a request, buffering up to `buffer_bytes` of a successful response.
-    pub(super) async fn send(
-        &self,
-        request: &Outgoing,
-        retry: bool,
-        buffer_bytes: usize,
-    ) -> Result<Incoming, ApiError> {
+    pub(super) async fn send(&self, request: &Outgoing, retry: bool, buffer_bytes: usize) -> ApiResult<Incoming> {
         let mut attempt = 0;
         loop {
             let result = self.send_once(request, buffer_bytes).await;

@@ -11,7 +11,7 @@ use crate::{
     },
     guards::ClaimAccount,
     http::{
-        answer::{ApiError, received_error},
+        answer::{ApiError, ApiResult, received_error},
         merged::{self, is_no_store},
         params::ApiRequest,
         query::range_of,
@@ -59,11 +59,7 @@ const TIMES: [&str; 4] = ["start", "end", "step", "timeout"];
 /// series' points.
 const CUT_BYTES_PER_BYTE: usize = 2;
 
-pub(super) async fn serve(
-    State(proxy): State<Arc<Proxy>>,
-    method: Method,
-    request: ApiRequest,
-) -> Result<Response, ApiError> {
+pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, request: ApiRequest) -> ApiResult<Response> {
     let headers = |is_shared| {
         let mut headers = proxy.forwarded(&request.headers, is_shared);
         // Drop these headers, because only JSON responses can be merged and the form is encoded anew.
@@ -188,7 +184,7 @@ impl Remote<'_> {
         })
     }
 
-    async fn query(&self, steps: Option<TimeRange>, buffer_bytes: usize) -> Result<Incoming, ApiError> {
+    async fn query(&self, steps: Option<TimeRange>, buffer_bytes: usize) -> ApiResult<Incoming> {
         self.send(self.form_for(steps), true, buffer_bytes).await
     }
 
@@ -252,7 +248,7 @@ impl Remote<'_> {
     }
 
     /// Sends a range query, and notes whether the downstream accepted the caller.
-    async fn send(&self, form: String, retry: bool, buffer_bytes: usize) -> Result<Incoming, ApiError> {
+    async fn send(&self, form: String, retry: bool, buffer_bytes: usize) -> ApiResult<Incoming> {
         let method = if form.len() > ADDRESS_BYTES_MAX {
             Method::POST
         } else {

@@ -1,12 +1,12 @@
 //! The path of a request to the downstream server. It is built from the route, so a client chooses at most one segment.
 
-use crate::http::answer::ApiError;
+use crate::http::answer::{ApiError, ApiResult};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
 
 /// `route`, with each parameter replaced by that segment of the `requested` path.
-pub(super) fn path(route: &str, requested: &str) -> Result<String, ApiError> {
+pub(super) fn path(route: &str, requested: &str) -> ApiResult<String> {
     let mut requested = requested.split('/');
     let segment = |fixed: &str| match (fixed.starts_with('{'), requested.next()) {
         (true, Some(given)) => label_name(given),
@@ -17,7 +17,7 @@ pub(super) fn path(route: &str, requested: &str) -> Result<String, ApiError> {
 
 /// Encodes a label name as one path segment. Intermediate servers may decode and normalise the path, so a name that
 /// could escape its segment is sent in Prometheus's `U__` encoding, which has only letters, digits and underscores.
-fn label_name(encoded: &str) -> Result<String, ApiError> {
+fn label_name(encoded: &str) -> ApiResult<String> {
     let name = percent_decode_str(encoded)
         .decode_utf8()
         .ok()
