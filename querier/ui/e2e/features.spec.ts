@@ -50,7 +50,6 @@ async function sent(page: Page, action: () => Promise<unknown>) {
 for (const setup of ["ring", "sidecars"] as const) {
   test.describe(setup, () => {
     const open = (page: Page, path: string) => visit(page, `${urls[setup]}/${path}`);
-    const core = setup === "ring" ? CORE : {};
 
     test("every page opens, and together they load less than 300 kB", async ({ page }) => {
       const pages = {
@@ -82,7 +81,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       expect(transferred).toBeLessThan(300_000);
     });
 
-    test("the time picker steps through time in both zones, and the legend sums up", core, async ({ page }) => {
+    test("the time picker steps through time in both zones, and the legend sums up", async ({ page }) => {
       const noon = Date.UTC(2024, 2, 1, 12) / 1000;
       const expr = `abs(vector(time() - ${noon - 600})) / 60`;
       await open(page, `query?${panels({ expr, tab: "graph", end_input: "2024-03-01 12:00:00" })}`);
@@ -110,7 +109,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(editor(page)).toHaveText(["1 + 2"]);
     });
 
-    test("the explorer, formatting, history and CSV", core, async ({ page }) => {
+    test("the explorer, formatting, history and CSV", async ({ page }) => {
       await open(page, "#/query");
       await button(page, "Metrics").click();
       await page.getByLabel("Search names and help texts").fill("volumes");
@@ -236,7 +235,7 @@ for (const setup of ["ring", "sidecars"] as const) {
       await expect(region(page, "Teams")).toContainText(MARKUP);
     });
 
-    test("alerts are grouped and filtered, and only web addresses are links", core, async ({ page }) => {
+    test("alerts are grouped and filtered, and only web addresses are links", async ({ page }) => {
       await open(page, "alerts");
       await expect(page.getByRole("heading", { name: "node" })).toBeVisible();
       const summaries = page.locator(".rule summary");
