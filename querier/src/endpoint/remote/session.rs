@@ -142,9 +142,8 @@ impl Session for RemoteSession {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
             let endpoint = self.endpoint.clone();
-            let response = endpoint
-                .call(endpoint.watch_if(true, self.try_exchange(request)))
-                .await?;
+            let exchange = Box::pin(self.try_exchange(request));
+            let response = endpoint.call(endpoint.watch_if(true, exchange)).await?;
             response.ok_or_else(|| SelectError::Unavailable("it serves no read sessions".to_owned()))
         })
     }
