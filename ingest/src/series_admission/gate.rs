@@ -79,6 +79,11 @@ pub(crate) struct Unit<'a> {
     pub(crate) span: (Timestamp, Timestamp),
 }
 
+/// Returns the window whose churn includes a sample at `at`, which is `Timestamp::MIN` for series with only exemplars.
+fn window_of(at: Timestamp) -> Timestamp {
+    block_start(at.max(Timestamp::MIN / 2))
+}
+
 impl Unit<'_> {
     fn len(&self) -> u64 {
         self.series.len() as u64
@@ -199,7 +204,7 @@ impl<'a> Gate<'a> {
     ) -> bool {
         let (count, all) = (series.len() as u64, (series.len() + later) as u64);
         self.count_if_near(all, bytes);
-        let (window, churn_max) = (block_start(self.batch.newest), self.churn_max());
+        let (window, churn_max) = (window_of(self.batch.newest), self.churn_max());
         let is_clear = self.selectors.is_empty()
             && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
             && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
@@ -281,7 +286,7 @@ impl<'a> Gate<'a> {
 
     fn exceeds_churn(&mut self, unit: &Unit<'_>, multiple: u64) -> bool {
         let max = self.churn_max().saturating_mul(multiple);
-        self.own().churn(block_start(unit.span.1)) + unit.len() > max
+        self.own().churn(window_of(unit.span.1)) + unit.len() > max
     }
 
     /// Refuses a unit beyond the bound on churn. If a pattern causes the churn, other series get a second allowance.
@@ -377,7 +382,7 @@ impl<'a> Gate<'a> {
             count.active += matched * u64::from(is_active);
         }
         if unit.activity != Activity::StandIn {
-            own.add_churn(block_start(unit.span.1), unit.len());
+            own.add_churn(window_of(unit.span.1), unit.len());
         }
         if is_active {
             own.started[1].extend(unit.group);
