@@ -50,7 +50,7 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
         (index.dropped(), index.len() as u64)
     };
     let mut ledger = core.series_admission.ledger.lock();
-    if needs_room && dropped.saturating_sub(ledger.dropped_at_expiry) > series / 4 {
+    if needs_room && dropped.saturating_sub(ledger.dropped_at_expiry) > series / 8 {
         ledger.dropped_at_expiry = dropped;
         core.env.memory().expire_references();
     }
