@@ -336,7 +336,7 @@ pub fn serve_rpc(
     let serve = async move {
         let serving = proto::grpc::serve_wrapped(listener, ready, services, (&security, track), stop.cancelled());
         if let Err(error) = serving.await {
-            tracing::error!(%error, "the gRPC server stopped");
+            assert!(stop.is_cancelled(), "the gRPC server failed: {error}");
         }
     };
     env.spawn.service("grpc", Box::pin(serve));

@@ -8,7 +8,7 @@ use loadtest::harness::{
     clock::now_ms,
     http::Client,
     process::{Launch, Server, free_port},
-    wait::{eventually, try_until},
+    wait::{eventually, try_until, until},
 };
 use regex::Regex;
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
@@ -219,6 +219,19 @@ fn panic_in_a_rule_query_fails_only_that_evaluation() -> Result<()> {
     try_until("the rule fails", || {
         Ok(server.api().get("/api/v1/rules")?.text().contains(r#""health":"err""#))
     })?;
+    node.write(&server)
+}
+
+#[test]
+fn panic_over_a_stored_rule_group_does_not_stop_the_process() -> Result<()> {
+    let mut node = Node::new("--rule.enable-api")?;
+    let server = node.restart()?;
+    let stored = server.api().post("/config/v1/rules/n", "", GROUP.as_bytes())?;
+    ensure!(stored.status == 202, "{}", stored.text());
+    server.kill()?;
+    node.plant("rule-group-parsing.work")?;
+    let server = node.restart()?;
+    until("parsing panics", || server.log().contains("blocking work panicked"))?;
     node.write(&server)
 }
 

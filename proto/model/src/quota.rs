@@ -9,9 +9,11 @@ use crate::{
     memory::{Budget, Charge, Consumer, Demand},
     tenant::Tenant,
 };
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
+    panic::AssertUnwindSafe,
     sync::{
         Arc, Weak,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -295,9 +297,10 @@ pub async fn offload<T: Send + 'static>(
     let waiter = Arc::new(());
     let watched = Arc::downgrade(&waiter);
     let work = inherit_blocking(move || WAITER.sync_scope(watched, work));
-    let output = spawn.run_blocking(name, work).await;
+    // A service would take the panic as its own, but one tenant's input must not stop the process.
+    let output = AssertUnwindSafe(spawn.run_blocking(name, work)).catch_unwind().await;
     drop(waiter);
-    output
+    output.ok().flatten()
 }
 
 /// Whether the calling code runs inside an [`offload`] whose caller has stopped waiting for the result.
