@@ -9,8 +9,11 @@ pub(crate) use note::{HistogramOperation, Kind, Note};
 
 use crate::ast::Span;
 use hashbrown::HashMap;
-use model::time::Moment;
-use model::{histogram::text::Shortest, time::Timestamp};
+use model::{
+    error::compat::OCCURRENCES,
+    histogram::text::Shortest,
+    time::{Moment, Timestamp},
+};
 use std::{collections::BTreeMap, fmt};
 
 /// A summary of the corrections that made classic buckets monotonic, merged over all steps and series of a metric.
@@ -148,7 +151,7 @@ impl Annotations {
             let text = match entry.repair {
                 Some(repair) => format!("{text}{repair} ({line}:{column})"),
                 None if entry.occurrences > 1 && matches!(note, Note::StartOverlap(_)) => {
-                    format!("{text} ({} occurrences) ({line}:{column})", entry.occurrences)
+                    format!("{text} ({} {OCCURRENCES} ({line}:{column})", entry.occurrences)
                 }
                 None => format!("{text} ({line}:{column})"),
             };

@@ -4,7 +4,11 @@
 use super::{cell::Cell, grid::Grid};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use model::{error::compat::is_summary, label::Labels, select::Account};
+use model::{
+    error::compat::{is_summary, without_position},
+    label::Labels,
+    select::Account,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -104,7 +108,6 @@ fn merge_infos(grid: &Grid, cells: &[Cell]) -> Option<Vec<String>> {
         .all(|info| certain.contains(info));
     // A single evaluation reports each info annotation once, with the last position in the query that caused it. So
     // annotations that differ only in that position cannot be merged.
-    let without_position = |info: &&String| info.rsplit_once(" (").map_or(&***info, |(text, _)| text).to_owned();
-    let are_distinct = BTreeSet::from_iter(certain.iter().map(without_position)).len() == certain.len();
+    let are_distinct = BTreeSet::from_iter(certain.iter().map(|info| without_position(info))).len() == certain.len();
     (are_all_certain && are_distinct).then(|| certain.into_iter().cloned().collect())
 }

@@ -34,8 +34,9 @@ export interface Senders {
 export interface NodeProblem {
   text: string;
   fix: string;
-  /** Nodes of earlier releases send neither of these. */
+  /** Nodes of earlier releases send none of these. */
   alert?: string;
+  reason?: string;
   severity?: "critical" | "warning";
 }
 

@@ -7,8 +7,8 @@ test("a node's lost writes are listed unless a sender has the same reason", () =
   const traffic = { protocol: "1.0", nodes: [], samplesPerSecond: 0, lagMs: null, requests: 1, samples: 0 };
   const sender = { ...traffic, tenant: "", address: "10.0.0.1", agent: "Prometheus/3", lastSeen: 0, rejections };
   const problems = [
-    { alert: "NarthexWritesRefused", text: "it has refused write requests: unauthenticated.", fix: "" },
-    { alert: "NarthexSamplesRejected", text: "it has rejected samples: too_old.", fix: "" },
+    { alert: "NarthexWritesRefused", reason: "unauthenticated", text: "it has refused write requests.", fix: "" },
+    { alert: "NarthexSamplesRejected", reason: "too_old", text: "it has rejected samples: too_old.", fix: "" },
   ];
   const facts = { senders: { now: 0, senders: [sender] }, nodes: [{ node: "a", problems }] };
   expect(problemsOf({ ...facts, tenants: [], rings: [], stores: [] }).map(({ text }) => text)).toEqual([

@@ -53,6 +53,9 @@ pub(crate) struct Problem {
     pub(super) severity: Severity,
     pub(super) text: String,
     pub(super) fix: String,
+    /// The label `reason` of the alert, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
 }
 
 impl Condition {
@@ -104,6 +107,7 @@ impl Condition {
             alert: self.name,
             severity: self.severity,
             text: text + ".",
+            reason: labels.get("reason").map(str::to_owned),
             fix: without_links(self.runbook.split("\n\n").next().unwrap_or_default()).replace('\n', " "),
         }
     }

@@ -83,17 +83,34 @@ pub fn is_gap(warning: &str) -> bool {
     !warning.ends_with(PARTIAL_HISTOGRAM)
 }
 
+/// Begins every warning and info of the PromQL engine.
+pub const ANNOTATION: &str = "PromQL ";
+
 /// Whether a warning of the Prometheus API comes from the PromQL engine rather than from a source.
 pub fn is_annotation(warning: &str) -> bool {
-    warning.starts_with("PromQL ")
+    warning.starts_with(ANNOTATION)
 }
 
 /// Marks the info about a result that comes from coarser data than the query prefers.
 pub const DOWNSAMPLED: &str = "downsampled";
 
+/// Marks the info about corrected histogram buckets.
+pub const MONOTONICITY: &str = "monotonicity";
+
+/// Ends the count of an annotation that was raised several times.
+pub const OCCURRENCES: &str = "occurrences)";
+
+/// Strips the trailing ` (line:column)` from an annotation.
+pub fn without_position(annotation: &str) -> &str {
+    match annotation.rsplit_once(" (") {
+        Some((text, position)) if position.ends_with(')') && position.contains(':') => text,
+        _ => annotation,
+    }
+}
+
 /// Whether an info of the Prometheus API summarises the whole range of its query.
 pub fn is_summary(info: &str) -> bool {
-    ["monotonicity", "occurrences)", DOWNSAMPLED]
+    [MONOTONICITY, OCCURRENCES, DOWNSAMPLED]
         .iter()
         .any(|phrase| says(info, phrase))
 }

@@ -5,6 +5,7 @@ use crate::engine::{QueryResult, Times};
 use crate::format::{float_g, quote};
 use crate::series::Item;
 use crate::value::{MatrixSeries, Point, Value, VectorSample};
+use model::error::compat::without_position;
 use model::histogram::{Histogram, ResetHint};
 use model::label::Labels;
 use model::sample::is_stale;
@@ -319,14 +320,6 @@ fn without_details(text: &str) -> &str {
         ", from buckets "
     };
     text.rsplit_once(details).map_or(text, |(message, _)| message)
-}
-
-/// Strips a trailing ` (line:col)`.
-fn without_position(text: &str) -> &str {
-    match text.rsplit_once(" (") {
-        Some((words, position)) if position.ends_with(')') && position.contains(':') => words,
-        _ => text,
-    }
 }
 
 fn item_text(item: &Item) -> String {

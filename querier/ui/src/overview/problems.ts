@@ -57,10 +57,8 @@ export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): P
     NarthexPeerUnreachable: down.size > 0,
     NarthexEndpointDown: down.size > 0,
   };
-  const hasSender = (alert: string, text: string) =>
-    LOST_WRITES.includes(alert) && [...byReason.keys()].some((reason) => text.endsWith(`: ${reason}.`));
-  for (const { alert = "", severity, text, fix } of nodeProblems(nodes)) {
-    if (isCovered[alert] || hasSender(alert, text)) continue;
+  for (const { alert = "", reason = "", severity, text, fix } of nodeProblems(nodes)) {
+    if (isCovered[alert] || (LOST_WRITES.includes(alert) && byReason.has(reason))) continue;
     problems.push({ page: "cluster", text, fix, alert, isCritical: severity === "critical" });
   }
   for (const [reason, { fix, senders }] of byReason) {
