@@ -255,7 +255,11 @@ fn killing_the_evaluating_node_loses_no_alert_and_no_recording() -> anyhow::Resu
         (9, 1, 3, None)
     );
     // Wait until all three nodes have the alert state before one is killed.
-    std::thread::sleep(Duration::from_secs(3));
+    until("every node has the state", || {
+        nodes
+            .iter()
+            .all(|node| value(node, "count(ALERTS_FOR_STATE)") == Some(12.0))
+    })?;
 
     let since = value(&nodes[0], "sum(ALERTS_FOR_STATE)").context("the state is stored")?;
     let victim = (0..3).max_by_key(|index| owned(&nodes)[*index]).unwrap();

@@ -106,7 +106,7 @@ fn narthex(dir: &Path, name: &str, role: &str) -> anyhow::Result<(Launch, String
 
 impl Deployment {
     fn start(dir: &Path) -> anyhow::Result<Self> {
-        let bucket = s3::any(&folder(dir, "s3")?)?;
+        let bucket = s3::seaweedfs(&folder(dir, "s3")?)?.context("SeaweedFS is not installed")?;
         let objstore = format!("--objstore.config={}", bucket.document);
         let mut receivers = Vec::new();
         let mut ring = String::new();

@@ -189,12 +189,9 @@ async fn series_refs_from_before_a_reconnect_are_reported_as_unknown() {
     let address = node.address.to_string();
     node.kill();
     until("the loss is noticed", || !client.is_up()).await;
-    let begun = Instant::now();
-    let error = client
-        .push(&one(SeriesId::Known(number), NOW + 2), NOW)
-        .await
-        .unwrap_err();
-    assert!(begun.elapsed() < Duration::from_millis(200), "{error}");
+    let batch = one(SeriesId::Known(number), NOW + 2);
+    let at_once = futures::FutureExt::now_or_never(client.push(&batch, NOW));
+    assert!(matches!(at_once, Some(Err(_))), "{at_once:?}");
 
     let _node = Node::start(sink.clone(), &address).await;
     until("the session is back", || client.is_open()).await;
@@ -473,12 +470,11 @@ async fn paused_peer_counts_as_down_and_its_series_refs_stay_valid_after_it_resu
     let number = outcome.refs[0].1;
 
     hold.send_replace(true);
-    let begun = Instant::now();
     let error = client
         .push(&one(SeriesId::Known(number), NOW + 1), NOW)
         .await
         .unwrap_err();
-    assert!(begun.elapsed() < Duration::from_secs(3), "{error}");
+    assert!(error.to_string().contains("does not respond"), "{error}");
     until("it counts as down", || !client.is_up()).await;
     let batch = one(SeriesId::Known(number), NOW + 2);
     let at_once = futures::FutureExt::now_or_never(client.push(&batch, NOW));

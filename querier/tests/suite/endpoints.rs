@@ -33,13 +33,14 @@ use std::{
     time::Duration,
 };
 use storage::chunk::{ChunkSamples, encode_samples};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// A server on loopback that stops when dropped.
 struct Server {
     address: SocketAddr,
-    stop: Option<DropGuard>,
+    stop: DropGuard,
+    task: JoinHandle<()>,
     _ready: watch::Sender<bool>,
 }
 
@@ -70,7 +71,7 @@ async fn serve_routes(bind_address: &str, routes: axum::Router) -> Server {
     let (ready, follow) = watch::channel(true);
     let stop = CancellationToken::new();
     let stopped = stop.clone();
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let security = Security::default();
         let served = proto::grpc::serve(
             listener,
@@ -84,7 +85,8 @@ async fn serve_routes(bind_address: &str, routes: axum::Router) -> Server {
     });
     Server {
         address,
-        stop: Some(stop.drop_guard()),
+        stop: stop.drop_guard(),
+        task,
         _ready: ready,
     }
 }
@@ -94,6 +96,12 @@ async fn serve(select: Arc<dyn SelectTenants>) -> Server {
 }
 
 impl Server {
+    /// Returns once the server no longer listens.
+    async fn stop(self) {
+        drop(self.stop);
+        self.task.await.unwrap();
+    }
+
     fn endpoint(&self) -> Endpoint {
         self.endpoint_with(EndpointSettings::default())
     }
@@ -472,7 +480,7 @@ async fn errors_and_warnings_are_preserved_over_grpc() {
 #[tokio::test]
 async fn dead_endpoint_gives_a_warning_or_an_error_by_policy() {
     let held = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
-    let mut server = serve(one(held.clone())).await;
+    let server = serve(one(held.clone())).await;
     let (endpoint, local) = (server.endpoint(), one(held));
     let sources = |replicated| {
         let (local_source, remote) = (Source::sole("near", local.clone()), Arc::new(endpoint.clone()));
@@ -494,8 +502,7 @@ async fn dead_endpoint_gives_a_warning_or_an_error_by_policy() {
         assert_eq!(set.warnings(), [""; 0]);
     }
 
-    drop(server.stop.take());
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    server.stop().await;
     for _ in 0..5 {
         let mut set = partial.tenant(&tenant).select(all()).await.unwrap();
         assert_eq!(collect(&mut *set).await.unwrap().len(), 1);
@@ -522,8 +529,7 @@ async fn queries_detect_that_an_endpoint_has_recovered() {
     let (endpoint, bind_address) = (server.endpoint(), server.address.to_string());
     let select = endpoint.tenant(&Tenant::default());
     assert_eq!(read_all(&*select, all()).await.unwrap().len(), 1);
-    drop(server);
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    server.stop().await;
     assert!(endpoint.probe().await.is_err());
     let _server = serve_at(&bind_address, held(), description(TimeRange::ALL, &[])).await;
     // No probe runs from here on, so the queries must notice the recovery.
@@ -553,8 +559,7 @@ async fn query_finds_that_a_member_is_back_when_the_next_one_has_stopped() {
     };
     let query = format!("/api/v1/query?query=m&time={}", NOW / 1000);
 
-    drop((first, second));
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    tokio::join!(first.stop(), second.stop());
     members.probe_all().await;
     assert_eq!(api.get(&query).await.status, 503);
     let _first = serve_at(&addresses[0], held(), description(TimeRange::ALL, &[])).await;
@@ -654,10 +659,14 @@ async fn server_stops_reading_series_when_the_client_pauses_or_disconnects() {
         "{paused} series of 64 KiB were taken for a reader that does not read"
     );
     drop(set);
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    let left = taken.load(Ordering::Relaxed);
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(taken.load(Ordering::Relaxed), left, "still reading for nobody");
+    // Only this test and the source still hold the counter once the server has dropped its series set.
+    let released = async {
+        while Arc::strong_count(&taken) > 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_secs(90), released).await;
+    waited.expect("still reading for nobody");
 }
 
 #[tokio::test]
@@ -684,8 +693,7 @@ async fn querier_behind_another_querier_serves_its_current_endpoints_after_they_
     set.update(&addresses(&[&second]));
     let found = read_all(&*upper, all()).await.unwrap();
     assert_eq!(found[0].1.timestamps, [NOW + 1]);
-    drop(second);
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    second.stop().await;
     set.probe_all().await;
     assert!(set.statuses()[0].error.is_some());
 }

@@ -383,10 +383,10 @@ async fn source_failure_mid_stream_aborts_the_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnected_or_stalled_reader_releases_its_permit() {
-    let settings = QuerierSettings {
+    let settings = |send_timeout| QuerierSettings {
         remote_reads_max: 1,
         queue_max: 1,
-        send_timeout: Duration::from_millis(1500),
+        send_timeout,
         ..QuerierSettings::default()
     };
     let samples: Vec<_> = (0..6000)
@@ -395,24 +395,25 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
     let many = (0..200).fold(Memory::new(), |memory, index| {
         memory.floats(&[("__name__", "big"), ("index", &format!("{index:03}"))], &samples)
     });
-    let api = Api::with(many.shared(), settings);
-    let send_read = |accepted: &[u64]| {
-        let body = request(accepted, vec![query("big", NOW - 10_000, NOW)]);
+    let many = many.shared();
+    let api = Api::with(many.clone(), settings(Duration::from_millis(1500)));
+    let send_read = |api: &Api| {
+        let body = request(&[0], vec![query("big", NOW - 10_000, NOW)]);
         api.router
             .clone()
             .oneshot(Request::post(URI).body(Body::from(body)).unwrap())
     };
-    let big = || {
+    let big = |api: &Api| {
         let body = request(&[1], vec![query("big", 0, NOW)]);
         api.router
             .clone()
             .oneshot(Request::post(URI).body(Body::from(body)).unwrap())
     };
     // The first client does not read, so it holds the only permit until the send timeout.
-    let sleeping = big().await.unwrap();
+    let sleeping = big(&api).await.unwrap();
     let clock = TestClock::new(NOW);
     let started = clock.monotonic();
-    let next = send_read(&[0]).await.unwrap();
+    let next = send_read(&api).await.unwrap();
     assert_eq!(next.status(), StatusCode::OK);
     assert!(
         clock.monotonic() - started >= Duration::from_millis(1000),
@@ -420,12 +421,9 @@ async fn disconnected_or_stalled_reader_releases_its_permit() {
     );
     assert!(sleeping.into_body().collect().await.is_err(), "a torn answer was whole");
     // This client disconnects, so the next need not wait for the send timeout.
-    let leaving = big().await.unwrap();
-    drop(leaving);
-    let started = clock.monotonic();
-    assert_eq!(send_read(&[0]).await.unwrap().status(), StatusCode::OK);
-    let waited = clock.monotonic() - started;
-    assert!(waited < Duration::from_millis(1200), "{waited:?}");
+    let api = Api::with(many, settings(Duration::from_secs(3600)));
+    drop(big(&api).await.unwrap());
+    assert_eq!(send_read(&api).await.unwrap().status(), StatusCode::OK);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sources_that_are_outside_the_data_dir_missing_or_on_another_device_are_copied() {
+    async fn sources_that_are_outside_the_data_dir_or_missing_are_copied() {
         let fixture = Fixture::new(Path::new("bucket"));
         let foreign = fixture.dir.path().join("foreign/index");
         write(&foreign, b"written once");
@@ -323,19 +323,19 @@ mod tests {
                 (1, b"written once".to_vec())
             );
         }
-        // On most machines, `/dev/shm` and the temporary directory are on different file systems.
-        let elsewhere = tempfile::tempdir_in("/dev/shm");
+    }
+
+    #[tokio::test]
+    #[ignore = "needs second-file-system"]
+    async fn source_on_another_device_is_copied() {
+        let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
+        let fixture = Fixture::new(elsewhere.path());
         let device = |path: &Path| std::fs::metadata(path).unwrap().dev();
-        match elsewhere {
-            Ok(elsewhere) if device(elsewhere.path()) != device(&fixture.file) => {
-                let fixture = Fixture::new(elsewhere.path());
-                fixture.put(&fixture.file, "far/index").await;
-                assert_eq!(
-                    (link_count(&fixture.file), read(&fixture.object("far/index"))),
-                    (1, b"written once".to_vec())
-                );
-            }
-            _ => eprintln!("there is no second file system here: not tried across file systems"),
-        }
+        assert_ne!(device(elsewhere.path()), device(&fixture.file));
+        fixture.put(&fixture.file, "far/index").await;
+        assert_eq!(
+            (link_count(&fixture.file), read(&fixture.object("far/index"))),
+            (1, b"written once".to_vec())
+        );
     }
 }
