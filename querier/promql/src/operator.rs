@@ -45,7 +45,6 @@ use crate::{
 use model::{
     cpu::{with_cpu_features, yield_in_loop},
     histogram::{Histogram, ResetHint},
-    label::Labels,
     sample::{STALE_NAN_BITS, SampleBuffer, is_stale},
     select::Series,
     time::TimeRange,
@@ -451,9 +450,4 @@ fn retain<T>(items: &mut Vec<T>, keep: &[bool]) {
 pub(crate) fn is_one_metric(series: &[Series]) -> bool {
     let same = |pair: &[Series]| column::metadata(&pair[0].labels).eq(column::metadata(&pair[1].labels));
     series.windows(2).inspect(|_| yield_in_loop()).all(same)
-}
-
-/// Returns the metric name of a series, or the empty string.
-pub(crate) fn metric_name(labels: &Labels) -> &str {
-    labels.metric_name()
 }

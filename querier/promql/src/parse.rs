@@ -14,13 +14,13 @@ use crate::ast::{DEPTH_MAX, Expr, ParserOptions, Span};
 use crate::lex::{Keyword, Kind, Token, describe, tokenize, unquote};
 use model::matcher::Matcher;
 use model::{error::ErrorKind::TooDeep, label::Labels};
-use std::fmt;
 
 /// Maximum query length in bytes. Generated queries can legitimately reach several hundred kilobytes.
 pub const QUERY_BYTES_MAX: usize = 1 << 20;
 
-/// An error in parsing or type-checking a query.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An error in parsing or type-checking a query. Formats as `1:5: parse error: unexpected end of input`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{position}: parse error: {message}")]
 pub struct ParseError {
     /// Position of the offending text.
     pub span: Span,
@@ -32,15 +32,6 @@ pub struct ParseError {
     /// succeed.
     pub temporary: bool,
 }
-
-/// Formats as `1:5: parse error: unexpected end of input`.
-impl fmt::Display for ParseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: parse error: {}", self.position, self.message)
-    }
-}
-
-impl std::error::Error for ParseError {}
 
 /// Parses and type-checks a query.
 pub fn parse(text: &str, options: ParserOptions) -> Result<Expr, ParseError> {

@@ -8,6 +8,7 @@ mod needed;
 mod build;
 mod reduction;
 
+pub(crate) use needed::is_range_function;
 pub(crate) use reduction::Reduction;
 pub(crate) use time::{Grid, Shift, Span as TimeSpan, subquery_grid};
 

@@ -70,11 +70,7 @@ impl Evaluator<'_> {
         if cells.is_empty() {
             return Ok(Matrix::default());
         }
-        self.matrix(vec![Column {
-            labels: equality_labels(arg),
-            drop_name: false,
-            cells,
-        }])
+        self.matrix(vec![Column::new(equality_labels(arg), cells)])
     }
 }
 

@@ -7,7 +7,6 @@ use crate::{
     operator::{
         column::{Cell, Cells},
         encoding::{Reader, Writer},
-        metric_name,
     },
     value::Point,
 };
@@ -402,7 +401,7 @@ impl Totals {
                 Entry::Occupied(mut total) => {
                     if add(total.get_mut(), histogram).is_err() {
                         self.seen[step] |= INCOMPATIBLE;
-                        note(Note::ExponentialAndCustom(metric_name(labels).into()));
+                        note(Note::ExponentialAndCustom(labels.metric_name().into()));
                     }
                 }
             }

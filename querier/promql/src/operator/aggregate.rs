@@ -16,10 +16,9 @@ use crate::{
         instant::{series_cells, single_sample_cell},
         part::{PART_SERIES_MIN, Part},
         partial::State,
-        range::is_range_function,
         scalar::Scalars,
     },
-    plan::{Aggregate, Grid, Instant, Kind, Yield},
+    plan::{Aggregate, Grid, Instant, Kind, Yield, is_range_function},
     query::{QueryError, SAMPLE_BYTES},
 };
 use model::{cpu::yield_in_loop, label::Labels, select::Series};

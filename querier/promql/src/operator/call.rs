@@ -76,22 +76,14 @@ impl Evaluator<'_> {
         for step in 0..grid.count {
             cells.push_float(step, unary_function((grid.at(step) / 1000) as f64));
         }
-        self.matrix(vec![Column {
-            labels: Labels::empty(),
-            drop_name: false,
-            cells,
-        }])
+        self.matrix(vec![Column::new(Labels::empty(), cells)])
     }
 
     fn vector_of(&mut self, scalar: &Node, grid: Grid) -> Result<Matrix, QueryError> {
         let scalars = self.scalar(scalar, grid)?;
         let mut cells = Cells::with_capacity(grid.count);
         (0..grid.count).for_each(|step| cells.push_float(step, scalars.at(step)));
-        self.matrix(vec![Column {
-            labels: Labels::empty(),
-            drop_name: false,
-            cells,
-        }])
+        self.matrix(vec![Column::new(Labels::empty(), cells)])
     }
 
     /// Applies `function` to each float and a scalar argument, which defaults to `otherwise`.

@@ -341,6 +341,15 @@ pub(crate) struct Column {
 }
 
 impl Column {
+    /// Creates a column that keeps its metric name.
+    pub(crate) fn new(labels: Labels, cells: Cells) -> Self {
+        Self {
+            labels,
+            drop_name: false,
+            cells,
+        }
+    }
+
     /// Returns the column's memory in bytes, excluding the histograms themselves, which are reference-counted.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.labels.text_len() + self.cells.bytes()

@@ -69,11 +69,7 @@ impl Evaluator<'_> {
                 .into_iter()
                 .for_each(|(step, count)| cells.push_float(step, count));
             working.grow_working(cells.bytes())?;
-            Ok(Column {
-                labels,
-                drop_name: false,
-                cells,
-            })
+            Ok(Column::new(labels, cells))
         };
         let columns = counted.into_iter().map(column).collect::<Result<_, QueryError>>()?;
         drop(working);

@@ -13,7 +13,6 @@ use crate::{
         budget::Charge,
         call::label_name,
         column::{Cell, Cells, Column, Matrix, join_same_labels},
-        metric_name,
         scalar::Scalars,
     },
     plan::{Call, Grid, Node},
@@ -116,7 +115,7 @@ impl Evaluator<'_> {
         let results = self.par_map(inputs, |shared, input, scratch: &mut Scratch| {
             // As in Prometheus, notes include the metric name only with delayed name removal.
             let delayed = shared.settings.delayed_name_removal;
-            let metric = if delayed { metric_name(input.labels()) } else { "" };
+            let metric = if delayed { input.labels().metric_name() } else { "" };
             let mut notes = Notes {
                 all: &mut scratch.notes,
                 metric,
@@ -137,11 +136,7 @@ impl Evaluator<'_> {
                     (Statistic::Quantile(_, Some(name)), Some(value)) => input.labels().with(name, &value),
                     _ => input.labels().clone(),
                 };
-                let mut column = Column {
-                    labels,
-                    drop_name: false,
-                    cells,
-                };
+                let mut column = Column::new(labels, cells);
                 self.drop_name(&mut column);
                 working.grow_working(column.bytes())?;
                 columns.push(column);
@@ -202,7 +197,7 @@ impl Evaluator<'_> {
             let bound = column.labels.get(BUCKET_LABEL).unwrap_or("");
             let Some(upper) = parse_float(bound) else {
                 let delayed = self.shared.settings.delayed_name_removal;
-                let metric = if delayed { metric_name(&column.labels) } else { "" }.into();
+                let metric = if delayed { column.labels.metric_name() } else { "" }.into();
                 self.notes.add(
                     Note::BadBucketLabel {
                         metric,

@@ -5,7 +5,6 @@ use crate::{
         Evaluator, Scratch,
         budget::Charge,
         column::{Cells, Column, Matrix, join_same_labels},
-        metric_name,
         windowed::Reach,
     },
     plan::{Grid, Info, Shift},
@@ -39,15 +38,15 @@ impl Evaluator<'_> {
     pub(super) fn info(&mut self, info: &Info, grid: Grid) -> Result<Matrix, QueryError> {
         let base = self.vector(&info.base, grid)?;
         for column in &base.columns {
-            let name = metric_name(&column.labels);
+            let name = column.labels.metric_name();
             info.names.iter().try_for_each(|matcher| matcher.check_cost(name))?;
         }
-        let is_info = |labels: &Labels| info.names.iter().all(|matcher| matcher.matches(metric_name(labels)));
+        let is_info = |labels: &Labels| info.names.iter().all(|matcher| matcher.matches(labels.metric_name()));
         let infos = self.info_series(info, &base, is_info, grid)?;
         let mut info_index: InfoIndex<'_> = BTreeMap::new();
         for series in &infos {
             let named = info_index.entry(identity(&series.labels)).or_default();
-            named.entry(metric_name(&series.labels)).or_default().push(series);
+            named.entry(series.labels.metric_name()).or_default().push(series);
         }
         let current = Current::new(&info_index, grid)?;
         let mut columns = Vec::with_capacity(base.columns.len());

@@ -7,7 +7,7 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cells, Column, Matrix, cell_samples},
-        metric_name, remove_stale,
+        remove_stale,
         sweep::{self, Sweep, SweepSpec},
         uncharged,
         windowed::{Reach, append_run},
@@ -31,11 +31,7 @@ impl Evaluator<'_> {
         let selected = &self.shared.selected[instant.selection];
         let columns = self.par_map(&selected.series, |shared, series, scratch: &mut Scratch| {
             let cells = series_cells(shared, selected, series, instant, span, grid, scratch)?;
-            let column = (!cells.is_empty()).then(|| Column {
-                labels: series.labels.clone(),
-                drop_name: false,
-                cells,
-            });
+            let column = (!cells.is_empty()).then(|| Column::new(series.labels.clone(), cells));
             shared.charged(column)
         })?;
         let columns = uncharged(columns);
@@ -136,7 +132,7 @@ fn buffered_cells(
         remove_stale(&mut scratch.buffer);
         let Scratch { buffer, notes, .. } = scratch;
         let mut note = |mix| {
-            let metric = metric_name(&series.labels).into();
+            let metric = series.labels.metric_name().into();
             let note = match mix {
                 Mix::Kinds => Note::FloatsAndHistograms(metric),
                 Mix::Schemas => Note::ExponentialAndCustom(metric),

@@ -2,7 +2,7 @@
 
 use crate::{
     annotation::{Annotations, Note},
-    ast::{Extension, Function, Span, ValueType},
+    ast::{Extension, Function, Span},
     function::{
         change, extended, extent, over_time, rate, regression,
         window::{Notes, Samples, Window},
@@ -10,7 +10,7 @@ use crate::{
     operator::{
         Evaluator, Scratch, Selected, Shared,
         column::{Cell, Cells, Column, Matrix, histogram_samples, same_labelset},
-        metric_name, remove_stale,
+        remove_stale,
         scalar::Scalars,
         sweep::{self, Fold, Sweep, SweepSpec},
         uncharged,
@@ -412,7 +412,7 @@ impl RangeCall<'_> {
         item.for_each_run(shared, windows, grid, scratch, |first, grid, scratch| {
             let run = match self.sweep_kind(shared, grid, &scratch.buffer) {
                 Some(sweep) => self.sweep(shared, grid, sweep, scratch)?,
-                None => self.window_by_window(shared, first, grid, metric_name(item.labels()), scratch)?,
+                None => self.window_by_window(shared, first, grid, item.labels().metric_name(), scratch)?,
             };
             append_run(&mut cells, first, run);
             Ok(())
@@ -573,7 +573,7 @@ impl RangeCall<'_> {
 
 /// Adds an info if a series used as a counter does not look like one, by its type label or name.
 fn note_possible_non_counter(shared: &Shared<'_>, notes: &mut Annotations, labels: &Labels, span: Span) {
-    let metric = metric_name(labels);
+    let metric = labels.metric_name();
     if metric.is_empty() {
         return;
     }
@@ -667,9 +667,4 @@ fn kernel(function: Function, extension: Option<Extension>) -> Result<Kernel, Qu
         (Function::TsOfMinOverTime, _) => over_time::time_of_min,
         (function, _) => return Err(QueryError::Internal(format!("{function} is no range function"))),
     })
-}
-
-/// Returns whether `function` maps each window of each series to a value.
-pub(super) fn is_range_function(function: Function) -> bool {
-    function != Function::AbsentOverTime && function.signature().args.contains(&ValueType::Matrix)
 }

@@ -24,6 +24,15 @@ impl From<super::ParseError> for DurationFailure {
 
 type Duration = Result<DurationExpr, DurationFailure>;
 
+/// Creates an expression without parentheses.
+fn bare(kind: DurationKind, span: Span) -> DurationExpr {
+    DurationExpr {
+        span,
+        kind,
+        parens: false,
+    }
+}
+
 impl Parser<'_> {
     /// Parses a range or step, which must be positive. `construct` and `expected` go into the error for an unexpected
     /// token.
@@ -98,12 +107,7 @@ impl Parser<'_> {
         let mut left = self.duration_unary(operators)?;
         while let Some((op, precedence)) = duration_op(self.kind()).filter(|(_, precedence)| *precedence >= minimum) {
             let op_span = self.advance().span;
-            *operators += 1;
-            if *operators > OPERATORS_MAX {
-                return Err(self
-                    .error(op_span, format!("duration has more than {OPERATORS_MAX} operators"))
-                    .into());
-            }
+            self.count_operator(operators, op_span)?;
             let tighter = if precedence == POWER {
                 precedence
             } else {
@@ -117,13 +121,17 @@ impl Parser<'_> {
             }
             let span = left.span.to(right.span);
             let kind = DurationKind::Binary(op, Box::new(left), Box::new(right));
-            left = DurationExpr {
-                span,
-                kind,
-                parens: false,
-            };
+            left = bare(kind, span);
         }
         Ok(left)
+    }
+
+    fn count_operator(&self, operators: &mut usize, span: Span) -> Parsed<()> {
+        *operators += 1;
+        if *operators > OPERATORS_MAX {
+            return Err(self.error(span, format!("duration has more than {OPERATORS_MAX} operators")));
+        }
+        Ok(())
     }
 
     fn duration_unary(&mut self, operators: &mut usize) -> Duration {
@@ -133,12 +141,7 @@ impl Parser<'_> {
             _ => return self.duration_term(operators),
         };
         let sign = self.advance();
-        *operators += 1;
-        if *operators > OPERATORS_MAX {
-            return Err(self
-                .error(sign.span, format!("duration has more than {OPERATORS_MAX} operators"))
-                .into());
-        }
+        self.count_operator(operators, sign.span)?;
         let operand = self.duration(POWER, operators)?;
         Ok(signed(negative, operand, sign.span))
     }
@@ -185,11 +188,7 @@ impl Parser<'_> {
         let start = self.advance().span.start;
         self.duration_token(Kind::LeftParen)?;
         self.duration_token(Kind::RightParen)?;
-        Ok(DurationExpr {
-            span: self.span_from(start),
-            kind,
-            parens: false,
-        })
+        Ok(bare(kind, self.span_from(start)))
     }
 
     fn duration_pair(
@@ -198,23 +197,14 @@ impl Parser<'_> {
         operators: &mut usize,
     ) -> Duration {
         let start = self.advance().span;
-        *operators += 1;
-        if *operators > OPERATORS_MAX {
-            return Err(self
-                .error(start, format!("duration has more than {OPERATORS_MAX} operators"))
-                .into());
-        }
+        self.count_operator(operators, start)?;
         self.duration_token(Kind::LeftParen)?;
         let left = self.duration(0, operators)?;
         self.duration_token(Kind::Comma)?;
         let right = self.duration(0, operators)?;
         self.duration_token(Kind::RightParen)?;
         let kind = make(Box::new(left), Box::new(right));
-        Ok(DurationExpr {
-            span: self.span_from(start.start),
-            kind,
-            parens: false,
-        })
+        Ok(bare(kind, self.span_from(start.start)))
     }
 
     fn duration_token(&mut self, kind: Kind) -> Result<(), DurationFailure> {
@@ -230,11 +220,7 @@ fn signed(negative: bool, operand: DurationExpr, sign: Span) -> DurationExpr {
             let value = if negative { -number.value } else { number.value };
             DurationExpr::number(Number { span, value, ..number })
         }
-        _ => DurationExpr {
-            span,
-            kind: DurationKind::Sign(negative, Box::new(operand)),
-            parens: false,
-        },
+        _ => bare(DurationKind::Sign(negative, Box::new(operand)), span),
     }
 }
 

@@ -78,7 +78,7 @@ fn sorted(mut names: Vec<String>) -> Arc<[String]> {
 }
 
 /// Returns whether `function` maps each window of each series to a value.
-pub(super) fn is_range_function(function: Function) -> bool {
+pub(crate) fn is_range_function(function: Function) -> bool {
     function != Function::AbsentOverTime && function.signature().args.contains(&ValueType::Matrix)
 }
 
