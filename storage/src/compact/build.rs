@@ -5,7 +5,7 @@ use super::{
     error::CompactError,
     extras,
     input::{Input, LocalBlock, View},
-    replicas::{ReplicaHistory, are_distinct_series, metric_name},
+    replicas::{ReplicaHistory, are_distinct_series},
     series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
     settings::Deduplication,
 };
@@ -291,7 +291,7 @@ impl Attempt<'_> {
                     others.any(|b| are_distinct_series(&a.chunks, &b.chunks))
                 };
                 if self.deduplication.is_some() && parts.iter().enumerate().any(is_distinct) {
-                    learned.distinct_metrics.insert(metric_name(&labels).to_owned());
+                    learned.distinct_metrics.insert(labels.metric_name().to_owned());
                 }
                 if !learned.distinct_metrics.is_empty() {
                     continue;
@@ -300,13 +300,13 @@ impl Attempt<'_> {
                 let merged =
                     merged.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
                 inexact.add(&labels, &merged);
-                if shifts_counters && self.history.different_bases.contains(metric_name(&labels)) {
+                if shifts_counters && self.history.different_bases.contains(labels.metric_name()) {
                     if let Some(part) = self.edges.false_step(&parts, &preferred) {
                         let (ulid, series) = (self.inputs[part.input].meta.ulid, labels.to_string());
                         return Err(CompactError::FalseStep { ulid, series });
                     }
                 } else if merged.bases_differ {
-                    learned.different_bases.insert(metric_name(&labels).to_owned());
+                    learned.different_bases.insert(labels.metric_name().to_owned());
                 }
                 let added = writer.add_series(&labels, &merged.chunks);
                 added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
@@ -523,7 +523,7 @@ impl Attempt<'_> {
         let (from, to) = (self.inputs[0].meta.resolution(), self.meta.resolution());
         let mut merged = match from {
             0 => merge_raw(
-                metric_name(labels),
+                labels.metric_name(),
                 parts,
                 self.deduplication.as_ref().map(|pairs| pairs.merge),
             )?,

@@ -59,7 +59,7 @@ impl ReplicaHistory {
     /// Whether the configured replica label `name` identifies an HA replica when it appears on `series`. It does not if
     /// `name` was an external label, or if the metric's series are known not to be replicas of each other.
     pub(super) fn is_replica_label(&self, series: &Labels, name: &str) -> bool {
-        !self.external.contains(name) && !self.distinct_metrics.contains(metric_name(series))
+        !self.external.contains(name) && !self.distinct_metrics.contains(series.metric_name())
     }
 }
 
@@ -79,10 +79,6 @@ pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockMeta]) {
         .flat_map(|other| ReplicaHistory::of(other).different_bases);
     history.different_bases.extend(known);
     history.store(meta);
-}
-
-pub(super) fn metric_name(series: &Labels) -> &str {
-    series.get("__name__").unwrap_or("")
 }
 
 /// Whether two series have different values at the same timestamps. Equal timestamps mean that one scraper collected
