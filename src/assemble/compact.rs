@@ -4,7 +4,7 @@ use super::{Build, local::Local, open_web};
 use crate::{
     ops::{
         blocks,
-        metrics::{self, MetricsHandle, classic},
+        metrics::{self, MetricsHandle},
         ui::{self, Serves},
         views::nodes::Nodes,
     },
@@ -12,7 +12,7 @@ use crate::{
     settings::{CompactSettings, ServerSettings, is_compactor_flag},
 };
 use anyhow::ensure;
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{Router, routing::get};
 use config::{Role, reload::SettingsFiles};
 use model::env::Env;
 use object_store::ObjectStore;
@@ -124,16 +124,11 @@ pub fn assemble_compactor(
 
 /// Returns the routes for `/`, the health probes and `/metrics` of a process that is ready as soon as it listens.
 pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Router {
-    let metrics = async move || {
-        let text = shown.text().map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
-        Ok::<_, StatusCode>([("content-type", "text/plain; version=0.0.4; charset=utf-8")])
-            .map(|kind| (kind, classic(&text)))
-    };
     Router::new()
         .route("/", get(about))
         .route("/-/healthy", get("Narthex is healthy.\n"))
         .route("/-/ready", get("Narthex is ready.\n"))
-        .route("/metrics", get(metrics))
+        .route("/metrics", shown.route())
 }
 
 fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: CancellationToken) {

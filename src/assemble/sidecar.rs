@@ -3,7 +3,7 @@
 use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_grpc_exposed};
 use crate::{
     ops::{
-        metrics::{self, MetricsHandle, classic, grpc::GrpcMetrics},
+        metrics::{self, MetricsHandle, grpc::GrpcMetrics},
         ui::{self, Serves},
         views::nodes::Nodes,
     },
@@ -170,13 +170,6 @@ fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {
 }
 
 fn routes(shown: MetricsHandle, ready: watch::Receiver<bool>) -> Router {
-    let metrics = async move || match shown.text() {
-        Ok(text) => Ok((
-            [("content-type", "text/plain; version=0.0.4; charset=utf-8")],
-            classic(&text),
-        )),
-        Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
-    };
     let ready = async move || match *ready.borrow() {
         true => (StatusCode::OK, "Narthex is ready.\n"),
         false => (
@@ -190,5 +183,5 @@ fn routes(shown: MetricsHandle, ready: watch::Receiver<bool>) -> Router {
         .route("/", get(about))
         .route("/-/healthy", get("Narthex is healthy.\n"))
         .route("/-/ready", get(ready))
-        .route("/metrics", get(metrics))
+        .route("/metrics", shown.route())
 }

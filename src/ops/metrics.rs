@@ -11,6 +11,10 @@ pub(crate) use ring::register_ring;
 pub(crate) use thanos::Component;
 
 use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics, settings::ServerSettings};
+use axum::{
+    http::StatusCode,
+    routing::{MethodRouter, get},
+};
 use config::Role;
 use model::env::Env;
 use prometheus_client::{
@@ -43,6 +47,17 @@ impl MetricsHandle {
         shown.add_thanos_names(settings, Component::default());
         shown.complete(registry);
         shown
+    }
+
+    /// Returns a handler of `/metrics` that serves the Prometheus text format.
+    pub(crate) fn route(self) -> MethodRouter {
+        get(async move || match self.text() {
+            Ok(text) => Ok((
+                [("content-type", "text/plain; version=0.0.4; charset=utf-8")],
+                classic(&text),
+            )),
+            Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
+        })
     }
 
     /// Enables the export of `component`'s metrics under Thanos's names, if the process has a Thanos command line.

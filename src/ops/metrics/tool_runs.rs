@@ -1,10 +1,7 @@
 //! The metrics of a bucket tool that runs as a service, which only a Thanos command line starts.
 
-use super::{Component, MetricsHandle, classic, register_process};
-use axum::{
-    http::StatusCode,
-    routing::{MethodRouter, get},
-};
+use super::{Component, MetricsHandle, register_process};
+use axum::routing::MethodRouter;
 use model::env::Env;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -53,13 +50,6 @@ impl ToolRuns {
 
     /// The handler of `/metrics`.
     pub(crate) fn route(&self) -> MethodRouter {
-        let shown = self.shown.clone();
-        get(async move || match shown.text() {
-            Ok(text) => Ok((
-                [("content-type", "text/plain; version=0.0.4; charset=utf-8")],
-                classic(&text),
-            )),
-            Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR),
-        })
+        self.shown.clone().route()
     }
 }
