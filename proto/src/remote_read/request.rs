@@ -1,7 +1,10 @@
 //! The remote read request: queries with matchers and a time range, and the response types that the client accepts.
 
 use crate::protobuf::{Fault, Reader, Tag, WireError, put_bytes, put_integer, put_varint, wire};
-use model::{matcher::MatchOp, time::TimeRange};
+use model::{
+    matcher::{MatchOp, Matcher},
+    time::TimeRange,
+};
 
 /// Maximum number of queries in a request. Prometheus sends one.
 const QUERIES_MAX: usize = 1000;
@@ -89,6 +92,23 @@ impl ResponseType {
 }
 
 impl ReadRequest {
+    /// Creates a request with one query that accepts only streamed chunks.
+    pub fn streamed(matchers: &[Matcher], range: TimeRange) -> Self {
+        let matchers = matchers.iter().map(|matcher| LabelMatcher {
+            op: matcher.op,
+            name: matcher.name.to_string(),
+            value: matcher.value.to_string(),
+        });
+        Self {
+            queries: vec![Query {
+                range,
+                matchers: matchers.collect(),
+                hints: None,
+            }],
+            accepted: vec![ResponseType::StreamedChunks.number()],
+        }
+    }
+
     /// Decodes a request. Regular expressions are not validated.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut request = Self::default();

@@ -8,7 +8,7 @@ use model::{
     select::{SelectError, Series, SeriesSet},
     time::TimeRange,
 };
-use proto::remote_read::{FrameError, FramedSeries, LabelMatcher, Query, ReadRequest, ResponseType, read_frame};
+use proto::remote_read::{FrameError, FramedSeries, ReadRequest, read_frame};
 use reqwest::{Response, header::CONTENT_TYPE};
 use std::sync::Arc;
 use storage::chunk::ChunkSamples;
@@ -23,20 +23,7 @@ pub(crate) async fn open(
     matchers: &[Matcher],
     range: TimeRange,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let matchers = matchers.iter().map(|matcher| LabelMatcher {
-        op: matcher.op,
-        name: matcher.name.to_string(),
-        value: matcher.value.to_string(),
-    });
-    let request = ReadRequest {
-        queries: vec![Query {
-            range,
-            matchers: matchers.collect(),
-            hints: None,
-        }],
-        accepted: vec![ResponseType::StreamedChunks.number()],
-    };
-    let body = proto::compression::snappy(&request.encode());
+    let body = proto::compression::snappy(&ReadRequest::streamed(matchers, range).encode());
     let response = prometheus.post("/api/v1/read", |request| {
         let request = request
             .header(CONTENT_TYPE, "application/x-protobuf")

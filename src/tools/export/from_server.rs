@@ -19,7 +19,7 @@ use model::{
     tenant::TENANT_HEADERS,
     time::{Moment, TimeRange},
 };
-use proto::remote_read::{LabelMatcher, Query, ReadRequest, ResponseType};
+use proto::remote_read::ReadRequest;
 use querier::{http::received_error, raw_only};
 use reqwest::{
     Client, RequestBuilder,
@@ -111,19 +111,7 @@ impl Server {
     }
 
     fn request(&self, selection: &Selection, matchers: &[Matcher], range: TimeRange) -> RequestBuilder {
-        let matchers = matchers.iter().map(|matcher| LabelMatcher {
-            op: matcher.op,
-            name: matcher.name.to_string(),
-            value: matcher.value.to_string(),
-        });
-        let message = ReadRequest {
-            queries: vec![Query {
-                range,
-                matchers: matchers.collect(),
-                hints: None,
-            }],
-            accepted: vec![ResponseType::StreamedChunks.number()],
-        };
+        let message = ReadRequest::streamed(matchers, range);
         let request = self
             .client
             .post(&self.url)
