@@ -65,6 +65,13 @@ pub enum DiskError {
     },
 }
 
+impl DiskError {
+    pub(crate) fn io(verb: &'static str, path: &Path, error: io::Error) -> Self {
+        let path = path.to_owned();
+        Self::Io { verb, path, error }
+    }
+}
+
 /// An open database, locked against other processes.
 #[derive(Debug)]
 pub(crate) struct Disk {
@@ -81,12 +88,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Opens the database in `path`, creating the directory if needed.
     pub(crate) fn open(path: &Path) -> Result<Self, DiskError> {
-        let io = |verb, path: &Path, error| DiskError::Io {
-            verb,
-            path: path.to_owned(),
-            error,
-        };
-        std::fs::create_dir_all(path).map_err(|error| io("create", path, error))?;
+        std::fs::create_dir_all(path).map_err(|error| DiskError::io("create", path, error))?;
         let database = match open_database(path) {
             Err(sled::Error::Corruption { .. }) if quarantine_snapshots(path)? > 0 => open_database(path),
             other => other,
@@ -102,7 +104,7 @@ impl Disk {
         let log = database.open_tree("log").map_err(sled("open the log in"))?;
         let state = database.open_tree("state").map_err(sled("open the state in"))?;
         let file_path = path.join("db");
-        let file = open_file(&file_path).map_err(|error| io("open", &file_path, error))?;
+        let file = open_file(&file_path).map_err(|error| DiskError::io("open", &file_path, error))?;
         let disk = Self {
             path: path.to_owned(),
             log,
@@ -114,7 +116,7 @@ impl Disk {
         // Fsync the directory so that the file entries are durable too.
         open_file(path)
             .and_then(|folder| folder.sync_all())
-            .map_err(|error| io("sync", path, error))?;
+            .map_err(|error| DiskError::io("sync", path, error))?;
         Ok(disk)
     }
 
@@ -135,11 +137,7 @@ impl Disk {
     /// Makes everything written so far durable.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.database.flush().map_err(|error| self.error("flush", error))?;
-        let failed = |error| DiskError::Io {
-            verb: "sync",
-            path: self.path.join("db"),
-            error,
-        };
+        let failed = |error| DiskError::io("sync", &self.path.join("db"), error);
         self.file.sync_data().map_err(failed)
     }
 
@@ -181,11 +179,7 @@ pub(crate) fn read_copy<T>(
 ) -> Result<T, DiskError> {
     let read_in = |temporary: PathBuf| {
         let copy = temporary.join(name);
-        let failed = |error| DiskError::Io {
-            verb: "copy the ring database to",
-            path: copy.clone(),
-            error,
-        };
+        let failed = |error| DiskError::io("copy the ring database to", &copy, error);
         std::fs::DirBuilder::new().mode(0o700).create(&copy).map_err(failed)?;
         let result = copy_tree(path, &copy)
             .map_err(failed)
@@ -236,20 +230,16 @@ fn open_database(path: &Path) -> Result<sled::Db, sled::Error> {
     reason = "files of the database, which does not go through Fs"
 )]
 fn quarantine_snapshots(path: &Path) -> Result<usize, DiskError> {
-    let io = |verb, path: &Path, error| DiskError::Io {
-        verb,
-        path: path.to_owned(),
-        error,
-    };
     let mut moved = 0;
-    for entry in std::fs::read_dir(path).map_err(|error| io("list", path, error))? {
-        let entry = entry.map_err(|error| io("list", path, error))?;
+    for entry in std::fs::read_dir(path).map_err(|error| DiskError::io("list", path, error))? {
+        let entry = entry.map_err(|error| DiskError::io("list", path, error))?;
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.starts_with("snap.")) else {
             continue;
         };
         let from = entry.path();
-        std::fs::rename(&from, path.join(format!("broken-{name}"))).map_err(|error| io("quarantine", &from, error))?;
+        std::fs::rename(&from, path.join(format!("broken-{name}")))
+            .map_err(|error| DiskError::io("quarantine", &from, error))?;
         tracing::warn!(file = %from.display(), "quarantined a damaged database snapshot; replaying the log");
         moved += 1;
     }

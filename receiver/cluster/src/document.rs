@@ -234,6 +234,17 @@ pub enum DocumentError {
     Malformed(String),
 }
 
+impl DocumentError {
+    fn full(what: &'static str, max: usize) -> Self {
+        Self::Full { what: what.into(), max }
+    }
+
+    fn wrong_state(id: MemberId, state: State, verb: &'static str) -> Self {
+        let verb = verb.into();
+        Self::State { id, state, verb }
+    }
+}
+
 impl From<TenantError> for DocumentError {
     fn from(error: TenantError) -> Self {
         DocumentError::Tenant(error.to_string())
@@ -368,10 +379,7 @@ impl Document {
                 .for_each(|newest_ms| self.mark_under_replicated(newest_ms, 0)),
         }
         if self.present().count() >= MEMBERS_MAX {
-            return Err(DocumentError::Full {
-                what: "members".into(),
-                max: MEMBERS_MAX,
-            });
+            return Err(DocumentError::full("members", MEMBERS_MAX));
         }
         let index = self.members.partition_point(|member| member.id < id);
         let (address, zone) = (address.clone(), zone.clone());
@@ -391,11 +399,7 @@ impl Document {
 
     fn activate(&mut self, id: MemberId) -> Result<(), DocumentError> {
         match self.state_of(id)? {
-            State::Gone => Err(DocumentError::State {
-                id,
-                state: State::Gone,
-                verb: "activated".into(),
-            }),
+            State::Gone => Err(DocumentError::wrong_state(id, State::Gone, "activated")),
             State::Joining | State::Active | State::Leaving => {
                 self.set_state(id, State::Active);
                 Ok(())
@@ -406,11 +410,7 @@ impl Document {
     fn drain(&mut self, id: MemberId) -> Result<(), DocumentError> {
         match self.state_of(id)? {
             State::Gone => {
-                return Err(DocumentError::State {
-                    id,
-                    state: State::Gone,
-                    verb: "drained".into(),
-                });
+                return Err(DocumentError::wrong_state(id, State::Gone, "drained"));
             }
             State::Active => self.check_can_deactivate(id, false)?,
             State::Joining | State::Leaving => {}
@@ -461,11 +461,7 @@ impl Document {
         check_weight(weight)?;
         let state = self.state_of(id)?;
         if state == State::Gone {
-            return Err(DocumentError::State {
-                id,
-                state,
-                verb: "given a weight".into(),
-            });
+            return Err(DocumentError::wrong_state(id, state, "given a weight"));
         }
         for member in self.members.iter_mut().filter(|member| member.id == id) {
             member.weight = weight;
@@ -493,10 +489,7 @@ impl Document {
             return Ok(());
         }
         if self.tenants.len() >= TENANTS_MAX && !self.tenants.contains_key(tenant) {
-            return Err(DocumentError::Full {
-                what: "tenants with their own limits".into(),
-                max: TENANTS_MAX,
-            });
+            return Err(DocumentError::full("tenants with their own limits", TENANTS_MAX));
         }
         self.tenants.insert(tenant.to_owned(), limits);
         Ok(())
@@ -536,16 +529,10 @@ impl Document {
             return malformed(format!("member {} is listed after member {}", pair[1].id, pair[0].id));
         }
         if addresses.len() > MEMBERS_MAX || self.members.len() - addresses.len() > GONE_MAX {
-            return Err(DocumentError::Full {
-                what: "members".into(),
-                max: MEMBERS_MAX,
-            });
+            return Err(DocumentError::full("members", MEMBERS_MAX));
         }
         if self.tenants.len() > TENANTS_MAX {
-            return Err(DocumentError::Full {
-                what: "tenants with their own limits".into(),
-                max: TENANTS_MAX,
-            });
+            return Err(DocumentError::full("tenants with their own limits", TENANTS_MAX));
         }
         self.tenants
             .keys()

@@ -181,10 +181,7 @@ async fn poll_newer(
     let listed = seeds
         .iter()
         .filter(|seed| known.present().any(|member| member.address == **seed));
-    others.extend(listed.map(|address| Destination {
-        id: None,
-        address: address.clone(),
-    }));
+    others.extend(listed.map(|address| Destination::new(None, address)));
     let mut last_error = String::new();
     for round in [members, others] {
         let requests = round
@@ -203,18 +200,14 @@ async fn poll_newer(
 
 /// Returns all present members, followed by the seeds whose address no member has.
 fn poll_targets(document: &Document, seeds: &[String]) -> Vec<Destination> {
-    let members = document.present().map(|member| Destination {
-        id: Some(member.id),
-        address: member.address.clone(),
-    });
+    let members = document
+        .present()
+        .map(|member| Destination::new(Some(member.id), &member.address));
     let mut all: Vec<Destination> = members.collect();
     let unlisted = seeds
         .iter()
         .filter(|seed| document.present().all(|member| member.address != **seed));
-    all.extend(unlisted.map(|address| Destination {
-        id: None,
-        address: address.clone(),
-    }));
+    all.extend(unlisted.map(|address| Destination::new(None, address)));
     all
 }
 

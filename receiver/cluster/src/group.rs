@@ -508,10 +508,7 @@ impl Inner {
         }
         let mut candidates: VecDeque<Destination> = VecDeque::new();
         let known = ids.into_iter().map(|id| self.network.destination(id, address(id)));
-        let seeds = seeds.iter().map(|address| Destination {
-            id: None,
-            address: address.clone(),
-        });
+        let seeds = seeds.iter().map(|address| Destination::new(None, address));
         for candidate in known.chain(seeds) {
             if !candidates.iter().any(|other| other.address == candidate.address) {
                 candidates.push_back(candidate);

@@ -41,6 +41,13 @@ pub struct Destination {
     pub address: String,
 }
 
+impl Destination {
+    pub(crate) fn new(id: Option<MemberId>, address: &str) -> Self {
+        let address = address.to_owned();
+        Self { id, address }
+    }
+}
+
 /// A failed request to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {

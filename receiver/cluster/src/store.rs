@@ -217,11 +217,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, DiskError> {
     spawn.run_blocking("cluster-store", work).await.unwrap_or_else(|| {
         let error = std::io::Error::other("cancelled: the process is stopping");
-        Err(DiskError::Io {
-            verb: "work on",
-            path: "the ring database".into(),
-            error,
-        })
+        Err(DiskError::io("work on", "the ring database".as_ref(), error))
     })
 }
 

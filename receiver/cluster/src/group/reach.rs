@@ -37,10 +37,7 @@ impl Inner {
         }
         let mut rings = Vec::new();
         for seed in seeds {
-            let at_seed = |id| Destination {
-                id,
-                address: seed.clone(),
-            };
+            let at_seed = |id| Destination::new(id, seed);
             let request = Request::Document { newer_than: 0 };
             let Ok(Reply::Document(Some(ring))) = self.network.call(at_seed(None), request, PROBE_TIMEOUT).await else {
                 continue;
@@ -70,10 +67,7 @@ impl Inner {
     }
 
     async fn check_reachable(&self, id: MemberId, address: &str) -> Result<(), MemberError> {
-        let to = Destination {
-            id: Some(id),
-            address: address.to_owned(),
-        };
+        let to = Destination::new(Some(id), address);
         let reached = self.reach(to).await;
         reached.map_err(|error| MemberError::NotReached {
             id,

@@ -61,10 +61,7 @@ impl Group {
 
 impl Inner {
     async fn has_ring(&self, address: &str) -> Result<bool, String> {
-        let to = Destination {
-            id: None,
-            address: address.to_owned(),
-        };
+        let to = Destination::new(None, address);
         let request = Request::Document { newer_than: 0 };
         match self.network.call(to, request, PROBE_TIMEOUT).await {
             Ok(Reply::Document(document)) => Ok(document.is_some()),

@@ -21,9 +21,9 @@ pub(super) struct Sharding {
 }
 
 impl Sharding {
-    /// Returns the zones to draw from, the number of nodes to draw from each, and the fewest distinct addresses in any
-    /// of them.
-    fn plan<'a>(self, entries: &[Entry<'a>]) -> (Vec<Option<&'a str>>, usize, usize) {
+    /// Returns the zones to draw from and the number of nodes to draw from each. Fails if a zone has fewer distinct
+    /// addresses than that.
+    fn plan<'a>(self, entries: &[Entry<'a>]) -> Result<(Vec<Option<&'a str>>, usize), Fault> {
         let mut zones: Vec<Option<&str>> = match self.zone_aware {
             true => entries.iter().map(|entry| Some(entry.zone)).collect(),
             false => vec![None],
@@ -42,15 +42,15 @@ impl Sharding {
         });
         let smallest = smallest.min().unwrap_or(0);
         let each = self.size.div_ceil(zones.len().max(1));
-        (zones, each, smallest)
+        if each > smallest {
+            return Err(Fault::ShardAboveZone { want: each, smallest });
+        }
+        Ok((zones, each))
     }
 
     /// Checks that a shard can be drawn for every tenant and can hold `copies` replicas.
     pub(super) fn check(self, entries: &[Entry<'_>], copies: usize) -> Result<(), Fault> {
-        let (zones, each, smallest) = self.plan(entries);
-        if each > smallest {
-            return Err(Fault::ShardAboveZone { want: each, smallest });
-        }
+        let (zones, each) = self.plan(entries)?;
         if each * zones.len() < copies {
             return Err(Fault::ShardBelowFactor {
                 size: each * zones.len(),
@@ -68,10 +68,7 @@ impl Sharding {
 
     /// Returns the indices of the entries in the shard of `tenant`.
     pub(super) fn draw(self, ring: &Ketama, entries: &[Entry<'_>], tenant: &str) -> Result<Vec<usize>, Fault> {
-        let (zones, each, smallest) = self.plan(entries);
-        if each > smallest {
-            return Err(Fault::ShardAboveZone { want: each, smallest });
-        }
+        let (zones, each) = self.plan(entries)?;
         let mut drawn: Vec<usize> = Vec::with_capacity(each * zones.len());
         for zone in zones {
             let mut random = GoRandom::new(seed(tenant, zone.unwrap_or("")));
