@@ -58,11 +58,7 @@ fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     meta.compaction.hints.clone_from(&old.compaction.hints);
     // Keep all ancestors, because a checkpoint may refer to the samples by any of their ids.
     meta.compaction.parents.clone_from(&old.compaction.parents);
-    meta.compaction.parents.push(BlockParent {
-        ulid: old.ulid,
-        min_time: old.min_time,
-        max_time: old.max_time,
-    });
+    meta.compaction.parents.push(BlockParent::from(old));
     meta
 }
 

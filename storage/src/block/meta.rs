@@ -107,6 +107,16 @@ pub struct BlockParent {
     pub max_time: Timestamp,
 }
 
+impl From<&BlockMeta> for BlockParent {
+    fn from(meta: &BlockMeta) -> Self {
+        Self {
+            ulid: meta.ulid,
+            min_time: meta.min_time,
+            max_time: meta.max_time,
+        }
+    }
+}
+
 /// The `thanos` section of `meta.json`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -156,6 +166,17 @@ pub struct BlockFile {
     /// The file's hash, if the writer was configured to compute one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hash: Option<FileHash>,
+}
+
+impl BlockFile {
+    /// Describes a file without a hash.
+    pub(crate) fn new(rel_path: String, size_bytes: u64) -> Self {
+        Self {
+            rel_path,
+            size_bytes,
+            hash: None,
+        }
+    }
 }
 
 /// Hash of a file.

@@ -344,11 +344,7 @@ impl BlockWriter {
         for (name, file) in std::mem::take(&mut self.extras) {
             let size_bytes = file.finish(durability).map_err(io)?;
             if let Some(thanos) = &mut self.meta.thanos {
-                thanos.files.push(BlockFile {
-                    rel_path: name.to_owned(),
-                    size_bytes,
-                    hash: None,
-                });
+                thanos.files.push(BlockFile::new(name.to_owned(), size_bytes));
                 thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
             }
         }
@@ -382,11 +378,7 @@ impl BlockWriter {
 
     fn complete_columns(&mut self, columns: columnar::Writer, durability: Durability) -> io::Result<()> {
         self.meta.set_shards(&columns.finish()?);
-        let file = |rel_path, size_bytes| BlockFile {
-            rel_path,
-            size_bytes,
-            hash: None,
-        };
+        let file = |rel_path, size_bytes| BlockFile::new(rel_path, size_bytes);
         let mut files = vec![file(META_FILE.to_owned(), 0)];
         for name in self.meta.shard_files() {
             let size = self.fs.size(&self.temporary.join(&name))?;
@@ -406,11 +398,7 @@ impl BlockWriter {
     fn record_files(&mut self, segment_sizes: &[u64], chunk_max_size: u64, index: IndexStats) {
         let Some(thanos) = &mut self.meta.thanos else { return };
         let names: Vec<String> = (0..segment_sizes.len() as u32).map(segment_name).collect();
-        let file = |rel_path: String, size_bytes| BlockFile {
-            rel_path,
-            size_bytes,
-            hash: None,
-        };
+        let file = |rel_path: String, size_bytes| BlockFile::new(rel_path, size_bytes);
         let segments = names
             .iter()
             .zip(segment_sizes)

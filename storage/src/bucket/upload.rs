@@ -232,11 +232,7 @@ fn meta_for_upload(block: &Source, now: Timestamp) -> Result<BlockMeta, UploadEr
     let Some(thanos) = meta.thanos.as_mut().filter(|thanos| !thanos.labels.is_empty()) else {
         return Err(UploadError::NoLabels(meta.ulid));
     };
-    let file = |rel_path: &str, size_bytes| BlockFile {
-        rel_path: rel_path.to_owned(),
-        size_bytes,
-        hash: None,
-    };
+    let file = |rel_path: &str, size_bytes| BlockFile::new(rel_path.to_owned(), size_bytes);
     thanos.files = block
         .files
         .iter()

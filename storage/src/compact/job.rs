@@ -406,12 +406,7 @@ impl JobRun<'_> {
         meta.set_format(result.format);
         meta.compaction.level = result.level;
         meta.compaction.sources = result.sources;
-        let parent = |block: &&LiveBlock<'_>| BlockParent {
-            ulid: block.meta.ulid,
-            min_time: block.meta.min_time,
-            max_time: block.meta.max_time,
-        };
-        meta.compaction.parents = inputs.iter().map(parent).collect();
+        meta.compaction.parents = inputs.iter().map(|block| BlockParent::from(block.meta)).collect();
         let thanos = meta.thanos.get_or_insert_default();
         thanos.downsample.resolution = result.resolution;
         if is_manual && thanos.source == "compactor" {
@@ -438,11 +433,7 @@ impl JobRun<'_> {
         let mut meta = self.inputs()[0].meta.clone();
         // The gaps may be known only from the parents, which are replaced here.
         record_gaps(&[self.inputs()[0].meta], &mut meta);
-        meta.compaction.parents = vec![BlockParent {
-            ulid: meta.ulid,
-            min_time: meta.min_time,
-            max_time: meta.max_time,
-        }];
+        meta.compaction.parents = vec![BlockParent::from(&meta)];
         (meta.ulid, meta.compaction.level, meta.compaction.sources) = (result.ulid, result.level, result.sources);
         meta.set_format(result.format);
         let provenance = Provenance {
