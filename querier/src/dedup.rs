@@ -31,6 +31,15 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
+    /// Options that allow a partial response and return each HA replica as it is stored.
+    pub(crate) fn as_stored(dedup: Dedup) -> Self {
+        Self {
+            partial: true,
+            replica_labels: Arc::default(),
+            dedup,
+        }
+    }
+
     /// Wraps `inner` so that reads use these options.
     pub fn of(&self, inner: Arc<dyn Select>) -> Arc<dyn Select> {
         if self.partial && self.replica_labels.is_empty() {

@@ -161,11 +161,7 @@ fn switch(api_request: &ApiRequest, name: &str) -> ApiResult<bool> {
 
 /// Returns options that read series as stored: without deduplication, and with a warning if a source fails.
 fn as_stored(querier: &Querier) -> ReadOptions {
-    ReadOptions {
-        partial: true,
-        replica_labels: Arc::default(),
-        dedup: querier.settings.dedup,
-    }
+    ReadOptions::as_stored(querier.settings.dedup)
 }
 
 async fn count(

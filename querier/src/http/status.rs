@@ -152,11 +152,7 @@ async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> Ap
         return Ok(querier.lookup(tenant, stats).await??);
     }
     // The fan-out knows whether the other copies make up for a node that failed, and warns if not.
-    let read_options = ReadOptions {
-        partial: true,
-        replica_labels: [].into(),
-        dedup: querier.settings.dedup,
-    };
+    let read_options = ReadOptions::as_stored(querier.settings.dedup);
     let tenants = TenantSet::from(tenant.clone()).restricted(selector.cloned());
     let (source, account) = (
         querier.select_for(&tenants, &read_options, &Limits::default()),

@@ -114,11 +114,7 @@ async fn subject(querier: &Querier, tenants: &TenantSet) -> Subject {
             .extend(faults.iter().map(|fault| format!("not all rules are known: {fault}")));
     }
     // Each HA replica is stored, so each counts.
-    let read_options = ReadOptions {
-        partial: true,
-        replica_labels: [].into(),
-        dedup: querier.settings.dedup,
-    };
+    let read_options = ReadOptions::as_stored(querier.settings.dedup);
     Subject {
         source: querier.select_for(tenants, &read_options, &Limits::default()),
         tenant,
