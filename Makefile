@@ -29,7 +29,7 @@ test: peers lint ui ## the lints, the web UI, `cargo test`, and the tests that n
 # One build serves the gate and the binary.
 test-release-build: peers
 	$(CARGO) build --release --locked --bin narthex --test gate
-	$(CARGO) test --release --locked --no-run -p ingest --lib
+	CARGO=$(CARGO) ./loadtest/gate --build
 
 test-release: test-release-build gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
 	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e --test suite -- \

@@ -6,7 +6,6 @@ import { MARKUP } from "./application";
 import { audit, button, region, row, stat, test } from "./browser";
 import { Cluster, LIMITED, OPERATOR, READER } from "./cluster";
 
-
 let cluster: Cluster;
 const urls = { ring: "", sidecars: "" };
 
