@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::env::{Clock, within};
 use std::{sync::Arc, time::Duration};
-use tonic::Code;
+use tonic::{Code, Status};
 
 type Pending = BoxFuture<'static, Result<Bytes, Error>>;
 
@@ -55,23 +55,18 @@ impl Client {
 impl UnaryClient {
     /// The gRPC transport of a [`Client`]. An earlier release gets the request in the form that it knows.
     pub async fn send(&self, address: &str, method: Method, request: Bytes) -> Result<Bytes, Error> {
-        let post = async |path: String, request| {
-            let response = self.post(address, &path, request, method.is_destructive).await;
-            response.map_err(|status| match status.code() {
-                Code::Unimplemented => Error::Unsupported,
-                Code::InvalidArgument => Error::Refused(status.message().to_owned()),
-                _ => Error::Unreachable(describe_status(&status)),
-            })
-        };
+        let post = async |path: String, request| self.post(address, &path, request, method.is_destructive).await;
         let form = legacy::Form::of(method);
         if form.is_none() || !self.older.lock().contains(address) {
             match post([SERVICE, method.name].concat(), request.clone()).await {
-                Err(Error::Unsupported) => {}
-                response => return response,
+                // A proxy that allows only the earlier methods denies this one.
+                Err(status)
+                    if form.is_some() && [Code::Unimplemented, Code::PermissionDenied].contains(&status.code()) => {}
+                response => return response.map_err(error_of),
             }
         }
         let form = form.ok_or(Error::Unsupported)?;
-        let response = post(form.path.to_owned(), form.encode(request)).await;
+        let response = post(form.path.to_owned(), form.encode(request)).await.map_err(error_of);
         match response {
             Ok(_) => _ = self.older.lock().insert(address.to_owned()),
             // It may return upgraded. Missing that is harmless, since every release serves the earlier forms.
@@ -79,5 +74,13 @@ impl UnaryClient {
             Err(_) => {}
         }
         response.map_err(|error| form.interpret(error))
+    }
+}
+
+fn error_of(status: Status) -> Error {
+    match status.code() {
+        Code::Unimplemented => Error::Unsupported,
+        Code::InvalidArgument => Error::Refused(status.message().to_owned()),
+        _ => Error::Unreachable(describe_status(&status)),
     }
 }

@@ -156,11 +156,17 @@ impl SharedLimits {
         members: Members<'_>,
     ) -> anyhow::Result<Vec<String>> {
         let (version, limits) = (self.next_version(key, author), spec.to_json());
-        let entries = Entries::from([(key.to_owned(), Entry { version, limits })]);
-        self.merge(entries.clone());
+        self.merge([(key.to_owned(), Entry { version, limits })].into());
         let saved = self.save();
-        let silent = self.exchange(members, entries).await;
+        let silent = self.send(key, members).await;
         saved.map(|()| silent)
+    }
+
+    /// Sends the entry `key` to `members`. Returns the addresses of those that did not store it.
+    pub(crate) async fn send(&self, key: &str, members: Members<'_>) -> Vec<String> {
+        let entry = self.state.read().entries.get(key).cloned();
+        let entries = Entries::from_iter(entry.map(|entry| (key.to_owned(), entry)));
+        self.exchange(members, entries).await
     }
 
     /// Applies the entries of the ring document, except those of which it holds only the version.

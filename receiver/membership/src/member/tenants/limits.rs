@@ -59,7 +59,8 @@ impl Membership {
             let applied = async { Some(sections.wait_for(|all| all.covers(&edit)).await.ok()?.clone()) };
             if let Some(Some(sections)) = within(&*self.env.clock, proto::peer::TIMEOUT, applied).await {
                 current.limits.adopt(&sections);
-                return Ok(Vec::new());
+                // The next request may reach a member that has not applied the commit yet.
+                return Ok(current.limits.send(key, self.other_members(current)).await);
             }
         } else if current.limits.stays_unset(key, spec) {
             return Ok(Vec::new());
