@@ -42,8 +42,9 @@ pub fn is_refusal(text: &str) -> bool {
 
 /// Whether `message` has `phrase` outside double quotes, backticks and label sets.
 fn says(message: &str, phrase: &str) -> bool {
-    // Prometheus's wording puts a user's text after these words without quoting it.
-    const BEFORE_INPUT: [&str; 4] = [
+    // A user's text follows these words without quotes.
+    const BEFORE_INPUT: [&str; 5] = [
+        "the query is blocked:",
         "error parsing regexp:",
         "in label_replace():",
         "in label_join():",
