@@ -226,7 +226,7 @@ fn panic_in_a_rule_query_fails_only_that_evaluation() -> Result<()> {
 fn panic_over_a_stored_rule_group_does_not_stop_the_process() -> Result<()> {
     let mut node = Node::new("--rule.enable-api")?;
     let server = node.restart()?;
-    let stored = server.api().post("/config/v1/rules/n", "", GROUP.as_bytes())?;
+    let stored = Client::new(&node.launch.url, &[], TIMEOUT).post("/config/v1/rules/n", "", GROUP.as_bytes())?;
     ensure!(stored.status == 202, "{}", stored.text());
     server.kill()?;
     node.plant("rule-group-parsing.work")?;
