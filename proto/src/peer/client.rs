@@ -4,7 +4,10 @@ use super::{Error, Method, SERVICE, Topic, encode, legacy};
 use crate::grpc::{describe_status, unary::UnaryClient};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use model::env::{Clock, within};
+use model::{
+    env::{Clock, within},
+    error::compat::Foreign,
+};
 use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};
 
@@ -59,9 +62,7 @@ impl UnaryClient {
         let form = legacy::Form::of(method);
         if form.is_none() || !self.older.lock().contains(address) {
             match post([SERVICE, method.name].concat(), request.clone()).await {
-                // A proxy that allows only the earlier methods denies this one.
-                Err(status)
-                    if form.is_some() && [Code::Unimplemented, Code::PermissionDenied].contains(&status.code()) => {}
+                Err(status) if form.is_some() && is_unserved(&status) => {}
                 response => return response.map_err(error_of),
             }
         }
@@ -74,6 +75,15 @@ impl UnaryClient {
             Err(_) => {}
         }
         response.map_err(|error| form.interpret(error))
+    }
+}
+
+/// Whether the node lacks a method, or a proxy denies it with a status or a page of its own.
+fn is_unserved(status: &Status) -> bool {
+    match status.code() {
+        Code::Unimplemented | Code::PermissionDenied => true,
+        Code::Internal => Foreign::NotGrpc.is_in(status.message()),
+        _ => false,
     }
 }
 
