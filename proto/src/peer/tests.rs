@@ -95,3 +95,19 @@ async fn earlier_release_receives_the_forms_that_it_knows() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn earlier_forms_are_used_where_a_proxy_denies_the_present_one() {
+    for page in ["", "<html>Forbidden</html>"] {
+        let echo: UnaryHandler = Arc::new(|request| Box::pin(async { Ok(request) }));
+        let routes = Routes::new(MembersService::new([(unary::Topic::Ring, echo)], 1 << 10)).into_axum_router();
+        let deny = axum::routing::any(async move || (http::StatusCode::FORBIDDEN, page));
+        let routes = routes.route(&format!("{SERVICE}{{method}}"), deny);
+        with_server(routes.into(), async |address, client, _| {
+            let (name, request, released) = RELEASED[0];
+            let response = client.send(address, Method::new(name), request.into()).await;
+            assert_eq!(response.unwrap(), released);
+        })
+        .await;
+    }
+}
