@@ -85,7 +85,10 @@ fn two_versions(length: Duration, load: &Load) -> anyhow::Result<()> {
         let file = |number: usize| cluster.dir.path().join(format!("node{number}/ring.json"));
         let log = || cluster.nodes[0].server.as_ref().expect("the node runs").log();
         let logged = log().len();
-        std::fs::write(file(0), r#"[{"endpoints": ["a:1"], "algorithm": "ketama"}]"#)?;
+        std::fs::write(
+            file(0),
+            r#"[{"hashring": "all", "endpoints": ["a:1"], "algorithm": "ketama"}]"#,
+        )?;
         until("the invalid file is reported", || {
             log()[logged..].contains("ring file: reload failed")
         })?;
