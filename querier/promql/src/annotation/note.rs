@@ -131,7 +131,7 @@ impl fmt::Display for HistogramOperation {
 
 impl Note<'_> {
     /// Returns the message with its level.
-    pub(super) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let level = if self.is_warning() { "warning" } else { "info" };
         format!("{ANNOTATION}{level}: {self}")
     }

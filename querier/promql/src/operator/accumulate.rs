@@ -446,7 +446,7 @@ mod tests {
     fn check(op: AggregateOp, columns: &[&[f64]], expected: &[f64], expected_notes: &[&str]) {
         let steps = columns.iter().map(|column| column.len()).max().unwrap_or(0);
         let mut notes = Vec::new();
-        let mut note = |note: Note<'_>| notes.push(note.to_string());
+        let mut note = |note: Note<'_>| notes.push(note.text());
         let mut total_of = |columns: &[&[f64]]| {
             let mut accumulator = Accumulator::new(op, steps).unwrap();
             for column in columns {
@@ -494,7 +494,7 @@ mod tests {
     #[test]
     fn sum_of_floats_and_histograms_drops_the_step_with_a_warning() {
         let mut notes = Vec::new();
-        let mut note = |note: Note<'_>| notes.push(note.to_string());
+        let mut note = |note: Note<'_>| notes.push(note.text());
         let mut accumulator = Accumulator::new(AggregateOp::Sum, 2).unwrap();
         let (mut floats, mut histograms) = (Cells::default(), Cells::default());
         floats.push_float(0, 1.0);
