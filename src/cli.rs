@@ -107,9 +107,14 @@ enum Check {
 
 /// Runs the command given by `arguments`. Invalid arguments exit the process with clap's message and code 2.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode> {
+    run_arguments(arguments.collect())
+}
+
+/// Not generic, so that the crate of the binary does not compile every role again.
+fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     // Use one TLS provider for the whole process. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut arguments = match arguments::parse(CommandLine::command(), arguments.collect()) {
+    let mut arguments = match arguments::parse(CommandLine::command(), arguments) {
         Ok(arguments) => arguments,
         Err(error) => error.downcast::<clap::Error>()?.exit(),
     };
