@@ -18,7 +18,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # $(call with,PROGRAMS,COMMAND) runs COMMAND if PROGRAMS are installed. With NARTHEX_STRICT=1 they must be.
 with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that needs $(1)"; [ "$(NARTHEX_STRICT)" != 1 ]; fi
 
-.PHONY: help test test-release test-release-build peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -26,12 +26,9 @@ help: ## list the targets
 test: peers lint ui ## the lints, the web UI, `cargo test`, and the tests that need real peers
 	CARGO=$(CARGO) ./loadtest/run-tests
 
-# One build serves the gate and the binary.
-test-release-build: peers
+test-release: peers gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
+	@# With `--test gate`, the binary reuses the crates that the gate has compiled.
 	$(CARGO) build --release --locked --bin narthex --test gate
-	CARGO=$(CARGO) ./loadtest/gate --build
-
-test-release: test-release-build gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
 	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e --test suite -- \
 		--include-ignored first_minutes:: released:: store_gateway_memory
 
@@ -67,7 +64,7 @@ package: build ## a tarball and a Debian package in target/package, with the web
 	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
 
 # Debug builds leave the UI out by default.
-test test-release test-release-build ui: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
+test test-release ui: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
 ui: peers ## the checks and browser tests of the web UI (needs npm and Chromium)
 	$(CARGO) test --locked --no-run
 	$(call with,npm chromium,cd querier/ui && npm run check && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test)

@@ -62,6 +62,11 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ("loadtest/sim", "sim", &["model", "node"]),
 ];
 
+/// The crates that have a library; `sim` has only tests.
+fn libraries() -> impl Iterator<Item = &'static (&'static str, &'static str, &'static [&'static str])> {
+    CRATES.iter().filter(|(_, name, _)| *name != "sim")
+}
+
 /// Restricted libraries: name, the crates that may use it, and the reason.
 const RESTRICTED: &[(&str, &[&str], &str)] = &[
     ("prost", &["proto", "formats"], "only the wire formats know protobuf"),
@@ -324,7 +329,7 @@ fn import_violations(sources: &Sources) -> Vec<String> {
 #[test]
 fn modules_follow_their_declared_order_and_have_no_cycles() {
     let mut violations = Vec::new();
-    for (folder, name, _) in CRATES {
+    for (folder, name, _) in libraries() {
         let faults = import_violations(&sources(folder));
         violations.extend(faults.iter().map(|fault| format!("{name}: {fault}")));
     }
@@ -364,7 +369,7 @@ fn exhaustive_types(code: &str) -> Vec<&str> {
 #[test]
 fn new_public_types_are_non_exhaustive() {
     let mut violations = Vec::new();
-    for (folder, name, _) in CRATES {
+    for (folder, name, _) in libraries() {
         let lines = include_str!("exhaustive_types.txt").lines();
         let own = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         let mut released: Vec<&str> = own.flat_map(str::split_whitespace).collect();
@@ -385,7 +390,7 @@ fn new_public_types_are_non_exhaustive() {
 
 #[test]
 fn every_crate_starts_with_a_doc_comment() {
-    for (folder, name, _) in CRATES {
+    for (folder, name, _) in libraries() {
         let lib = read(&root().join(folder).join("src/lib.rs"));
         assert!(
             lib.starts_with("//! "),
