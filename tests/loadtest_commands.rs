@@ -29,11 +29,26 @@ fn main() -> ExitCode {
             Ok(())
         })
     };
-    let trials = vec![
+    let mut trials = vec![
         trial("write_verify_and_query_report_results", write_verify_and_query),
         trial("compare_finds_all_samples_with_churn_replicas_and_tenants", compare),
     ];
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+    let (arguments, filters) = arguments_and_filters();
+    let selects = |filter: &String, name: &str| name == filter || (!arguments.exact && name.contains(filter));
+    trials.retain(|trial| filters.is_empty() || filters.iter().any(|filter| selects(filter, trial.name())));
+    libtest_mimic::run(&arguments, trials).exit_code()
+}
+
+/// Separates the name filters from the options. The standard harness takes several filters, but libtest-mimic only one.
+fn arguments_and_filters() -> (Arguments, Vec<String>) {
+    const WITH_VALUE: [&str; 6] = ["--test-threads", "--skip", "--color", "--format", "--logfile", "-Z"];
+    let (mut options, mut filters, mut is_value) = (Vec::new(), Vec::new(), true);
+    for argument in std::env::args() {
+        let is_option = is_value || argument.starts_with('-');
+        is_value = WITH_VALUE.contains(&&*argument);
+        if is_option { &mut options } else { &mut filters }.push(argument);
+    }
+    (Arguments::from_iter(options), filters)
 }
 
 /// Runs `loadtest`, asserts that it succeeds, and returns its standard output.
