@@ -123,7 +123,7 @@ impl dyn Spawn + '_ {
         receiver.await.ok()
     }
 
-    /// Like [`Self::run_blocking`], for [`Spawn::background`].
+    /// Like `run_blocking`, for [`Spawn::background`].
     pub async fn run_background<T: Send + 'static>(
         &self,
         name: &str,
