@@ -387,7 +387,7 @@ fn run(seed: u64) -> Result<bool> {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus, all-cores"]
 fn generated_rule_groups_give_the_same_results_as_in_prometheus() -> Result<()> {
     for seed in 0..std::env::var("NARTHEX_SEEDS").map_or(Ok(1), |count| count.parse())? {
         let agrees = || run(seed).with_context(|| format!("seed {seed}"));
