@@ -25,8 +25,7 @@ use model::{
     memory::Budget,
     push::{Push, PushError, WriteBatch, WriteOutcome},
 };
-use numbers::SeriesNumbers;
-use parking_lot::Mutex;
+use numbers::{SeriesNumbers, SharedNumbers};
 use std::{
     convert::Infallible,
     mem,
@@ -60,6 +59,7 @@ pub struct PushService {
     sink: Arc<dyn Push>,
     process: u64,
     ring_check: RingCheck,
+    numbers: Arc<SharedNumbers>,
     intake: Arc<Intake>,
 }
 
@@ -74,6 +74,7 @@ impl PushService {
             sink,
             process,
             ring_check: Arc::new(|_| Ok(())),
+            numbers: Arc::default(),
             intake: Intake::new(&Budget::new(usize::MAX), MESSAGES_MAX / 2),
         }
     }
@@ -138,7 +139,7 @@ impl StreamingService<Bytes> for Open {
         write_hello(PROTOCOL_VERSION, self.0.process, &mut hello);
         Box::pin(ready(Ok(Response::new(Session {
             sink: Arc::clone(&self.0.sink),
-            series: Arc::new(Mutex::new(SeriesNumbers::within(self.0.intake.budget()))),
+            series: Arc::new(self.0.numbers.open(self.0.intake.budget())),
             intake: Arc::clone(&self.0.intake),
             pool: Arc::default(),
             messages: request.into_inner(),
@@ -154,7 +155,7 @@ impl StreamingService<Bytes> for Open {
 /// and answered without a handoff between tasks.
 struct Session {
     sink: Arc<dyn Push>,
-    series: Arc<Mutex<SeriesNumbers>>,
+    series: Arc<SeriesNumbers>,
     intake: Arc<Intake>,
     pool: Arc<BatchPool>,
     messages: Streaming<Bytes>,
@@ -170,7 +171,7 @@ struct Session {
 impl Session {
     /// Handles one request. Returns the response if it is available immediately.
     fn handle(&mut self, message: &[u8]) -> Option<Result<Bytes, Status>> {
-        if self.series.lock().is_full() {
+        if self.series.is_exhausted() {
             tracing::info!("a push session ran out of series references; closing it so that a new one starts");
             self.ended = true;
             self.in_flight.clear();
@@ -220,7 +221,7 @@ impl Session {
         let (sink, numbered) = (Arc::clone(&self.sink), Arc::clone(&self.series));
         let pool = Arc::clone(&self.pool);
         async move {
-            let unknown = numbered.lock().resolve(&mut batch, received);
+            let unknown = numbered.resolve(&mut batch, received);
             let pushed = push_known(&*sink, &batch, unknown, received, &numbered);
             // A panic in the sink fails only this batch, not the session.
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
@@ -290,11 +291,11 @@ async fn push_known(
     batch: &WriteBatch,
     unknown: Vec<u32>,
     received: i64,
-    numbered: &Mutex<SeriesNumbers>,
+    numbered: &SeriesNumbers,
 ) -> Result<WriteOutcome, PushError> {
     if unknown.is_empty() {
         let mut outcome = sink.push(batch, received).await?;
-        numbered.lock().number(&batch.tenant, &mut outcome);
+        numbered.number(&batch.tenant, &mut outcome);
         return Ok(outcome);
     }
     let kept: Vec<u32> = (0..batch.series.len() as u32)
@@ -303,7 +304,7 @@ async fn push_known(
     let ids = kept.iter().map(|index| batch.series[*index as usize].id.clone());
     let part = batch.part(&kept, ids.collect());
     let mut outcome = sink.push(&part, received).await?;
-    numbered.lock().number(&batch.tenant, &mut outcome);
+    numbered.number(&batch.tenant, &mut outcome);
     let Some(mut outcome) = outcome.of_whole(batch, &kept) else {
         return Err(unavailable(
             "the ingester returned results for samples that were not sent",
