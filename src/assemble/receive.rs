@@ -118,6 +118,7 @@ impl Build<'_> {
         );
         let membership = membership.await?;
         if let Some(gateway) = &local.gateway {
+            membership.serve_listings(gateway);
             let (is_enabled, delay) = (self.settings.web_enable_admin_api, self.settings.compact.delete_delay);
             let deletions = Deletions::start(
                 (membership.clone(), ingester.clone(), gateway.clone()),

@@ -357,3 +357,18 @@ fn node_with_an_outdated_ring_file_warns_about_undiscovered_members() -> Result<
     assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
     Ok(())
 }
+
+#[test]
+fn drained_samples_are_served_at_once_by_a_member_that_rarely_lists_the_bucket() -> Result<()> {
+    let mut cluster = Cluster::start(2, 1)?;
+    cluster.kill(0)?;
+    let arguments = &mut cluster.nodes[0].launch.arguments;
+    arguments.retain(|argument| !argument.starts_with("--store.sync-interval"));
+    arguments.push("--store.sync-interval=1h".to_owned());
+    cluster.restart(0)?;
+    write(server(&cluster, 1), "m")?;
+    cluster.nodes[0].tools_ring(&["drain", &cluster.nodes[1].grpc, "--wait"])?;
+    cluster.kill(1)?;
+    assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    Ok(())
+}

@@ -1,5 +1,6 @@
-//! Whether the members share one bucket, and who else writes to it.
+//! Whether the members share one bucket, who else writes to it, and when readers see its new blocks.
 
 pub(super) mod bucket;
 pub(super) mod writers;
 pub(super) mod sharing;
+mod listing;

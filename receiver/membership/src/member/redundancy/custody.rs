@@ -241,11 +241,12 @@ impl Membership {
     pub(crate) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
         // Cut blocks twice: the second cut catches writes that were already in progress when the node began refusing
         // them.
-        for pause in [INTERVAL, sync_interval] {
+        for pause in [Duration::ZERO, INTERVAL] {
+            self.env.clock.sleep(pause).await;
             let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
             tracing::info!(blocks = blocks.len(), "uploaded blocks before leaving the ring");
-            self.env.clock.sleep(pause).await;
         }
+        self.wait_until_listed(sync_interval).await;
         if self.gate.shut.load(Ordering::Acquire) {
             self.ingester.hand_over().await.map_err(|error| error.to_string())?;
         }
