@@ -2,15 +2,14 @@
 //! [`Ingester::fill_holes`] does the filling.
 //!
 //! The [disk records](crate::member::records::disks) show that some member missed a write, but not which. Every member therefore
-//! compares its head with its peers after it starts, and whenever those reports have stopped changing. In between, it
-//! compares only the series for which it received conflicting values.
+//! compares its head with its peers after it starts, and whenever those reports have stopped changing.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
 use crate::member::Membership;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join};
-use ingest::{Conflicts, Replicas};
+use futures::future::BoxFuture;
+use ingest::Replicas;
 use model::{backoff::Backoff, label::Labels, tenant::Tenant};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
@@ -41,9 +40,6 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Delays before retrying a failed hole-filling pass.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
-
-/// The delay before series with conflicting values are compared, which grows while that fails.
-const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
 /// Maximum number of extra passes after a pass that fetched missed writes. They are needed because a router may still
 /// be skipping this member without reporting it.
@@ -180,47 +176,15 @@ impl Membership {
         registry.register("narthex_ring_fill_failures", help, failures.clone());
         let node = Arc::clone(self);
         let task = async move {
-            // Responses are large, so they get connections of their own and do not delay other requests.
-            let peers = receiver::replicate::transport::GrpcPeers::verified(node.security.clone(), node.verifier());
-            let client = cluster::peers::client(Arc::new(peers), node.env.clock.clone());
-            let work = join(
-                node.fill_when_due(&client, &passes, &failures),
-                node.repair_conflicts(&client),
-            );
-            stop.run_until_cancelled(work).await;
+            stop.run_until_cancelled(node.fill_when_due(&passes, &failures)).await;
         };
         self.env.spawn.service("ring-holes", Box::pin(task));
     }
 
-    /// Compares the series with conflicting values. A member that kept a value which the quorum refused has itself
-    /// refused the acknowledged one, unless it missed that write.
-    async fn repair_conflicts(&self, client: &Client) {
-        let (mut conflicts, mut failures) = (Conflicts::default(), 0);
-        loop {
-            self.ingester.take_conflicts(&mut conflicts);
-            // The other owners may still be committing these writes.
-            self.env.clock.sleep(CONFLICT_BACKOFF.delay(failures)).await;
-            if conflicts.is_empty() || !self.is_storing() {
-                continue;
-            }
-            let Some(owners) = self.owners(client) else { continue };
-            let began = self.monotonic();
-            let repaired = self.ingester.repair_conflicts(&conflicts, owners.clone()).await;
-            let repaired = owners.state.lock().failure.take().map_or(repaired, Err);
-            match repaired {
-                Ok(_) => (conflicts, failures) = (Conflicts::default(), 0),
-                Err(reason) => {
-                    if failures == 0 {
-                        tracing::info!(reason, "cannot check all series with conflicting values; retrying");
-                    }
-                    failures += 1;
-                }
-            }
-            self.env.clock.sleep((self.monotonic() - began) * PAUSE_FACTOR).await;
-        }
-    }
-
-    async fn fill_when_due(&self, client: &Client, passes: &Counter, failures: &Counter) {
+    async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
+        // Responses are large, so they get connections of their own and do not delay other requests.
+        let peers = receiver::replicate::transport::GrpcPeers::verified(self.security.clone(), self.verifier());
+        let client = cluster::peers::client(Arc::new(peers), self.env.clock.clone());
         let mut schedule = Schedule::default();
         loop {
             self.env.clock.sleep(INTERVAL).await;
@@ -231,7 +195,7 @@ impl Membership {
             {
                 continue;
             }
-            let Some(owners) = self.owners(client).filter(|owners| owners.quorum().is_some()) else {
+            let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {
                 continue;
             };
             let filled = self.ingester.fill_holes(owners.clone()).await;
