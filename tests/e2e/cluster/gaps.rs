@@ -358,14 +358,38 @@ fn node_with_an_outdated_ring_file_warns_about_undiscovered_members() -> Result<
     Ok(())
 }
 
-#[test]
-fn drained_samples_are_served_at_once_by_a_member_that_rarely_lists_the_bucket() -> Result<()> {
+/// Starts two members with one copy, of which the first lists the bucket once an hour.
+fn ring_with_rare_listings() -> Result<Cluster> {
     let mut cluster = Cluster::start(2, 1)?;
     cluster.kill(0)?;
     let arguments = &mut cluster.nodes[0].launch.arguments;
     arguments.retain(|argument| !argument.starts_with("--store.sync-interval"));
     arguments.push("--store.sync-interval=1h".to_owned());
     cluster.restart(0)?;
+    Ok(cluster)
+}
+
+#[test]
+fn cancelled_drain_stops_waiting_for_readers() -> Result<()> {
+    let cluster = ring_with_rare_listings()?;
+    write(server(&cluster, 1), "m")?;
+    cluster.nodes[1].tools_ring(&["drain", &cluster.nodes[0].grpc])?;
+    eventually(|| {
+        ensure!(server(&cluster, 0).log().contains("uploaded blocks before leaving"));
+        Ok(())
+    })?;
+    cluster.nodes[1].tools_ring(&["join", &cluster.nodes[0].grpc])?;
+    cluster.wait_active(2)?;
+    // Afterwards, only the first member can store samples.
+    cluster.nodes[0].tools_ring(&["drain", &cluster.nodes[1].grpc, "--wait"])?;
+    write(server(&cluster, 0), "later")?;
+    assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
+    Ok(())
+}
+
+#[test]
+fn drained_samples_are_served_at_once_by_a_member_that_rarely_lists_the_bucket() -> Result<()> {
+    let mut cluster = ring_with_rare_listings()?;
     write(server(&cluster, 1), "m")?;
     cluster.nodes[0].tools_ring(&["drain", &cluster.nodes[1].grpc, "--wait"])?;
     cluster.kill(1)?;

@@ -317,16 +317,17 @@ impl Lifecycle {
         tracing::info!("draining: uploading all data and refusing new writes");
         let clock = &self.membership.env.clock;
         clock.sleep(DRAIN_NOTICE).await;
-        if self.state(&self.current.document()) != Some(State::Leaving) {
+        let is_leaving = || self.state(&self.current.document()) == Some(State::Leaving);
+        if !is_leaving() {
             return true;
         }
         self.membership.gate.shut.store(true, Ordering::Release);
-        if let Err(error) = self.membership.upload_all(self.discovery).await {
+        let uploaded = self.membership.upload_all(self.discovery, is_leaving).await;
+        if let Err(error) = &uploaded {
             tracing::error!(error, "cannot upload; this node keeps serving reads and will retry");
-            return true;
         }
         // Check again: the members that read this bucket may have left during the upload.
-        if !self.is_bucket_shared(logged).await || self.state(&self.current.document()) != Some(State::Leaving) {
+        if uploaded != Ok(true) || !self.is_bucket_shared(logged).await || !is_leaving() {
             return true;
         }
         self.membership.report_drained().await;

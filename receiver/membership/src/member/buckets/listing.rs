@@ -3,50 +3,78 @@
 use crate::member::Membership;
 use futures::future::join_all;
 use model::{backoff::Backoff, env::within};
-use proto::peer::{Error, Topic};
+use proto::peer::{Error, TIMEOUT, Topic};
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 use storage::gateway::Gateway;
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+const RETRY_DELAY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Makes the recipient list its bucket. It replies once it serves the blocks of that listing.
+/// The time that a member gets for a listing. It grows with each attempt, since a large bucket can take minutes.
+const LISTING_TIMEOUT: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(1800));
+
+/// The number of sync intervals for which a member that does not respond delays a drain. If it is down, it lists the
+/// bucket when it starts.
+const SILENT_INTERVALS: u32 = 3;
+
+/// Makes the recipient list its bucket. It replies once it serves the blocks of that listing, or with the reason why not.
 #[derive(Serialize, Deserialize)]
-struct ListBucket;
+struct ListBucket {
+    timeout: Duration,
+}
 
 impl Topic for ListBucket {
     const NAME: &'static str = "bucket-list";
-    type Reply = ();
+    type Reply = Result<(), String>;
+}
+
+async fn list(gateway: &Gateway) -> Result<(), String> {
+    while gateway.sync().await.map_err(|error| error.to_string())?.from_manifest {}
+    Ok(())
 }
 
 impl Membership {
     /// Lists the bucket through `gateway` when a leaving member requests it.
     pub fn serve_listings(&self, gateway: &Arc<Gateway>) {
-        self.handlers.serve(gateway, async |gateway, ListBucket| {
-            while gateway.sync().await.map_err(|error| error.to_string())?.from_manifest {}
-            Ok(())
+        let clock = Arc::clone(&self.env.clock);
+        self.handlers.serve(gateway, move |gateway, ListBucket { timeout }| {
+            let clock = Arc::clone(&clock);
+            async move {
+                let listed = within(&*clock, timeout, list(&gateway)).await;
+                Ok(listed.unwrap_or_else(|| Err(format!("the listing takes more than {timeout:?}"))))
+            }
         });
     }
 
-    /// Returns once every other member has listed the bucket, or has failed to for so long that its responses warn.
+    /// Returns once every other member that responds has listed the bucket.
     pub(crate) async fn wait_until_listed(&self, sync_interval: Duration) {
         // Separate store gateways and earlier releases cannot be asked, and list the bucket once in this time.
         self.env.clock.sleep(sync_interval).await;
-        // A gateway warns after three periods without a listing, and a grace of 5 s.
-        let timeout = sync_interval.saturating_mul(3).saturating_add(Duration::from_secs(5));
-        let confirm = |address: String| async move {
-            for retry in 0.. {
-                match self.client.call_within(&address, &ListBucket, timeout).await {
-                    Ok(()) | Err(Error::Unsupported) => return,
-                    Err(error) if retry == 0 => {
-                        tracing::warn!(%error, member = address, ?timeout, "draining: waiting for a member to list the bucket");
-                    }
-                    Err(_) => {}
+        let silence_max = sync_interval.saturating_mul(SILENT_INTERVALS);
+        let members = self.peer_addresses().into_iter();
+        join_all(members.map(|member| self.wait_for_listing(member, silence_max))).await;
+    }
+
+    async fn wait_for_listing(&self, member: String, silence_max: Duration) {
+        let (mut responded, mut retry) = (self.monotonic(), 0);
+        while self.peer_addresses().contains(&member) {
+            let timeout = LISTING_TIMEOUT.delay(retry);
+            let request = ListBucket { timeout };
+            let reason = match self.client.call_within(&member, &request, timeout + TIMEOUT).await {
+                Ok(Ok(())) | Err(Error::Unsupported) => return,
+                Ok(Err(reason)) => {
+                    responded = self.monotonic();
+                    reason
                 }
-                self.env.clock.sleep(BACKOFF.delay(retry)).await;
-            }
-        };
-        let confirmed = join_all(self.peer_addresses().into_iter().map(confirm));
-        within(&*self.env.clock, timeout, confirmed).await;
+                Err(error) if self.monotonic() - responded >= silence_max => {
+                    tracing::warn!(%error, member, "draining: a member does not confirm that it has listed the bucket; continuing");
+                    return;
+                }
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(reason, member, "draining: waiting for a member to list the bucket");
+            self.env.clock.sleep(RETRY_DELAY.delay(retry)).await;
+            retry += 1;
+        }
     }
 }

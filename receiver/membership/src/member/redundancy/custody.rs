@@ -222,7 +222,11 @@ impl Membership {
         changes.mark_unchanged();
         if self.ingester.newest().is_some() {
             match self.bucket.is_read_by(self.peer_addresses()).await {
-                Shared::Yes => self.upload_all(sync_interval).await?,
+                Shared::Yes => {
+                    if !self.upload_all(sync_interval, || self.is_out()).await? {
+                        return Ok(());
+                    }
+                }
                 Shared::No(_) => return Err("no member reads its bucket; add the node to the ring again".to_owned()),
                 Shared::Unknown(reason) => return Err(reason),
             }
@@ -237,8 +241,12 @@ impl Membership {
     }
 
     /// Uploads the head, waits until readers have listed the bucket, and deletes the local copies of the uploaded data.
-    /// The node must already be refusing writes.
-    pub(crate) async fn upload_all(&self, sync_interval: Duration) -> Result<(), String> {
+    /// The node must already be refusing writes. Returns false, and keeps the copies, if `is_leaving` stops holding.
+    pub(crate) async fn upload_all(
+        &self,
+        sync_interval: Duration,
+        is_leaving: impl Fn() -> bool,
+    ) -> Result<bool, String> {
         // Cut blocks twice: the second cut catches writes that were already in progress when the node began refusing
         // them.
         for pause in [Duration::ZERO, INTERVAL] {
@@ -246,11 +254,16 @@ impl Membership {
             let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
             tracing::info!(blocks = blocks.len(), "uploaded blocks before leaving the ring");
         }
-        self.wait_until_listed(sync_interval).await;
+        let cancelled = async {
+            while is_leaving() {
+                self.env.clock.sleep(INTERVAL).await;
+            }
+        };
+        tokio::select! { biased; () = cancelled => return Ok(false), () = self.wait_until_listed(sync_interval) => {} }
         if self.gate.shut.load(Ordering::Acquire) {
             self.ingester.hand_over().await.map_err(|error| error.to_string())?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Tells all peers that readers no longer need this disk.
