@@ -1,6 +1,6 @@
 # The Narthex image: the statically linked binary and root certificates. It has no shell and does not run as root.
 #   docker build -t narthex --build-arg NARTHEX_COMMIT=$(git rev-parse --short=10 HEAD) .
-# The build needs 4 GB of memory, and about 35 minutes on two cores.
+# The build needs 4 GB of memory, and 15 to 35 minutes on two cores.
 FROM node:20-bookworm-slim AS ui
 WORKDIR /ui
 COPY querier/ui .

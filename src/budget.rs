@@ -5,7 +5,7 @@
 )]
 
 use crate::{
-    memory,
+    allocator, memory,
     settings::{
         ServerSettings,
         memory::{MemoryLimit, system_limit},
@@ -32,6 +32,9 @@ use std::{
 /// The assumed maximum growth rate of memory that is not charged to the budget. The monitor measures again before this
 /// rate could use up the available memory.
 const GROWTH_BYTES_PER_MS: usize = 4 << 20;
+
+/// The memory limit up to which the allocator's fixed overhead would take much of the memory for queries.
+const COMPACT_LIMIT_BYTES: u64 = 512 << 20;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
@@ -66,6 +69,9 @@ pub(crate) fn attach(env: Env, settings: &ServerSettings) -> anyhow::Result<Env>
         );
     }
     tracing::info!(mib = limit.bytes >> 20, source = limit.source, "memory limit");
+    if limit.bytes <= COMPACT_LIMIT_BYTES {
+        allocator::make_compact();
+    }
     let budget = Budget::new(usize::try_from(limit.bytes).unwrap_or(usize::MAX));
     let monitored = Arc::downgrade(&budget);
     env.spawn

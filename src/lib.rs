@@ -3,6 +3,7 @@
 //! Only this crate parses the command line, binds sockets and provides the real clock, disk and network ([`mod@env`]).
 //! A module imports only from those above it.
 
+pub mod allocator;
 mod memory;
 mod supervisor;
 pub mod env;

@@ -7,7 +7,7 @@ use std::{io::Write as _, process::ExitCode, thread, time::Duration};
 // memory of 100,000 series and a tenth of the CPU time of 40 scrapes of them. Series are laid out in access order, so
 // small pages do not slow them down.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: node::allocator::Allocator = node::allocator::Allocator::GLOBAL;
 
 /// The index of the option `purge_delay` in mimalloc 3. The option sets how long freed memory is kept, in milliseconds.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;

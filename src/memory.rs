@@ -52,6 +52,7 @@ pub(crate) fn purge() {
     // SAFETY: any thread may call this, also repeatedly. The allocator collects only for threads that it knows.
     unsafe { libmimalloc_sys::mi_thread_init() };
     collect(true);
+    crate::allocator::trim();
 }
 
 /// Collects this thread's free pages if the interval has passed. Called when a runtime thread is about to become idle.
@@ -73,5 +74,6 @@ pub(crate) async fn collect_compute_threads() {
     loop {
         tokio::time::sleep(COMPUTE_INTERVAL).await;
         collect_on_compute_threads();
+        crate::allocator::trim();
     }
 }
