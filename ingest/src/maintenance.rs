@@ -744,7 +744,7 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
     }
     let budget = core.env.memory();
     let is_short = core.ooo_memory.is_short(&core.head) || core.needs_room();
-    let max = match is_short || budget.available(Demand::LargeRead) < budget.limit() / 5 {
+    let max = match is_short || budget.available(Demand::LargeRead) < budget.limit() / 4 {
         true => 0,
         false => core.settings.unshipped_blocks_in_memory_max,
     };

@@ -149,7 +149,7 @@ impl SeriesAdmission {
     /// share of the budget.
     pub(crate) fn needs_room(&self, has_share: bool) -> bool {
         // Begin this far below the threshold for large reads, which need memory while a cut takes effect.
-        const READ_MARGIN_PERCENT: usize = 15;
+        const READ_MARGIN_PERCENT: usize = 21;
         let (budget, assumed) = (self.budget(), self.assumed_bytes.load(Ordering::Relaxed));
         (has_share && budget.charged(Consumer::Series).max(assumed) > budget.share(Consumer::Series))
             || self.lasting_bytes() > budget.threshold(Demand::LargeRead) - budget.limit() / 100 * READ_MARGIN_PERCENT

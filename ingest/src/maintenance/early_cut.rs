@@ -9,16 +9,18 @@ use crate::{
     state::{Core, late_memory::Urgency, millis},
 };
 use model::{
-    memory::Demand,
     tenant::Tenant,
     time::{TimeRange, block_start},
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
+/// The use of the memory limit above which large chunks are cut.
+const SHORT_PERCENT: usize = 70;
+
 /// Returns whether memory is short even after subtracting what is given back soon, and a cut would free a large amount.
 pub(super) fn is_due(core: &Core) -> bool {
     let budget = core.env.memory();
-    if core.series_admission.lasting_bytes() <= budget.threshold(Demand::LargeRead) {
+    if core.series_admission.lasting_bytes() <= budget.limit() / 100 * SHORT_PERCENT {
         return false;
     }
     let uncut: usize = core.head.shards().iter().map(|shard| shard.lock().uncut_bytes()).sum();

@@ -88,7 +88,7 @@ async fn flood_of_backfill_stays_within_its_memory_share_and_leaves_room_for_oth
     let others = budget.charge(Consumer::Reads);
     others.grow(budget.threshold(Demand::Backfill));
     let reason = refusal(&ingester, "quiet", &minutes(NOW - 90 * DAY, NOW - 80 * DAY)).await;
-    assert!(reason.as_ref().unwrap().contains("refused above 74%"), "{reason:?}");
+    assert!(reason.as_ref().unwrap().contains("refused above 78%"), "{reason:?}");
     assert_eq!(refusal(&ingester, "quiet", &[(NOW + 1, 1.0)]).await, None);
 }
 

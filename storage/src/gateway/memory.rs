@@ -4,7 +4,7 @@
 //! most of what is free, so steps shrink as the pool fills.
 
 use model::{
-    memory::{Pool, Reservation},
+    memory::{Budget, Demand, Pool, Reservation},
     quota::{Hold, Refusal},
 };
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,19 +17,27 @@ pub(super) const STEP_BYTES_MIN: u64 = 256 << 10;
 #[derive(Clone)]
 pub(super) struct Memory {
     pool: Arc<Pool>,
+    budget: Arc<Budget>,
     shown: Gauge,
 }
 
 impl Memory {
-    pub(super) fn new(bytes_max: u64, shown: Gauge) -> Self {
+    pub(super) fn new(bytes_max: u64, budget: Arc<Budget>, shown: Gauge) -> Self {
         let pool = Arc::new(Pool::new(bytes_max as usize));
-        Self { pool, shown }
+        Self { pool, budget, shown }
+    }
+
+    /// Returns how much of the pool's first `size` bytes a query may take. Large steps only save requests, so they leave
+    /// most of the process's free memory to what queries cannot do without.
+    fn free(&self, size: usize) -> u64 {
+        let spare = self.budget.available(Demand::LargeRead) / 8;
+        size.saturating_sub(self.pool.used()).min(spare) as u64
     }
 
     /// Returns how many bytes a query may read in its next step: seven eighths of the free pool, but no more than
     /// `most` and no less than `STEP_BYTES_MIN`.
     pub(super) fn room(&self, most: u64) -> u64 {
-        let free = self.pool.max().saturating_sub(self.pool.used()) as u64;
+        let free = self.free(self.pool.max());
         (free - free / 8).min(most).max(STEP_BYTES_MIN)
     }
 
@@ -41,7 +49,7 @@ impl Memory {
     /// Returns the bytes available for reading ahead. A quarter of the pool is kept back for reads that a query is
     /// already waiting for.
     pub(super) fn read_ahead_room(&self) -> u64 {
-        (self.max() / 4 * 3).saturating_sub(self.pool.used() as u64)
+        self.free(self.pool.max() / 4 * 3)
     }
 
     /// Reserves `bytes` in the pool and charges them to the current query, which may be refused.
@@ -75,7 +83,8 @@ mod tests {
 
     #[test]
     fn read_sizes_shrink_as_the_memory_pool_fills_and_reserving_never_blocks() {
-        let memory = Memory::new(32 << 20, Gauge::default());
+        let budget = Budget::new(1 << 30);
+        let memory = Memory::new(32 << 20, budget.clone(), Gauge::default());
         let mut held = Vec::new();
         for _ in 0..20 {
             held.push(memory.hold(memory.room(8 << 20)).unwrap());
@@ -85,5 +94,7 @@ mod tests {
         assert_eq!(memory.room(8 << 20), STEP_BYTES_MIN);
         drop(held);
         assert_eq!((memory.room(8 << 20), memory.shown.get()), (8 << 20, 0));
+        budget.record_resident(budget.threshold(Demand::LargeRead));
+        assert_eq!((memory.room(8 << 20), memory.read_ahead_room()), (STEP_BYTES_MIN, 0));
     }
 }

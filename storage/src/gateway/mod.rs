@@ -154,7 +154,11 @@ impl Gateway {
         let headers = Arc::new(HeaderCache::new(&env, dir, open_bytes, metrics.clone()));
         budget.register_cache(Arc::downgrade(&cache) as _);
         budget.register_cache(Arc::downgrade(&headers) as _);
-        let memory = Memory::new(settings.query_memory_bytes, metrics.query_memory.clone());
+        let memory = Memory::new(
+            settings.query_memory_bytes,
+            env.memory().clone(),
+            metrics.query_memory.clone(),
+        );
         Self {
             is_beside_receivers: false,
             shared: Arc::new(Shared {

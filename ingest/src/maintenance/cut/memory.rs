@@ -30,8 +30,9 @@ pub(crate) struct Workspace {
 
 impl Workspace {
     pub(crate) fn new(head: &Head, budget: &Arc<Budget>) -> Self {
-        // A tenth of the budget is always available for cuts, because the budget's thresholds leave it free.
-        let room = budget.available(Demand::LargeRead).max(budget.limit() / 10);
+        // A tenth of the budget is always available for cuts, because the budget's thresholds leave it free. Beyond
+        // that, half of the free memory is left to queries.
+        let room = (budget.available(Demand::LargeRead) / 2).max(budget.limit() / 10);
         let needed = match budget.limit() {
             usize::MAX => 0,
             _ => bytes_for_all(head),

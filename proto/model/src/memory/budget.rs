@@ -125,9 +125,10 @@ impl Demand {
     const fn threshold_percent(self) -> usize {
         match self {
             Self::Cache => 60,
-            Self::LargeRead => 70,
-            Self::Backfill => 74,
-            Self::GrowingSeries => 78,
+            // The shares of series and reads must fit below this one together.
+            Self::LargeRead => 76,
+            Self::Backfill => 78,
+            Self::GrowingSeries => 80,
             Self::NewSeries => 84,
             Self::SmallRead => 87,
             Self::Write => 90,
@@ -413,8 +414,8 @@ mod tests {
         let read = budget.charge(Consumer::Reads);
         read.try_grow(Demand::LargeRead, 60 * MIB).unwrap();
         assert_eq!(
-            read.try_grow(Demand::LargeRead, 11 * MIB).unwrap_err().to_string(),
-            "memory limit reached: large reads are refused above 70% of --memory.limit (100 MiB); 60 MiB are in use"
+            read.try_grow(Demand::LargeRead, 17 * MIB).unwrap_err().to_string(),
+            "memory limit reached: large reads are refused above 76% of --memory.limit (100 MiB); 60 MiB are in use"
         );
         assert!(read.try_grow(Demand::Write, usize::MAX).is_err());
         assert_eq!(budget.used(), 60 * MIB);
