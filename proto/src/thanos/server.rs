@@ -35,7 +35,7 @@ use model::{
 };
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
-use tonic::{Request, Response, Status, metadata::MetadataMap};
+use tonic::{Request, Response, Status, metadata::MetadataMap, server::Grpc};
 use tonic_prost::ProstCodec;
 
 /// The default limit of concurrent Series calls, as in Thanos.
@@ -212,26 +212,13 @@ where
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
     let service = service.clone();
-    let serve = move |request: http::Request<Body>| {
-        let service = service.clone();
-        async move {
-            let call = tower::service_fn(move |request: Request<Q>| {
-                let response = method(service.clone(), request);
-                let response = AssertUnwindSafe(response).catch_unwind();
-                async move { response.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
-            });
-            let codec = ProstCodec::<A, Q>::default();
-            tonic::server::Grpc::new(codec)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .unary(call, request)
-                .await
-        }
-    };
+    let call = tower::service_fn(move |request: Request<Q>| respond(method(service.clone(), request)));
+    let serve = move |request: http::Request<Body>| async move { grpc_server::<Q, A>().unary(call, request).await };
     router.route(path, post(serve))
 }
 
 /// Adds a server-streaming method.
-fn streaming<Q, A, F>(
+fn streaming<Q, A, S, F>(
     router: Router,
     path: &str,
     service: &StoreService,
@@ -240,25 +227,24 @@ fn streaming<Q, A, F>(
 where
     Q: Message + Default + 'static,
     A: Message + Default + 'static,
-    F: Future<Output = Result<ResponseStream<A>, Status>> + Send + 'static,
+    S: Stream<Item = Result<A, Status>> + Send + 'static,
+    F: Future<Output = Result<S, Status>> + Send + 'static,
 {
     let service = service.clone();
-    let serve = move |request: http::Request<Body>| {
-        let service = service.clone();
-        async move {
-            let call = tower::service_fn(move |request: Request<Q>| {
-                let response = method(service.clone(), request);
-                let response = AssertUnwindSafe(response).catch_unwind();
-                async move { response.await.unwrap_or_else(|_| Err(panicked())).map(Response::new) }
-            });
-            let codec = ProstCodec::<A, Q>::default();
-            tonic::server::Grpc::new(codec)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .server_streaming(call, request)
-                .await
-        }
-    };
+    let call = tower::service_fn(move |request: Request<Q>| respond(method(service.clone(), request)));
+    let serve =
+        move |request: http::Request<Body>| async move { grpc_server::<Q, A>().server_streaming(call, request).await };
     router.route(path, post(serve))
+}
+
+fn grpc_server<Q: Message + Default + 'static, A: Message + 'static>() -> Grpc<ProstCodec<A, Q>> {
+    Grpc::new(ProstCodec::<A, Q>::default()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// Awaits the result of a method, and turns a panic into an error status.
+async fn respond<T>(result: impl Future<Output = Result<T, Status>>) -> Result<Response<T>, Status> {
+    let caught = AssertUnwindSafe(result).catch_unwind().await;
+    caught.unwrap_or_else(|_| Err(panicked())).map(Response::new)
 }
 
 async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Result<wire::InfoResponse, Status> {
