@@ -72,6 +72,27 @@ fn is_browser(request: &Request) -> bool {
     request.method() == http::Method::GET && accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
 }
 
+/// The query and lookup routes. Credentials with a selector may call them, so each one that reads series must apply it.
+pub(super) const QUERY_PATHS: &[&str] = &[
+    "/api/v1/query",
+    "/api/v1/query_range",
+    "/api/v1/query_explain",
+    "/api/v1/query_range_explain",
+    "/api/v1/query_versions",
+    "/api/v1/query_exemplars",
+    "/api/v1/format_query",
+    "/api/v1/parse_query",
+    "/api/v1/labels",
+    "/api/v1/label/{name}/values",
+    "/api/v1/series",
+    "/api/v1/metadata",
+    "/api/v1/search/metric_names",
+    "/api/v1/search/label_names",
+    "/api/v1/search/label_values",
+    "/api/v1/read",
+    "/federate",
+];
+
 /// Every route, as the router names it. The prefixes `/prometheus` and `/t/TENANT` do not change the permission.
 pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::Write, &receiver::api::http::PATHS),
@@ -102,26 +123,10 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
             "/api/v1/status/session",
         ],
     ),
+    (Permission::Read, QUERY_PATHS),
     (
         Permission::Read,
         &[
-            "/api/v1/query",
-            "/api/v1/query_range",
-            "/api/v1/query_explain",
-            "/api/v1/query_range_explain",
-            "/api/v1/query_versions",
-            "/api/v1/query_exemplars",
-            "/api/v1/format_query",
-            "/api/v1/parse_query",
-            "/api/v1/labels",
-            "/api/v1/label/{name}/values",
-            "/api/v1/series",
-            "/api/v1/metadata",
-            "/api/v1/search/metric_names",
-            "/api/v1/search/label_names",
-            "/api/v1/search/label_values",
-            "/api/v1/read",
-            "/federate",
             "/api/v1/rules",
             "/api/v1/alerts",
             "/api/v1/alertmanagers",

@@ -4,7 +4,7 @@
 
 use super::{
     denial::{Denial, Reason},
-    routes::{Permission, route_of},
+    routes::{Permission, QUERY_PATHS, route_of},
 };
 use anyhow::{Context as _, anyhow, ensure};
 use axum::{extract::Request, http::HeaderValue};
@@ -22,25 +22,9 @@ const FILTERED: &[&[&str]] = &[
     &otlp::PATHS,
     &text::INFLUX_PATHS,
     &[otlp::GRPC_PATH, text::IMPORT_PATH, text::INFLUX_QUERY_PATH],
+    QUERY_PATHS,
     &[
         "/",
-        "/federate",
-        "/api/v1/query",
-        "/api/v1/query_range",
-        "/api/v1/query_explain",
-        "/api/v1/query_range_explain",
-        "/api/v1/query_versions",
-        "/api/v1/query_exemplars",
-        "/api/v1/format_query",
-        "/api/v1/parse_query",
-        "/api/v1/labels",
-        "/api/v1/label/{name}/values",
-        "/api/v1/series",
-        "/api/v1/metadata",
-        "/api/v1/search/metric_names",
-        "/api/v1/search/label_names",
-        "/api/v1/search/label_values",
-        "/api/v1/read",
         "/api/v1/features",
         "/api/v1/openapi.yaml",
         "/api/v1/status/buildinfo",
