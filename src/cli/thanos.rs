@@ -123,8 +123,8 @@ pub(super) fn translate(root: &Command, arguments: Vec<OsString>) -> Result<Tran
     if line.is_thanos {
         keep_meaning(name, &mut line);
         add_defaults(name, &mut line)?;
-        if line.arg("compat.thanos").is_some() && !line.is_set("compat.thanos") {
-            line.set("compat.thanos", "true");
+        if line.arg("compat.thanos").is_some() {
+            line.set_default("compat.thanos", "true");
         }
     }
     let words = native_path
@@ -268,31 +268,20 @@ fn service(name: &str, line: &mut Line) -> Result<Option<Service>> {
 /// differently.
 fn keep_meaning(name: &str, line: &mut Line) {
     if name == "compact" && line.is_set("deduplication.replica-label") {
-        for (flag, value) in [("deduplication.func", "chain"), ("deduplication.external-only", "true")] {
-            if !line.is_set(flag) {
-                line.set(flag, value);
-            }
-        }
+        line.set_default("deduplication.func", "chain");
+        line.set_default("deduplication.external-only", "true");
     }
     // Keep serving a block long after it is marked for deletion, because its replacement may be served by a Thanos
     // store gateway, which syncs only every 15 minutes.
-    if name == "store" && !line.is_set("config.file") && !line.is_set("store.ignore-deletion-marks-delay") {
-        line.set("store.ignore-deletion-marks-delay", "24h");
+    if name == "store" && !line.is_set("config.file") {
+        line.set_default("store.ignore-deletion-marks-delay", "24h");
     }
     if name == "query-frontend" && !line.is_set("config.file") {
-        for (flag, value) in [
-            ("query-range.align-range-with-step", "true"),
-            ("compat.lookup-range", "24h"),
-        ] {
-            if !line.is_set(flag) {
-                line.set(flag, value);
-            }
-        }
+        line.set_default("query-range.align-range-with-step", "true");
+        line.set_default("compat.lookup-range", "24h");
     }
     if name == "rewrite" {
-        if !line.is_set("rewrite.semantics") {
-            line.set("rewrite.semantics", "thanos");
-        }
+        line.set_default("rewrite.semantics", "thanos");
         if line.value("delete-blocks").is_none() && line.value("dry-run") == Some("false") {
             let note = "unlike in Thanos, the original blocks are marked for deletion even without --delete-blocks";
             line.notes.push(note.to_owned());
@@ -323,16 +312,14 @@ fn add_defaults(name: &str, line: &mut Line) -> Result<()> {
         _ => Vec::new(),
     };
     for (flag, value) in defaults {
-        if !line.is_set(flag) {
-            line.set(flag, value);
-        }
+        line.set_default(flag, value);
     }
-    if name == "receive" && line.value("compat.thanos") == Some("false") && !line.is_set("store.show-tenant-label") {
-        line.set("store.show-tenant-label", "true");
+    if name == "receive" && line.value("compat.thanos") == Some("false") {
+        line.set_default("store.show-tenant-label", "true");
     }
     // A receiver without `--receive.local-endpoint` only routes writes, so give it an address that no hashring lists.
-    if name == "receive" && line.is_set("ring.file") && !line.is_set("cluster.advertise") {
-        line.set("cluster.advertise", "router.invalid:10901");
+    if name == "receive" && line.is_set("ring.file") {
+        line.set_default("cluster.advertise", "router.invalid:10901");
     }
     Ok(())
 }

@@ -55,6 +55,13 @@ impl Line<'_> {
         self.native.push(format!("--{name}={value}"));
     }
 
+    /// Sets a native flag unless it is already set.
+    pub(super) fn set_default(&mut self, name: &str, value: &str) {
+        if !self.is_set(name) {
+            self.set(name, value);
+        }
+    }
+
     /// Sets a flag to a file with this content. The file exists only in memory, since it may hold credentials.
     pub(super) fn set_content(&mut self, name: &str, content: &str) -> anyhow::Result<()> {
         let create = || {

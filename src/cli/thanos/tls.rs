@@ -82,8 +82,8 @@ impl Sections {
             .iter()
             .flatten()
             .any(|server| server["client_ca_file"].is_string());
-        if needs_certificates && (is_receiver || line.name == "rule") && !line.is_set("http.data-api") {
-            line.set("http.data-api", "false");
+        if needs_certificates && (is_receiver || line.name == "rule") {
+            line.set_default("http.data-api", "false");
         }
         Ok(())
     }
@@ -101,8 +101,8 @@ fn capnproto(line: &mut Line, is_protected: bool) -> Result<bool> {
         Some("capnproto") => true,
         Some(_) => bail!("--receive.replication-protocol must be protobuf or capnproto"),
     };
-    if is_chosen && !line.is_set(PEERS) {
-        line.set(PEERS, "true");
+    if is_chosen {
+        line.set_default(PEERS, "true");
     }
     if is_chosen && is_protected {
         let note =

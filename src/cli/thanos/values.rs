@@ -87,8 +87,8 @@ pub(super) fn external_prefix(line: &mut Line, flag: &Flag) -> Result<()> {
         if flag.value.contains("://") { &flag.value } else { &path },
     );
     let is_inherited = matches!(line.name, "query" | "web");
-    if !is_inherited && !line.is_set("web.route-prefix") {
-        line.set("web.route-prefix", "/");
+    if !is_inherited {
+        line.set_default("web.route-prefix", "/");
     }
     Ok(())
 }
@@ -324,8 +324,8 @@ pub(super) fn lookback(line: &mut Line, flag: &Flag) -> Result<()> {
 
 /// Translates the flag that disables the web UI to `--http.data-api=false`, which hides the list of blocks and tenants.
 pub(super) fn disable_web(line: &mut Line, flag: &Flag) -> Result<()> {
-    if flag.value == "true" && !line.is_set("http.data-api") {
-        line.set("http.data-api", "false");
+    if flag.value == "true" {
+        line.set_default("http.data-api", "false");
     }
     Ok(())
 }
