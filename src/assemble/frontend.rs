@@ -24,6 +24,7 @@ use querier::{
 };
 use receiver::api::refusals::Refusals;
 use reqwest::{Url, redirect::Policy};
+use rules::client::describe;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
@@ -105,10 +106,7 @@ pub(super) fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result
             .headers(parts.headers)
             .body(body)
             .send();
-        Box::pin(async move {
-            let describe = |error: reqwest::Error| format!("{:#}", anyhow::Error::new(error.without_url()));
-            Ok(Response::from(response.await.map_err(describe)?).map(Body::new))
-        })
+        Box::pin(async move { Ok(Response::from(response.await.map_err(describe)?).map(Body::new)) })
     });
     Ok(Downstream {
         url: shown,

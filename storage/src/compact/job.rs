@@ -528,13 +528,8 @@ impl JobRun<'_> {
             }
             (Kind::Downsample(_), None) => {
                 self.mark(&replaced, EMPTIED, now).await?;
-                let mark = NoDownsampleMark {
-                    id: self.job.inputs[0],
-                    version: 1,
-                    details: "the block has no sample that can be downsampled".to_owned(),
-                    no_downsample_time: now,
-                    reason: "empty".to_owned(),
-                };
+                let why = "the block has no sample that can be downsampled";
+                let mark = NoDownsampleMark::new(self.job.inputs[0], "empty", why, now);
                 write_mark(self.store, mark.id, &mark).await
             }
             (_, Some(result)) => self.mark(&inputs, &format!("{REPLACED_BY}{}", result.ulid), now).await,

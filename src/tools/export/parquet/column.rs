@@ -1,7 +1,7 @@
 //! Buffers the values of a nullable column, and encodes them as a version 1 data page.
 
 use parquet::{basic::Encoding, data_type::ByteArray, file::statistics::Statistics};
-use proto::protobuf::put_varint;
+use proto::protobuf::{put_varint, zigzag};
 use std::collections::BTreeMap;
 
 /// The longest text in the statistics, which stay in memory until the file ends.
@@ -115,7 +115,7 @@ impl Times {
         for number in [BLOCK_VALUES, MINIBLOCKS, self.values.len()] {
             put_varint(&mut page.data, number as u64);
         }
-        put_zigzag(&mut page.data, first);
+        put_varint(&mut page.data, zigzag(first));
         for (block, previous) in rest.chunks(BLOCK_VALUES).zip(self.values.chunks(BLOCK_VALUES)) {
             let deltas = block
                 .iter()
@@ -127,14 +127,10 @@ impl Times {
     }
 }
 
-fn put_zigzag(out: &mut Vec<u8>, value: i64) {
-    put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
-}
-
 /// Appends the smallest delta, the bit width of each miniblock, and the miniblocks that have values.
 fn put_block(out: &mut Vec<u8>, deltas: &[i64]) {
     let min = deltas.iter().copied().min().unwrap_or(0);
-    put_zigzag(out, min);
+    put_varint(out, zigzag(min));
     let (widths, size) = (out.len(), BLOCK_VALUES / MINIBLOCKS);
     out.extend([0; MINIBLOCKS]);
     for (index, miniblock) in deltas.chunks(size).enumerate() {
