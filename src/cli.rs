@@ -244,19 +244,19 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
     }
     settings.base.override_labels();
     settings.given.clone_from(&arguments.given);
-    settings.record_values(
-        arguments
-            .matches
-            .subcommand()
-            .map_or(&arguments.matches, |(_, matches)| matches),
-    );
+    settings.record_values(role_matches(arguments));
     settings
+}
+
+/// The flags of the role's subcommand, or the top-level flags if there is no subcommand.
+fn role_matches(Arguments { matches, .. }: &Arguments) -> &clap::ArgMatches {
+    matches.subcommand().map_or(matches, |(_, inner)| inner)
 }
 
 /// Runs a server. Roles that ingest run queries on a separate runtime, so that writes do not wait behind them.
 fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::Result<ExitCode> {
+    let runtime = runtime()?;
     if !role.ingests() {
-        let runtime = runtime()?;
         let env = env::real(runtime.handle().clone());
         // A store gateway must start even if its bucket is unreachable, so only warn.
         if fits_both
@@ -267,7 +267,6 @@ fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::R
         }
         return runtime.block_on(run_server(role, settings, env));
     }
-    let runtime = runtime()?;
     let queries = started(start_queries)?;
     let env = env::with_query_runtime(runtime.handle().clone(), queries.handle().clone());
     let code = runtime.block_on(run_server(role, settings, env));
@@ -519,11 +518,7 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
             Ok(usage) => anyhow!("{}: {}", file.display(), usage.to_string().trim_end()),
             Err(error) => error,
         })?;
-    let matches = arguments
-        .matches
-        .subcommand()
-        .map_or(&arguments.matches, |(_, matches)| matches);
-    let mut settings = ServerSettings::from_arg_matches(matches)?;
+    let mut settings = ServerSettings::from_arg_matches(role_matches(&arguments))?;
     settings.rules.is_separate_role = role == Role::Rule;
     if role.queries() || role == Role::Store {
         let mut warnings = Vec::new();

@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use tokio::{runtime::Handle, sync::oneshot, task::JoinError};
+use tokio_util::sync::CancellationToken;
 
 /// Returns the user ID of this process, if `/proc` is available.
 pub fn user() -> Option<u32> {
@@ -37,6 +38,12 @@ pub fn with_query_runtime(runtime: Handle, queries: Handle) -> Env {
         fs: Arc::new(storage::disk::Disk),
         spawn: Arc::new(TokioSpawn { runtime, queries }),
     }
+}
+
+/// Runs `task` as a [service](Spawn::service) that ends when `stop` is cancelled.
+pub(crate) fn spawn(env: &Env, name: &str, stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+    let task = stop.clone().run_until_cancelled_owned(task);
+    env.spawn.service(name, Box::pin(async { _ = task.await }));
 }
 
 struct SystemClock {

@@ -466,6 +466,11 @@ impl fmt::Debug for Settings {
 }
 
 impl Settings {
+    /// Whether a bucket is configured, as opposed to the default one in the data directory.
+    pub(crate) fn has_bucket(&self) -> bool {
+        self.objstore_config.is_some() || self.objstore_config_file.is_some()
+    }
+
     /// Keeps the last value of each label, so that a flag overrides the file.
     pub(crate) fn override_labels(&mut self) {
         let mut seen = HashSet::new();

@@ -45,14 +45,14 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
         }
         Role::Compact => {
             server.compactor(env)?;
-            if !has_bucket(settings) {
+            if !settings.has_bucket() {
                 bucket::open_own(&settings.data_dir, env)?;
             }
             check_bucket(role, settings, env)
         }
         Role::Sidecar => {
             sidecar::check(server, env)?;
-            if has_bucket(settings) {
+            if settings.has_bucket() {
                 let path = &server.sidecar.tsdb_path;
                 (env.fs.list(path)).with_context(|| format!("--tsdb.path: list {}", path.display()))?;
             }
@@ -78,7 +78,7 @@ fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env:
         super::rules::check(server, env)?;
         tenancy::follow_rewrite_rules(tenants, files, drop)?;
     }
-    if role.reads_bucket(has_bucket(settings)) {
+    if role.reads_bucket(settings.has_bucket()) {
         translate::gateway(server, env)?;
         check_bucket(role, settings, env)?;
         if let Err(error) = env.fs.list(&settings.data_dir)
@@ -88,10 +88,6 @@ fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env:
         }
     }
     Ok(())
-}
-
-fn has_bucket(settings: &Settings) -> bool {
-    settings.objstore_config.is_some() || settings.objstore_config_file.is_some()
 }
 
 fn check_bucket(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 
 use super::{Build, local::Local, open_web};
 use crate::{
+    env::spawn,
     ops::{
         blocks,
         metrics::{self, MetricsHandle},
@@ -34,7 +35,7 @@ pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyh
         return Ok(None);
     }
     let mut compactor = settings.compactor(env)?;
-    let has_own_bucket = settings.objstore_config.is_none() && settings.objstore_config_file.is_none();
+    let has_own_bucket = !settings.has_bucket();
     if !settings.compact.compact_enable.unwrap_or(has_own_bucket) {
         let given = settings.given.iter();
         for flag in given.filter(|flag| is_compactor_flag(flag) && *flag != "compact.enable") {
@@ -65,13 +66,8 @@ impl Build<'_> {
         };
         let compactor = Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry);
         let interval = self.settings.compact.wait_interval;
-        keep_compacting(
-            compactor,
-            interval.min(START_DELAY),
-            interval,
-            &self.env,
-            self.stop.clone(),
-        );
+        let delay = interval.min(START_DELAY);
+        keep_compacting(compactor, delay, interval, &self.env, &self.stop);
         Ok(())
     }
 }
@@ -112,13 +108,7 @@ pub fn assemble_compactor(
         router: tenancy::guard(router, &settings.tenancy, &web, env)?,
         writes: None,
     };
-    keep_compacting(
-        compactor,
-        Duration::ZERO,
-        settings.compact.wait_interval,
-        env,
-        stop.clone(),
-    );
+    keep_compacting(compactor, Duration::ZERO, settings.compact.wait_interval, env, stop);
     Ok((front, web))
 }
 
@@ -131,7 +121,7 @@ pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Route
         .route("/metrics", shown.route())
 }
 
-fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: CancellationToken) {
+fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: &CancellationToken) {
     let clock = Arc::clone(&env.clock);
     let passes = async move {
         clock.sleep(delay).await;
@@ -147,10 +137,7 @@ fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration
             clock.sleep(interval).await;
         }
     };
-    let task = async move {
-        stop.run_until_cancelled(passes).await;
-    };
-    env.spawn.service("compactor", Box::pin(task));
+    spawn(env, "compactor", stop, passes);
 }
 
 fn log_pass(report: &Report, last: &Report) {

@@ -60,7 +60,7 @@ impl Build<'_> {
             admin: OnceLock::new(),
             external: labels::visible(settings)?,
         };
-        let configured = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
+        let configured = settings.has_bucket();
         if !self.role.reads_bucket(configured) {
             return Ok(local);
         }

@@ -2,6 +2,7 @@
 
 use super::{Build, local::Local, translate};
 use crate::{
+    env::spawn,
     ops::traces::trace_requests,
     server::{Front, auth::Web, send_elsewhere, tenancy},
 };
@@ -155,10 +156,7 @@ impl Build<'_> {
         let parts = (membership.clone(), ingester, receiver.clone());
         let gateway = membership::pushgateway::open(settings, parts, self.security.clone(), &mut self.registry);
         let gateway = gateway.context("load the Pushgateway groups")?;
-        let run = self.stop.clone().run_until_cancelled_owned(gateway.clone().run());
-        self.env
-            .spawn
-            .service("pushgateway", Box::pin(async { run.await.unwrap_or_default() }));
+        spawn(&self.env, "pushgateway", &self.stop, gateway.clone().run());
         Ok(self.pushgateway.insert(gateway).list_route())
     }
 

@@ -2,6 +2,7 @@
 
 use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_grpc_exposed};
 use crate::{
+    env::spawn,
     ops::{
         metrics::{self, MetricsHandle, grpc::GrpcMetrics},
         ui::{self, Serves},
@@ -52,7 +53,7 @@ pub(crate) fn assemble_sidecar(
     web.record_refusals_in(refusals.clone());
 
     let prometheus = Arc::new(connect(settings, env)?);
-    let has_bucket = settings.objstore_config.is_some() || settings.objstore_config_file.is_some();
+    let has_bucket = settings.has_bucket();
     let needs_uncompacted = has_bucket && !flags.shipper_ignore_unequal_block_size;
     let own = SidecarSettings {
         default_tenant: settings.tenancy.default_tenant()?,
@@ -62,13 +63,8 @@ pub(crate) fn assemble_sidecar(
         },
     };
     let sidecar = Arc::new(Sidecar::new(prometheus.clone(), own, env, &mut registry));
-    let spawn = |name, task: BoxFuture<'static, ()>| {
-        let task = stop.clone().run_until_cancelled_owned(task);
-        env.spawn
-            .service(name, Box::pin(async move { task.await.unwrap_or_default() }));
-    };
     if let Some(reloader) = reloader(settings, env, &mut registry)? {
-        spawn("reloader", Box::pin(reloader.run(prometheus)));
+        spawn(env, "reloader", stop, reloader.run(prometheus));
     }
     let mut bucket_shown = String::new();
     if has_bucket {
@@ -81,10 +77,8 @@ pub(crate) fn assemble_sidecar(
         };
         let shipper = Shipper::new(uploads, store, env, &mut registry).context("--tsdb.path")?;
         let (sidecar, interval) = (sidecar.clone(), flags.shipper_interval);
-        spawn(
-            "shipper",
-            Box::pin(async move { sidecar.ship(shipper, interval).await }),
-        );
+        let ship = async move { sidecar.ship(shipper, interval).await };
+        spawn(env, "shipper", stop, ship);
         bucket_shown = bucket.shown;
     } else {
         for flag in settings

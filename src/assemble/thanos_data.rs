@@ -177,7 +177,7 @@ impl Build<'_> {
         fs.create_dir(&work)?;
         // Skip the blocks that Thanos has uploaded only if a bucket is configured; the embedded bucket does not have
         // them.
-        let uploaded = match self.settings.objstore_config.is_some() || self.settings.objstore_config_file.is_some() {
+        let uploaded = match self.settings.has_bucket() {
             true => sidecar::shipper::uploaded_blocks(&self.env, &dir.join("thanos.shipper.json")),
             false => BTreeSet::new(),
         };

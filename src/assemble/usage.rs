@@ -1,6 +1,7 @@
 //! Wiring of the record of reads and of the metrics of cost by team.
 
 use super::{Build, labels::Head, local::Local, query::ReadPath};
+use crate::env::spawn;
 use axum::{Router, extract::Request, middleware::map_request};
 use config::Role;
 use futures::executor::block_on;
@@ -60,7 +61,7 @@ impl Build<'_> {
             let (_runtime, head, (copies, nodes)) = (runtime.enter(), Head(ingester.clone()), ring.copies_and_nodes());
             block_on(stop.run_until_cancelled(metrics.measure(&head, copies.min(nodes), &label, &quota, clock.now())));
         });
-        let work = self.stop.clone().run_until_cancelled_owned(async move {
+        spawn(&self.env, "team-costs", &self.stop, async move {
             _ = ready.wait_for(|ready| *ready).await;
             loop {
                 let (measure, runtime) = (measure.clone(), Handle::current());
@@ -70,7 +71,6 @@ impl Build<'_> {
                 env.clock.sleep(flags.usage_cost_interval).await;
             }
         });
-        self.env.spawn.service("team-costs", Box::pin(async { _ = work.await }));
     }
 }
 

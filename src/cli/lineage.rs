@@ -12,7 +12,7 @@ pub(super) const WARNING: &str = "this command line is also valid for Thanos, an
 /// Switches `settings` to Thanos's behaviour if the bucket has blocks written by Thanos. The listeners keep their
 /// native defaults.
 pub(super) async fn follow_bucket(settings: &mut ServerSettings, env: &Env) -> anyhow::Result<()> {
-    if settings.objstore_config.is_none() && settings.objstore_config_file.is_none() {
+    if !settings.has_bucket() {
         return Ok(());
     }
     let store = bucket::open_to_read(settings, env)?.store;

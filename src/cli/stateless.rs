@@ -43,7 +43,7 @@ pub(super) fn adapt(role: Role, settings: &mut ServerSettings, env: &mut Env) ->
         return None;
     }
     settings.base.cluster_advertise = Some(STATELESS_ADDRESS.to_owned());
-    (settings.objstore_config.is_none() && settings.objstore_config_file.is_none()).then(|| Bucket {
+    (!settings.has_bucket()).then(|| Bucket {
         store: Arc::new(object_store::memory::InMemory::new()),
         shown: "none".to_owned(),
     })

@@ -131,7 +131,7 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
 
 /// Registers `narthex_bucket_embedded`, which lets alerts distinguish an embedded bucket from a shared one.
 pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &ServerSettings) {
-    let is_embedded = role.ingests() && settings.objstore_config.is_none() && settings.objstore_config_file.is_none();
+    let is_embedded = role.ingests() && !settings.has_bucket();
     let help = "1 if this process keeps its bucket in its data directory";
     registry.register("narthex_bucket_embedded", help, ConstGauge::new(i64::from(is_embedded)));
 }

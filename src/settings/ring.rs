@@ -38,7 +38,7 @@ impl ToRingSettings for Settings {
             cluster_weight: self.cluster_weight,
             store_sync_interval: self.store_sync_interval,
             web_enable_admin_api: self.web_enable_admin_api,
-            has_bucket: self.objstore_config.is_some() || self.objstore_config_file.is_some(),
+            has_bucket: self.has_bucket(),
         }
     }
 }

@@ -52,10 +52,9 @@ impl Settings {
             return Some(reason);
         }
         let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
-        let has_bucket = self.objstore_config.is_some() || self.objstore_config_file.is_some();
         Some(match name {
             "store.all-tenants" | "store.concurrency" | "store.show-tenant-label" => return None,
-            _ if under(&["store.", "selector."]) && !role.reads_bucket(has_bucket) => "no bucket is configured",
+            _ if under(&["store.", "selector."]) && !role.reads_bucket(self.has_bucket()) => "no bucket is configured",
             _ if under(&["endpoint.tls-"]) && !self.endpoint_tls => "--endpoint.tls is off",
             "ring.algorithm" if self.ring_file.is_none() => "there is no --ring.file",
             "cluster.zone" | "cluster.weight" if self.ring_file.is_some() => "--ring.file decides placement",

@@ -74,7 +74,7 @@ impl Pass {
                 "--delete-delay is below {served:?}: running readers may fail on deleted blocks until their next sync"
             );
         }
-        let existing = match settings.objstore_config.is_some() || settings.objstore_config_file.is_some() {
+        let existing = match settings.has_bucket() {
             true => bucket::open_to_read(settings, env)?,
             false => bucket::open_own(&settings.data_dir, env)?,
         };

@@ -1,6 +1,7 @@
 //! Each tenant's active series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a ring.
 
 use super::{RequestTenant, Views, success};
+use crate::env::spawn;
 use axum::{extract::State, response::Response};
 use ingest::Ingester;
 use model::{env::Clock, tenant::Tenant};
@@ -70,10 +71,8 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
         views.env.clock.clone(),
         views.limits.clone(),
     );
-    let task =
-        stop.clone()
-            .run_until_cancelled_owned(take_snapshots(ingester.clone(), snapshots.clone(), clock.clone()));
-    views.env.spawn.service("churn", Box::pin(async { _ = task.await }));
+    let task = take_snapshots(ingester.clone(), snapshots.clone(), clock.clone());
+    spawn(&views.env, "churn", stop, task);
     let (counted, spawn) = (ingester.clone(), views.env.spawn.clone());
     let report = Arc::new(move |only: Option<String>| {
         let mut rates: HashMap<String, f64> = HashMap::new();
