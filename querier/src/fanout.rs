@@ -17,6 +17,7 @@ mod hash_join;
 mod pushdown;
 mod lookup;
 mod served;
+mod narrowed;
 
 pub use completeness::{FailureTolerance, Zone};
 pub use pushdown::Scans;
@@ -45,7 +46,7 @@ use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
 use pushdown::Outcome;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -148,6 +149,9 @@ struct Options {
     incomplete_reason: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
+    uninvolved: Arc<RwLock<Option<Uninvolved>>>,
+    /// The replicas that this read leaves out, because they have nothing of its tenant.
+    left_out: Option<Arc<BTreeSet<String>>>,
     /// The state for push-down; `None` if it is disabled and every source is read in full.
     scans: Option<Arc<Scans>>,
     /// The zone whose replicas are preferred, for a process outside the ring.
@@ -174,7 +178,14 @@ type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
 /// those among them that have not failed.
 type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 
+/// Names the replicas that have nothing of a tenant, if there are any.
+type Uninvolved = Box<dyn Fn(&Tenant) -> Option<BTreeSet<String>> + Send + Sync>;
+
 impl Options {
+    fn uninvolved(&self, tenant: &Tenant) -> Option<BTreeSet<String>> {
+        self.uninvolved.read().as_ref()?(tenant)
+    }
+
     /// Why a response over `range` may be incomplete even if every source responds.
     fn gaps(&self, range: TimeRange) -> Vec<String> {
         let mut gaps = Vec::from_iter(self.incomplete_reason.read().map(str::to_owned));
@@ -254,6 +265,12 @@ impl Fanout {
         *self.options.replica_check.write() = Some(Box::new(check));
     }
 
+    /// Sets the function that names the replicas which have nothing of a tenant. Reads leave those out. It is called again
+    /// once the others have responded, and if it no longer names them all, the read is repeated with every source.
+    pub fn set_uninvolved(&self, names: impl Fn(&Tenant) -> Option<BTreeSet<String>> + Send + Sync + 'static) {
+        *self.options.uninvolved.write() = Some(Box::new(names));
+    }
+
     /// Whether some data may be missing from every source.
     pub fn has_gaps(&self) -> bool {
         !self.options.gaps(TimeRange::ALL).is_empty()
@@ -320,7 +337,7 @@ impl SelectTenants for Fanout {
             is_replica: source.replicated,
             is_store: index >= local_count && selects[index].bucket_view().is_some_and(|view| view.is_all),
         };
-        Arc::new(TenantFanout {
+        narrowed::narrow(TenantFanout {
             topology: Topology {
                 peers: sources.iter().enumerate().map(peer).collect(),
                 local_count,
@@ -532,7 +549,8 @@ impl TenantFanout {
             views: remote.map(|select| select.bucket_view()).collect(),
             reported: Vec::new(),
             options: self.options.clone(),
-            oldest: range.min,
+            range,
+            has_tie: false,
             failed: Vec::new(),
             unqueried: 0,
             gaps,

@@ -16,6 +16,7 @@ pub use owners::{Node, NodeIndex, OWNERS_MAX, Owners};
 
 use model::tenant::Tenant;
 use placement::Ring;
+use series_hash::{Grouping, SeriesHasher};
 use spread::Zoning;
 use thanos::Rings;
 
@@ -84,6 +85,33 @@ impl Placement {
         is_apart && self.replication_factor() >= spread::ZONED_COPIES_MIN
     }
 
+    pub(crate) fn grouping(&self) -> Grouping {
+        match self {
+            Placement::Document(ring) => ring.grouping,
+            Placement::File(_) => Grouping::default(),
+        }
+    }
+
+    /// Returns whether some classic histograms and HA pairs are placed together.
+    pub fn is_grouped(&self) -> bool {
+        self.grouping().step > 0
+    }
+
+    /// Returns a hasher whose [`SeriesHasher::place`] follows this placement.
+    pub fn hasher(&self, tenant: &Tenant) -> SeriesHasher {
+        SeriesHasher::grouped(tenant.as_str(), self.grouping())
+    }
+
+    /// Returns the members of a consensus ring that are outside the tenant's shard. No write of the tenant goes to them.
+    pub fn outside_shard(&self, tenant: &Tenant) -> Vec<&Node> {
+        let Placement::Document(ring) = self else {
+            return Vec::new();
+        };
+        let shard = ring.tenant(tenant);
+        let outside = (0..).zip(ring.nodes()).filter(|(index, _)| !shard.contains(*index));
+        outside.map(|(_, node)| node).collect()
+    }
+
     /// Returns the placement of one tenant's series.
     pub fn tenant(&self, tenant: &Tenant) -> Result<TenantPlacement<'_>, PlaceError> {
         match self {
@@ -131,10 +159,12 @@ impl TenantPlacement<'_> {
     }
 
     /// The owners that a write is sent to: as [`Self::owners_among`], but in a [zoned](Placement::is_zoned) ring no zone
-    /// gets a second copy.
+    /// gets a second copy, and in a consensus ring no copy leaves the tenant's shard.
     pub fn write_owners(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         match self {
-            TenantPlacement::Document(view) => view.substituted(hash, Zoning::Keep, usable),
+            TenantPlacement::Document(view) => {
+                view.substituted(hash, Zoning::Keep, |node| view.contains(node) && usable(node))
+            }
             TenantPlacement::File(view) => view.substituted(hash, Zoning::Keep, usable),
         }
     }

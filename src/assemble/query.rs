@@ -135,10 +135,16 @@ impl Build<'_> {
                     let mut held = ingester.upgrade()?.local_data(tenant, range)?;
                     if let Some(ring) = &ring {
                         let ring = ring.upgrade()?;
-                        (held.since, held.peers) = (held.since.max(ring.held_since()), ring.peer_replicas());
+                        (held.since, held.peers) = (held.since.max(ring.held_since()), ring.shard_replicas(tenant));
                     }
                     Some(held)
                 });
+            }
+            if let Some(membership) = membership
+                && !self.settings.is_thanos()
+                && !translate::gateway(self.settings, env)?.has_filters()
+            {
+                membership.declare_whole_bucket();
             }
             let synced = background::follow_bucket(gateway, settings.store_sync_interval, env, self.stop.clone());
             needed.extend((self.role == Role::Store).then_some(synced));

@@ -21,4 +21,4 @@ pub use samples::{Conflict, MergedSamples, distinct, merge_samples, read_joined,
 pub use series::SeriesMerge;
 pub use set::{FailAlways, MergedSet, OnFailure};
 pub use vote::{elect, histogram_order};
-pub use votes::VotedSamples;
+pub use votes::{VotedSamples, is_tied};

@@ -22,6 +22,7 @@ mod gaps;
 mod identity;
 mod repair;
 mod holes;
+mod shards;
 mod backfill;
 mod outages;
 mod cost;

@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const WINDOW_MS: i64 = 2 * 3_600_000;
 
 /// The properties of a source that are known without calling it.
+#[derive(Clone)]
 pub(super) struct Peer {
     pub(super) name: Arc<str>,
     pub(super) is_replica: bool,

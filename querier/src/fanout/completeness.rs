@@ -1,8 +1,7 @@
 //! Decides whether a read is complete: a pure function of its time range, the ring, and what each source reported.
 //!
-//! An acknowledged sample is on a write quorum of members. Any member can accept a write in place of the series' owner,
-//! even outside the tenant's shard, so the rule counts failures in the whole ring and ignores which series a member
-//! owns.
+//! An acknowledged sample is on a write quorum of members. Any member that may hold the tenant can accept a write in
+//! place of the series' owner, so the rule counts failures among all those and ignores which series a member owns.
 
 use model::{
     select::{BucketStatus, BucketView},

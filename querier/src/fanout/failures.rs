@@ -9,14 +9,18 @@ use super::{
 use crate::merge::OnFailure;
 use futures::future::BoxFuture;
 use model::{
-    error::ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
-    select::{BucketStatus, BucketView, SelectError},
-    time::Timestamp,
+    error::{
+        ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
+        compat::TIED_VALUES,
+    },
+    select::{BucketStatus, BucketView, Samples, SelectError},
+    time::TimeRange,
 };
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::Ordering},
 };
+use storage::{chunk::digest, merge::is_tied};
 
 #[derive(Clone)]
 pub(super) struct Failures {
@@ -31,8 +35,9 @@ pub(super) struct Failures {
     /// The part of a bucket that each source serves; empty if all sources are in this process.
     pub(super) views: Vec<Option<BucketView>>,
     pub(super) options: Options,
-    /// The start of the read's time range.
-    pub(super) oldest: Timestamp,
+    pub(super) range: TimeRange,
+    /// Whether the vote of a failed replica was needed to choose between two values.
+    pub(super) has_tie: bool,
     /// The indices and errors of the failed sources, in order of failure.
     pub(super) failed: Vec<(usize, SelectError)>,
     /// The number of replicas that exist but are not among the sources of this read.
@@ -90,7 +95,7 @@ impl Failures {
         let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
         let tolerance = *self.options.tolerance.read();
         decide(&Read {
-            oldest: self.oldest,
+            oldest: self.range.min,
             tolerance,
             lost_zone: zones.lost.as_ref(),
             unqueried,
@@ -176,8 +181,15 @@ impl Failures {
             Vec::from_iter(replicas.map(|(_, source)| &*source.name))
         };
         let has_failed = |index: usize| self.failed.iter().any(|(failed, _)| *failed == index);
+        let mut accounted = names(&|_| false);
+        accounted.extend(
+            self.options
+                .left_out
+                .iter()
+                .flat_map(|names| names.iter().map(String::as_str)),
+        );
         let unqueried = match &*self.options.replica_check.read() {
-            Some(check) if !self.is_sole => check(&names(&|_| false), &names(&has_failed)),
+            Some(check) if !self.is_sole => check(&accounted, &names(&has_failed)),
             _ => return Ok(()),
         };
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
@@ -189,6 +201,18 @@ impl Failures {
             self.gaps.dedup();
         }
         self.enforce()
+    }
+
+    /// If a replica has failed, checks whether the other `copies` of a series, each with its votes, leave a value undecided.
+    pub(super) fn check_votes<'a>(&mut self, copies: impl Iterator<Item = (&'a dyn Samples, usize)>) {
+        if self.has_tie || !self.failed.iter().any(|(index, _)| self.sources[*index].replicated) {
+            return;
+        }
+        let copies = Vec::from_iter(copies.filter(|(samples, _)| samples.resolution() == 0));
+        let digest = |samples| digest::of_samples(samples, 0).ok().map(|contents| contents.digest);
+        // A copy that cannot be decoded fails the query when that reads it.
+        self.has_tie = copies.windows(2).any(|pair| digest(pair[0].0) != digest(pair[1].0))
+            && is_tied(&copies, self.range).unwrap_or(false);
     }
 
     pub(super) fn responded(&self, index: usize) {
@@ -230,6 +254,7 @@ impl OnFailure for Failures {
             .chain(self.gaps.iter().cloned())
             .map(|text| format!("the result may be incomplete: {text}"))
             .chain(self.reported.iter().cloned())
+            .chain(self.has_tie.then(|| TIED_VALUES.to_owned()))
             .collect()
     }
 

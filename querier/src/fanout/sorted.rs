@@ -13,7 +13,7 @@ use crate::merge::{MergedSet, OnFailure};
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     label::Labels,
-    select::{SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
+    select::{Samples, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
 };
 
 type Opened = Result<Box<dyn SeriesSet>, SelectError>;
@@ -171,6 +171,16 @@ impl OnFailure for ByInput {
 
     fn warnings(&self) -> Vec<String> {
         self.1.warnings()
+    }
+
+    fn merging(&mut self, parts: &[(usize, Box<dyn Samples>)]) {
+        if !self.1.failed.is_empty() {
+            let sources = self.1.sources.clone();
+            let copies = parts
+                .iter()
+                .filter(|(input, _)| self.0[*input].is_some_and(|source| sources[source].replicated));
+            self.1.check_votes(copies.map(|(_, samples)| (&**samples, 1)));
+        }
     }
 
     fn patience(&self, missing: &[usize]) -> Option<BoxFuture<'static, ()>> {

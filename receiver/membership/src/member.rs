@@ -21,6 +21,7 @@ pub mod http;
 pub use peers::identity::follower_verifier;
 pub(crate) use records::gossip::{Fetched, fetch_history};
 pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
+pub(crate) use tenants::shards::{Shards, has_shards};
 
 use crate::{
     deletion::Deleter,
@@ -71,7 +72,7 @@ use std::{
     },
     time::Duration,
 };
-use tenants::usage::Usage;
+use tenants::{shards::Confinement, usage::Usage};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -166,11 +167,13 @@ impl Membership {
     ) -> anyhow::Result<Arc<Self>> {
         let (settings, env) = (&settings.to_ring_settings(), &files.env);
         let address = advertised(settings, listening)?;
+        let has_group = settings.ring_file.is_none() && !is_standalone(role, settings, env);
         let gate = Arc::new(Gate {
             ingester: ingester.clone(),
             shut: AtomicBool::new(false),
             held: AtomicBool::new(false),
             has_remote_writes: AtomicBool::new(false),
+            confinement: has_group.then(|| Confinement::new(env.clock.clone())),
         });
         let verifier = MemberVerifier::new(registry);
         let connect = GrpcConnect::new(env.clone(), security.clone(), registry);
@@ -182,9 +185,9 @@ impl Membership {
             let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
             registry.register("narthex_ring_file_hash", help, file_hash.clone());
         }
-        let group = match settings.ring_file.is_some() || is_standalone(role, settings, env) {
-            true => None,
-            false => Some(open_group(settings, security, env, registry).await?),
+        let group = match has_group {
+            true => Some(open_group(settings, security, env, registry).await?),
+            false => None,
         };
         let handlers = Arc::<Handlers>::default();
         let own = Arc::new(Labelled(ingester.clone()));
@@ -473,12 +476,15 @@ impl Membership {
             self.gossip.disks.write().set_members(members, self.env.clock.now());
         }
         // Build on the blocking pool: the largest rings take up to a second.
-        let built = self.env.spawn.run_blocking("ring", || Ring::new(document)).await;
+        let grouping_step = self.grouping_step();
+        let build = move || Ring::new(document).with_grouping(grouping_step);
+        let built = self.env.spawn.run_blocking("ring", build).await;
         let Some(ring) = built else { return };
         let own = ring.nodes().iter().position(|node| node.id == id);
         tracing::info!(
             epoch = ring.document().epoch,
             nodes = ring.nodes().len(),
+            grouping_step,
             "applied a new ring"
         );
         let placement = Arc::new(Placement::Document(ring));

@@ -5,7 +5,7 @@
 //! counts as failed.
 
 use crate::{
-    member::{Fetched, Membership, NO_RING, STALE_RING, fetch_history},
+    member::{Fetched, Membership, NO_RING, STALE_RING, Shards, fetch_history, has_shards},
     roster::Roster,
 };
 use axum::{Router, middleware::map_response, response::Response};
@@ -20,6 +20,7 @@ use model::{
 use parking_lot::RwLock;
 use proto::thanos::ROSTER_KEY;
 use querier::{EndpointSet, FailureTolerance, Fanout, fanout::Unqueried};
+use receiver::ring::{Placement, placement};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -55,11 +56,14 @@ pub fn follow(
         Some(members) => checked.unqueried(&members, queried, responded),
         None => Unqueried::default(),
     });
+    let shards = Arc::new(RwLock::new(None));
+    let (checked, members, known) = (ring.clone(), Arc::downgrade(&set), shards.clone());
+    fanout.set_uninvolved(move |tenant| checked.uninvolved(known.read().as_ref()?, &*members.upgrade()?, tenant));
     let fetched = Arc::new(RwLock::new(Fetched::default()));
     ring.update(&set, &fanout, &fetched.read());
     let history = ring
         .clone()
-        .follow_history(fanout.clone(), fetched.clone(), env.clone());
+        .follow_history(fanout.clone(), fetched.clone(), shards, env.clone());
     let until_stop = stop.clone().run_until_cancelled_owned(history);
     env.spawn.service("ring-history", Box::pin(until_stop.map(drop)));
     let follow = async move {
@@ -203,9 +207,15 @@ impl Ring {
         }
     }
 
-    /// Periodically updates the fan-out's zones from the members' disk records. A process outside the ring first
+    /// Periodically updates the fan-out's zones and `shards` from the members' disk records. A process outside the ring first
     /// fetches those records from a member.
-    async fn follow_history(self, fanout: Arc<Fanout>, fetched: Arc<RwLock<Fetched>>, env: Env) {
+    async fn follow_history(
+        self,
+        fanout: Arc<Fanout>,
+        fetched: Arc<RwLock<Fetched>>,
+        shards: Arc<RwLock<Option<Shards>>>,
+        env: Env,
+    ) {
         loop {
             if let Ring::Other(follower) = &self
                 && let Some(newer) =
@@ -214,8 +224,45 @@ impl Ring {
                 *fetched.write() = newer;
             }
             self.set_zones(&fanout, &fetched.read());
+            let placement = shards.read().as_ref().map(|known| known.placement.clone());
+            let newer = self.shards(placement, &fetched, &env).await;
+            *shards.write() = newer;
             env.clock.sleep(HISTORY_INTERVAL).await;
         }
+    }
+
+    fn document(&self) -> Option<Arc<Document>> {
+        match self {
+            Ring::Own(membership) => membership.document(),
+            Ring::Other(follower) => Some(follower.document()),
+        }
+    }
+
+    /// Returns the ring's shards, if it has any. The placement from `before` is reused if it is current.
+    async fn shards(&self, before: Option<Arc<Placement>>, fetched: &RwLock<Fetched>, env: &Env) -> Option<Shards> {
+        let document = self.document().filter(|document| has_shards(document))?;
+        let placement = match (self, before) {
+            (Ring::Own(membership), _) => return membership.shards(),
+            (_, Some(before)) if matches!(&*before, Placement::Document(ring) if *ring.document() == document) => {
+                before
+            }
+            _ => {
+                let build = || Arc::new(Placement::Document(placement::Ring::new(document)));
+                env.spawn.run_blocking("ring", build).await?
+            }
+        };
+        Some(Shards::new(placement, &fetched.read().records))
+    }
+
+    /// Returns the members that a read of `tenant` may leave out. There are none if the ring may have changed: a member
+    /// has reported a later epoch, or half of them are unreachable.
+    fn uninvolved(&self, shards: &Shards, set: &EndpointSet, tenant: &Tenant) -> Option<BTreeSet<String>> {
+        let uninvolved = Some(shards.uninvolved(tenant)).filter(|members| !members.is_empty())?;
+        let (document, members) = (self.document()?, set.endpoints());
+        let reported = members.iter().filter_map(|member| Roster::epoch_of(&member.roster()?));
+        let unreachable = members.iter().filter(|member| member.status().error.is_some()).count();
+        let is_current = reported.fold(document.epoch, u64::max) == shards.placement.epoch();
+        (is_current && 2 * unreachable < document.present().count()).then_some(uninvolved)
     }
 
     /// Returns the reasons why a response over `range` may be incomplete even if every known member responds.

@@ -75,6 +75,14 @@ impl Roster {
         })
     }
 
+    /// Returns the epoch of an encoded roster.
+    pub(crate) fn epoch_of(text: &[u8]) -> Option<u64> {
+        str::from_utf8(text.split(|byte| *byte == b';').next()?)
+            .ok()?
+            .parse()
+            .ok()
+    }
+
     fn key(&self, address: &str) -> u32 {
         self.keys.get(address).copied().unwrap_or_else(|| hash(address))
     }

@@ -7,6 +7,7 @@
 //! with labels again. When the catalog is full, the tenants with the most entries rotate early. A reference includes
 //! its generation, so it never resolves to another series.
 
+use crate::ring::series_hash::Grouping;
 use hashbrown::HashTable;
 use model::{
     env::Rng,
@@ -206,6 +207,8 @@ pub(crate) struct Catalog {
     expired_at: AtomicI64,
     /// The budget's [reference epoch](Budget::reference_epoch) at that time.
     epoch: AtomicU64,
+    /// The grouping under which the entries' ring hashes were computed.
+    pub(super) grouping: RwLock<Grouping>,
 }
 
 /// Whether a reference comes from the local ingester or a remote replica.
@@ -224,6 +227,7 @@ impl Catalog {
         }
         Arc::new(Self {
             tenants: RwLock::default(),
+            grouping: RwLock::default(),
             entries: AtomicUsize::new(0),
             charge: memory.charge(Consumer::Series),
             next_generation: AtomicU32::new(1),
@@ -252,6 +256,17 @@ impl Catalog {
     /// Ensures that new entries have slots for `copies` replicas and a substitute.
     pub(crate) fn set_copies(&self, copies: usize) {
         self.stride.fetch_max(copies + 1, Ordering::Relaxed);
+    }
+
+    /// Forgets all series if `grouping` changes their ring hashes.
+    pub(crate) fn set_grouping(&self, grouping: Grouping) {
+        if std::mem::replace(&mut *self.grouping.write(), grouping) != grouping {
+            for own in self.tenants.read().values() {
+                let mut own = own.write();
+                self.rotate(&mut own);
+                self.rotate(&mut own);
+            }
+        }
     }
 
     /// Starts a new generation every [`GENERATION_MS`], or when the budget asks for it, so that series that are no

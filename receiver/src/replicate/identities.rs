@@ -6,7 +6,7 @@ use super::{
     catalog::{Catalog, EntryRef, Side, UNREGISTERED},
     part::Part,
 };
-use crate::ring::series_hash::SeriesHasher;
+use crate::ring::series_hash::{Grouping, SeriesHasher};
 use model::{
     push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
@@ -25,6 +25,7 @@ pub(super) struct Identities {
     /// The catalog's reference for each series when the batch arrived, or [`UNREGISTERED`].
     pub(super) numbers: Vec<SeriesRef>,
     labelled: Vec<Labelled>,
+    grouping: Grouping,
 }
 
 impl Identities {
@@ -34,14 +35,15 @@ impl Identities {
             SeriesId::New(_) => UNREGISTERED,
         };
         let mut numbers: Vec<_> = batch.series.iter().map(|series| number(&series.id)).collect();
-        let mut hasher = SeriesHasher::new(batch.tenant.as_str());
+        let grouping = *catalog.grouping.read();
+        let mut hasher = SeriesHasher::grouped(batch.tenant.as_str(), grouping);
         let (mut scratch, mut labelled) = (Vec::new(), Vec::new());
         for (index, series) in batch.series.iter().enumerate() {
             if let SeriesId::New(labels) = &series.id {
                 labelled.push(Labelled {
                     index: index as u32,
                     key: catalog.key(&batch.tenant, labels, &mut scratch),
-                    hash: hasher.hash(labels.iter()),
+                    hash: hasher.place(labels),
                 });
             }
         }
@@ -53,6 +55,7 @@ impl Identities {
             tenant,
             numbers,
             labelled,
+            grouping,
         }
     }
 
@@ -75,7 +78,10 @@ impl Identities {
 
     /// Stores the references that a replica issued, and removes those that it no longer knows.
     pub(super) fn remember(&self, catalog: &Catalog, side: Side, part: &Part, outcome: &WriteOutcome) {
-        if !outcome.refs.is_empty() {
+        if !outcome.refs.is_empty()
+            && let grouping = catalog.grouping.read()
+            && *grouping == self.grouping
+        {
             let accepted = |(position, number): &(u32, SeriesRef)| {
                 let series = self.labelled(*part.series.get(*position as usize)?)?;
                 Some(((series.key, series.hash), *number))

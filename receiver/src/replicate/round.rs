@@ -5,7 +5,8 @@
 //! The round returns as soon as the [`Ballot`] is settled, and outstanding pushes continue in a background task.
 //!
 //! A node known to be down is skipped. If the owners of a series cannot reach a quorum, those that fail or are slow are
-//! replaced, for this batch, by the next nodes on the ring. A substitute needs no later handoff, because any node accepts any series and readers query all nodes.
+//! replaced, for this batch, by the next nodes of the tenant's shard. A substitute needs no later handoff, because readers
+//! query the whole shard.
 
 use super::{
     LOCAL_TIMEOUT, RETRY_AFTER,

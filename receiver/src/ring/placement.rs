@@ -11,7 +11,7 @@
 use super::{
     circle::Circle,
     owners::{Node, NodeIndex, OWNERS_MAX, Owners},
-    series_hash::SeriesHasher,
+    series_hash::{Grouping, SeriesHasher},
     spread::{Subset, Zones, Zoning},
 };
 use cluster::{
@@ -46,6 +46,7 @@ pub struct Ring {
     owners: Vec<NodeIndex>,
     /// Replicas per series: the replication factor, or the number of nodes if that is lower.
     stride: usize,
+    pub(super) grouping: Grouping,
 }
 
 impl Ring {
@@ -63,6 +64,7 @@ impl Ring {
             zones: Zones::of(&nodes),
             circle: build_circle(&document),
             owners: Vec::new(),
+            grouping: Grouping::default(),
             stride: nodes.len().min(document.replication_factor as usize),
             nodes,
             document,
@@ -74,6 +76,18 @@ impl Ring {
         }
         ring.owners = owners;
         ring
+    }
+
+    /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the classic histograms and HA
+    /// pairs together. With one copy, the replicas of a pair stay apart, because they are then the only redundancy.
+    #[must_use]
+    pub fn with_grouping(mut self, step: u8) -> Self {
+        let includes_replicas = step > 0 && self.document.replication_factor > 1;
+        self.grouping = Grouping {
+            step,
+            includes_replicas,
+        };
+        self
     }
 
     /// Returns the document that this ring was built from.
@@ -151,8 +165,8 @@ impl TenantRing<'_> {
     }
 
     /// Returns the owners with each one that is not `usable` replaced, in the same position, by the next usable member
-    /// whose zone has the fewest replicas. If the tenant's shard has none left, the substitute may be outside it, since
-    /// readers query every member. An owner without a replacement stays in the list.
+    /// whose zone has the fewest replicas. If the tenant's shard has none left, the substitute may be outside it.
+    /// An owner without a replacement stays in the list.
     pub fn owners_among(&self, hash: u64, usable: impl Fn(NodeIndex) -> bool) -> Owners {
         self.substituted(hash, Zoning::Prefer, usable)
     }
@@ -175,7 +189,7 @@ impl TenantRing<'_> {
             .filter(|&node| self.contains(node))
     }
 
-    fn contains(&self, node: NodeIndex) -> bool {
+    pub(super) fn contains(&self, node: NodeIndex) -> bool {
         self.shard.as_ref().is_none_or(|shard| shard.contains(node))
     }
 }

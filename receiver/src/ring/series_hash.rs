@@ -11,24 +11,60 @@ use xxhash_rust::xxh64::xxh64;
 /// The byte that separates the tenant, label names and label values in the hashed input.
 const SEPARATOR: u8 = 0xff;
 
+/// The labels by which Prometheus's operator, Thanos and Mimir conventionally tell the replicas of an HA pair apart.
+const REPLICA_LABELS: [&str; 3] = ["replica", "prometheus_replica", "__replica__"];
+
+/// The number of steps in which a ring changes over to grouped placement.
+pub const GROUPING_STEPS: u8 = 16;
+
+/// Which series are placed together: the buckets of a classic histogram, and the replicas of an HA pair.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Grouping {
+    /// How many of [`GROUPING_STEPS`] equal parts of all groups are placed together.
+    pub(crate) step: u8,
+    pub(crate) includes_replicas: bool,
+}
+
 /// Hashes the series of one tenant, reusing its buffer to avoid allocations.
 #[derive(Debug, Clone)]
 pub struct SeriesHasher {
     input: Vec<u8>,
     /// Length of the tenant prefix in `input`.
     tenant_end: usize,
+    grouping: Grouping,
 }
 
 impl SeriesHasher {
     /// Creates a hasher for the series of `tenant`.
     pub fn new(tenant: &str) -> Self {
+        Self::grouped(tenant, Grouping::default())
+    }
+
+    pub(crate) fn grouped(tenant: &str, grouping: Grouping) -> Self {
         let mut input = Vec::with_capacity(512);
         input.extend_from_slice(tenant.as_bytes());
         input.push(SEPARATOR);
         Self {
             tenant_end: input.len(),
             input,
+            grouping,
         }
+    }
+
+    /// Returns the hash by which a series is placed: that of its group if the ring groups it, and otherwise its own.
+    pub fn place(&mut self, labels: &Labels) -> u64 {
+        let Grouping {
+            step,
+            includes_replicas,
+        } = self.grouping;
+        if step > 0 {
+            let is_ignored = |name: &str| name == "le" || (includes_replicas && REPLICA_LABELS.contains(&name));
+            let group = self.hash(labels.iter().filter(|(name, _)| !is_ignored(name)));
+            if group % u64::from(GROUPING_STEPS) < u64::from(step) {
+                return group;
+            }
+        }
+        self.hash(labels.iter())
     }
 
     /// Returns the hash of the series with these labels.
@@ -64,6 +100,32 @@ mod tests {
         );
         assert_eq!(series_hash("", &Labels::empty()), 0x9563_4172_a60b_7544);
         assert_ne!(series_hash("a", &labels), series_hash("b", &labels));
+    }
+
+    #[test]
+    fn each_step_moves_an_equal_part_of_the_groups_and_none_moves_twice() {
+        let place = |step, includes_replicas, pod: usize, le, replica| {
+            let labels = Labels::new([("le", le), ("pod", &*pod.to_string()), ("replica", replica)]).unwrap();
+            SeriesHasher::grouped(
+                "a",
+                Grouping {
+                    step,
+                    includes_replicas,
+                },
+            )
+            .place(&labels)
+        };
+        let mut moved = [0; GROUPING_STEPS as usize];
+        for pod in 0..1600 {
+            let hashes = Vec::from_iter((0..=GROUPING_STEPS).map(|step| place(step, true, pod, "1", "a")));
+            (0..moved.len()).for_each(|step| moved[step] += usize::from(hashes[step] != hashes[step + 1]));
+            assert_eq!(hashes[moved.len()], place(GROUPING_STEPS, true, pod, "+Inf", "b"));
+            let single_copy = |le, replica| place(GROUPING_STEPS, false, pod, le, replica);
+            assert_eq!(single_copy("1", "a"), single_copy("2", "a"));
+            assert_ne!(single_copy("1", "a"), single_copy("1", "b"));
+        }
+        assert_eq!(moved.iter().sum::<usize>(), 1600);
+        assert!(moved.iter().all(|count| (60..140).contains(count)), "{moved:?}");
     }
 
     #[test]

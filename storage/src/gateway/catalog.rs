@@ -62,11 +62,7 @@ impl TenantBlocks {
             );
             status.is_covered = narrowed.ring_blocks.is_some();
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
-            status.is_whole = self.own_part().is_none()
-                && settings.min_time.is_none()
-                && settings.max_time.is_none()
-                && settings.selector.is_empty()
-                && settings.consistency_delay.is_zero();
+            status.is_whole = self.own_part().is_none() && !settings.has_filters();
             (status.is_current, status.warnings) = (shared.is_current(&state), catalog.warnings.clone());
             status
         });

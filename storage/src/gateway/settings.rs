@@ -86,6 +86,14 @@ pub struct GatewaySettings {
 }
 
 impl GatewaySettings {
+    /// Whether these settings leave out some blocks of the bucket.
+    pub fn has_filters(&self) -> bool {
+        self.min_time.is_some()
+            || self.max_time.is_some()
+            || !self.selector.is_empty()
+            || !self.consistency_delay.is_zero()
+    }
+
     /// Returns the default settings with the cache in `cache_dir`.
     pub fn new(cache_dir: impl Into<PathBuf>) -> Self {
         Self {

@@ -30,6 +30,9 @@ pub trait OnFailure: Send + Sync {
         None
     }
 
+    /// Shows the parts of a series, each with its input, before they are merged.
+    fn merging(&mut self, _parts: &[(usize, Box<dyn Samples>)]) {}
+
     /// Like [`Self::failed`], for an input abandoned after the grace period.
     fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
         self.failed(input, SelectError::Unavailable("timed out".to_owned()))
@@ -198,6 +201,7 @@ impl<F: OnFailure> MergedSet<F> {
             }
             (pending, next) => {
                 if let Some((labels, parts)) = std::mem::replace(pending, next) {
+                    self.on_failure.merging(&parts);
                     let samples = self.join(parts);
                     self.batch_bytes += samples.held_bytes();
                     out.push(Series { labels, samples });

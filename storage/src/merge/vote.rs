@@ -28,6 +28,22 @@ pub fn elect(replicas: &[SampleBuffer], (floats, histograms): (usize, usize), ou
     }
 }
 
+/// Returns whether two values have the most votes at some timestamp. Stale markers have no vote against a value.
+pub(super) fn has_tie(replicas: &[SampleBuffer]) -> bool {
+    let mut votes = Vec::from_iter(
+        replicas
+            .iter()
+            .flat_map(votes_of)
+            .filter(|vote| !is_stale(vote.number())),
+    );
+    votes.sort_by(|a, b| a.at.cmp(&b.at).then_with(|| a.order(b)));
+    votes.chunk_by(|a, b| a.at == b.at).any(|votes| {
+        let counts = || votes.chunk_by(|a, b| a.order(b).is_eq()).map(<[_]>::len);
+        let most = counts().max();
+        counts().filter(|count| Some(*count) == most).count() > 1
+    })
+}
+
 /// One replica's sample at one timestamp.
 struct Vote<'a> {
     at: Timestamp,

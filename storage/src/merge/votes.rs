@@ -1,12 +1,32 @@
 //! Merges the copies of a series when identical copies were transferred only once. Conflicting values are resolved by
 //! the same vote as if every process had sent all the data that it can read.
 
-use super::{Conflict, distinct, overlap::Run, read_merged, vote::elect};
+use super::{
+    Conflict, distinct,
+    overlap::Run,
+    read_merged,
+    vote::{elect, has_tie},
+};
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError},
     time::TimeRange,
 };
+
+/// Returns whether the copies of a series, each with its number of votes, have no majority for some sample in `range`.
+pub fn is_tied(copies: &[(&dyn Samples, usize)], range: TimeRange) -> Result<bool, SelectError> {
+    let (mut merged, mut differ, mut ballots) = (SampleBuffer::default(), false, Vec::new());
+    let mut run = Run::after(&merged);
+    for (samples, _) in copies {
+        differ |= run.add(&mut merged, |out| samples.read(range, out))?;
+    }
+    for (samples, votes) in copies.iter().filter(|_| differ) {
+        let mut ballot = SampleBuffer::default();
+        samples.read(range, &mut ballot)?;
+        ballots.extend(std::iter::repeat_n(ballot, *votes));
+    }
+    Ok(has_tie(&ballots))
+}
 
 /// The samples of one series from several processes and from the bucket, with conflicts resolved by majority.
 ///
@@ -131,6 +151,13 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn two_copies_are_tied_only_by_different_values_with_equal_votes(a in points(), b in points(), votes in 1usize..3) {
+            let differ = a.range(1..).any(|(at, value)| b.get(at).is_some_and(|other| other != value));
+            let tied = is_tied(&[(&*samples(&a), 1), (&*samples(&b), votes)], TimeRange::new(1, 9));
+            prop_assert_eq!(tied, Ok(differ && votes == 1));
+        }
+
         #[test]
         fn voting_over_distinct_copies_equals_merging_all_data_from_every_process(
             local in proptest::collection::vec((points(), 1usize..3), 1..3),

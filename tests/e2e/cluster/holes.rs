@@ -12,15 +12,15 @@ use loadtest::harness::{
 };
 use std::ops::Range;
 
-const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
+pub(super) const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 const FILLED: &str = "narthex_ingest_samples_filled_total";
 
-fn headers(tenant: &str) -> [(String, String); 1] {
+pub(super) fn headers(tenant: &str) -> [(String, String); 1] {
     [("X-Scope-OrgID".to_owned(), tenant.to_owned())]
 }
 
 /// The sum of a metric over its series and over some nodes.
-fn total(nodes: &[Node], name: &str) -> anyhow::Result<f64> {
+pub(super) fn total(nodes: &[Node], name: &str) -> anyhow::Result<f64> {
     let mut total = 0.0;
     for node in nodes {
         let page = Client::new(&node.launch.url, &[], TIMEOUT).get("/metrics")?.text();
@@ -38,7 +38,7 @@ fn wait_connected(cluster: &Cluster) -> anyhow::Result<()> {
     })
 }
 
-fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Result<f64> {
+pub(super) fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Result<f64> {
     let response = Api::new(&launch.url, &headers(tenant), TIMEOUT).instant(query, now_ms())?;
     ensure!(response.warnings.is_empty(), "{:?}", response.warnings);
     Ok(response.series.first().context("no result")?.samples[0].1)

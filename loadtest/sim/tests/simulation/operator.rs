@@ -1,7 +1,7 @@
 //! Changes of the ring, one at a time, by the procedures of `docs/guarantees.md`.
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, TENANTS},
     machine::{Crash, Machine, grpc_address},
     world,
 };
@@ -41,6 +41,16 @@ impl Operator<'_> {
                     }
                 }
             }
+        }
+    }
+
+    /// Gives the first tenant a shard, and then switches it off and on. Never returns.
+    pub(crate) async fn change_shards(&self) {
+        for size in [3, 0].into_iter().cycle() {
+            let limits = json!({"tenant": TENANTS[0], "limits": {"shard_size": size}});
+            self.until("limits", limits, |_| true).await;
+            world::trace("shard_changed", size);
+            world::sleep_ms(if size == 0 { 2000..10_000 } else { 20_000..60_000 }).await;
         }
     }
 

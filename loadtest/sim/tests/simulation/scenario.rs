@@ -129,11 +129,14 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
         let (injected, ()) = tokio::join!(repeat(0..pause_max, FAULTS_END, inject), operator.run(FAULTS_END));
         injected
     };
-    tokio::try_join!(
-        try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END))),
-        rollouts.run(),
-        trouble
-    )?;
+    let work = async {
+        let load = try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END)));
+        tokio::try_join!(load, rollouts.run(), trouble)
+    };
+    tokio::select! {
+        outcome = work => drop(outcome?),
+        () = operator.change_shards(), if !cluster.has_ring_file => {}
+    }
     operator.wait_for_redundancy().await;
     for machine in cluster.with_role(&[Role::Receive, Role::Query]) {
         for kind in [Query::Samples, Query::Counts] {

@@ -81,8 +81,12 @@ pub(crate) const PARTIAL_HISTOGRAM: &str = "in this time range, so some may lack
 /// Returns whether a source's warning means that stored samples may be missing from its response. Only such a warning
 /// fails a read that allows no partial response.
 pub fn is_gap(warning: &str) -> bool {
-    !warning.ends_with(PARTIAL_HISTOGRAM)
+    !warning.ends_with(PARTIAL_HISTOGRAM) && !warning.ends_with(TIED_VALUES)
 }
+
+/// Ends the warning about values between which the responding replicas cannot decide.
+pub const TIED_VALUES: &str = "the result may contain a rejected value: members hold different values for one timestamp, \
+    and one that could decide did not respond; check whether two senders write the same series";
 
 /// Begins every warning and info of the PromQL engine.
 pub const ANNOTATION: &str = "PromQL ";

@@ -379,6 +379,8 @@ impl PushDownSet {
                 if !part.ends_member {
                     continue;
                 }
+                self.failures
+                    .check_votes(local.iter().map(|(samples, votes)| (&**samples, *votes)));
                 let bucket = Some(std::mem::take(&mut bucket)).filter(|parts| !parts.is_empty());
                 let bucket = bucket.map(|parts| MergedSamples::of(parts, Conflict::Majority));
                 series.samples = VotedSamples::of(std::mem::take(&mut local), bucket, self.bucket_votes);

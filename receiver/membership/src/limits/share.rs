@@ -3,7 +3,7 @@
 use super::LimitBook;
 use ingest::Ownership;
 use model::{label::Labels, tenant::Tenant};
-use receiver::{limits::LimitSource as _, ring::series_hash::SeriesHasher};
+use receiver::limits::LimitSource as _;
 
 /// Factor by which a node's measured fraction of a tenant's series is raised, to allow for measurement error.
 const FRACTION_MARGIN: f64 = 1.03;
@@ -11,15 +11,20 @@ const FRACTION_MARGIN: f64 = 1.03;
 /// Number of standard deviations added to a node's expected series count, to allow for uneven hashing.
 const DEVIATIONS: f64 = 4.0;
 
+/// The assumed size of a series' group in a grouped placement, which multiplies the variance. It is about that of an HA
+/// pair with a third of its series in histograms of twelve buckets.
+const GROUP_SERIES: f64 = 9.0;
+
 /// Returns a node's part of a cluster-wide series `limit`, given that it owns `fraction` of the tenant's series.
 /// Includes a margin for uneven hashing.
-pub(super) fn part_of(limit: u64, fraction: f64) -> u64 {
+pub(super) fn part_of(limit: u64, fraction: f64, is_grouped: bool) -> u64 {
     // A node outside the tenant's shard owns none of its series, and a part of 0 would mean no limit.
     if fraction <= 0.0 || fraction * FRACTION_MARGIN >= 1.0 {
         return limit;
     }
     let expected = limit as f64 * fraction * FRACTION_MARGIN;
-    limit.min((expected + DEVIATIONS * (expected * (1.0 - fraction)).sqrt()).ceil() as u64)
+    let variance = expected * (1.0 - fraction) * if is_grouped { GROUP_SERIES } else { 1.0 };
+    limit.min((expected + DEVIATIONS * variance.sqrt()).ceil() as u64)
 }
 
 impl Ownership for LimitBook {
@@ -31,12 +36,11 @@ impl Ownership for LimitBook {
         let own = self.ring.get().and_then(|ring| ring.replicator.own_placement());
         let placed = own
             .as_ref()
-            .and_then(|(all, own)| Some((all.tenant(tenant).ok()?, own)));
-        let Some((placement, own)) = placed else {
+            .and_then(|(all, own)| Some((all.tenant(tenant).ok()?, all.hasher(tenant), own)));
+        let Some((placement, mut hasher, own)) = placed else {
             return vec![false; series.len()];
         };
-        let mut hasher = SeriesHasher::new(tenant.as_str());
-        let owns = |labels: &Labels| placement.owners(hasher.hash(labels.iter())).contains(own);
+        let owns = |labels: &Labels| placement.owners(hasher.place(labels)).contains(own);
         series.iter().map(owns).collect()
     }
 
@@ -59,7 +63,8 @@ mod tests {
             (6000, 0.5),
             (10_000_000, 0.1),
         ];
-        let parts = parts.map(|(limit, fraction)| part_of(limit, fraction));
+        let parts = parts.map(|(limit, fraction)| part_of(limit, fraction, false));
         assert_eq!(parts, [6000, 6000, 0, 3, 3248, 1_033_852]);
+        assert_eq!(part_of(6000, 0.5, true), 3562);
     }
 }

@@ -1,7 +1,10 @@
 //! The sinks through which writes reach this node's ingester.
 
-use super::{UNCHECKED, tenants::usage::Usage};
-use futures::future::BoxFuture;
+use super::{
+    UNCHECKED,
+    tenants::{shards::Confinement, usage::Usage},
+};
+use futures::{FutureExt as _, future::BoxFuture};
 use ingest::Ingester;
 use model::{
     env::Clock,
@@ -26,6 +29,8 @@ pub(super) struct Gate {
     pub(super) held: AtomicBool,
     /// Whether another node has pushed to this one.
     pub(super) has_remote_writes: AtomicBool,
+    /// Keeps out the tenants of other shards; `None` outside a consensus ring.
+    pub(super) confinement: Option<Confinement>,
 }
 
 impl Gate {
@@ -52,15 +57,28 @@ impl Push for Gate {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        let refused = |reason: &str| {
+            Err(PushError::Unavailable {
+                reason: reason.to_owned(),
+                retry_after: Duration::from_secs(1),
+            })
+        };
         if let Some(reason) = self.refusal() {
-            return Box::pin(async move {
-                Err(PushError::Unavailable {
-                    reason: reason.to_owned(),
-                    retry_after: Duration::from_secs(1),
-                })
-            });
+            return Box::pin(async move { refused(reason) });
         }
-        self.ingester.push(batch, received)
+        // Any member may keep metadata, because readers ask all for it.
+        let Some(confinement) = self.confinement.as_ref().filter(|_| !batch.series.is_empty()) else {
+            return self.ingester.push(batch, received);
+        };
+        match confinement.admit(&batch.tenant) {
+            Some(fence) => Box::pin(self.ingester.push(batch, received).inspect(|_| drop(fence))),
+            None => Box::pin(async move {
+                match confinement.wait_for_entry(&batch.tenant).await {
+                    true => self.push(batch, received).await,
+                    false => refused("this member is outside the tenant's shard"),
+                }
+            }),
+        }
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {

@@ -229,10 +229,16 @@ impl Lifecycle {
                 );
             }
             was_removed = is_removed;
+            let step = self.membership.grouping_step();
             self.membership
                 .apply_placement(Arc::clone(&current), Some(self.group.id()))
                 .await;
-            self.current.changed(&current).await;
+            let next_step = async {
+                while self.membership.grouping_step() == step {
+                    self.membership.env.clock.sleep(cluster::follow::POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! { () = self.current.changed(&current) => {}, () = next_step => {} }
         }
     }
 

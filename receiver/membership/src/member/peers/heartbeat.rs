@@ -24,13 +24,15 @@ use tokio::sync::watch;
 pub(crate) enum Capability {
     /// Keeps the sections of the ring document, and reads extended limits from them.
     Sections,
+    /// Places classic histograms and HA pairs together once the disk records say so.
+    Grouping,
     /// A capability of a later release.
     #[serde(other)]
     Unknown,
 }
 
 /// What this release announces.
-const CAPABILITIES: &[Capability] = &[Capability::Sections];
+const CAPABILITIES: &[Capability] = &[Capability::Sections, Capability::Grouping];
 
 /// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";

@@ -8,8 +8,11 @@ use super::disk_history::History;
 use cluster::document::{Document, UnderReplication};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use xxhash_rust::xxh3::xxh3_64;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::Hash as _,
+};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// Maximum number of disk records. Records of drained and repaired disks are evicted first, then those of disks whose
 /// loss an operator accepted, then the oldest ones.
@@ -50,6 +53,18 @@ pub(crate) struct Disk {
     pub(crate) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
+    /// When the ring began to place classic histograms and HA pairs together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) grouped_since: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) promise: Option<Promise>,
+}
+
+/// States that while the ring is at `epoch`, a disk has only the tenants whose shard its member is in, and `exceptions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Promise {
+    pub(crate) epoch: u64,
+    pub(crate) exceptions: BTreeSet<String>,
 }
 
 /// A member's progress in repairs, as published in its disk record.
@@ -148,6 +163,29 @@ impl Disks {
         self.evaluate(now);
     }
 
+    /// Returns whether [`Self::publish`] would change nothing but the version.
+    pub(crate) fn is_published(&self, id: u64, disk: &Disk) -> bool {
+        self.records.get(&id).is_some_and(|before| {
+            *before
+                == Disk {
+                    version: before.version,
+                    sole_until: disk.sole_until.max(before.sole_until),
+                    uploaded_thin: disk.uploaded_thin.or(before.uploaded_thin),
+                    ..disk.clone()
+                }
+        })
+    }
+
+    /// Returns a hash that is equal on two nodes if a merge would change neither.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = Xxh3::new();
+        for (id, disk) in &self.records {
+            (id, disk.version, disk.missing_since, disk.accepted, disk.repaired).hash(&mut hasher);
+            (disk.history.is_some(), disk.grouped_since, disk.promise.is_some()).hash(&mut hasher);
+        }
+        hasher.digest()
+    }
+
     /// Merges the records of the node whose disk is `sender`.
     pub(crate) fn merge(&mut self, sender: u64, records: Records, now: Timestamp) {
         // Accept records of former members only from a sender that is a member. A router may serve several rings, and
@@ -163,6 +201,10 @@ impl Disks {
                 Some(known) if disk.version == known.version => {
                     known.accepted |= disk.accepted;
                     known.repaired |= disk.repaired;
+                    // Earlier releases drop these fields from the records that they pass on.
+                    known.history = known.history.take().or(disk.history);
+                    known.grouped_since = known.grouped_since.or(disk.grouped_since);
+                    known.promise = known.promise.take().or(disk.promise);
                     known.missing_since = known.missing_since.into_iter().chain(disk.missing_since).min();
                 }
                 None if is_ours => drop(self.records.insert(id, disk)),

@@ -1,7 +1,7 @@
 //! Shares the [disk records](super::disks) among the nodes of a ring and keeps them across restarts.
 //!
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
-//! and have no record.
+//! and have no record. Nodes compare digests first, so the records travel only after a change.
 
 use super::{
     disks::{Disk, Disks, Records, is_under_replication_repaired},
@@ -38,6 +38,10 @@ pub(crate) struct Report {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<FileIdentity>,
     disks: Records,
+    /// The [digest](Disks::digest) of the sender's records, which `disks` may then omit. A request without one gets all
+    /// records, and makes the responder publish its own anew. Releases up to 0.3.0 send none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    digest: Option<u64>,
 }
 
 impl Topic for Report {
@@ -51,6 +55,8 @@ pub(crate) struct Gossip {
     id: AtomicU64,
     /// Whether saving to the file is disabled.
     is_detached: AtomicBool,
+    /// Whether this node's record must get a new version even if it has not changed.
+    needs_version: AtomicBool,
     /// This node's advertised address if it uses a ring file; otherwise `None`.
     file_address: Option<String>,
     pub(crate) disks: RwLock<Disks>,
@@ -86,6 +92,7 @@ impl Gossip {
         Ok(Self {
             id: id.into(),
             is_detached: false.into(),
+            needs_version: true.into(),
             file_address,
             saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
@@ -141,19 +148,33 @@ impl Gossip {
     pub(crate) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
-            self.disks.write().publish(self.id(), disk, self.env.clock.now());
+            let mut disks = self.disks.write();
+            if self.needs_version.swap(false, Ordering::Relaxed) || !disks.is_published(self.id(), &disk) {
+                disks.publish(self.id(), disk, self.env.clock.now());
+            }
         }
     }
 
     pub(crate) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
+        let theirs = report.digest;
+        if theirs.is_none() && !report.disks.is_empty() {
+            self.needs_version.store(true, Ordering::Relaxed);
+        }
         self.merge(report, founder);
-        self.report(founder)
+        self.report(founder, |own| theirs != Some(own))
     }
 
     /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
-    /// itself, returns that address.
-    pub(crate) async fn exchange(&self, addresses: Vec<String>, founder: Option<MemberId>) -> Option<String> {
-        let request = self.report(founder);
+    /// itself, returns that address. With `renews`, all of them publish their records anew.
+    pub(crate) async fn exchange(
+        &self,
+        addresses: Vec<String>,
+        founder: Option<MemberId>,
+        renews: bool,
+    ) -> Option<String> {
+        let mut request = self.report(founder, |_| renews);
+        request.digest.take_if(|_| renews);
+        self.needs_version.fetch_or(renews, Ordering::Relaxed);
         let exchanges = addresses
             .into_iter()
             .map(|address| self.exchange_with(address, &request, founder));
@@ -162,13 +183,17 @@ impl Gossip {
 
     async fn exchange_with(&self, address: String, request: &Report, founder: Option<MemberId>) -> Option<String> {
         let report = self.client.call(&address, request).await.ok()?;
-        let is_self = report.disk == self.id();
+        let (is_self, theirs) = (report.disk == self.id(), report.digest);
         self.merge(report, founder);
+        if request.digest.is_some() && theirs != Some(self.disks.read().digest()) {
+            // If this fails, a later round repeats it.
+            let _ = self.client.call(&address, &self.report(founder, |_| true)).await;
+        }
         is_self.then_some(address)
     }
 
     fn merge(&self, report: Report, founder: Option<MemberId>) {
-        if report.founder == founder && !self.is_of_another_file(&report) {
+        if !report.disks.is_empty() && report.founder == founder && !self.is_of_another_file(&report) {
             self.disks
                 .write()
                 .merge(report.disk, report.disks, self.env.clock.now());
@@ -184,12 +209,20 @@ impl Gossip {
         claimed.is_some_and(|name| is_foreign(&disks, is_member, name, report.disk, report.file.as_ref()))
     }
 
-    fn report(&self, founder: Option<MemberId>) -> Report {
+    /// Returns a report that has the records if `with_records` is true for their digest.
+    fn report(&self, founder: Option<MemberId>, with_records: impl FnOnce(u64) -> bool) -> Report {
+        let (file, disks) = (self.file_identity(), self.disks.read());
+        let digest = disks.digest();
         Report {
-            file: self.file_identity(),
+            file,
             disk: self.id(),
             founder,
-            disks: self.disks.read().records.clone(),
+            disks: if with_records(digest) {
+                disks.records.clone()
+            } else {
+                Records::new()
+            },
+            digest: Some(digest),
         }
     }
 
@@ -200,7 +233,7 @@ impl Gossip {
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&self.report(None))?;
+        let bytes = serde_json::to_vec(&self.report(None, |_| true))?;
         crate::member::replace_file("ring-disks", &self.path, bytes, &self.env)
             .await
             .with_context(|| format!("write {}", self.path.display()))?;
@@ -212,7 +245,7 @@ impl Gossip {
 /// The disk records that a process outside the ring has fetched from a member.
 #[derive(Default)]
 pub(crate) struct Fetched {
-    records: Records,
+    pub(crate) records: Records,
     /// The ring's epoch at the time when the records were fetched.
     epoch: u64,
 }
@@ -256,7 +289,7 @@ pub(crate) async fn fetch_history(client: &Client, document: &Document, env: &En
     })
 }
 
-/// The records without the versions and repair progress of live disks, which change every second.
+/// The records without the versions and repair progress of live disks, which can change every second.
 fn essentials(records: &Records) -> Records {
     let mut records = records.clone();
     for disk in records.values_mut().filter(|disk| disk.missing_since.is_none()) {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::member::Membership;
 use cluster::document::{CLOCK_MARGIN_MS, Document};
-use model::time::Timestamp;
+use model::{tenant::Tenant, time::Timestamp};
 use querier::fanout::Zone;
 use receiver::ring::Placement;
 use std::collections::BTreeMap;
@@ -149,8 +149,21 @@ impl Membership {
 
     /// Returns the replica label values of the other members' blocks.
     pub fn peer_replicas(&self) -> Vec<String> {
+        self.replicas_except(&[])
+    }
+
+    /// Like [`Self::peer_replicas`], but without the members that a read of `tenant` may leave out.
+    pub fn shard_replicas(&self, tenant: &Tenant) -> Vec<String> {
+        let placement = self.replicator.placement().filter(|_| !tenant.is_all());
+        let outside = placement.iter().flat_map(|placement| placement.outside_shard(tenant));
+        self.replicas_except(&Vec::from_iter(outside.filter_map(|node| Some(node.id?.to_string()))))
+    }
+
+    fn replicas_except(&self, members: &[String]) -> Vec<String> {
         let records = &self.gossip.disks.read().records;
-        let live = records.values().filter(|disk| is_live(disk));
+        let live = records
+            .values()
+            .filter(|disk| is_live(disk) && !members.contains(&disk.member));
         let replicas = live.filter_map(|disk| Some(&disk.history.as_ref()?.replica));
         replicas
             .filter(|replica| *replica != self.ingester.replica())

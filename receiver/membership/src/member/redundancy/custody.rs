@@ -37,6 +37,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         let work = async {
             let at_start = node.newest_sample().await;
             tokio::join!(
+                node.confine_tenants(),
                 node.report(has_bucket, at_start),
                 node.hand_over_when_out(sync_interval)
             )
@@ -86,6 +87,8 @@ impl Membership {
                     sole_until: brought,
                     repair: self.repair.progress.lock().clone(),
                     uploaded_thin: *self.repair.uploaded_thin.lock(),
+                    grouped_since: self.grouping_to_publish(),
+                    promise: self.promise().filter(|_| has_bucket),
                     ..Disk::default()
                 };
                 self.gossip.publish(disk).await;
@@ -174,10 +177,11 @@ impl Membership {
         pending.map(|(disk, _)| disk.address.clone()).collect()
     }
 
-    /// Exchanges disk records with up to `limit` peers and saves the result.
+    /// Exchanges disk records with up to `limit` peers and saves the result. Without a limit, each peer also
+    /// publishes its record anew, which shows that it is alive.
     pub(crate) async fn share_disks(&self, limit: usize) -> anyhow::Result<()> {
         let peers = sample(self.peer_addresses(), limit, &self.env);
-        if let Some(alias) = self.gossip.exchange(peers, self.founder()).await
+        if let Some(alias) = self.gossip.exchange(peers, self.founder(), limit == usize::MAX).await
             && self.from_file
         {
             file::admit(self, Some(alias));

@@ -16,7 +16,7 @@ use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use proto::peer::{Client, Method};
 use receiver::{
     replicate::quorum::Rule,
-    ring::{NodeIndex, Placement, series_hash::SeriesHasher},
+    ring::{NodeIndex, Placement},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -138,13 +138,13 @@ impl Replicas for Owners {
     }
 
     fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>> {
-        let (available, mut hasher) = (self.state.lock().available.clone(), SeriesHasher::new(tenant.as_str()));
+        let (available, mut hasher) = (self.state.lock().available.clone(), self.placement.hasher(tenant));
         let Ok(placement) = self.placement.tenant(tenant) else {
             return vec![Vec::new(); series.len()];
         };
         let everyone = placement.everyone();
         let peers = |labels: &Labels| {
-            let owners = everyone.unwrap_or_else(|| placement.owners(hasher.hash(labels.iter())));
+            let owners = everyone.unwrap_or_else(|| placement.owners(hasher.place(labels)));
             let peers = owners.iter().map(|owner| usize::from(*owner));
             Vec::from_iter(peers.filter(|peer| owners.contains(&self.own) && available.contains(peer)))
         };

@@ -1,0 +1,243 @@
+//! Lets a read leave out the members that are outside its tenant's shard.
+//!
+//! For each epoch of the ring, a member publishes a [`Promise`]: it holds no tenant whose shard it is not in, except
+//! those that it names, and will accept none. A promise stays true while its member is down.
+
+use crate::member::{
+    Membership,
+    records::disks::{Promise, Records},
+};
+use cluster::{document::Document, follow::POLL_INTERVAL, member::MemberId};
+use model::{
+    env::{Clock, within},
+    select::SelectTenants as _,
+    tenant::Tenant,
+};
+use parking_lot::Mutex;
+use receiver::ring::{Node, Placement};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::sync::watch;
+
+/// How often a member checks which tenants it still holds.
+const INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often to check whether the writes in progress have ended.
+const DRAIN_PAUSE: Duration = Duration::from_millis(50);
+
+/// How long a write waits for this member to enter its tenant's shard.
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A member that would have to name more tenants makes no promise, which keeps the disk records small.
+const EXCEPTIONS_MAX: usize = 256;
+
+pub(crate) fn has_shards(document: &Document) -> bool {
+    let mut limits = document.tenants.values().chain([&document.limits]);
+    limits.any(|limits| limits.shard_size > Some(0))
+}
+
+/// The tenants that a member accepts. Each write keeps the fence that admitted it until the write ends.
+#[derive(Default)]
+pub(crate) struct Fence {
+    /// The placement and this member's id; `None` if every tenant is accepted.
+    ring: Option<(Arc<Placement>, MemberId)>,
+    exceptions: BTreeSet<String>,
+}
+
+impl Fence {
+    fn admits(&self, tenant: &Tenant) -> bool {
+        let Some((placement, id)) = &self.ring else { return true };
+        self.exceptions.contains(tenant.as_str())
+            || placement.outside_shard(tenant).iter().all(|node| node.id != Some(*id))
+    }
+
+    fn epoch(&self) -> Option<u64> {
+        self.ring.as_ref().map(|(placement, _)| placement.epoch())
+    }
+}
+
+/// A member's promise, and the fence that keeps it.
+pub(crate) struct Confinement {
+    fence: watch::Sender<Arc<Fence>>,
+    promise: Mutex<Option<Promise>>,
+    serves_whole_bucket: AtomicBool,
+    clock: Arc<dyn Clock>,
+}
+
+impl Confinement {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            fence: watch::Sender::default(),
+            promise: Mutex::default(),
+            serves_whole_bucket: AtomicBool::new(false),
+            clock,
+        }
+    }
+
+    /// Returns the fence if it admits `tenant`.
+    pub(crate) fn admit(&self, tenant: &Tenant) -> Option<Arc<Fence>> {
+        Some(self.fence.borrow().clone()).filter(|fence| fence.admits(tenant))
+    }
+
+    /// Waits for a fence that admits `tenant`, since its writer may know a newer ring. Returns false on timeout.
+    pub(crate) async fn wait_for_entry(&self, tenant: &Tenant) -> bool {
+        let mut fences = self.fence.subscribe();
+        let admitted = async { fences.wait_for(|fence| fence.admits(tenant)).await.is_ok() };
+        within(&*self.clock, ENTRY_TIMEOUT, admitted).await == Some(true)
+    }
+}
+
+impl Membership {
+    /// Declares that this member serves every block of its bucket. Only such members are left out of reads, and only in
+    /// favour of each other.
+    pub fn declare_whole_bucket(&self) {
+        if let Some(confinement) = &self.gate.confinement {
+            confinement.serves_whole_bucket.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn promise(&self) -> Option<Promise> {
+        let own = self.gate.confinement.as_ref()?;
+        let is_replaceable = own.serves_whole_bucket.load(Ordering::Relaxed) && self.shares_bucket();
+        own.promise.lock().clone().filter(|_| is_replaceable)
+    }
+
+    /// Keeps the fence and the promise in step with the ring. The WAL must be replayed.
+    pub(crate) async fn confine_tenants(&self) {
+        let Some(own) = &self.gate.confinement else { return };
+        let (mut changes, clock) = (self.changes(), &*self.env.clock);
+        let held_outside = |fence: &Fence| {
+            let outside = self
+                .ingester
+                .tenants()
+                .into_iter()
+                .filter(|tenant| !fence.admits(tenant));
+            BTreeSet::from_iter(outside.map(|tenant| tenant.to_string()))
+        };
+        loop {
+            changes.mark_unchanged();
+            let placement = self.replicator.own_placement().map(|(placement, _)| placement);
+            let is_sharded =
+                |of: &Arc<Placement>| matches!(&**of, Placement::Document(ring) if has_shards(ring.document()));
+            let mut fence = Fence {
+                ring: placement.filter(is_sharded).zip(self.id()),
+                ..Fence::default()
+            };
+            let (before, epoch) = (own.fence.borrow().epoch(), fence.epoch());
+            if before.is_some() && before != epoch {
+                // Readers rely on the last promise until they learn of the new epoch.
+                clock.sleep(2 * POLL_INTERVAL).await;
+            }
+            fence.exceptions = held_outside(&fence);
+            let fence = Arc::new(fence);
+            let previous = own.fence.send_replace(fence.clone());
+            while Arc::strong_count(&previous) > 1 {
+                clock.sleep(DRAIN_PAUSE).await;
+            }
+            // The writes that the previous fence admitted may have added tenants.
+            let exceptions = &fence.exceptions | &held_outside(&fence);
+            let epoch = epoch.filter(|_| exceptions.len() <= EXCEPTIONS_MAX);
+            *own.promise.lock() = epoch.map(|epoch| Promise { epoch, exceptions });
+            within(clock, INTERVAL, changes.changed()).await;
+        }
+    }
+
+    pub(crate) fn shards(&self) -> Option<Shards> {
+        Some(Shards::new(
+            self.replicator.placement()?,
+            &self.gossip.disks.read().records,
+        ))
+    }
+}
+
+/// What a reader knows of the shards and the members' promises.
+pub(crate) struct Shards {
+    pub(crate) placement: Arc<Placement>,
+    promises: BTreeMap<MemberId, Promise>,
+}
+
+impl Shards {
+    pub(crate) fn new(placement: Arc<Placement>, records: &Records) -> Self {
+        let live = records
+            .values()
+            .filter(|disk| disk.missing_since.is_none() && !disk.drained);
+        let promises = live.filter_map(|disk| Some((disk.member.parse().ok()?, disk.promise.clone()?)));
+        Self {
+            placement,
+            promises: promises.collect(),
+        }
+    }
+
+    /// Returns the addresses of the members that have nothing of `tenant` while the ring is at the placement's epoch.
+    pub(crate) fn uninvolved(&self, tenant: &Tenant) -> BTreeSet<String> {
+        let promise = |node: &Node| self.promises.get(&node.id?);
+        let outside = self.placement.outside_shard(tenant);
+        // The shard must also serve the blocks that the others have uploaded.
+        let mut silent = self.placement.nodes().iter().filter(|node| promise(node).is_none());
+        if tenant.is_all() || silent.any(|node| outside.iter().all(|other| other.id != node.id)) {
+            return BTreeSet::new();
+        }
+        let excludes = |of: &Promise| of.epoch == self.placement.epoch() && !of.exceptions.contains(tenant.as_str());
+        let uninvolved = outside.into_iter().filter(|node| promise(node).is_some_and(excludes));
+        uninvolved.map(|node| node.address.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use receiver::ring::placement::Ring;
+    use serde_json::json;
+
+    #[test]
+    fn member_is_left_out_only_by_a_promise_for_this_epoch_that_does_not_name_the_tenant() {
+        let member = |id| json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE"});
+        let members = Vec::from_iter((1..=7).map(member));
+        let document = json!({"epoch": 9, "replication_factor": 3, "members": members, "limits": {"shard_size": 3}});
+        let ring = Ring::new(Document::from_json(document.to_string().as_bytes()).unwrap());
+        let (placement, tenant) = (Arc::new(Placement::Document(ring)), Tenant::default());
+        let outside = placement.outside_shard(&tenant);
+        let promise = |epoch, tenant: &str| Promise {
+            epoch,
+            exceptions: [tenant.to_owned()].into(),
+        };
+        let promises = placement
+            .nodes()
+            .iter()
+            .map(|node| (node.id.unwrap(), promise(9, "other")));
+        let mut shards = Shards {
+            placement: placement.clone(),
+            promises: promises.collect(),
+        };
+        assert_eq!(
+            (
+                shards.uninvolved(&tenant).len(),
+                shards.uninvolved(&Tenant::all()).len()
+            ),
+            (4, 0)
+        );
+
+        shards.promises.insert(outside[0].id.unwrap(), promise(8, "other"));
+        shards
+            .promises
+            .insert(outside[1].id.unwrap(), promise(9, tenant.as_str()));
+        shards.promises.remove(&outside[2].id.unwrap());
+        assert_eq!(shards.uninvolved(&tenant), [outside[3].address.clone()].into());
+        shards.promises.retain(|id, _| Some(*id) == outside[3].id);
+        assert!(shards.uninvolved(&tenant).is_empty());
+
+        let mut fence = Fence {
+            ring: Some(placement.clone()).zip(outside[0].id),
+            ..Fence::default()
+        };
+        assert!(!fence.admits(&tenant));
+        fence.exceptions.insert(tenant.to_string());
+        assert!(fence.admits(&tenant));
+    }
+}

@@ -1,0 +1,102 @@
+//! Tests which members hold a tenant's series, and which ones its queries need.
+
+use crate::cluster::{
+    holes::{AGGREGATED, headers, total, value},
+    ring::{Cluster, Node, TIMEOUT},
+};
+use anyhow::{Result, ensure};
+use loadtest::harness::{http::Client, process::Launch, wait::eventually};
+use serde_json::json;
+
+fn post(node: &Node, path: &str, content_type: &str, body: &str) -> Result<()> {
+    let content_type = format!("Content-Type: {content_type}\r\n");
+    let response = Client::new(&node.launch.url, &headers("a"), TIMEOUT).post(path, &content_type, body.as_bytes())?;
+    ensure!(response.status < 300, "{}", response.text());
+    Ok(())
+}
+
+/// Writes 100 series of `metric`, each with the further `labels`.
+fn write(node: &Node, metric: &str, labels: &str) -> Result<()> {
+    let lines = String::from_iter((0..100).map(|pod| format!("{metric}{{{labels}pod=\"{pod}\"}} 1\n")));
+    eventually(|| post(node, "/api/v1/import/prometheus", "text/plain", &lines))
+}
+
+fn set_shard(node: &Node, size: u32) -> Result<()> {
+    let limits = json!({"tenant": "a", "limits": {"shard_size": size}}).to_string();
+    eventually(|| post(node, "/api/v1/cluster/ring/limits", "application/json", &limits))
+}
+
+/// Waits until a query of `metric` asks this many other members. Every response until then must be complete.
+fn wait_for_sources(node: &Node, metric: &str, members: usize) -> Result<()> {
+    eventually(|| {
+        assert_eq!(value(&node.launch, "a", &format!("count({metric})"))?, 100.0);
+        let mut client = Client::new(&node.launch.url, &headers("a"), TIMEOUT);
+        let stats = client
+            .get(&format!("/api/v1/query?query=count({metric})&stats=all"))?
+            .text();
+        ensure!(stats.matches("\"127.0.0.1:").count() == members, "{stats}");
+        Ok(())
+    })
+}
+
+#[test]
+fn query_needs_only_the_members_that_hold_its_tenant() -> Result<()> {
+    let mut cluster = Cluster::start(4, 1)?;
+    let holders = |cluster: &Cluster| -> Result<Vec<bool>> {
+        let series = cluster
+            .nodes
+            .chunks(1)
+            .map(|node| total(node, "narthex_ingest_series_created_total"));
+        series.map(|count| Ok(count? > 0.0)).collect()
+    };
+    set_shard(&cluster.nodes[0], 1)?;
+    write(&cluster.nodes[0], "first", "")?;
+    let owner = holders(&cluster)?.iter().position(|holds| *holds).unwrap();
+    let node = &cluster.nodes[owner];
+    wait_for_sources(node, "first", 0)?;
+
+    set_shard(node, 2)?;
+    write(node, "second", "")?;
+    wait_for_sources(node, "second", 1)?;
+    // The member that leaves the shard keeps its series.
+    set_shard(node, 1)?;
+    wait_for_sources(node, "second", 1)?;
+
+    cluster.kill(holders(&cluster)?.iter().position(|holds| !holds).unwrap())?;
+    let launch = &cluster.nodes[owner].launch;
+    assert_eq!(value(launch, "a", "count(second)")?, 100.0);
+    let of_other = value(launch, "b", "absent(second)").unwrap_err().to_string();
+    assert!(of_other.contains("incomplete"), "{of_other}");
+    Ok(())
+}
+
+#[test]
+fn histograms_of_an_ha_pair_are_evaluated_in_place() -> Result<()> {
+    let cluster = Cluster::start(5, 2)?;
+    let home = tempfile::tempdir()?;
+    let querier = Launch::narthex(home.path())?.with("--query.replica-label=replica");
+    let mut querier = querier.with(&format!("--cluster.join={}", cluster.nodes[0].grpc));
+    querier.arguments.insert(0, "query".to_owned());
+    let (querier, mut round) = (querier.start()?, 0);
+    // A round in which a member was not connected yet is repeated with new series.
+    eventually(|| {
+        round += 1;
+        for (node, (le, replica)) in cluster
+            .nodes
+            .iter()
+            .zip([("1", "a"), ("+Inf", "a"), ("1", "b"), ("+Inf", "b")])
+        {
+            write(
+                node,
+                &format!("h{round}"),
+                &format!("le=\"{le}\",replica=\"{replica}\","),
+            )?;
+        }
+        let before = total(&cluster.nodes, AGGREGATED)?;
+        let query = format!("sum(histogram_quantile(0.5, last_over_time(h{round}[5m])))");
+        assert_eq!(value(querier.launch(), "a", &query)?, 50.0);
+        let aggregated = total(&cluster.nodes, AGGREGATED)? - before;
+        ensure!(aggregated == 400.0, "{aggregated} of 400 series");
+        Ok(())
+    })
+}
