@@ -1,5 +1,6 @@
 //! The gRPC transport for replication and consensus.
 
+mod order;
 mod thanos;
 
 use super::{Connect, Peer};

@@ -6,13 +6,14 @@
 //! replica that it does not own, so a Thanos peer never acts as a substitute. Thanos returns one status per message, so
 //! conflicting series are found by bisection.
 
+use super::order::SeriesOrder;
 use crate::{
     replicate::{Part, Peer, Pushed},
     ring::{Placement, series_hash::series_hash},
 };
-use futures::future::{BoxFuture, Either, join_all, select};
+use futures::future::{BoxFuture, join_all};
 use model::{
-    env::{Clock, Env},
+    env::{Clock, Env, within},
     label::Labels,
     memory::{Charge, Consumer},
     push::{Exception, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
@@ -143,6 +144,7 @@ pub(super) struct ThanosPeer {
     charge: Charge,
     /// The monotonic time, in milliseconds, until which the peer counts as down.
     paused_until: AtomicU64,
+    order: SeriesOrder,
 }
 
 /// The labels of the series whose references were issued in one session epoch.
@@ -176,6 +178,7 @@ impl ThanosPeer {
             labels: Mutex::new(labels),
             charge: env.memory().charge(Consumer::Series),
             paused_until: AtomicU64::new(0),
+            order: SeriesOrder::default(),
         })
     }
 
@@ -190,10 +193,21 @@ impl ThanosPeer {
         }
     }
 
+    /// Makes the peer count as down for a while.
+    fn pause(&self, reason: String) -> PushError {
+        let until = self.clock.monotonic() + FAILURE_BACKOFF;
+        self.paused_until.store(until.as_millis() as u64, Ordering::Relaxed);
+        self.unavailable(reason)
+    }
+
     async fn push(&self, batch: &WriteBatch) -> Result<WriteOutcome, PushError> {
         let mut outcome = WriteOutcome::default();
         let labels = self.labels_of(batch, &mut outcome);
-        let copies = self.copies(batch, &labels)?;
+        let (copies, hashes) = self.copies(batch, &labels)?;
+        let mut turn = self.order.enqueue(hashes);
+        if within(&*self.clock, RESPONSE_TIMEOUT, turn.wait()).await.is_none() {
+            return Err(self.pause("timed out".to_owned()));
+        }
         let messages = AtomicUsize::new(0);
         let sent = copies.into_iter().map(|(copy, series)| {
             let messages = &messages;
@@ -243,22 +257,29 @@ impl ThanosPeer {
         found
     }
 
-    /// Groups the series by this peer's replica index, which is its position in each series' owner list.
-    fn copies<'a>(&self, batch: &WriteBatch, labels: &'a [Option<Labels>]) -> Result<Copies<'a>, PushError> {
+    /// Groups the series by this peer's replica index, which is its position in each series' owner list. Also
+    /// returns their hashes.
+    fn copies<'a>(
+        &self,
+        batch: &WriteBatch,
+        labels: &'a [Option<Labels>],
+    ) -> Result<(Copies<'a>, Vec<u64>), PushError> {
         let placement = self.placement.read().clone();
         let placement = placement.ok_or_else(|| self.unavailable("the ring is not known yet".to_owned()))?;
         let own = placement.nodes().iter().position(|node| node.address == self.address);
         let tenant = placement.tenant(&batch.tenant);
         let tenant = tenant.map_err(|error| self.unavailable(error.to_string()))?;
-        let mut copies = Copies::new();
+        let (mut copies, mut hashes) = (Copies::new(), Vec::new());
         for (index, labels) in (0u32..).zip(labels) {
             let Some(labels) = labels else { continue };
-            let owners = tenant.owners(series_hash(batch.tenant.as_str(), labels));
+            let hash = series_hash(batch.tenant.as_str(), labels);
+            hashes.push(hash);
+            let owners = tenant.owners(hash);
             let copy = owners.iter().position(|owner| Some(usize::from(*owner)) == own);
             let copy = copy.ok_or_else(|| self.unavailable("it no longer owns one of the series".to_owned()))?;
             copies.entry(copy).or_default().push((index, labels));
         }
-        Ok(copies)
+        Ok((copies, hashes))
     }
 
     /// Sends `series`, bisecting on conflicts, and returns the indices of the rejected ones.
@@ -275,24 +296,12 @@ impl ThanosPeer {
                 return Ok(all());
             }
             let message = write_request(batch.tenant.as_str(), copy as i64 + 1, body(batch, series));
-            let response = match select(
-                std::pin::pin!(self.client.write(message)),
-                self.clock.sleep(RESPONSE_TIMEOUT),
-            )
-            .await
-            {
-                Either::Left((response, _)) => response,
-                Either::Right(_) => Err(WriteRefusal::Unavailable("timed out".to_owned())),
-            };
-            match response {
+            let response = within(&*self.clock, RESPONSE_TIMEOUT, self.client.write(message)).await;
+            match response.unwrap_or_else(|| Err(WriteRefusal::Unavailable("timed out".to_owned()))) {
                 Ok(()) => Ok(Vec::new()),
                 // Thanos returns InvalidArgument, and stores nothing, when its replication factor is lower than ours. The
                 // samples are valid, so the sender must retry them.
-                Err(WriteRefusal::Unavailable(reason) | WriteRefusal::Invalid(reason)) => {
-                    let until = self.clock.monotonic() + FAILURE_BACKOFF;
-                    self.paused_until.store(until.as_millis() as u64, Ordering::Relaxed);
-                    Err(self.unavailable(reason))
-                }
+                Err(WriteRefusal::Unavailable(reason) | WriteRefusal::Invalid(reason)) => Err(self.pause(reason)),
                 Err(_) if series.len() == 1 => Ok(all()),
                 Err(_) => {
                     let (one, other) = series.split_at(series.len() / 2);
