@@ -101,7 +101,7 @@ impl Replicator {
         let before = self.view.read().clone();
         self.connect.follow(&placement);
         self.shared.catalog.set_copies(placement.replication_factor());
-        self.shared.catalog.set_grouping(placement.grouping());
+        self.shared.catalog.set_grouping(&placement.grouping());
         let view = View::new(placement, own, before.as_deref(), &*self.connect);
         *self.view.write() = Some(Arc::new(view));
     }

@@ -87,7 +87,7 @@ impl Placement {
 
     pub(crate) fn grouping(&self) -> Grouping {
         match self {
-            Placement::Document(ring) => ring.grouping,
+            Placement::Document(ring) => ring.grouping.clone(),
             Placement::File(_) => Grouping::default(),
         }
     }

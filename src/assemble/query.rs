@@ -140,11 +140,8 @@ impl Build<'_> {
                     Some(held)
                 });
             }
-            if let Some(membership) = membership
-                && !self.settings.is_thanos()
-                && !translate::gateway(self.settings, env)?.has_filters()
-            {
-                membership.declare_whole_bucket();
+            if let Some(membership) = membership {
+                membership.set_bucket_check(gateway.whole_bucket_check());
             }
             let synced = background::follow_bucket(gateway, settings.store_sync_interval, env, self.stop.clone());
             needed.extend((self.role == Role::Store).then_some(synced));

@@ -41,4 +41,8 @@ impl ToRingSettings for Settings {
             has_bucket: self.has_bucket(),
         }
     }
+
+    fn replica_labels(&self) -> Vec<String> {
+        self.query_replica_labels.clone()
+    }
 }

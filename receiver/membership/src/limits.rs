@@ -136,11 +136,7 @@ impl LimitBook {
     fn share_of(&self, tenant: &Tenant, limit: u64) -> u64 {
         let ring = self.ring.get();
         ring.map_or(limit, |ring| {
-            let is_grouped = ring
-                .replicator
-                .placement()
-                .is_some_and(|placement| placement.is_grouped());
-            share::part_of(limit, ring.replicator.share_of(tenant), is_grouped)
+            share::part_of(limit, ring.replicator.share_of(tenant), ring.group_size(tenant))
         })
     }
 

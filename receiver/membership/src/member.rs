@@ -151,6 +151,7 @@ pub struct Membership {
     pub(crate) deleter: Arc<Deleter>,
     /// Whether this data directory has been in a ring with other members.
     had_peers: bool,
+    replica_labels: Vec<String>,
     env: Env,
 }
 
@@ -165,7 +166,7 @@ impl Membership {
         files: &SettingsFiles,
         registry: &mut Registry,
     ) -> anyhow::Result<Arc<Self>> {
-        let (settings, env) = (&settings.to_ring_settings(), &files.env);
+        let (replica_labels, settings, env) = (settings.replica_labels(), &settings.to_ring_settings(), &files.env);
         let address = advertised(settings, listening)?;
         let has_group = settings.ring_file.is_none() && !is_standalone(role, settings, env);
         let gate = Arc::new(Gate {
@@ -173,6 +174,7 @@ impl Membership {
             shut: AtomicBool::new(false),
             held: AtomicBool::new(false),
             has_remote_writes: AtomicBool::new(false),
+            histogram_tenants: Default::default(),
             confinement: has_group.then(|| Confinement::new(env.clock.clone())),
         });
         let verifier = MemberVerifier::new(registry);
@@ -255,6 +257,7 @@ impl Membership {
             usage: Arc::default(),
             deleter,
             had_peers,
+            replica_labels,
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
@@ -476,8 +479,9 @@ impl Membership {
             self.gossip.disks.write().set_members(members, self.env.clock.now());
         }
         // Build on the blocking pool: the largest rings take up to a second.
-        let grouping_step = self.grouping_step();
-        let build = move || Ring::new(document).with_grouping(grouping_step);
+        let (grouping_step, replica_labels) = self.grouping();
+        let grouped_by = replica_labels.join(",");
+        let build = move || Ring::new(document).with_grouping(grouping_step, &replica_labels);
         let built = self.env.spawn.run_blocking("ring", build).await;
         let Some(ring) = built else { return };
         let own = ring.nodes().iter().position(|node| node.id == id);
@@ -485,6 +489,7 @@ impl Membership {
             epoch = ring.document().epoch,
             nodes = ring.nodes().len(),
             grouping_step,
+            replica_labels = grouped_by,
             "applied a new ring"
         );
         let placement = Arc::new(Placement::Document(ring));

@@ -225,7 +225,10 @@ impl Ring {
             }
             self.set_zones(&fanout, &fetched.read());
             let placement = shards.read().as_ref().map(|known| known.placement.clone());
-            let newer = self.shards(placement, &fetched, &env).await;
+            let mut newer = self.shards(placement, &fetched, &env).await;
+            if let Some((newer, before)) = newer.as_mut().zip(shards.read().as_ref()) {
+                newer.continue_from(before);
+            }
             *shards.write() = newer;
             env.clock.sleep(HISTORY_INTERVAL).await;
         }

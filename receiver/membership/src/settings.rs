@@ -33,10 +33,19 @@ pub struct RingSettings {
 pub trait ToRingSettings {
     /// Returns a copy of the ring-related settings.
     fn to_ring_settings(&self) -> RingSettings;
+
+    /// Returns the values of `--query.replica-label`.
+    fn replica_labels(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 impl<P: std::ops::Deref<Target: ToRingSettings>> ToRingSettings for P {
     fn to_ring_settings(&self) -> RingSettings {
         (**self).to_ring_settings()
+    }
+
+    fn replica_labels(&self) -> Vec<String> {
+        (**self).replica_labels()
     }
 }

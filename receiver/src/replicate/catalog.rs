@@ -259,8 +259,8 @@ impl Catalog {
     }
 
     /// Forgets all series if `grouping` changes their ring hashes.
-    pub(crate) fn set_grouping(&self, grouping: Grouping) {
-        if std::mem::replace(&mut *self.grouping.write(), grouping) != grouping {
+    pub(crate) fn set_grouping(&self, grouping: &Grouping) {
+        if std::mem::replace(&mut *self.grouping.write(), grouping.clone()) != *grouping {
             for own in self.tenants.read().values() {
                 let mut own = own.write();
                 self.rotate(&mut own);

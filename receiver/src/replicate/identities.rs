@@ -35,8 +35,8 @@ impl Identities {
             SeriesId::New(_) => UNREGISTERED,
         };
         let mut numbers: Vec<_> = batch.series.iter().map(|series| number(&series.id)).collect();
-        let grouping = *catalog.grouping.read();
-        let mut hasher = SeriesHasher::grouped(batch.tenant.as_str(), grouping);
+        let grouping = catalog.grouping.read().clone();
+        let mut hasher = SeriesHasher::grouped(batch.tenant.as_str(), grouping.clone());
         let (mut scratch, mut labelled) = (Vec::new(), Vec::new());
         for (index, series) in batch.series.iter().enumerate() {
             if let SeriesId::New(labels) = &series.id {

@@ -81,12 +81,10 @@ impl Ring {
     /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the classic histograms and HA
     /// pairs together. With one copy, the replicas of a pair stay apart, because they are then the only redundancy.
     #[must_use]
-    pub fn with_grouping(mut self, step: u8) -> Self {
-        let includes_replicas = step > 0 && self.document.replication_factor > 1;
-        self.grouping = Grouping {
-            step,
-            includes_replicas,
-        };
+    pub fn with_grouping(mut self, step: u8, replica_labels: &[String]) -> Self {
+        let replica_labels = replica_labels.iter().filter(|_| self.document.replication_factor > 1);
+        let ignored = replica_labels.cloned().chain(["le".to_owned()]).collect();
+        self.grouping = Grouping { step, ignored };
         self
     }
 

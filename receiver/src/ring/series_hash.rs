@@ -6,23 +6,22 @@
 //! consistent placement.
 
 use model::label::Labels;
+use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
 /// The byte that separates the tenant, label names and label values in the hashed input.
 const SEPARATOR: u8 = 0xff;
 
-/// The labels by which Prometheus's operator, Thanos and Mimir conventionally tell the replicas of an HA pair apart.
-const REPLICA_LABELS: [&str; 3] = ["replica", "prometheus_replica", "__replica__"];
-
 /// The number of steps in which a ring changes over to grouped placement.
 pub const GROUPING_STEPS: u8 = 16;
 
 /// Which series are placed together: the buckets of a classic histogram, and the replicas of an HA pair.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Grouping {
     /// How many of [`GROUPING_STEPS`] equal parts of all groups are placed together.
     pub(crate) step: u8,
-    pub(crate) includes_replicas: bool,
+    /// The labels in which the series of a group differ.
+    pub(crate) ignored: Arc<[String]>,
 }
 
 /// Hashes the series of one tenant, reusing its buffer to avoid allocations.
@@ -53,12 +52,10 @@ impl SeriesHasher {
 
     /// Returns the hash by which a series is placed: that of its group if the ring groups it, and otherwise its own.
     pub fn place(&mut self, labels: &Labels) -> u64 {
-        let Grouping {
-            step,
-            includes_replicas,
-        } = self.grouping;
+        let step = self.grouping.step;
         if step > 0 {
-            let is_ignored = |name: &str| name == "le" || (includes_replicas && REPLICA_LABELS.contains(&name));
+            let ignored = Arc::clone(&self.grouping.ignored);
+            let is_ignored = |name: &str| ignored.iter().any(|label| label == name);
             let group = self.hash(labels.iter().filter(|(name, _)| !is_ignored(name)));
             if group % u64::from(GROUPING_STEPS) < u64::from(step) {
                 return group;
@@ -104,25 +101,16 @@ mod tests {
 
     #[test]
     fn each_step_moves_an_equal_part_of_the_groups_and_none_moves_twice() {
-        let place = |step, includes_replicas, pod: usize, le, replica| {
+        let place = |step, pod: usize, le, replica| {
             let labels = Labels::new([("le", le), ("pod", &*pod.to_string()), ("replica", replica)]).unwrap();
-            SeriesHasher::grouped(
-                "a",
-                Grouping {
-                    step,
-                    includes_replicas,
-                },
-            )
-            .place(&labels)
+            let ignored = ["le", "replica"].map(str::to_owned).into();
+            SeriesHasher::grouped("a", Grouping { step, ignored }).place(&labels)
         };
         let mut moved = [0; GROUPING_STEPS as usize];
         for pod in 0..1600 {
-            let hashes = Vec::from_iter((0..=GROUPING_STEPS).map(|step| place(step, true, pod, "1", "a")));
+            let hashes = Vec::from_iter((0..=GROUPING_STEPS).map(|step| place(step, pod, "1", "a")));
             (0..moved.len()).for_each(|step| moved[step] += usize::from(hashes[step] != hashes[step + 1]));
-            assert_eq!(hashes[moved.len()], place(GROUPING_STEPS, true, pod, "+Inf", "b"));
-            let single_copy = |le, replica| place(GROUPING_STEPS, false, pod, le, replica);
-            assert_eq!(single_copy("1", "a"), single_copy("2", "a"));
-            assert_ne!(single_copy("1", "a"), single_copy("1", "b"));
+            assert_eq!(hashes[moved.len()], place(GROUPING_STEPS, pod, "+Inf", "b"));
         }
         assert_eq!(moved.iter().sum::<usize>(), 1600);
         assert!(moved.iter().all(|count| (60..140).contains(count)), "{moved:?}");

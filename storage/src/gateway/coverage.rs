@@ -119,6 +119,19 @@ impl Gateway {
         self.shared.local.get_or_init(|| Box::new(check));
     }
 
+    /// Returns a check of whether this gateway can serve every block of the bucket at the moment. It does not keep the
+    /// gateway alive.
+    pub fn whole_bucket_check(&self) -> impl Fn() -> bool + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || {
+            shared.upgrade().is_some_and(|shared| {
+                shared.stored_view.get().is_none()
+                    && !shared.settings.has_filters()
+                    && shared.is_current(&shared.state())
+            })
+        }
+    }
+
     /// Returns a handle for queriers, such as Thanos's, that cannot tell when receivers make up for an outdated bucket
     /// listing. Queries of the last hour then get no warning about the listing, since receivers hold those samples and
     /// warn if they do not.

@@ -87,7 +87,7 @@ pub struct GatewaySettings {
 
 impl GatewaySettings {
     /// Whether these settings leave out some blocks of the bucket.
-    pub fn has_filters(&self) -> bool {
+    pub(super) fn has_filters(&self) -> bool {
         self.min_time.is_some()
             || self.max_time.is_some()
             || !self.selector.is_empty()

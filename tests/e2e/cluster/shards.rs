@@ -72,7 +72,7 @@ fn query_needs_only_the_members_that_hold_its_tenant() -> Result<()> {
 
 #[test]
 fn histograms_of_an_ha_pair_are_evaluated_in_place() -> Result<()> {
-    let cluster = Cluster::start(5, 2)?;
+    let cluster = Cluster::start_with(5, 2, &["--query.replica-label=replica"])?;
     let home = tempfile::tempdir()?;
     let querier = Launch::narthex(home.path())?.with("--query.replica-label=replica");
     let mut querier = querier.with(&format!("--cluster.join={}", cluster.nodes[0].grpc));

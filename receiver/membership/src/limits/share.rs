@@ -11,19 +11,15 @@ const FRACTION_MARGIN: f64 = 1.03;
 /// Number of standard deviations added to a node's expected series count, to allow for uneven hashing.
 const DEVIATIONS: f64 = 4.0;
 
-/// The assumed size of a series' group in a grouped placement, which multiplies the variance. It is about that of an HA
-/// pair with a third of its series in histograms of twelve buckets.
-const GROUP_SERIES: f64 = 9.0;
-
 /// Returns a node's part of a cluster-wide series `limit`, given that it owns `fraction` of the tenant's series.
-/// Includes a margin for uneven hashing.
-pub(super) fn part_of(limit: u64, fraction: f64, is_grouped: bool) -> u64 {
+/// Includes a margin for the uneven hashing of groups of `group_size` series.
+pub(super) fn part_of(limit: u64, fraction: f64, group_size: u32) -> u64 {
     // A node outside the tenant's shard owns none of its series, and a part of 0 would mean no limit.
     if fraction <= 0.0 || fraction * FRACTION_MARGIN >= 1.0 {
         return limit;
     }
     let expected = limit as f64 * fraction * FRACTION_MARGIN;
-    let variance = expected * (1.0 - fraction) * if is_grouped { GROUP_SERIES } else { 1.0 };
+    let variance = expected * (1.0 - fraction) * f64::from(group_size);
     limit.min((expected + DEVIATIONS * variance.sqrt()).ceil() as u64)
 }
 
@@ -63,8 +59,8 @@ mod tests {
             (6000, 0.5),
             (10_000_000, 0.1),
         ];
-        let parts = parts.map(|(limit, fraction)| part_of(limit, fraction, false));
+        let parts = parts.map(|(limit, fraction)| part_of(limit, fraction, 1));
         assert_eq!(parts, [6000, 6000, 0, 3, 3248, 1_033_852]);
-        assert_eq!(part_of(6000, 0.5, true), 3562);
+        assert_eq!(part_of(6000, 0.5, 64), 4348);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     UNCHECKED,
-    tenants::{shards::Confinement, usage::Usage},
+    tenants::{grouping::HistogramTenants, shards::Confinement, usage::Usage},
 };
 use futures::{FutureExt as _, future::BoxFuture};
 use ingest::Ingester;
@@ -31,6 +31,7 @@ pub(super) struct Gate {
     pub(super) has_remote_writes: AtomicBool,
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
+    pub(super) histogram_tenants: HistogramTenants,
 }
 
 impl Gate {
@@ -70,6 +71,7 @@ impl Push for Gate {
         let Some(confinement) = self.confinement.as_ref().filter(|_| !batch.series.is_empty()) else {
             return self.ingester.push(batch, received);
         };
+        self.histogram_tenants.note(batch);
         match confinement.admit(&batch.tenant) {
             Some(fence) => Box::pin(self.ingester.push(batch, received).inspect(|_| drop(fence))),
             None => Box::pin(async move {

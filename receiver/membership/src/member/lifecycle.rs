@@ -229,12 +229,12 @@ impl Lifecycle {
                 );
             }
             was_removed = is_removed;
-            let step = self.membership.grouping_step();
+            let grouping = self.membership.grouping();
             self.membership
                 .apply_placement(Arc::clone(&current), Some(self.group.id()))
                 .await;
             let next_step = async {
-                while self.membership.grouping_step() == step {
+                while self.membership.grouping() == grouping {
                     self.membership.env.clock.sleep(cluster::follow::POLL_INTERVAL).await;
                 }
             };

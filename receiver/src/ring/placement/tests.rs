@@ -330,6 +330,18 @@ fn substitute_is_outside_the_shard_only_if_none_is_left_inside() {
 }
 
 #[test]
+fn ha_replicas_stay_apart_with_one_copy() {
+    let ignored = |copies| {
+        Ring::new(limited(copies, 6, 0))
+            .with_grouping(1, &["ha".to_owned()])
+            .grouping
+            .ignored
+            .join(",")
+    };
+    assert_eq!([ignored(1), ignored(3)], ["le", "ha,le"]);
+}
+
+#[test]
 fn per_tenant_shard_size_overrides_the_default_and_is_clamped() {
     let mut document = limited(3, 9, 3);
     for (tenant, size) in [("big", 6), ("all", 0), ("tiny", 1), ("huge", 900)] {

@@ -53,11 +53,17 @@ pub(crate) struct Disk {
     pub(crate) uploaded_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
-    /// When the ring began to place classic histograms and HA pairs together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) grouped_since: Option<Timestamp>,
+    pub(crate) grouping: Option<Grouping>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) promise: Option<Promise>,
+}
+
+/// Since when, and by which labels, a ring places HA pairs and classic histograms together. The least value applies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Grouping {
+    pub(crate) since: Timestamp,
+    pub(crate) replica_labels: Vec<String>,
 }
 
 /// States that while the ring is at `epoch`, a disk has only the tenants whose shard its member is in, and `exceptions`.
@@ -181,7 +187,7 @@ impl Disks {
         let mut hasher = Xxh3::new();
         for (id, disk) in &self.records {
             (id, disk.version, disk.missing_since, disk.accepted, disk.repaired).hash(&mut hasher);
-            (disk.history.is_some(), disk.grouped_since, disk.promise.is_some()).hash(&mut hasher);
+            (disk.history.is_some(), disk.grouping.is_some(), disk.promise.is_some()).hash(&mut hasher);
         }
         hasher.digest()
     }
@@ -203,7 +209,7 @@ impl Disks {
                     known.repaired |= disk.repaired;
                     // Earlier releases drop these fields from the records that they pass on.
                     known.history = known.history.take().or(disk.history);
-                    known.grouped_since = known.grouped_since.or(disk.grouped_since);
+                    known.grouping = known.grouping.take().or(disk.grouping);
                     known.promise = known.promise.take().or(disk.promise);
                     known.missing_since = known.missing_since.into_iter().chain(disk.missing_since).min();
                 }

@@ -154,7 +154,10 @@ impl Membership {
 
     /// Like [`Self::peer_replicas`], but without the members that a read of `tenant` may leave out.
     pub fn shard_replicas(&self, tenant: &Tenant) -> Vec<String> {
-        let placement = self.replicator.placement().filter(|_| !tenant.is_all());
+        let placement = self
+            .replicator
+            .placement()
+            .filter(|_| !tenant.is_all() && self.promise().is_some());
         let outside = placement.iter().flat_map(|placement| placement.outside_shard(tenant));
         self.replicas_except(&Vec::from_iter(outside.filter_map(|node| Some(node.id?.to_string()))))
     }

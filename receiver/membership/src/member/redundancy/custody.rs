@@ -87,7 +87,7 @@ impl Membership {
                     sole_until: brought,
                     repair: self.repair.progress.lock().clone(),
                     uploaded_thin: *self.repair.uploaded_thin.lock(),
-                    grouped_since: self.grouping_to_publish(),
+                    grouping: self.grouping_to_publish(),
                     promise: self.promise().filter(|_| has_bucket),
                     ..Disk::default()
                 };

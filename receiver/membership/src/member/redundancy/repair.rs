@@ -171,6 +171,8 @@ impl Membership {
     pub(crate) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
         self.share_disks(usize::MAX).await?;
         let (before, earlier) = (self.gossip.disks.read().versions(), self.under_replicated());
+        // Each exchange makes the members renew their records once, and `before` may have the first renewal.
+        self.share_disks(usize::MAX).await?;
         self.env.clock.sleep(HEARTBEAT_WAIT).await;
         self.share_disks(usize::MAX).await?;
         let after = self.gossip.disks.read().versions();

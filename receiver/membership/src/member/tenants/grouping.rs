@@ -3,41 +3,99 @@
 //! A moved series is in two members' heads until the next cut, so series move in steps. The starting time spreads in the
 //! disk records, which also reach routers, and the earliest one applies.
 
-use crate::member::{Membership, peers::heartbeat::Capability};
-use model::time::Timestamp;
+use crate::member::{Membership, peers::heartbeat::Capability, records::disks::Grouping};
+use model::{
+    push::{SeriesId, WriteBatch},
+    tenant::Tenant,
+    time::Timestamp,
+};
+use parking_lot::RwLock;
 use receiver::ring::series_hash::GROUPING_STEPS;
+use std::collections::HashSet;
 
 /// The time between two steps. It lets the series of a step end on their former owners, which can then cut them.
 const STEP_MS: i64 = 15 * 60_000;
+
+/// Labels that tell HA replicas apart wherever they occur, so they need not be configured.
+const REPLICA_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
+
+/// The assumed sizes of a group: an HA pair of plain series, and of wide histograms.
+const PAIR_SERIES: u32 = 2;
+const HISTOGRAM_SERIES: u32 = 64;
+
+/// Once this many tenants have histograms, all are assumed to.
+const TENANTS_MAX: usize = 10_000;
+
+/// The tenants that have sent this process a bucket of a classic histogram.
+#[derive(Default)]
+pub(crate) struct HistogramTenants(RwLock<HashSet<Tenant>>);
+
+impl HistogramTenants {
+    fn contains(&self, tenant: &Tenant) -> bool {
+        let tenants = self.0.read();
+        tenants.len() >= TENANTS_MAX || tenants.contains(tenant)
+    }
+
+    pub(crate) fn note(&self, batch: &WriteBatch) {
+        let is_bucket =
+            |id: &SeriesId| matches!(id, SeriesId::New(labels) if labels.iter().any(|(name, _)| name == "le"));
+        if !self.contains(&batch.tenant) && batch.series.iter().any(|series| is_bucket(&series.id)) {
+            self.0.write().insert(batch.tenant.clone());
+        }
+    }
+}
 
 fn step_at(since: Timestamp, now: Timestamp) -> u8 {
     (now.saturating_sub(since) / STEP_MS).clamp(0, GROUPING_STEPS.into()) as u8
 }
 
 impl Membership {
-    fn grouped_since(&self) -> Option<Timestamp> {
-        if self.is_new && self.id().is_some() && self.founder() == self.id() {
-            return Some(Timestamp::MIN);
-        }
-        let disks = self.gossip.disks.read();
-        disks.records.values().filter_map(|disk| disk.grouped_since).min()
+    fn own_grouping(&self, since: Timestamp) -> Grouping {
+        let replica_labels = [&self.replica_labels[..], &REPLICA_LABELS.map(str::to_owned)].concat();
+        Grouping { since, replica_labels }
     }
 
-    /// Returns the starting time to publish: the known one, or a new one once all members can group series.
-    pub(crate) fn grouping_to_publish(&self) -> Option<Timestamp> {
-        // While every member has every series, nothing moves.
+    fn known_grouping(&self) -> Option<Grouping> {
+        let is_founding = self.is_new && self.id().is_some() && self.founder() == self.id();
+        let disks = self.gossip.disks.read();
+        let published = disks.records.values().filter_map(|disk| disk.grouping.as_ref()).min();
+        published
+            .cloned()
+            .or_else(|| is_founding.then(|| self.own_grouping(Timestamp::MIN)))
+    }
+
+    /// Returns the known grouping, or a new one once all members can group series.
+    pub(crate) fn grouping_to_publish(&self) -> Option<Grouping> {
+        // While every member has every series, nothing moves. The founder's grouping still comes first.
         let (copies, nodes) = self.copies_and_nodes();
-        let start = if nodes <= copies {
-            Timestamp::MIN
+        let since = if nodes <= copies {
+            Timestamp::MIN + 1
         } else {
             self.env.clock.now()
         };
-        (self.grouped_since()).or_else(|| self.all_members_have(Capability::Grouping).then_some(start))
+        (self.known_grouping()).or_else(|| {
+            self.all_members_have(Capability::Grouping)
+                .then(|| self.own_grouping(since))
+        })
     }
 
-    pub(crate) fn grouping_step(&self) -> u8 {
-        self.grouped_since()
-            .map_or(0, |since| step_at(since, self.env.clock.now()))
+    /// Returns the current step and the replica labels.
+    pub(crate) fn grouping(&self) -> (u8, Vec<String>) {
+        let current = |known: Grouping| (step_at(known.since, self.env.clock.now()), known.replica_labels);
+        self.known_grouping().map(current).unwrap_or_default()
+    }
+
+    /// Returns how many series of `tenant` are assumed to share a hash, which makes its placement less even.
+    pub(crate) fn group_size(&self, tenant: &Tenant) -> u32 {
+        match self
+            .replicator
+            .placement()
+            .is_some_and(|placement| placement.is_grouped())
+        {
+            true if self.gate.histogram_tenants.contains(tenant) => HISTOGRAM_SERIES,
+            true => PAIR_SERIES,
+            false => 1,
+        }
     }
 }
 

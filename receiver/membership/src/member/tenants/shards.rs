@@ -17,10 +17,7 @@ use parking_lot::Mutex;
 use receiver::ring::{Node, Placement};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 use tokio::sync::watch;
@@ -66,7 +63,7 @@ impl Fence {
 pub(crate) struct Confinement {
     fence: watch::Sender<Arc<Fence>>,
     promise: Mutex<Option<Promise>>,
-    serves_whole_bucket: AtomicBool,
+    serves_whole_bucket: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -75,7 +72,7 @@ impl Confinement {
         Self {
             fence: watch::Sender::default(),
             promise: Mutex::default(),
-            serves_whole_bucket: AtomicBool::new(false),
+            serves_whole_bucket: OnceLock::new(),
             clock,
         }
     }
@@ -94,18 +91,18 @@ impl Confinement {
 }
 
 impl Membership {
-    /// Declares that this member serves every block of its bucket. Only such members are left out of reads, and only in
-    /// favour of each other.
-    pub fn declare_whole_bucket(&self) {
+    /// Sets the check of whether this member can serve every block of its bucket now. Only such members are left out of
+    /// reads, and only in favour of each other.
+    pub fn set_bucket_check(&self, check: impl Fn() -> bool + Send + Sync + 'static) {
         if let Some(confinement) = &self.gate.confinement {
-            confinement.serves_whole_bucket.store(true, Ordering::Relaxed);
+            confinement.serves_whole_bucket.get_or_init(|| Box::new(check));
         }
     }
 
     pub(crate) fn promise(&self) -> Option<Promise> {
         let own = self.gate.confinement.as_ref()?;
-        let is_replaceable = own.serves_whole_bucket.load(Ordering::Relaxed) && self.shares_bucket();
-        own.promise.lock().clone().filter(|_| is_replaceable)
+        let promise = own.promise.lock().clone()?;
+        (own.serves_whole_bucket.get()?() && self.shares_bucket()).then_some(promise)
     }
 
     /// Keeps the fence and the promise in step with the ring. The WAL must be replayed.
@@ -159,6 +156,8 @@ impl Membership {
 /// What a reader knows of the shards and the members' promises.
 pub(crate) struct Shards {
     pub(crate) placement: Arc<Placement>,
+    /// The epoch since which no shard has changed, as far as this process has seen.
+    since: u64,
     promises: BTreeMap<MemberId, Promise>,
 }
 
@@ -169,8 +168,34 @@ impl Shards {
             .filter(|disk| disk.missing_since.is_none() && !disk.drained);
         let promises = live.filter_map(|disk| Some((disk.member.parse().ok()?, disk.promise.clone()?)));
         Self {
+            since: placement.epoch(),
             placement,
             promises: promises.collect(),
+        }
+    }
+
+    /// Keeps earlier promises valid if no shard has changed since `before`, because a member that is down cannot renew its
+    /// own. An epoch that this process missed may have changed one.
+    pub(crate) fn continue_from(&mut self, before: &Self) {
+        let layout = |shards: &Self| {
+            let Placement::Document(ring) = &*shards.placement else {
+                return None;
+            };
+            let document = ring.document();
+            let sizes = document
+                .tenants
+                .iter()
+                .filter_map(|(tenant, limits)| Some((tenant.clone(), limits.shard_size?)));
+            Some((
+                document.members.clone(),
+                document.replication_factor,
+                document.limits.shard_size,
+                Vec::from_iter(sizes),
+            ))
+        };
+        let steps = self.placement.epoch().checked_sub(before.placement.epoch());
+        if steps == Some(0) || (steps == Some(1) && layout(self) == layout(before)) {
+            self.since = before.since;
         }
     }
 
@@ -183,7 +208,9 @@ impl Shards {
         if tenant.is_all() || silent.any(|node| outside.iter().all(|other| other.id != node.id)) {
             return BTreeSet::new();
         }
-        let excludes = |of: &Promise| of.epoch == self.placement.epoch() && !of.exceptions.contains(tenant.as_str());
+        let excludes = |of: &Promise| {
+            (self.since..=self.placement.epoch()).contains(&of.epoch) && !of.exceptions.contains(tenant.as_str())
+        };
         let uninvolved = outside.into_iter().filter(|node| promise(node).is_some_and(excludes));
         uninvolved.map(|node| node.address.clone()).collect()
     }
@@ -213,6 +240,7 @@ mod tests {
             .map(|node| (node.id.unwrap(), promise(9, "other")));
         let mut shards = Shards {
             placement: placement.clone(),
+            since: 9,
             promises: promises.collect(),
         };
         assert_eq!(
@@ -231,6 +259,14 @@ mod tests {
         assert_eq!(shards.uninvolved(&tenant), [outside[3].address.clone()].into());
         shards.promises.retain(|id, _| Some(*id) == outside[3].id);
         assert!(shards.uninvolved(&tenant).is_empty());
+
+        for (epoch, size, since) in [(10, 3, 9), (10, 4, 10), (11, 3, 11)] {
+            let mut next = Document::from_json(document.to_string().as_bytes()).unwrap();
+            (next.epoch, next.limits.shard_size) = (epoch, Some(size));
+            let mut next = Shards::new(Arc::new(Placement::Document(Ring::new(next))), &Records::new());
+            next.continue_from(&shards);
+            assert_eq!(next.since, since);
+        }
 
         let mut fence = Fence {
             ring: Some(placement.clone()).zip(outside[0].id),
