@@ -262,7 +262,7 @@ mod tests {
     fn request_larger_than_the_memory_share_for_writes_is_admitted_while_the_process_has_room() {
         let budget = budget(15 * MIB, 100 * MIB);
         let (mut body, mut decoded) = (budget.reserve(None), budget.reserve(None));
-        assert!(body.grow(20 * MIB).is_ok() && decoded.grow(32 * MIB).is_ok());
+        assert!(body.grow(22 * MIB).is_ok() && decoded.grow(32 * MIB).is_ok());
         assert!(
             budget.reserve(None).grow(16 * MIB).is_err(),
             "one such request at a time"
