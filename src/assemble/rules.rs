@@ -305,6 +305,13 @@ impl Peers for RingPeers {
             .collect()
     }
 
+    fn unreachable(&self) -> Vec<String> {
+        let peers = self.membership.replicator.peers().into_iter();
+        peers
+            .filter_map(|(address, is_up)| (!is_up).then_some(address))
+            .collect()
+    }
+
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         let tenant = request.slice(REQUEST_PREFIX.len()..);
         Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, tenant).await.ok() })

@@ -133,6 +133,8 @@ struct State {
     is_outdated: bool,
     /// The other ring members and the groups they have loaded; `None` until the first poll.
     members: Option<Members>,
+    /// Whether a member has announced a change of its groups since the last poll.
+    has_peer_changed: bool,
     running: BTreeMap<u64, Running>,
 }
 
@@ -315,14 +317,26 @@ impl Ruler {
         }
     }
 
+    async fn poll_members(&self, members: &mut Members) {
+        if let Some(peers) = &self.peers {
+            let all = std::mem::take(&mut self.state.lock().has_peer_changed);
+            members.poll(&self.respond(&[]), all, &**peers, &*self.env.clock).await;
+        }
+    }
+
     async fn follow_members(self: &Arc<Self>) {
-        // Ignore the error: waiting fails only if the sender is dropped, which happens only at shutdown.
-        let _ = self.ready.clone().wait_for(|ready| *ready).await;
-        let mut members = Members::default();
-        loop {
-            if let Some(peers) = &self.peers {
-                members.poll(&**peers, &*self.env.clock).await;
+        let (mut members, mut ready) = (Members::default(), self.ready.clone());
+        // The others must learn that this member evaluates nothing while it replays its WAL.
+        let announce = async {
+            loop {
+                self.poll_members(&mut members).await;
+                self.env.clock.sleep(POLL_INTERVAL).await;
             }
+        };
+        tokio::select! { biased; () = async { _ = ready.wait_for(|ready| *ready).await } => {}, _ = announce => {} }
+        members = Members::default();
+        loop {
+            self.poll_members(&mut members).await;
             self.update(|state| state.members = Some(members.clone()));
             self.env.clock.sleep(POLL_INTERVAL).await;
         }

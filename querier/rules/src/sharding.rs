@@ -18,6 +18,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// asks for the state of that tenant's groups that the member evaluates.
 pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
+/// Stands for the tenant in a poll by a member that has started or whose groups have changed. Its recipient then polls all
+/// members. It is no valid tenant ID, so releases up to 0.3.0 take it for a plain poll.
+pub(crate) const CHANGED: &str = "/";
+
 /// A pseudo group ID. A member includes it in its list of loaded groups to signal that it has read the groups in the
 /// bucket.
 pub(crate) const SYNCED: u64 = 0;
@@ -27,6 +31,9 @@ pub(crate) const SYNCED: u64 = 0;
 const VERSION: u64 = 1;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many reachable members with this member's own groups are polled per round.
+const SETTLED_POLLS: usize = 5;
 
 /// After a member has not responded for this long, the other members take over its groups.
 const EXPIRY: Duration = Duration::from_secs(6);
@@ -38,6 +45,11 @@ pub trait Peers: Send + Sync {
 
     /// The addresses of the other members.
     fn others(&self) -> Vec<String>;
+
+    /// The other members that are not known to be connected.
+    fn unreachable(&self) -> Vec<String> {
+        self.others()
+    }
 
     /// Sends a request to a member; `None` if it fails.
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>>;
@@ -85,31 +97,82 @@ pub(crate) async fn broadcast(
     tenant: &str,
     clock: &dyn Clock,
 ) -> Vec<Option<Bytes>> {
-    let request = Bytes::from([REQUEST_PREFIX, tenant.as_bytes()].concat());
-    let send = |address: String| async {
-        model::env::within(clock, POLL_TIMEOUT, peers.send(address, request.clone())).await?
-    };
-    join_all(members.iter().cloned().map(send)).await
+    join_all(
+        members
+            .iter()
+            .map(|address| send(peers, address.clone(), tenant, clock)),
+    )
+    .await
 }
 
-/// The members that responded recently, by address. Each has the time of its last response, the IDs of its loaded
-/// groups, and the version of its copy of the stored groups.
+async fn send(peers: &dyn Peers, address: String, tenant: &str, clock: &dyn Clock) -> Option<Bytes> {
+    let request = Bytes::from([REQUEST_PREFIX, tenant.as_bytes()].concat());
+    model::env::within(clock, POLL_TIMEOUT, peers.send(address, request)).await?
+}
+
+/// What a member last reported.
 #[derive(Clone, Default)]
-pub(crate) struct Members(BTreeMap<String, (Duration, HashSet<u64>, Option<Version>)>);
+struct Member {
+    groups: HashSet<u64>,
+    /// The version of its copy of the stored groups.
+    version: Option<Version>,
+    responded_at: Duration,
+    /// The end of the last round before its polls began to fail.
+    alive_at: Duration,
+    has_failed: bool,
+    /// A digest of this process's own groups when the member last responded.
+    told: u64,
+}
+
+/// The members that respond, by address.
+#[derive(Clone, Default)]
+pub(crate) struct Members(BTreeMap<String, Member>);
 
 impl Members {
-    pub(crate) async fn poll(&mut self, peers: &dyn Peers, clock: &dyn Clock) {
-        let others = peers.others();
-        let responses = broadcast(peers, &others, "", clock).await;
+    /// Polls the members that may be down or whose last response differs from `own`, and a few others in turn, or `all`.
+    pub(crate) async fn poll(&mut self, own: &[u8], all: bool, peers: &dyn Peers, clock: &dyn Clock) {
+        let ((groups, version), others, unreachable) = (decode(own), peers.others(), peers.unreachable());
+        let digest = |version: Option<Version>| version.map(|version| version.digest);
+        let told = groups
+            .iter()
+            .fold(groups.len() as u64 ^ digest(version).unwrap_or(0), |sum, id| {
+                sum.wrapping_add(*id)
+            });
+        let is_same = |of: &Member| {
+            !all && !of.has_failed && of.told == told && of.groups == groups && digest(of.version) == digest(version)
+        };
+        let is_settled = |address: &String| self.0.get(address).is_some_and(is_same) && !unreachable.contains(address);
+        let (mut settled, mut polled): (Vec<_>, Vec<_>) = others.iter().cloned().partition(is_settled);
+        settled.sort_by_key(|address| self.0[address].responded_at);
+        polled.extend(settled.into_iter().take(SETTLED_POLLS));
+        let is_told = |address: &String| self.0.get(address).is_some_and(|of| of.told == told);
+        let poll = |address: &String| {
+            send(
+                peers,
+                address.clone(),
+                if is_told(address) { "" } else { CHANGED },
+                clock,
+            )
+        };
+        let responses = join_all(polled.iter().map(poll)).await;
         let now = clock.monotonic();
-        for (address, response) in others.iter().zip(responses) {
+        for (address, response) in polled.into_iter().zip(responses) {
             if let Some(bytes) = response {
-                let (groups, version) = decode(&bytes);
-                self.0.insert(address.clone(), (now, groups, version));
+                let member = self.0.entry(address).or_default();
+                (member.groups, member.version) = decode(&bytes);
+                (member.responded_at, member.has_failed, member.told) = (now, false, told);
+            } else {
+                self.0.entry(address).and_modify(|member| member.has_failed = true);
             }
         }
-        self.0
-            .retain(|address, (seen, ..)| now.saturating_sub(*seen) < EXPIRY && others.contains(address));
+        self.0.retain(|address, member| {
+            if !member.has_failed {
+                member.alive_at = now;
+            } else if unreachable.contains(address) {
+                member.alive_at = member.responded_at;
+            }
+            now < member.alive_at + EXPIRY && others.contains(address)
+        });
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
@@ -117,24 +180,78 @@ impl Members {
     }
 
     pub(crate) fn has(&self, group: u64) -> bool {
-        self.0.values().any(|(_, groups, _)| groups.contains(&group))
+        self.0.values().any(|member| member.groups.contains(&group))
     }
 
     pub(crate) fn has_newer(&self, own: &Version) -> bool {
-        (self.0.values()).any(|(.., version)| version.is_some_and(|version| version.supersedes(own)))
+        (self.0.values()).any(|member| member.version.is_some_and(|version| version.supersedes(own)))
     }
 
     pub(crate) fn is_owner(&self, own: &str, group: u64) -> bool {
         let rank = |address: &str| xxh3_64_with_seed(address.as_bytes(), group);
         self.0
             .iter()
-            .all(|(address, (_, groups, _))| !groups.contains(&group) || rank(address) <= rank(own))
+            .all(|(address, member)| !member.groups.contains(&group) || rank(address) <= rank(own))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use model::env::testing::TestClock;
+    use parking_lot::Mutex;
+
+    /// Fifty members that have group 7.
+    #[derive(Default)]
+    struct Ring {
+        down: Vec<String>,
+        polled: Mutex<Vec<String>>,
+    }
+
+    impl Peers for Ring {
+        fn own_address(&self) -> Option<String> {
+            None
+        }
+
+        fn others(&self) -> Vec<String> {
+            (0..50).map(|number| number.to_string()).collect()
+        }
+
+        fn unreachable(&self) -> Vec<String> {
+            self.down.clone()
+        }
+
+        fn send(&self, address: String, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+            self.polled.lock().push(address.clone());
+            Box::pin(async move { (!self.down.contains(&address)).then(|| encode(7..8, None)) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn settled_members_are_polled_in_turn_and_the_others_in_every_round() {
+        assert!(Tenant::new(CHANGED).is_err());
+        let (mut ring, mut members, clock) = (Ring::default(), Members::default(), TestClock::new(0));
+        // Returns the numbers of requests, of polled members and of live members.
+        let mut run = async |ring: &Ring, group: u64, rounds: usize| {
+            for _ in 0..rounds {
+                members.poll(&encode(group..=group, None), false, ring, &*clock).await;
+                clock.sleep(Duration::from_secs(2)).await;
+            }
+            let polled = std::mem::take(&mut *ring.polled.lock());
+            (
+                polled.len(),
+                polled.iter().collect::<HashSet<_>>().len(),
+                members.0.len(),
+            )
+        };
+        assert_eq!(run(&ring, 7, 1).await, (50, 50, 50));
+        assert_eq!(run(&ring, 7, 10).await, (50, 50, 50));
+        assert_eq!(run(&ring, 8, 1).await, (50, 50, 50));
+        assert_eq!(run(&ring, 7, 1).await, (50, 50, 50), "all are told of a change");
+        ring.down.push("49".to_owned());
+        assert_eq!(run(&ring, 7, 2).await, (12, 11, 50));
+        assert_eq!(run(&ring, 7, 1).await, (6, 6, 49));
+    }
 
     #[test]
     fn each_group_has_exactly_one_owner_among_the_members_that_loaded_it() {
@@ -145,7 +262,15 @@ mod tests {
                 let others = loaded.iter().filter(|other| **other != loaded[*index]);
                 let members = Members(
                     others
-                        .map(|(name, ids)| (name.to_string(), (Duration::ZERO, ids.clone().collect(), None)))
+                        .map(|(name, ids)| {
+                            (
+                                name.to_string(),
+                                Member {
+                                    groups: ids.clone().collect(),
+                                    ..Member::default()
+                                },
+                            )
+                        })
                         .collect(),
                 );
                 loaded[*index].1.contains(&group) && members.is_owner(loaded[*index].0, group)

@@ -22,7 +22,8 @@ impl Ruler {
         if let Some(tenant) = str::from_utf8(request).ok().and_then(|id| Tenant::new(id).ok()) {
             return status::encode(self.own_groups(&tenant)).into();
         }
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.has_peer_changed |= request == sharding::CHANGED.as_bytes();
         let is_able = state.members.is_some() && self.peers.as_ref().is_none_or(|peers| peers.own_address().is_some());
         let ids = state
             .loaded()
