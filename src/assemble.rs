@@ -222,7 +222,10 @@ pub async fn assemble_on_bucket(
     let writes = membership.clone().zip(receiver.clone());
     let ready = background::follow_writes(ready, writes, &build.env, build.stop.clone());
     let mut assembly = build.finish(router, service, local, membership.clone(), receiver, ready)?;
-    let views = reading.cluster.clone().routes(role == Role::Query);
+    let mut views = reading.cluster.clone().routes(role == Role::Query);
+    if let Some(member) = &membership {
+        views = ::membership::readers::with_roster(views, member.clone());
+    }
     let services = assembly.services.into_axum_router().merge(views);
     let services = usage::notice_older_readers(services, reading.usage.clone());
     assembly.usage = Some((reading.usage, reading.cluster));

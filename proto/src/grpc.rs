@@ -49,7 +49,7 @@ const RESET_STREAMS_MAX: usize = 16_384;
 /// Timeout for establishing a connection.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The interval and the timeout of keep-alive pings.
+/// The interval and the timeout of keep-alive pings, which are sent only during calls.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Serves `services` until `stop` completes, using TLS if `security` has server keys. The overall health status
@@ -144,8 +144,7 @@ fn endpoint(address: &str) -> Result<Endpoint, String> {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .keep_alive_while_idle(true))
+        .keep_alive_timeout(KEEP_ALIVE))
 }
 
 /// Returns a channel to `address` that connects on first use.

@@ -9,7 +9,8 @@
 //! ```text
 //! series   one varint each: (zigzag delta of the number) << 2 | has counts << 1 | has labels
 //!          then, with counts: the numbers of floats, histograms and exemplars; without: exactly one float
-//! labels   for each series with labels: their number, then each name and value with a length prefix
+//! labels   for each series with labels: their number, then each name and value with a length prefix;
+//!          a Snappy block in a field of its own, if the server has version 3
 //! times    zigzag delta to the previous timestamp, the first to the arrival time; trailing zeros are omitted
 //! lengths  four bits per float, low nibble first: 0 to 8 is the number of bytes in `values`; 9 to 15 mean 2 to 8
 //!          bytes, of which the first is omitted because it equals that of the previous non-zero value
@@ -40,6 +41,10 @@ use model::{
 
 /// The protocol version. Clients do not push to a server with a lower version.
 pub const PROTOCOL_VERSION: u64 = 2;
+
+/// The version from which a server reads compressed labels.
+#[cfg(feature = "grpc")]
+pub(crate) const COMPRESSED_LABELS_VERSION: u64 = 3;
 
 /// Maximum size of a received message.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
@@ -144,6 +149,7 @@ mod field {
     pub(super) const HISTOGRAM: u32 = 11;
     pub(super) const EXEMPLAR: u32 = 12;
     pub(super) const METADATA: u32 = 13;
+    pub(super) const COMPRESSED_LABELS: u32 = 14;
 
     pub(super) const VERSION: u32 = 3;
     pub(super) const UNAVAILABLE: u32 = 4;

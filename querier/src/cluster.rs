@@ -20,7 +20,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Either, join, join_all, select},
 };
-use model::{env::Env, matcher::Matcher, time::TimeRange};
+use model::{env::Env, matcher::Matcher, tenant::Tenant, time::TimeRange};
 use parking_lot::RwLock;
 use proto::grpc::inspect::{self, InspectError};
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,7 @@ impl Cluster {
                 let envelope: Envelope = serde_json::from_slice(&payload).map_err(text)?;
                 let reports = match relay {
                     true if envelope.hops >= HOPS_MAX => return Err("queriers are nested too deeply".to_owned()),
-                    true => cluster.everywhere(&envelope).await,
+                    true => cluster.everywhere(&[], &envelope).await,
                     false => vec![cluster.here(&envelope).await],
                 };
                 serde_json::to_vec(&reports).map(Bytes::from).map_err(text)
@@ -196,6 +196,16 @@ impl Cluster {
 
     /// Sends `request` to every process. The first report is that of this one.
     pub async fn gather<T: Topic>(&self, request: &T, timeout: Duration) -> Vec<Report<T::Reply>> {
+        self.gather_for(&[], request, timeout).await
+    }
+
+    /// Like [`Self::gather`], but may leave out the members that have nothing of `tenants`, unless that list is empty.
+    pub(crate) async fn gather_for<T: Topic>(
+        &self,
+        tenants: &[Tenant],
+        request: &T,
+        timeout: Duration,
+    ) -> Vec<Report<T::Reply>> {
         let envelope = Envelope {
             topic: T::NAME.to_owned(),
             body: serde_json::to_value(request).expect("topics are plain data"),
@@ -225,7 +235,11 @@ impl Cluster {
                 epoch,
             }
         };
-        self.everywhere(&envelope).await.into_iter().map(typed).collect()
+        self.everywhere(tenants, &envelope)
+            .await
+            .into_iter()
+            .map(typed)
+            .collect()
     }
 
     /// The replies to `request` by address, and a warning for each process that failed.
@@ -242,10 +256,18 @@ impl Cluster {
         (replies, warnings)
     }
 
-    async fn everywhere(&self, envelope: &Envelope) -> Vec<Report<Value>> {
-        let endpoints = Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints()));
+    async fn everywhere(&self, tenants: &[Tenant], envelope: &Envelope) -> Vec<Report<Value>> {
+        let involved = || Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints_of(tenants)));
+        let endpoints = involved();
         let remote = join_all(endpoints.iter().map(|endpoint| self.there(endpoint, envelope)));
-        let (local, remote) = join(self.here(envelope), remote).await;
+        let (local, mut remote) = join(self.here(envelope), remote).await;
+        if !tenants.is_empty() {
+            // The responses may have shown a newer ring, in which more members are involved.
+            let asked: HashSet<_> = endpoints.iter().map(Endpoint::address).collect();
+            let mut more = involved();
+            more.retain(|endpoint| !asked.contains(endpoint.address()));
+            remote.extend(join_all(more.iter().map(|endpoint| self.there(endpoint, envelope))).await);
+        }
         let mut seen = HashSet::new();
         let all = [local].into_iter().chain(remote.into_iter().flatten());
         all.filter(|report| report.process.is_none_or(|process| seen.insert(process)))

@@ -271,6 +271,17 @@ impl Fanout {
         *self.options.uninvolved.write() = Some(Box::new(names));
     }
 
+    /// Returns the replicas that the reads of all `tenants` leave out. A ring member gets none: its own data version
+    /// always counts, so members agree on versions only if each asks all.
+    pub(crate) fn left_out(&self, tenants: &[Tenant]) -> BTreeSet<String> {
+        let has_data = self.groups.read().local_count() > 0;
+        let of_each = tenants
+            .iter()
+            .filter(|_| !has_data)
+            .map(|tenant| self.options.uninvolved(tenant).unwrap_or_default());
+        of_each.reduce(|one, other| &one & &other).unwrap_or_default()
+    }
+
     /// Whether some data may be missing from every source.
     pub fn has_gaps(&self) -> bool {
         !self.options.gaps(TimeRange::ALL).is_empty()
@@ -387,7 +398,11 @@ impl TenantFanout {
     ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
         let (read, mut failures) = (self.read_of(request, work.is_some()), self.failures(request.range)?);
         let (catalogs, sessions) = match self.needs_catalogs(read) {
-            true => Some(self.fetch_catalogs(request, &mut failures).await?).unzip(),
+            true => Some(
+                self.fetch_catalogs(request, self.likely_scan(read, work), &mut failures)
+                    .await?,
+            )
+            .unzip(),
             false => (None, None),
         };
         let (plan, sessions) = (plan::plan(read, catalogs)?, sessions.unwrap_or_default());

@@ -7,7 +7,7 @@ use super::{
 };
 use axum::{Router, routing::post};
 use bytes::Bytes;
-use tonic::Code;
+use tonic::{Code, Response};
 
 const PATH: &str = "/narthex.v1.Inspect/Call";
 
@@ -33,7 +33,7 @@ pub fn route(path: &'static str, handler: UnaryHandler) -> Router {
     Router::new().route(path, post(serve))
 }
 
-pub(crate) async fn call(channel: Verified, payload: Bytes) -> Result<Bytes, InspectError> {
+pub(crate) async fn call(channel: Verified, payload: Bytes) -> Result<Response<Bytes>, InspectError> {
     call_path(channel, PATH, payload).await
 }
 
@@ -41,11 +41,12 @@ impl UnaryClient {
     /// Calls the method at `path`, which the process at `address` serves with [`route`]. There is no timeout; drop the
     /// future to cancel.
     pub async fn call(&self, address: &str, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
-        call_path(self.channel(address).map_err(InspectError::Failed)?, path, payload).await
+        let channel = self.channel(address).map_err(InspectError::Failed)?;
+        Ok(call_path(channel, path, payload).await?.into_inner())
     }
 }
 
-async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Result<Bytes, InspectError> {
+async fn call_path(channel: Verified, path: &'static str, payload: Bytes) -> Result<Response<Bytes>, InspectError> {
     match unary::call(channel, path, payload, MESSAGE_BYTES_MAX).await {
         Ok(response) => Ok(response),
         Err(status) if status.code() == Code::Unimplemented => Err(InspectError::Unsupported),

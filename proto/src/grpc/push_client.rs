@@ -38,7 +38,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The settings of a [`PushClient`].
 #[derive(Debug, Clone)]
@@ -140,12 +140,20 @@ struct Shared {
     /// Whether the peer is reachable but does not implement push sessions.
     foreign: AtomicBool,
     queue: Mutex<Queue>,
+    /// Wakes an idle session, after a push or when the client is dropped.
+    wake: Arc<Notify>,
     /// The peer's latest explanation, per tenant, of why it refused new series.
     notes: RefusalNotes,
     next_id: AtomicU64,
     latency: Mutex<Latency>,
     writers: Mutex<Vec<PushWriter>>,
     counts: PushClientCounts,
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.wake.notify_one();
+    }
 }
 
 #[derive(Clone)]
@@ -161,6 +169,7 @@ struct Session {
     epoch: u32,
     /// The process id from the peer's hello, if it sent one.
     process: Option<u64>,
+    compresses_labels: bool,
     send: UnboundedSender<Bytes>,
 }
 
@@ -186,6 +195,7 @@ impl PushClient {
     ) -> Self {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue::new(settings.queue_bytes_max, env.memory())),
+            wake: Arc::default(),
             notes: RefusalNotes::default(),
             address,
             clock: Arc::clone(&env.clock),
@@ -477,6 +487,7 @@ impl Shared {
         received: Timestamp,
     ) -> Result<Vec<PendingResponse>, PushError> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
+        writer.compresses_labels = session.compresses_labels;
         let series = WholeBatch {
             batch,
             epoch: session.epoch,
@@ -488,7 +499,7 @@ impl Shared {
             let written = writer.write(id, batch, received, first, &series);
             first = written.next;
             if !written.sent.is_empty() || !batch.metadata.is_empty() {
-                waits.push(self.send(session, id, &batch.tenant, written)?);
+                waits.push(self.send(session, id, &batch.tenant, written, writer.compressed_input())?);
             }
             if first >= batch.series.len() {
                 break;
@@ -512,15 +523,17 @@ impl Shared {
         part: &BatchPart<'_>,
     ) -> Option<Result<PendingResponse, PushError>> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
+        writer.compresses_labels = session.compresses_labels;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let written = writer.write(id, batch, received, 0, part);
+        let label_bytes = writer.compressed_input();
         self.writers.lock().push(writer);
         if written.sent.len() < part.series.len() {
             return None;
         }
         let by_labels = part.numbers.iter().filter(|number| **number == BY_LABELS);
         let (samples, labels) = (written.samples, by_labels.count());
-        let sent = self.send(session, id, &batch.tenant, written);
+        let sent = self.send(session, id, &batch.tenant, written, label_bytes);
         if sent.is_ok() {
             self.count_sent(labels, samples);
         }
@@ -538,16 +551,19 @@ impl Shared {
         id: u64,
         tenant: &Tenant,
         written: Written,
+        label_bytes: usize,
     ) -> Result<PendingResponse, PushError> {
         let (bytes, (respond, response)) = (written.message.len(), oneshot::channel());
         let push = Waiting {
             tenant: tenant.clone(),
             since: self.clock.monotonic(),
-            bytes,
+            // Compression must not let a tenant have more new series in flight.
+            bytes: bytes.max(label_bytes),
             respond,
         };
         let queued = self.queue.lock().push(id, push, written.message.into(), &session.send);
         queued.map_err(|reason| self.unavailable(reason))?;
+        self.wake.notify_one();
         self.counts.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         Ok(PendingResponse {
             response,

@@ -172,7 +172,6 @@ impl WriteClient {
             address: address.to_owned(),
             channel: endpoint(address)?
                 .http2_keep_alive_interval(PING_INTERVAL)
-                .keep_alive_while_idle(false)
                 .connect_with_connector_lazy(security.connector()),
         })
     }

@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
     task::{Context, Poll},
 };
-use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
+use tonic::{Code, Request, Response, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
 
 pub use super::topic::Topic;
 
@@ -39,13 +39,13 @@ pub enum UnaryError {
 /// The handler of the requests of one [`Topic`].
 pub type UnaryHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
-/// A client that calls nodes by address and caches the connections.
-#[derive(Debug)]
+/// A client that calls nodes by address and caches the connections. Clones share them.
+#[derive(Debug, Clone)]
 pub struct UnaryClient {
     security: Security,
-    channels: Mutex<HashMap<String, Verified>>,
+    channels: Arc<Mutex<HashMap<String, Verified>>>,
     /// The addresses at which an earlier release has responded.
-    pub(crate) older: Mutex<HashSet<String>>,
+    pub(crate) older: Arc<Mutex<HashSet<String>>>,
     verifier: Option<Arc<dyn Verifier>>,
     message_bytes_max: usize,
 }
@@ -55,8 +55,8 @@ impl UnaryClient {
     pub fn new(message_bytes_max: usize, security: Security) -> Self {
         Self {
             security,
-            channels: Mutex::default(),
-            older: Mutex::default(),
+            channels: Arc::default(),
+            older: Arc::default(),
             verifier: None,
             message_bytes_max,
         }
@@ -84,10 +84,18 @@ impl UnaryClient {
         if pings && self.verifier.is_some() {
             channel.clone().ping().await.flatten().map_err(Status::unavailable)?;
         }
-        call(channel, path, payload, self.message_bytes_max).await
+        Ok(call(channel, path, payload, self.message_bytes_max).await?.into_inner())
     }
 
     pub(super) fn channel(&self, address: &str) -> Result<Verified, String> {
+        let channel = self.connection(address)?;
+        Ok(match &self.verifier {
+            Some(verifier) => channel.by(address, Arc::clone(verifier)),
+            None => channel,
+        })
+    }
+
+    fn connection(&self, address: &str) -> Result<Verified, String> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
@@ -96,23 +104,25 @@ impl UnaryClient {
             channels.clear();
             self.older.lock().clear();
         }
-        let mut channel = Verified::new(super::channel(address, &self.security)?);
-        if let Some(verifier) = &self.verifier {
-            channel = channel.by(address, Arc::clone(verifier));
-        }
+        let channel = Verified::new(super::channel(address, &self.security)?);
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
 }
 
-pub(super) async fn call(channel: Verified, path: &str, payload: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+pub(super) async fn call(
+    channel: Verified,
+    path: &str,
+    payload: Bytes,
+    bytes_max: usize,
+) -> Result<Response<Bytes>, Status> {
     let path = PathAndQuery::try_from(path).map_err(|error| Status::internal(error.to_string()))?;
     let mut grpc = Grpc::new(channel)
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(bytes_max);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(super::causes(&error)))?;
-    Ok(grpc.unary(Request::new(payload), path, Raw).await?.into_inner())
+    grpc.unary(Request::new(payload), path, Raw).await
 }
 
 /// Serves one call. `handle` returns `None` for a request that this process does not support.

@@ -41,7 +41,7 @@ struct Columns<'a> {
 pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<ClientMessage, MessageError> {
     batch.clear();
     let (mut id, mut message_kind, mut received) = (0, kind::PUSH, 0);
-    let mut tenant = None;
+    let (mut tenant, mut compressed) = (None, None);
     let mut columns = Columns::default();
     let mut reader = Reader::new(bytes);
     while let Some(tag) = reader.tag().map_err(inside)? {
@@ -55,7 +55,7 @@ pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<Client
             }
             continue;
         }
-        if !(field::TENANT..=field::METADATA).contains(&tag.field) {
+        if !(field::TENANT..=field::COMPRESSED_LABELS).contains(&tag.field) {
             reader.skip(tag).map_err(inside)?;
             continue;
         }
@@ -65,6 +65,7 @@ pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<Client
             field::TENANT => tenant = Some(text(value)?),
             field::SERIES => columns.series = value,
             field::LABELS => columns.labels = value,
+            field::COMPRESSED_LABELS => compressed = Some(value),
             field::TIMES => columns.times = value,
             field::LENGTHS => columns.lengths = value,
             field::VALUES => columns.values = value,
@@ -83,8 +84,22 @@ pub fn read_client_message(bytes: &[u8], mut batch: WriteBatch) -> Result<Client
         _ => return Err(MessageError::Column("unknown message kind")),
     }
     batch.tenant = Tenant::new(tenant.ok_or(MessageError::Column("no tenant"))?)?;
+    let labels = compressed.map(decompress_labels).transpose()?;
+    columns.labels = labels.as_deref().unwrap_or(columns.labels);
     columns.fill(received, &mut batch)?;
     Ok(ClientMessage::Push(PushRequest { id, received, batch }))
+}
+
+/// Returns the size that a Snappy block declares, if a block of its length can have it and it fits in a message.
+fn decompressed_len(block: &[u8]) -> Option<usize> {
+    const EXPANSION_MAX: usize = 22;
+    let max = super::MESSAGE_BYTES_MAX.min(EXPANSION_MAX * block.len());
+    snap::raw::decompress_len(block).ok().filter(|len| *len <= max)
+}
+
+fn decompress_labels(block: &[u8]) -> Result<Vec<u8>, MessageError> {
+    let labels = decompressed_len(block).and_then(|_| snap::raw::Decoder::new().decompress_vec(block).ok());
+    labels.ok_or(MessageError::Column("the labels cannot be decompressed"))
 }
 
 impl Columns<'_> {
@@ -319,6 +334,7 @@ pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize)> {
                 field::SERIES => 48 * value.len(),
                 field::LENGTHS => 64 * value.len(),
                 field::LABELS => 2 * value.len(),
+                field::COMPRESSED_LABELS => 3 * decompressed_len(value).unwrap_or(0),
                 field::HISTOGRAM => 256 + 8 * value.len(),
                 field::EXEMPLAR | field::METADATA => 96 + value.len(),
                 _ => 0,

@@ -361,3 +361,27 @@ proptest! {
         assert_same(&round_trip(&batch).batch, &batch);
     }
 }
+
+#[test]
+fn compressed_labels_decode_like_plain_ones_and_damage_does_not_panic() {
+    let mut batch = WriteBatch::default();
+    for number in 0..100 {
+        batch.finish_series(SeriesId::New(labels(&format!("{}{number}", "a".repeat(number * 9)))));
+    }
+    let [plain, compressed] = [false, true].map(|compresses| {
+        let mut writer = PushWriter::default();
+        writer.compresses_labels = compresses;
+        writer.write(7, &batch, NOW, 0, &numbered(&batch)).message
+    });
+    assert!(compressed.len() < plain.len() / 4);
+    assert_eq!(
+        format!("{:?}", read(&compressed).unwrap()),
+        format!("{:?}", read(&plain).unwrap())
+    );
+    let is_refused = |position: &usize| {
+        let mut damaged = compressed.clone();
+        damaged[*position] ^= 0xff;
+        read(&damaged).is_err()
+    };
+    assert!((0..compressed.len()).filter(is_refused).count() > compressed.len() / 2);
+}

@@ -32,9 +32,14 @@ pub enum Name {
     Number(u32),
 }
 
+/// Fewer bytes of labels are not worth compressing.
+const COMPRESSED_BYTES_MIN: usize = 512;
+
 /// Encodes a batch into one or more messages, reusing its column buffers.
 #[derive(Debug, Default)]
 pub struct PushWriter {
+    /// Whether the server reads compressed labels.
+    pub(crate) compresses_labels: bool,
     series: Vec<u8>,
     labels: Vec<u8>,
     times: Vec<u8>,
@@ -103,9 +108,21 @@ impl PushWriter {
         }
     }
 
+    /// Returns the size of the last message's labels, if it may have compressed them.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn compressed_input(&self) -> usize {
+        if self.compresses_labels { self.labels.len() } else { 0 }
+    }
+
     /// Assembles the message from the columns.
     fn message(&self, id: u64, batch: &WriteBatch, received: Timestamp) -> Vec<u8> {
-        let columns = [&self.series, &self.labels, &self.times, &self.lengths, &self.values];
+        let is_compressed = self.compresses_labels && self.labels.len() >= COMPRESSED_BYTES_MIN;
+        let compressed = is_compressed.then(|| crate::compression::snappy(&self.labels));
+        let labels = match &compressed {
+            Some(block) => (field::COMPRESSED_LABELS, block),
+            None => (field::LABELS, &self.labels),
+        };
+        let columns = [&self.series, labels.1, &self.times, &self.lengths, &self.values];
         let bytes: usize = columns.iter().map(|column| column.len() + 8).sum();
         let mut message = Vec::with_capacity(bytes + self.starts.len() + self.rest.len() + 256);
         let out = &mut message;
@@ -115,7 +132,7 @@ impl PushWriter {
         put_integer(out, field::RECEIVED, zigzag(received));
         for (number, column) in [
             (field::SERIES, &self.series),
-            (field::LABELS, &self.labels),
+            labels,
             (field::TIMES, &self.times),
             (field::LENGTHS, &self.lengths),
             (field::VALUES, &self.values),

@@ -198,7 +198,12 @@ impl StoreClient {
 
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
     pub async fn inspect(&self, payload: Bytes) -> Result<Bytes, crate::grpc::inspect::InspectError> {
-        crate::grpc::inspect::call(self.channel.clone(), payload).await
+        let response = crate::grpc::inspect::call(self.channel.clone(), payload).await?;
+        // Releases up to 0.3.0 list the ring only in their other responses.
+        if response.metadata().contains_key(ROSTER_KEY) {
+            self.note_roster(&response);
+        }
+        Ok(response.into_inner())
     }
 
     /// Calls the Info API.

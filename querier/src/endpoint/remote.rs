@@ -522,7 +522,11 @@ impl Shared {
 
 impl DistributedSource for RemoteSelect {
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> Pending<'a, Offered> {
-        Box::pin(self.remote_catalog(request))
+        Box::pin(self.remote_catalog(request, None))
+    }
+
+    fn offer_before<'a>(&'a self, request: &'a SelectRequest, next: bytes::Bytes) -> Pending<'a, Offered> {
+        Box::pin(self.remote_catalog(request, Some(next)))
     }
 
     fn view(&self) -> Option<BucketView> {

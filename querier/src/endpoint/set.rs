@@ -2,8 +2,12 @@
 
 use super::{Endpoint, EndpointSettings, EndpointStatus};
 use crate::fanout::{Fanout, Source};
-use futures::{StreamExt as _, future::join_all, stream};
-use model::{env::Env, external::COPY_LABELS, label::Labels, time::TimeRange};
+use futures::{
+    StreamExt as _,
+    future::{join, join_all},
+    stream,
+};
+use model::{env::Env, external::COPY_LABELS, label::Labels, tenant::Tenant, time::TimeRange};
 use parking_lot::Mutex;
 use proto::grpc::identity::Verifier;
 use std::{
@@ -17,6 +21,9 @@ use std::{
 
 /// The number of endpoints probed concurrently.
 const PROBES_IN_FLIGHT: usize = 32;
+
+/// The number of healthy endpoints that [`EndpointSet::probe_some`] probes.
+const HEALTHY_PROBES: usize = 5;
 
 /// The most label sets that a process announces for its endpoints. Beyond that it announces none, which matches every
 /// query.
@@ -51,6 +58,17 @@ impl Gaps {
     fn shown(&self) -> Vec<String> {
         Vec::from_iter(self.discovery.iter().chain(&self.unusable).take(GAPS_MAX).cloned())
     }
+}
+
+async fn probe(endpoints: &[Endpoint]) {
+    let one = async |endpoint: Endpoint| {
+        if let Err(error) = endpoint.probe().await {
+            tracing::debug!(address = endpoint.address(), %error, "endpoint does not respond");
+        }
+    };
+    stream::iter(endpoints.to_vec())
+        .for_each_concurrent(PROBES_IN_FLIGHT, one)
+        .await;
 }
 
 impl EndpointSet {
@@ -143,15 +161,36 @@ impl EndpointSet {
 
     /// Probes every endpoint with an `Info` call.
     pub async fn probe_all(&self) {
-        let probes = self.endpoints().into_iter().map(async |endpoint| {
-            if let Err(error) = endpoint.probe().await {
-                tracing::debug!(address = endpoint.address(), %error, "endpoint does not respond");
+        probe(&self.endpoints()).await;
+    }
+
+    /// Probes a few of the healthy Narthex endpoints, in turn, and every other endpoint. If one of the few fails, it probes
+    /// the rest too.
+    pub async fn probe_some(&self) {
+        let is_healthy = |endpoint: &Endpoint| {
+            let status = endpoint.status();
+            status.last_check != 0 && status.error.is_none() && !endpoint.is_thanos()
+        };
+        let (mut healthy, others): (Vec<_>, Vec<_>) = self.endpoints().into_iter().partition(is_healthy);
+        healthy.sort_by_cached_key(|endpoint| endpoint.status().last_check);
+        let (few, rest) = healthy.split_at(healthy.len().min(HEALTHY_PROBES));
+        let of_healthy = async {
+            probe(few).await;
+            if !few.iter().all(is_healthy) {
+                probe(rest).await;
             }
-        });
-        stream::iter(probes)
-            .buffer_unordered(PROBES_IN_FLIGHT)
-            .collect::<()>()
-            .await;
+        };
+        join(of_healthy, probe(&others)).await;
+    }
+
+    /// Returns the endpoints that reads of `tenants` ask; see [`Fanout::left_out`].
+    pub(crate) fn endpoints_of(&self, tenants: &[Tenant]) -> Vec<Endpoint> {
+        let mut endpoints = self.endpoints();
+        if self.replicated {
+            let left_out = self.fanout.left_out(tenants);
+            endpoints.retain(|endpoint| !left_out.contains(endpoint.address()));
+        }
+        endpoints
     }
 
     /// Returns whether a replica that a read went without after the monotonic time `since` responds again.

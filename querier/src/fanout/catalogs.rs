@@ -5,19 +5,26 @@ use super::{
     failures::{Bucket, Failures},
     plan::{Catalogs, Listed},
 };
+use bytes::Bytes;
 use model::select::{SelectError, SelectRequest, Session};
 
 /// For each source, the session over which its list of blocks was fetched, if any.
 pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
 
 impl TenantFanout {
+    /// `next` is the request that ring members will probably get afterwards.
     pub(super) async fn fetch_catalogs(
         &self,
         request: &SelectRequest,
+        next: Option<Bytes>,
         failures: &mut Failures,
     ) -> Result<(Catalogs, Sessions), SelectError> {
         let offer = |source: usize| {
-            let offer = self.selects[source].catalog_with_session(request);
+            let select = &self.selects[source];
+            let offer = match select.distributed().zip(next.clone()) {
+                Some((member, next)) if self.sources[source].replicated => member.offer_before(request, next),
+                _ => select.catalog_with_session(request),
+            };
             match self.topology.is_local() {
                 // Ignore a local source's failure here; the read that follows reports it.
                 true => Box::pin(async { Ok(offer.await.unwrap_or_default()) }),

@@ -268,14 +268,15 @@ impl Local<'_> {
             return Versions::Unavailable;
         }
         let ranges = steps.iter().map(|steps| self.reach.data(*steps));
+        let tenants = api_request.tenants.sources();
         let request = DataVersions {
-            tenants: api_request.tenants.sources().iter().map(ToString::to_string).collect(),
+            tenants: tenants.iter().map(ToString::to_string).collect(),
             ranges: ranges.map(|range| (range.min, range.max)).collect(),
         };
         // Combine the versions by adding them, which is independent of order, so that all ring members compute the same
         // values and can share a cache.
         let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
-        for report in querier.cluster().gather(&request, VERSIONS_TIMEOUT).await {
+        for report in querier.cluster().gather_for(&tenants, &request, VERSIONS_TIMEOUT).await {
             *continuity = continuity.wrapping_add(report.continuity());
             let versions = match report.outcome {
                 Outcome::Reply(Some(versions)) if versions.len() == steps.len() => versions,

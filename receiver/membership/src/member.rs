@@ -187,8 +187,9 @@ impl Membership {
             let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
             registry.register("narthex_ring_file_hash", help, file_hash.clone());
         }
+        let peers = Arc::new(GrpcPeers::new(security.clone()));
         let group = match has_group {
-            true => Some(open_group(settings, security, env, registry).await?),
+            true => Some(open_group(settings, peers.clone(), env, registry).await?),
             false => None,
         };
         let handlers = Arc::<Handlers>::default();
@@ -198,7 +199,7 @@ impl Membership {
         let current = group
             .clone()
             .map(|group| Current::open(group, &dir.join(RING_DIR), env));
-        let unverified = client(Arc::new(GrpcPeers::new(security.clone())), env.clock.clone());
+        let unverified = client(peers.clone(), env.clock.clone());
         let file_address = settings.ring_file.as_ref().map(|_| address.clone());
         let gossip = Gossip::open(dir, file_address, unverified.clone(), env)?;
         // A data directory that was never in a ring with other nodes cannot duplicate another running member's, so it
@@ -219,7 +220,7 @@ impl Membership {
         let duplicate = Gauge::default();
         let help = "1 if this process serves no samples because its data directory duplicates a ring member's";
         registry.register("narthex_ring_duplicate_member", help, duplicate.clone());
-        let members = Arc::new(GrpcPeers::verified(security.clone(), verifier.clone()));
+        let members = Arc::new(peers.verified_by(verifier.clone()));
         let client = client(members, env.clock.clone());
         let membership = Arc::new(Self {
             replicator,
@@ -572,7 +573,7 @@ fn ring_of_one(address: &str, settings: &RingSettings) -> Document {
 
 async fn open_group(
     settings: &RingSettings,
-    security: &Security,
+    peers: Arc<GrpcPeers>,
     env: &Env,
     registry: &mut Registry,
 ) -> anyhow::Result<Group> {
@@ -584,7 +585,7 @@ async fn open_group(
         spawn: env.spawn.clone(),
         clock: env.clock.clone(),
         rng: env.rng.clone(),
-        peers: Arc::new(GrpcPeers::new(security.clone())),
+        peers,
     };
     let shown = dir.display().to_string();
     let group = Group::open_muted(GroupSettings::new(dir), group_env, registry).await;

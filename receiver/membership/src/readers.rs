@@ -72,9 +72,14 @@ pub fn follow(
             // Any ring change after this point triggers another iteration of the loop, however long this one takes.
             changes.mark_unchanged();
             let members = ring.update(&set, &fanout, &fetched.read());
+            // A querier announces the time ranges of all members, and a member must notice a partition early.
+            let probes = match &ring {
+                Ring::Own(member) if member.unreachable_count() == 0 => set.probe_some().boxed(),
+                _ => set.probe_all().boxed(),
+            };
             // Abandon the probes and start over on a ring change, so that a new member is queried as soon as it accepts
             // samples.
-            tokio::select! { () = set.probe_all() => {}, () = changes.next() => continue, () = stop.cancelled() => return }
+            tokio::select! { () = probes => {}, () = changes.next() => continue, () = stop.cancelled() => return }
             if members > 0 {
                 first_round_done.send_replace(true);
             }

@@ -48,8 +48,13 @@ impl GrpcPeers {
 
     /// Like [`Self::new`], and accepts only responses that pass `verifier`.
     pub fn verified(security: Security, verifier: Arc<dyn Verifier>) -> Self {
+        Self::new(security).verified_by(verifier)
+    }
+
+    /// Returns a transport over the same connections that accepts only responses that pass `verifier`.
+    pub fn verified_by(&self, verifier: Arc<dyn Verifier>) -> Self {
         Self {
-            client: Arc::new(UnaryClient::new(MESSAGE_BYTES_MAX, security).with_verifier(verifier)),
+            client: Arc::new(UnaryClient::clone(&self.client).with_verifier(verifier)),
         }
     }
 }

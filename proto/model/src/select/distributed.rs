@@ -172,6 +172,15 @@ pub trait DistributedSource: Send + Sync {
     /// be complete by the time it returns its first batch.
     fn offer<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>>;
 
+    /// Like [`Self::offer`], with a guess of the session's next request, which the source may send ahead.
+    fn offer_before<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        _next: Bytes,
+    ) -> BoxFuture<'a, Result<Offered, SelectError>> {
+        self.offer(request)
+    }
+
     /// Returns which blocks of a bucket this source serves, as last known.
     fn view(&self) -> Option<BucketView>;
 

@@ -8,7 +8,10 @@ use crate::{
         push_server::{PATH, RING},
         raw::Raw,
     },
-    push::{MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message, write_ping},
+    push::{
+        COMPRESSED_LABELS_VERSION, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message,
+        write_ping,
+    },
 };
 use bytes::Bytes;
 use futures::{
@@ -20,6 +23,7 @@ use http::uri::PathAndQuery;
 use model::env::within;
 use model::{backoff::Backoff, env::Clock};
 use std::{
+    pin::pin,
     sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
@@ -66,7 +70,9 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
 async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
     let opening = async {
         let connector = shared.settings.security.connector();
-        let channel = endpoint(&shared.address)?.connect_with_connector(connector).await;
+        // The session has pings of its own.
+        let endpoint = endpoint(&shared.address)?.http2_keep_alive_interval(2 * IDLE_PING_MAX);
+        let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| causes(&error))?;
         let (send, outgoing) = unbounded();
         let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -99,8 +105,8 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         let hello = messages.message().await.map_err(refused)?;
         shared.foreign.store(false, Ordering::Relaxed);
         let hello = hello.ok_or("the session ended before it began")?;
-        let process = match read_server_message(&hello) {
-            Ok(ServerMessage::Hello { version, process }) if version >= PROTOCOL_VERSION => process,
+        let (version, process) = match read_server_message(&hello) {
+            Ok(ServerMessage::Hello { version, process }) if version >= PROTOCOL_VERSION => (version, process),
             Ok(ServerMessage::Hello { version, .. }) => {
                 return Err(format!("uses protocol version {version}, expected {PROTOCOL_VERSION}"));
             }
@@ -109,7 +115,16 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         };
         let epoch = shared.epochs.next().ok_or("too many sessions; restart this process")?;
         let process = Some(process).filter(|process| *process != 0);
-        Ok((Session { epoch, process, send }, messages))
+        let compresses_labels = version >= COMPRESSED_LABELS_VERSION;
+        Ok((
+            Session {
+                epoch,
+                process,
+                compresses_labels,
+                send,
+            },
+            messages,
+        ))
     };
     let limit = shared.settings.open_time_max;
     let opened = within(&*shared.clock, limit, opening).await;
@@ -119,8 +134,12 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
 /// Interval between liveness checks.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Idle time after which the peer is pinged.
+/// Silence after which the peer is pinged while a push awaits its response.
 const PING_AFTER: Duration = Duration::from_millis(500);
+
+/// All idle sessions of a process together send one ping in this time, but each at least one in [`IDLE_PING_MAX`].
+const IDLE_PING_SPACING: Duration = Duration::from_millis(100);
+const IDLE_PING_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches responses until the session ends, and returns the reason it ended.
 async fn listen(
@@ -131,17 +150,16 @@ async fn listen(
     send: UnboundedSender<Bytes>,
 ) -> String {
     let mut last_received = clock.monotonic();
+    let mut last_check = last_received;
     // When the outstanding ping was sent.
     let mut ping_sent: Option<Duration> = None;
     let mut tick = clock.sleep(TICK);
     loop {
         let message = match select(messages.next(), &mut tick).await {
             Either::Left((message, _)) => Some(message),
-            Either::Right(_) => {
-                tick = clock.sleep(TICK);
-                None
-            }
+            Either::Right(_) => None,
         };
+        let is_tick = message.is_none();
         let Some(shared) = weak.upgrade() else {
             return "no longer needed".to_owned();
         };
@@ -159,14 +177,22 @@ async fn listen(
             Some(None) => return "the peer ended the session".to_owned(),
             None => {}
         }
-        if let Some(time) = shared
-            .oldest_pending_age()
-            .filter(|time| *time > settings.unanswered_max)
-        {
+        if !is_tick && now < last_check + TICK {
+            continue;
+        }
+        last_check = now;
+        let pending = shared.oldest_pending_age();
+        if let Some(time) = pending.filter(|time| *time > settings.unanswered_max) {
             return format!("did not respond to a push for {time:?}");
         }
+        let ping_at = last_received + pending.map_or_else(|| shared.idle_ping_interval(), |_| PING_AFTER);
+        tick = clock.sleep(TICK);
         match ping_sent {
-            None if now.saturating_sub(last_received) > PING_AFTER => {
+            None if pending.is_none() && now < ping_at => {
+                let (wake, due) = (Arc::clone(&shared.wake), clock.sleep(ping_at - now));
+                tick = Box::pin(async move { drop(select(pin!(wake.notified()), due).await) });
+            }
+            None if now >= ping_at => {
                 let mut ping = Vec::new();
                 write_ping(0, &mut ping);
                 ping_sent = Some(now);
@@ -192,6 +218,12 @@ async fn listen(
 }
 
 impl Shared {
+    fn idle_ping_interval(&self) -> Duration {
+        // All clients of a process share `epochs`.
+        let clients = Arc::strong_count(&self.epochs) as u32 - 1;
+        (IDLE_PING_SPACING * clients).clamp(PING_AFTER, IDLE_PING_MAX)
+    }
+
     fn dispatch(&self, message: &[u8]) -> Result<(), String> {
         match read_server_message(message).map_err(|error| error.to_string())? {
             ServerMessage::Outcome { id, result } => {

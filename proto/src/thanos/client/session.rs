@@ -20,9 +20,21 @@ pub struct SessionStream {
 impl StoreClient {
     /// Opens a session with its first request; `None` if the endpoint serves no sessions.
     pub async fn session(&self, tenant: &Tenant, first: Bytes) -> Result<Option<SessionStream>, SelectError> {
+        self.pipelined_session(tenant, first, None).await
+    }
+
+    /// Like [`Self::session`], and sends `second` without waiting for the first response.
+    pub async fn pipelined_session(
+        &self,
+        tenant: &Tenant,
+        first: Bytes,
+        second: Option<Bytes>,
+    ) -> Result<Option<SessionStream>, SelectError> {
         let (requests, queued) = mpsc::unbounded();
-        // Cannot fail: the receiving half is still in scope.
-        let _ = requests.unbounded_send(SessionFrame { payload: first });
+        for payload in [first].into_iter().chain(second) {
+            // Cannot fail: the receiving half is still in scope.
+            let _ = requests.unbounded_send(SessionFrame { payload });
+        }
         let (path, codec) = (PathAndQuery::from_static(SESSION_PATH), ProstCodec::default());
         let mut grpc = self.ready().await?;
         match grpc.streaming(tenant_request(queued, tenant)?, path, codec).await {
@@ -43,7 +55,7 @@ impl SessionStream {
         let _ = self.requests.unbounded_send(SessionFrame { payload });
     }
 
-    /// Waits for the response to the last request.
+    /// Waits for the next response.
     pub async fn receive(&mut self) -> Result<Bytes, SelectError> {
         match self.responses.message().await {
             Ok(Some(frame)) => Ok(frame.payload),

@@ -116,6 +116,8 @@ impl Loader<'_> {
         let running = match distributed {
             None => running,
             Some(Err(QueryError::Select(SelectError::Unavailable(_) | SelectError::Corrupt(_)))) => self.start()?,
+            // A plain select holds no list of all series, so an aggregation over it may fit.
+            Some(Err(QueryError::PoolExhausted(_))) if running.is_some() => self.start()?,
             Some(result) => return result,
         };
         drop(work);

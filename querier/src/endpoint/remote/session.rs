@@ -59,9 +59,14 @@ impl Shared {
 
     /// Requests the endpoint's catalog, the list of blocks that it would read; older versions give `None`. Also
     /// remembers which part of a bucket the endpoint serves.
-    async fn catalog(self: &Arc<Self>, tenant: &Tenant, read: Read) -> Result<Offered, SelectError> {
+    async fn catalog(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        read: Read,
+        next: Option<Bytes>,
+    ) -> Result<Offered, SelectError> {
         let mut session = RemoteSession::new(self.clone(), tenant.clone());
-        let response = session.try_exchange(Command::Catalog(read).into_bytes()).await?;
+        let response = session.try_exchange(Command::Catalog(read).into_bytes(), next).await?;
         let response = response.map(decode::<CatalogResponse>).transpose()?;
         let (mut catalog, view) = response.map(CatalogResponse::into_parts).unwrap_or_default();
         // If a restarted gateway cannot list its bucket, keep its earlier report of which part of the bucket it serves.
@@ -83,14 +88,22 @@ impl Shared {
     /// one that serves the same part can then replace it.
     pub(super) async fn refresh_view(self: &Arc<Self>) {
         let nothing = SelectRequest::new(Vec::new(), TimeRange::new(i64::MIN, i64::MIN));
-        let catalog = self.catalog(&self.settings.default_tenant, Read::new(&nothing, Resolution::RAW));
+        let catalog = self.catalog(
+            &self.settings.default_tenant,
+            Read::new(&nothing, Resolution::RAW),
+            None,
+        );
         // If the request fails or times out, keep the gateway's last report of which blocks it serves.
         select(pin!(catalog), self.env.clock.sleep(PING_INTERVAL)).await;
     }
 }
 
 impl RemoteSelect {
-    pub(super) async fn remote_catalog(&self, request: &SelectRequest) -> Result<Offered, SelectError> {
+    pub(super) async fn remote_catalog(
+        &self,
+        request: &SelectRequest,
+        next: Option<Bytes>,
+    ) -> Result<Offered, SelectError> {
         let Some((info, _)) = self.scope(&request.matchers, request.range).await? else {
             return Ok((Some(Catalog::default()), None));
         };
@@ -98,7 +111,7 @@ impl RemoteSelect {
             return Ok((None, None));
         }
         let read = Read::new(request, self.resolution);
-        let catalog = Box::pin(self.endpoint.catalog(&self.tenant, read));
+        let catalog = Box::pin(self.endpoint.catalog(&self.tenant, read, next));
         self.endpoint.begin(self.endpoint.watch_if(true, catalog)).await
     }
 }
@@ -109,6 +122,8 @@ pub(super) struct RemoteSession {
     tenant: Tenant,
     /// The session's stream; `None` before the first request, during a request and after an error.
     stream: Option<SessionStream>,
+    /// A request that was sent ahead, and whose response has not been read.
+    ahead: Option<Bytes>,
 }
 
 impl RemoteSession {
@@ -117,18 +132,29 @@ impl RemoteSession {
             endpoint,
             tenant,
             stream: None,
+            ahead: None,
         }
     }
 
     /// Sends a request and returns the response, opening the session if needed. Returns `None` if the endpoint does not
-    /// support sessions.
-    async fn try_exchange(&mut self, request: Bytes) -> Result<Option<Bytes>, SelectError> {
+    /// support sessions. The first request may come with a guess of the `next`.
+    async fn try_exchange(&mut self, request: Bytes, next: Option<Bytes>) -> Result<Option<Bytes>, SelectError> {
+        if self.ahead.as_ref().is_some_and(|ahead| *ahead != request) {
+            *self = Self::new(self.endpoint.clone(), self.tenant.clone());
+        }
+        let is_sent = std::mem::replace(&mut self.ahead, next.clone()).is_some();
         let stream = match self.stream.take() {
+            Some(stream) if is_sent => Some(stream),
             Some(stream) => {
                 stream.send(request);
                 Some(stream)
             }
-            None => self.endpoint.client.session(&self.tenant, request).await?,
+            None => {
+                self.endpoint
+                    .client
+                    .pipelined_session(&self.tenant, request, next)
+                    .await?
+            }
         };
         let Some(mut stream) = stream else { return Ok(None) };
         let response = stream.receive().await?;
@@ -142,7 +168,7 @@ impl Session for RemoteSession {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
             let endpoint = self.endpoint.clone();
-            let exchange = Box::pin(self.try_exchange(request));
+            let exchange = Box::pin(self.try_exchange(request, None));
             let response = endpoint.call(endpoint.watch_if(true, exchange)).await?;
             response.ok_or_else(|| SelectError::Unavailable("it serves no read sessions".to_owned()))
         })

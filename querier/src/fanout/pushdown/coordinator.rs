@@ -15,15 +15,17 @@ use crate::{
         assignment::{Assignment, Input},
         catalogs::Sessions,
         failures::Failures,
+        plan,
     },
     merge::OnFailure as _,
     settings::Dedup,
 };
+use bytes::Bytes;
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     error::ErrorKind,
-    quota::Hold,
-    select::{Aggregation, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
+    quota::{self, Hold},
+    select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
 };
 use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
@@ -35,6 +37,9 @@ const WINDOW_BYTES: usize = 16 << 20;
 
 /// The most series in one batch (`Window`) of a push-down. It bounds the memory for planning the batch.
 const WINDOW_SERIES: usize = 1 << 15;
+
+/// Batches shrink in proportion if a read may hold less than this, since each is in memory several times over.
+const FULL_WINDOW_LEASE_BYTES: usize = 512 << 20;
 
 /// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
 /// merge.
@@ -91,6 +96,33 @@ impl TenantFanout {
                 Outcome::Failed
             }
         }
+    }
+
+    /// Returns the request that opens a ring member's scan, unless the catalogs are likely to call for another.
+    pub(in crate::fanout) fn likely_scan(&self, read: plan::Read<'_>, work: Option<&PushDown>) -> Option<Bytes> {
+        let (work, scans) = work.zip(self.options.scans.as_ref())?;
+        let remote = &self.topology.peers[self.topology.local_count..];
+        let is_ring = remote.iter().all(|peer| peer.is_replica || peer.is_store);
+        (is_ring && read.resolution.preferred_ms() == 0 && !self.trace.is_plan_only()).then(|| {
+            let mut request = read.request.clone();
+            request.blocks.push(Origin::Local.matcher());
+            self.open_command(&request, work, scans)
+        })
+    }
+
+    fn open_command(&self, request: &SelectRequest, work: &PushDown, scans: &Scans) -> Bytes {
+        let (how, task) = (
+            work.deduplication.as_ref(),
+            aggregation(work).and_then(|work| work.task()),
+        );
+        let open = Open {
+            read: Read::new(request, self.resolution),
+            key: scans.key,
+            replica_labels: grouped_labels(work),
+            deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
+            task: task.unwrap_or_default().to_vec(),
+        };
+        Command::Open(open).into_bytes()
     }
 
     async fn open_scans(
@@ -158,30 +190,27 @@ impl TenantFanout {
         work: &PushDown,
         scans: &Scans,
     ) -> Result<Opened, SelectError> {
-        let (select, how) = (&self.selects[input.source], work.deduplication.as_ref());
-        let mut grouped_labels = how.map_or(Vec::new(), |how| how.labels.to_vec());
-        grouped_labels.extend(inseparable_label(work).map(str::to_owned));
+        let select = &self.selects[input.source];
         let opened = match session.or_else(|| select.session()).filter(|_| !input.is_whole()) {
             Some(mut session) => {
-                let open = Command::Open(Open {
-                    read: Read::new(&request, self.resolution),
-                    key: scans.key,
-                    replica_labels: grouped_labels,
-                    deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
-                    task: aggregation(work)
-                        .and_then(|work| work.task())
-                        .unwrap_or_default()
-                        .to_vec(),
-                });
                 let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
-                let page = session.exchange(open.into_bytes()).await.and_then(decode::<Page>);
+                let page = session
+                    .exchange(self.open_command(&request, work, scans))
+                    .await
+                    .and_then(decode::<Page>);
                 page.map(|mut page| {
                     (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));
                     (Scan::Remote(session, name), page)
                 })
             }
             None => {
-                let scan = HeldScan::open(&**select, request, (scans.key, &grouped_labels), scans.pool.clone()).await;
+                let scan = HeldScan::open(
+                    &**select,
+                    request,
+                    (scans.key, &grouped_labels(work)),
+                    scans.pool.clone(),
+                )
+                .await;
                 scan.and_then(|mut scan| scan.page().map(|page| (Scan::Local(Box::new(scan)), page)))
             }
         };
@@ -211,6 +240,12 @@ fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggregation>> {
 
 fn inseparable_label(work: &PushDown) -> Option<&str> {
     aggregation(work)?.inseparable_label()
+}
+
+/// Returns the labels in which the series of one group may differ.
+fn grouped_labels(work: &PushDown) -> Vec<String> {
+    let of_replicas = work.deduplication.iter().flat_map(|how| how.labels.iter().cloned());
+    of_replicas.chain(inseparable_label(work).map(str::to_owned)).collect()
 }
 
 struct PushDownSet {
@@ -261,8 +296,11 @@ impl PushDownSet {
         let mut window = Window::default();
         window.offered.resize(self.holders.len(), Vec::new());
         let mut copies: Vec<SeriesCopy> = Vec::new();
-        while window.bytes < WINDOW_BYTES
-            && window.series < WINDOW_SERIES
+        let divisor = quota::current().map_or(1, |lease| {
+            (FULL_WINDOW_LEASE_BYTES / lease.bytes_max().max(1)).clamp(1, 32)
+        });
+        while window.bytes < WINDOW_BYTES / divisor
+            && window.series < WINDOW_SERIES / divisor
             && !self.holders.iter().any(Holder::needs_page)
             && let Some(group) = self.holders.iter().filter_map(|of| Some(of.peek()?.group)).min()
         {
