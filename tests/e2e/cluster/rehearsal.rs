@@ -47,10 +47,10 @@ fn operate(plan: &Plan, site: &mut Site, pair: &Pair, history: &history::History
         next_rollout()?;
         memory::report(&before, &memory::measure(site)?);
         step("stalls", || operations::stalls(site, pair))?;
-        step("scaling to nine", || operations::scale_up(site))?;
+        step("scaling up", || operations::scale_up(site))?;
         step("token rotation", || operations::rotate_token(site, pair))?;
         next_rollout()?;
-        step("scaling to six", || operations::scale_down(site))?;
+        step("scaling down", || operations::scale_down(site))?;
         step("backup", || operations::back_up(site))?;
         step("rule backfill", || history.backfill(site))?;
         next_rollout()?;

@@ -49,8 +49,9 @@ enum Switch {
 pub(crate) struct Layout {
     pub(crate) has_ring_file: bool,
     pub(crate) has_zones: bool,
-    /// Whether the run performs [drills](crate::drill). It then has six members instead of three and a spare receiver.
+    /// Whether the run performs [drills](crate::drill). Otherwise the last receiver is a spare.
     pub(crate) is_drilled: bool,
+    pub(crate) members: u8,
     /// Whether the compactor writes old data as columnar blocks, beside recent data in the Thanos format.
     pub(crate) is_columnar: bool,
 }
@@ -77,9 +78,10 @@ impl Cluster {
             has_ring_file,
             has_zones,
             is_drilled,
+            members,
             is_columnar,
         } = layout;
-        let (numbers, members) = if is_drilled { (1..=6, 6) } else { (1..=4, 3) };
+        let (numbers, members) = (1..=members + u8::from(!is_drilled), usize::from(members));
         // 192.0.2.0/24 is reserved for documentation. The simulated runtimes cannot open real sockets anyway.
         let ip = |number| IpAddr::from([192, 0, 2, number]);
         let list = |numbers: &[u8]| Vec::from_iter(numbers.iter().map(|&n| grpc_address(ip(n)).to_string())).join(",");
@@ -89,14 +91,14 @@ impl Cluster {
                 Vec::from_iter(
                     numbers
                         .clone()
-                        .chain([11])
+                        .chain([211])
                         .map(|n| format!("--endpoint={}", list(&[n]))),
                 )
                 .join(" "),
             ),
             false => {
                 let join = format!("--cluster.join={}", list(&[1, 2, 3]));
-                (join.clone(), format!("{join} --endpoint={}", list(&[11])))
+                (join.clone(), format!("{join} --endpoint={}", list(&[211])))
             }
         };
         let bucket = Bucket::default();
@@ -117,10 +119,10 @@ impl Cluster {
         };
         let receivers = Vec::from_iter(numbers.map(receiver));
         let others = [
-            machine(10, Some(Role::Query), &querier),
-            machine(11, Some(Role::Store), ""),
+            machine(210, Some(Role::Query), &querier),
+            machine(211, Some(Role::Store), ""),
             machine(
-                12,
+                212,
                 None,
                 if is_columnar {
                     "--compact.block-format=columnar"
@@ -130,7 +132,7 @@ impl Cluster {
             ),
         ]
         .map(Rc::new);
-        let vacant = Rc::new(machine(20, None, ""));
+        let vacant = Rc::new(machine(220, None, ""));
         let cluster = Self {
             machines: receivers.iter().cloned().chain(others).collect(),
             members: RefCell::new(receivers[..members].to_vec()),
@@ -142,9 +144,10 @@ impl Cluster {
             bucket,
             switches: RefCell::default(),
         };
-        // The fourth receiver is a spare that starts out of service, except in drills and with a ring file. With a ring
-        // file it routes writes until it is listed.
-        cluster.receivers[3].is_parked.set(!has_ring_file && !is_drilled);
+        // The spare starts out of service. With a ring file it routes writes until it is listed.
+        for spare in &cluster.receivers[members..] {
+            spare.is_parked.set(!has_ring_file);
+        }
         for machine in &cluster.machines {
             machine.is_on.set(!machine.is_parked.get());
             cluster.configure(machine);

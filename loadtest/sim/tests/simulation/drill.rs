@@ -114,7 +114,7 @@ async fn start_clone(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Restarts all members, each at the address of the other one in its zone.
+/// Restarts all members, six of them at the address of another one in their zone.
 async fn move_all(operator: &Operator<'_>) {
     let receivers = &operator.cluster.receivers;
     world::trace("addresses_swapped", "");

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+use tokio_util::io::InspectWriter;
 use turmoil::net::{TcpListener, TcpStream};
 
 /// Returns the environment of a simulated process. `skew` is how far its wall clock is ahead, in milliseconds.
@@ -72,17 +73,22 @@ impl Spawn for Process {
     }
 }
 
+/// Counts each write to the socket as a message.
+fn counted(socket: TcpStream) -> Box<dyn Socket> {
+    Box::new(InspectWriter::new(socket, |_| world::add("messages", 1)))
+}
+
 pub(crate) fn dial(host: String, port: u16) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
     Box::pin(async move {
         let ip: IpAddr = host.parse().map_err(io::Error::other)?;
-        Ok(Box::new(TcpStream::connect((ip, port)).await?) as _)
+        Ok(counted(TcpStream::connect((ip, port)).await?))
     })
 }
 
 pub(crate) async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Result<Box<dyn Socket>>>> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
     Ok(stream::unfold(listener, async |listener| {
-        let accepted = listener.accept().await.map(|(socket, _)| Box::new(socket) as _);
+        let accepted = listener.accept().await.map(|(socket, _)| counted(socket));
         Some((accepted, listener))
     }))
 }

@@ -30,7 +30,7 @@ impl Operator<'_> {
             let member = world::pick(&members);
             match world::between(0..5) {
                 0 => self.cut(&member).await,
-                1 | 2 if members.len() == 3 => self.add().await,
+                1 | 2 if members.len() < self.cluster.receivers.len() => self.add().await,
                 1 | 2 => self.drain(&member).await,
                 _ => {
                     self.wait_for_redundancy().await;
@@ -110,7 +110,7 @@ impl Operator<'_> {
     /// Writes the current ring file to each receiver at a different time, and waits until they have read it.
     async fn distribute_ring_file(&self) {
         for machine in &self.cluster.receivers {
-            world::sleep_ms(0..2000).await;
+            world::sleep_ms(0..8000 / self.cluster.receivers.len() as u64).await;
             self.cluster.configure(machine);
         }
         // Wait until every machine has read the new ring file; they check it every 2 s.

@@ -28,6 +28,9 @@ const DRILLS_END: Duration = Duration::from_secs(85);
 /// The cluster must have recovered by this time.
 const DEADLINE: Duration = Duration::from_secs(400);
 
+/// How long messages are counted after the clients have stopped.
+const IDLE: Duration = Duration::from_secs(10);
+
 const CACHE_HITS: &str = "narthex_frontend_cache_hits_total ";
 const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total ";
 
@@ -45,10 +48,13 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         .tcp_capacity(4096)
         .enable_random_order()
         .build();
+    let (is_drilled, members) = (seed % 4 == 3, std::env::var("NARTHEX_MEMBERS"));
+    let usual = if is_drilled { 6 } else { 3 };
     let cluster = Rc::new(Cluster::new(Layout {
         has_ring_file: seed % 3 == 2,
         has_zones: seed % 2 == 1,
-        is_drilled: seed % 4 == 3,
+        is_drilled,
+        members: members.map_or(Ok(usual + if seed % 7 == 6 { 6 } else { 0 }), |count| count.parse())?,
         is_columnar: seed % 5 < 2,
     }));
     for machine in cluster.machines.iter().chain([&cluster.vacant]).cloned() {
@@ -61,7 +67,7 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         });
     }
     let driven = cluster.clone();
-    sim.client(std::net::IpAddr::from([192, 0, 2, 100]), async move {
+    sim.client(std::net::IpAddr::from([192, 0, 2, 250]), async move {
         let operator = Operator {
             cluster: &driven,
             is_reckless: seed % 5 == 4 && !driven.is_drilled,
@@ -193,6 +199,13 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
         }
         world::sleep_ms(500..501).await;
     }
+    let before = world::count("messages");
+    tokio::time::sleep(IDLE).await;
+    let member_seconds = cluster.members.borrow().len() as u64 * IDLE.as_secs();
+    world::add(
+        "idle_messages_per_member_second",
+        (world::count("messages") - before) / member_seconds,
+    );
     Ok(())
 }
 

@@ -74,8 +74,12 @@ pub(crate) async fn sleep_ms(range: Range<u64>) {
 pub(crate) fn trace(kind: &'static str, detail: impl Display) {
     let detail = detail.to_string();
     DIGEST.with_borrow_mut(|digest| (elapsed(), kind, &detail).hash(digest));
-    COUNTERS.with_borrow_mut(|counters| *counters.entry(kind).or_default() += 1);
+    add(kind, 1);
     tracing::info!(target: "sim", "{kind} {detail}");
+}
+
+pub(crate) fn add(kind: &'static str, count: u64) {
+    COUNTERS.with_borrow_mut(|counters| *counters.entry(kind).or_default() += count);
 }
 
 /// How many events of a kind were traced.

@@ -2,7 +2,7 @@
 
 use crate::cluster::rehearsal::{
     observe::{TIMEOUT, until},
-    plan::MEMBERS,
+    plan::ring_size,
     site::{AGE_HOURS, AGENT_TOKENS, BACKFILL_TOKEN, OPERATOR_TOKEN, Site, bearer, in_the_past, put, strict_api},
 };
 use anyhow::{Result, ensure};
@@ -32,11 +32,11 @@ pub(super) struct History {
 /// Founds the ring on clocks that are behind and writes the history. Then starts all members again, in the present.
 pub(super) fn found_ring(site: &mut Site) -> Result<History> {
     let end = now_ms() / 1000 * 1000 - AGE_HOURS * 60 * MINUTE;
-    for node in &mut site.nodes[..MEMBERS] {
+    for node in &mut site.nodes[..ring_size()] {
         node.launch.environment = in_the_past();
     }
-    site.start(0..MEMBERS)?;
-    site.wait_active(MEMBERS)?;
+    site.start(0..ring_size())?;
+    site.wait_active(ring_size())?;
     let samples = Vec::from_iter((0..MINUTES).rev().map(|age| (end - age * MINUTE, 1.0)));
     let series = |number: i64| AnySeries::new(&[("__name__", "old"), ("number", &number.to_string())], &samples);
     let body = compress(&encode_v1(&Vec::from_iter((0..SERIES).map(series))));
@@ -46,12 +46,12 @@ pub(super) fn found_ring(site: &mut Site) -> Result<History> {
         ensure!(response.status == 204, "{}: {}", response.status, response.text());
         Ok(())
     })?;
-    for node in &mut site.nodes[..MEMBERS] {
+    for node in &mut site.nodes[..ring_size()] {
         node.kill()?;
         node.launch.environment.clear();
     }
-    site.start(0..MEMBERS)?;
-    site.wait_active(MEMBERS)?;
+    site.start(0..ring_size())?;
+    site.wait_active(ring_size())?;
     site.tool(OPERATOR_TOKEN, "ring wait")?;
     Ok(History { end })
 }

@@ -4,7 +4,7 @@ use crate::cluster::{
     rehearsal::{
         observe::{TIMEOUT, all, until},
         pair::Pair,
-        plan::{MEMBERS, MEMBERS_MAX},
+        plan::{ring_size, ring_size_max},
         site::{AGENT_TOKENS, OPERATOR_TOKEN, Site, bearer, put},
     },
     ring::Node,
@@ -18,7 +18,7 @@ use std::{thread, time::Duration};
 const STALL: Duration = Duration::from_millis(2500);
 
 pub(super) fn rolling_restart(site: &mut Site) -> Result<()> {
-    (0..MEMBERS).rev().try_for_each(|number| {
+    (0..ring_size()).rev().try_for_each(|number| {
         site.stop(number)?;
         site.start(number..number + 1)
     })
@@ -26,7 +26,7 @@ pub(super) fn rolling_restart(site: &mut Site) -> Result<()> {
 
 /// Pauses one member of each zone, one after another.
 pub(super) fn stalls(site: &Site, pair: &Pair) -> Result<()> {
-    for member in site.members().step_by(2) {
+    for member in site.members().step_by(2).take(3) {
         let pid = Pid::from_raw(member.pid() as i32).context("a process id")?;
         kill_process(pid, Signal::STOP)?;
         thread::sleep(STALL);
@@ -38,8 +38,8 @@ pub(super) fn stalls(site: &Site, pair: &Pair) -> Result<()> {
 }
 
 pub(super) fn scale_up(site: &mut Site) -> Result<()> {
-    site.start(MEMBERS..MEMBERS_MAX)?;
-    site.wait_active(MEMBERS_MAX)
+    site.start(ring_size()..ring_size_max())?;
+    site.wait_active(ring_size_max())
 }
 
 /// Drains the added member of each zone, all at once, and stops them when they are gone.
@@ -49,16 +49,16 @@ pub(super) fn scale_down(site: &mut Site) -> Result<()> {
         site.tool(OPERATOR_TOKEN, &arguments).map(drop)
     };
     thread::scope(|scope| {
-        let drains = Vec::from_iter(site.nodes[MEMBERS..].iter().map(|node| scope.spawn(|| drain(node))));
+        let drains = Vec::from_iter(site.nodes[ring_size()..].iter().map(|node| scope.spawn(|| drain(node))));
         all(drains
             .into_iter()
             .map(|drain| drain.join().expect("the thread does not panic")))
     })?;
-    for number in MEMBERS..MEMBERS_MAX {
+    for number in ring_size()..ring_size_max() {
         site.stop(number)?;
         site.proxy.wait_state(&site.nodes[number].launch, "DOWN")?;
     }
-    site.wait_active(MEMBERS)
+    site.wait_active(ring_size())
 }
 
 /// Adds a token, moves the senders to it, and removes the old one.

@@ -6,8 +6,14 @@ use std::time::Duration;
 pub(super) const USE_PERCENT: usize = 75;
 
 /// The members of the ring, except while it is scaled up.
-pub(super) const MEMBERS: usize = 6;
-pub(super) const MEMBERS_MAX: usize = 9;
+pub(super) fn ring_size() -> usize {
+    std::env::var("NARTHEX_MEMBERS").map_or(6, |count| count.parse().expect("NARTHEX_MEMBERS is a number"))
+}
+
+pub(super) fn ring_size_max() -> usize {
+    ring_size() + COPIES
+}
+
 pub(super) const COPIES: usize = 3;
 
 pub(super) const REPLICAS: [&str; 2] = ["a", "b"];
@@ -15,8 +21,8 @@ pub(super) const REPLICAS: [&str; 2] = ["a", "b"];
 /// The smallest memory limit of `docs/sizing.md`.
 pub(super) const MEMORY_MIB: usize = 256;
 
-/// The series for which `docs/sizing.md` plans such a ring, at 2 GiB per million on each member.
-const PLANNED_SERIES: usize = 1_000_000 * MEMORY_MIB / 2048 * MEMBERS / COPIES;
+/// The series for which `docs/sizing.md` plans six such members, at 2 GiB per million on each.
+const PLANNED_SERIES: usize = 1_000_000 * MEMORY_MIB / 2048 * 6 / COPIES;
 
 pub(super) struct Plan {
     /// The tenant's `active_series_max`.

@@ -4,7 +4,7 @@
 use crate::cluster::{
     rehearsal::{
         observe::{Metrics, TIMEOUT, until},
-        plan::{COPIES, MEMBERS_MAX, MEMORY_MIB, Plan},
+        plan::{COPIES, MEMORY_MIB, Plan, ring_size_max},
         proxy::Proxy,
     },
     ring::Node,
@@ -133,7 +133,7 @@ impl Site {
             launch.arguments.insert(0, command.to_owned());
             anyhow::Ok(launch.with(&format!("--objstore.config-file={}/bucket.yml", dir.display())))
         };
-        let members = (0..MEMBERS_MAX).map(|number| launch(format!("member{number}"), "receive"));
+        let members = (0..ring_size_max()).map(|number| launch(format!("member{number}"), "receive"));
         let mut members = members.collect::<Result<Vec<_>>>()?;
         let join = Vec::from_iter(members[..COPIES].iter().map(Launch::grpc_address)).join(",");
         let (shown, interval, sync) = (dir.display(), plan.interval.as_secs(), plan.sync_interval.as_secs());
