@@ -167,11 +167,19 @@ async fn with_unshipped_block(dir: &Path, absorbed: bool) -> (World, Arc<Ingeste
     let mut world = World::on_disk(dir);
     world.bucket = refusing(dir);
     world.settings.unshipped_blocks_in_memory_max = 0;
-    world.settings.image_bytes = if absorbed { 1 } else { 1 << 30 };
-    let ingester = world.open().await;
+    world.settings.image_bytes = 1 << 30;
+    let mut ingester = world.open().await;
     let samples = samples();
     push(&ingester, &batch(&[(series(1), &samples), (series(2), &samples)])).await;
     ingester.cut_now().await.unwrap_err();
+    if absorbed {
+        // Allow a checkpoint only now. One before the cut would keep the samples, and no second one would be due.
+        ingester.shutdown().await;
+        drop(ingester);
+        world.settings.image_bytes = 1;
+        ingester = world.open().await;
+        ingester.cut_now().await.unwrap_err();
+    }
     let block = folders(dir).remove(0);
     (world, ingester, block)
 }
