@@ -46,6 +46,9 @@ const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a source has missed `VERSIONS_TIMEOUT`, queries bypass the cache for this long.
 const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
 
+/// How long a query that was refused memory waits before it is repeated, so that what it freed counts as free.
+const MEMORY_PAUSE: Duration = Duration::from_millis(250);
+
 /// The usual length of a point in JSON.
 const POINT_TEXT_BYTES: usize = 32;
 
@@ -143,6 +146,16 @@ impl<'a> Evaluation<'a> {
                 && querier.cluster().member_has_returned(self.started).await)
         {
             drop(evaluated);
+            evaluated = run().await;
+        }
+        // A cut or a ring change can make a distributed read fall back to a plan that needs several times the memory.
+        if evaluated.is_err()
+            && reports(&evaluated, &[ErrorKind::MemoryLimit])
+            && reports(&evaluated, &[ErrorKind::Overload])
+            && !querier.cluster().statuses().is_empty()
+            && querier.env.clock.monotonic() + 2 * MEMORY_PAUSE < self.started.saturating_add(self.timeout)
+        {
+            querier.env.clock.sleep(MEMORY_PAUSE).await;
             evaluated = run().await;
         }
         let mut evaluated = evaluated?;
