@@ -2,8 +2,7 @@
 //!
 //! Series are compared a page at a time by the digests of their chunks, and peers return the chunks that differ. A
 //! sample is inserted only if a write quorum of the peers have it with the same value. It is then durable without this
-//! replica, and inserting it cannot change which value has the majority. If those peers are a majority, it also replaces
-//! another value, which the ring has refused. No series is created.
+//! replica, and inserting it cannot change which value has the majority. No series is created.
 
 pub(crate) mod messages;
 
@@ -12,7 +11,7 @@ use crate::{
     commit::append_missed,
     head::{
         out_of_order::Plain,
-        shard::{Sample, decode_samples, is_same_value, row_of},
+        shard::{Sample, decode_samples, is_same_histogram, row_of},
     },
     state::Core,
 };
@@ -221,7 +220,7 @@ impl Page {
             let deleted = Vec::from_iter(deleted.map(|(_, range)| *range));
             let mut missed = agreed(copies, self.quorum);
             missed.retain(|(at, _)| *at >= from && !deleted.iter().any(|range| range.contains(*at)));
-            filler.insert(series, missed, newest, self.quorum > 1);
+            filler.insert(series, missed, newest);
             Ok(())
         });
         let samples = filler.finish();
@@ -282,7 +281,10 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
         }
     }
     all.sort_by_key(|(at, _)| *at);
-    let is_same = |pair: &[Sample]| is_same_value(&pair[0].1, &pair[1].1);
+    let is_same = |pair: &[Sample]| match (pair[0].1.plain(), pair[1].1.plain()) {
+        (Plain::Histogram(one), Plain::Histogram(other)) => is_same_histogram(one, other),
+        (one, other) => one == other,
+    };
     let votes = all.chunk_by(|(one, _), (other, _)| one == other);
     let agreed = votes.filter(|votes| votes.len() >= quorum && votes.windows(2).all(is_same));
     // Prefer a sample with a start timestamp, because some replicas may not store them.
@@ -326,10 +328,10 @@ impl<'a> Filler<'a> {
         }
     }
 
-    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp, is_majority: bool) {
+    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp) {
         let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
         if let Some(shard) = self.core.head.shard(series.slot) {
-            shard.lock_fair().splice(row_of(series.slot), &mut missed, is_majority);
+            shard.lock_fair().splice(row_of(series.slot), &mut missed);
         }
         self.samples += missed.len() as u64;
         for (at, _) in missed {

@@ -257,11 +257,6 @@ impl Ingester {
         self.core.serving_wal().is_some()
     }
 
-    /// Returns how many samples were rejected because their series has another value at that time.
-    pub fn conflicts(&self) -> u64 {
-        self.core.metrics.rejected(Reason::DuplicateTimestamp)
-    }
-
     /// Returns the newest timestamp that this data directory is known to have accepted, or `None` if it is empty or not
     /// yet replayed.
     pub fn newest(&self) -> Option<Timestamp> {

@@ -93,10 +93,6 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn rejected(&self, reason: Reason) -> u64 {
-        self.rejected.get_or_create(&[("reason", reason.id())]).get()
-    }
-
     pub(crate) fn count_rejected(&self, reason: Reason, samples: u64) {
         self.rejected.get_or_create(&[("reason", reason.id())]).inc_by(samples);
     }

@@ -150,14 +150,13 @@ async fn missed_samples_are_copied_only_if_a_quorum_agrees_and_this_node_owns_th
     push(&c, &of(0, &[(0, 1.0), (2, 2.0), (3, 1.0), (4, 1.0)])).await;
     write(&[&a, &b, &c], TENANT, 99..100, 0..1).await;
     write(&[&b, &c], TENANT, 98..100, 1..5).await;
-    let mut expected = content(&a, TENANT).await;
+    let before = content(&a, TENANT).await;
     let without_c = Arc::new(Peers([Some(b.clone()), None]));
     assert_eq!(a.fill_holes(without_c).await, Ok(0));
-    assert_eq!(fill(&a, [&b, &c]).await, 2);
-    // The first was missed, and the second had a value that the majority refused.
-    let copied = [3, 4].map(|scrape| (at(scrape), 1f64.to_bits()));
-    expected.get_mut(&series(0).to_string()).unwrap().extend(copied);
-    assert_eq!(content(&a, TENANT).await, expected);
+    assert_eq!(fill(&a, [&b, &c]).await, 1);
+    let mut after = content(&a, TENANT).await;
+    let filled = after.get_mut(&series(0).to_string()).unwrap().remove(&at(3));
+    assert_eq!((filled, after), (Some(1f64.to_bits()), before));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Inserts missed samples among the in-order samples of a series. The chunks are encoded again, as if the samples had
 //! arrived in time, so they equal those of a replica that missed nothing.
 
-use super::{Shard, known::is_same_histogram};
+use super::Shard;
 use crate::head::{
     chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
     out_of_order::{OooValue, Plain},
@@ -27,19 +27,11 @@ pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -
     Ok(())
 }
 
-/// Compares two values without their start timestamps and reset hints.
-pub(crate) fn is_same_value(one: &OooValue, other: &OooValue) -> bool {
-    match (one.plain(), other.plain()) {
-        (Plain::Histogram(one), Plain::Histogram(other)) => is_same_histogram(one, other),
-        (one, other) => one == other,
-    }
-}
-
 impl Shard {
     /// Inserts the ascending samples in `missed` into the series, and leaves only the inserted ones in `missed`. Skips
-    /// a sample if its timestamp already exists, is not before the series' newest sample, or is not after the last chunk
-    /// that was written to a block. With `overwrites`, a sample replaces an in-order one that has another value.
-    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>, overwrites: bool) {
+    /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
+    /// that was written to a block.
+    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>) {
         let Some(open) = self.open_chunk(row).filter(|_| self.hot[row].flags & FLAG_CLOSED == 0) else {
             return missed.clear();
         };
@@ -68,15 +60,11 @@ impl Shard {
                 return missed.clear();
             }
         }
-        missed.retain(|(at, value)| match samples.binary_search_by_key(at, |(at, _)| *at) {
-            Ok(own) => overwrites && !is_same_value(&samples[own].1, value),
-            Err(_) => true,
-        });
+        missed.retain(|(at, _)| samples.binary_search_by_key(at, |(at, _)| *at).is_err());
         if missed.is_empty() {
             return;
         }
         let header = header.filter(|_| samples.first().is_some_and(|(at, _)| *at < missed[0].0));
-        samples.retain(|(at, _)| missed.binary_search_by_key(at, |(at, _)| *at).is_err());
         samples.extend_from_slice(missed);
         samples.sort_by_key(|(at, _)| *at);
         self.encode_again(row, first, &samples, header);
@@ -190,7 +178,7 @@ mod tests {
             let mut shard = shard_of(of(false).map(|(_, sample)| sample));
             shard.contents(0, TimeRange::ALL, 7);
             let mut offered = before.to_vec();
-            shard.splice(0, &mut offered, true);
+            shard.splice(0, &mut offered);
             prop_assert_eq!(offered.len(), of(true).count());
             append(&mut shard, after);
             let mut whole = shard_of(&all);
@@ -207,7 +195,7 @@ mod tests {
         append(&mut shard, &[float(50, 1), float(80, 1)]);
         shard.insert_ooo(0, 60, OooValue::Float(1));
         let mut offered = Vec::from_iter((1..10).map(|step| float(step * 10, 2)));
-        shard.splice(0, &mut offered, false);
+        shard.splice(0, &mut offered);
         assert_eq!(offered, [float(40, 2), float(70, 2)]);
         let read = crate::head::out_of_order::merged(&mut shard.all_chunks(0)).unwrap();
         assert_eq!(read.timestamps, [10, 30, 40, 50, 60, 70, 80]);

@@ -2,8 +2,7 @@
 //! [`Ingester::fill_holes`] does the filling.
 //!
 //! The [disk records](crate::member::records::disks) show that some member missed a write, but not which. Every member therefore
-//! compares its head with its peers after it starts, and whenever those reports have stopped changing. A member that
-//! rejects a conflicting sample does so too, since its own value may be the one that the quorum refused.
+//! compares its head with its peers after it starts, and whenever those reports have stopped changing.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
@@ -39,14 +38,6 @@ const PAUSE_FACTOR: u32 = 4;
 /// Minimum pause between passes while a member is unreachable, because every write then reports a missed replica.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
-/// The pause before a pass for conflicts, which some senders cause all the time: its minimum, and its multiple of the last
-/// pass's duration.
-const CONFLICT_PAUSE: Duration = Duration::from_secs(2);
-const CONFLICT_PAUSE_FACTOR: u32 = 100;
-
-/// A series' newest value cannot be replaced, so another pass follows this long after the last conflict.
-const CONFLICT_RECHECK: Duration = Duration::from_secs(5 * 60);
-
 /// Delays before retrying a failed hole-filling pass.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
 
@@ -78,25 +69,9 @@ struct Schedule {
     not_before: Duration,
     failures: u32,
     repeats: u32,
-    /// The ingester's count of conflicts when a pass was last scheduled for them.
-    conflicts: u64,
-    conflicts_not_before: Duration,
-    recheck: Option<Duration>,
 }
 
 impl Schedule {
-    fn note_conflicts(&mut self, now: Duration, count: u64) {
-        if now < self.conflicts_not_before {
-            return;
-        }
-        if std::mem::replace(&mut self.conflicts, count) != count {
-            self.recheck = Some(now + CONFLICT_RECHECK);
-        } else if self.recheck.take_if(|at| now >= *at).is_none() {
-            return;
-        }
-        self.due.get_or_insert(now + QUIET);
-    }
-
     fn is_due(&mut self, now: Duration, (damage, away): (u64, usize)) -> bool {
         if self.seen.replace((damage, away)) != Some((damage, away)) {
             (self.due, self.failures, self.repeats) = (Some(now + QUIET), 0, 0);
@@ -109,7 +84,6 @@ impl Schedule {
     /// pass failed.
     fn record(&mut self, (began, now): (Duration, Duration), filled: Option<u64>) {
         self.ended = Some(now);
-        self.conflicts_not_before = now + CONFLICT_PAUSE.max((now - began) * CONFLICT_PAUSE_FACTOR);
         if filled.is_none_or(|samples| samples == 0) {
             self.not_before = now + (now - began) * PAUSE_FACTOR;
         }
@@ -215,7 +189,6 @@ impl Membership {
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (began, damage) = (self.monotonic(), self.gossip.disks.read().damage());
-            schedule.note_conflicts(began, self.ingester.conflicts());
             if !schedule.is_due(began, (damage, self.unreachable_count()))
                 || !self.is_storing()
                 || !self.ingester.is_ready()
@@ -325,19 +298,6 @@ mod tests {
             (Some(Bytes::new()), Some(2))
         );
         assert_eq!((owners.send(2, Vec::new()).await, owners.quorum()), (None, None));
-    }
-
-    #[test]
-    fn conflicts_cause_passes_for_a_hundredth_of_the_time_and_one_more_after_they_end() {
-        let (mut schedule, mut passes) = (Schedule::default(), Vec::new());
-        for now in (0..2000).map(Duration::from_secs) {
-            schedule.note_conflicts(now, now.as_secs().min(150));
-            if schedule.is_due(now, (0, 0)) {
-                schedule.record((now, now + Duration::from_secs(1)), Some(0));
-                passes.push(now.as_secs());
-            }
-        }
-        assert_eq!(passes, [1, 103, 205, 505]);
     }
 
     #[test]
