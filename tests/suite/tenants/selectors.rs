@@ -222,8 +222,14 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     );
     // This member knows no credentials.
     let second = node(dir, "second", &flags([&*join, "--cluster.replication-factor=1"])).await;
-    until_async("the second member has joined", || async {
-        members(&first).await[1]["state"] == "ACTIVE"
+    // Placement follows the document. A series that is written in between is not counted by its former owner.
+    until_async("both members place series on both", || async {
+        let is_applied = |line: &str| line.contains("applied a new ring") && line.contains("nodes=2");
+        let log = |name| std::fs::read_to_string(dir.join(name).join("log")).unwrap();
+        ["first", "second"]
+            .map(log)
+            .iter()
+            .all(|log| log.lines().any(is_applied))
     })
     .await;
     populate(&first, "default-tenant", end - 3_600_000).await;
@@ -233,7 +239,6 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
             200
         );
     }
-    // Just after a join, a series can still go to a member that does not own it, where it is not counted.
     until_async("the owners have all series", || async {
         populate(&first, "default-tenant", end).await;
         data(&first, "all", "/api/v1/status/tsdb").await["headStats"]["numSeries"].as_u64() >= Some(4)
