@@ -28,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 /// Interval between refreshes of the members' zones and repair state.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest interval between probes of a ring with shards, whose members rely on readers noticing a partition.
+const SHARDED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// A reader's view of a ring.
 #[derive(Clone)]
 pub enum Ring {
@@ -83,6 +86,12 @@ pub fn follow(
             if members > 0 {
                 first_round_done.send_replace(true);
             }
+            let is_sharded = ring.document().is_some_and(|document| has_shards(&document));
+            let interval = if is_sharded {
+                interval.min(SHARDED_PROBE_INTERVAL)
+            } else {
+                interval
+            };
             tokio::select! {
                 () = task_env.clock.sleep(interval) => {}
                 () = changes.next() => {}

@@ -71,6 +71,9 @@ pub(crate) struct Grouping {
 pub(crate) struct Promise {
     pub(crate) epoch: u64,
     pub(crate) exceptions: BTreeSet<String>,
+    /// The newest epoch that the member knows, and reports to readers.
+    #[serde(default)]
+    pub(crate) known_epoch: u64,
 }
 
 /// A member's progress in repairs, as published in its disk record.

@@ -7,7 +7,7 @@ use crate::member::{
     Membership,
     records::disks::{Promise, Records},
 };
-use cluster::{document::Document, follow::POLL_INTERVAL, member::MemberId};
+use cluster::{document::Document, member::MemberId};
 use model::{
     env::{Clock, within},
     select::SelectTenants as _,
@@ -25,8 +25,11 @@ use tokio::sync::watch;
 /// How often a member checks which tenants it still holds.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often to check whether the writes in progress have ended.
+/// How often to check whether the others know a new epoch, and whether the writes in progress have ended.
 const DRAIN_PAUSE: Duration = Duration::from_millis(50);
+
+/// The time within which a reader that is cut off from most members notices it, and stops leaving members out.
+const PARTITION_NOTICED: Duration = Duration::from_secs(30);
 
 /// How long a write waits for this member to enter its tenant's shard.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,6 +40,21 @@ const EXCEPTIONS_MAX: usize = 256;
 pub(crate) fn has_shards(document: &Document) -> bool {
     let mut limits = document.tenants.values().chain([&document.limits]);
     limits.any(|limits| limits.shard_size > Some(0))
+}
+
+/// Returns whether every complete read of a shard of `before` gets a response that reports `epoch` or a later one.
+fn is_superseded_for_readers(before: &Placement, epoch: u64, records: &Records) -> bool {
+    let is_behind = |promise: &Promise| promise.known_epoch < epoch;
+    let behind = (records.values()).filter(|disk| !disk.drained && disk.promise.as_ref().is_some_and(is_behind));
+    let behind = BTreeSet::<MemberId>::from_iter(behind.filter_map(|disk| disk.member.parse().ok()));
+    let zones = BTreeSet::from_iter(before.nodes().iter().map(|node| &*node.zone));
+    let is_zoned = zones.len() >= before.replication_factor() && !zones.contains("");
+    let nodes = before
+        .nodes()
+        .iter()
+        .filter(|node| node.id.is_some_and(|id| behind.contains(&id)));
+    let domains = BTreeSet::from_iter(nodes.map(|node| if is_zoned { &node.zone } else { &node.address }));
+    domains.len() <= before.replication_factor() / 2
 }
 
 /// The tenants that a member accepts. Each write keeps the fence that admitted it until the write ends.
@@ -101,7 +119,8 @@ impl Membership {
 
     pub(crate) fn promise(&self) -> Option<Promise> {
         let own = self.gate.confinement.as_ref()?;
-        let promise = own.promise.lock().clone()?;
+        let mut promise = own.promise.lock().clone()?;
+        promise.known_epoch = self.replicator.placement()?.epoch();
         (own.serves_whole_bucket.get()?() && self.shares_bucket()).then_some(promise)
     }
 
@@ -126,10 +145,16 @@ impl Membership {
                 ring: placement.filter(is_sharded).zip(self.id()),
                 ..Fence::default()
             };
-            let (before, epoch) = (own.fence.borrow().epoch(), fence.epoch());
-            if before.is_some() && before != epoch {
+            let (before, epoch) = (own.fence.borrow().ring.clone(), fence.epoch());
+            if let Some((before, _)) = before.filter(|(before, _)| Some(before.epoch()) != epoch) {
                 // Readers rely on the last promise until they learn of the new epoch.
-                clock.sleep(2 * POLL_INTERVAL).await;
+                let newest = self.replicator.placement().map_or(0, |placement| placement.epoch());
+                let deadline = clock.monotonic() + PARTITION_NOTICED;
+                while clock.monotonic() < deadline
+                    && !is_superseded_for_readers(&before, newest, &self.gossip.disks.read().records)
+                {
+                    clock.sleep(DRAIN_PAUSE).await;
+                }
             }
             fence.exceptions = held_outside(&fence);
             let fence = Arc::new(fence);
@@ -140,7 +165,11 @@ impl Membership {
             // The writes that the previous fence admitted may have added tenants.
             let exceptions = &fence.exceptions | &held_outside(&fence);
             let epoch = epoch.filter(|_| exceptions.len() <= EXCEPTIONS_MAX);
-            *own.promise.lock() = epoch.map(|epoch| Promise { epoch, exceptions });
+            *own.promise.lock() = epoch.map(|epoch| Promise {
+                epoch,
+                exceptions,
+                known_epoch: epoch,
+            });
             within(clock, INTERVAL, changes.changed()).await;
         }
     }
@@ -223,6 +252,38 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn epoch_is_superseded_once_the_members_that_lag_cannot_complete_a_read() {
+        for (factor, zones, lagging, expected) in [
+            (3, 3, &[1, 4][..], true),
+            (3, 3, &[1, 2], false),
+            (3, 1, &[1, 4], false),
+            (3, 1, &[1], true),
+            (1, 1, &[1], false),
+            (1, 1, &[], true),
+        ] {
+            let member = |id: u64| json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "zone": format!("z{}", id % zones)});
+            let document =
+                json!({"epoch": 9, "replication_factor": factor, "members": Vec::from_iter((1..=6).map(member))});
+            let ring = Placement::Document(Ring::new(Document::from_json(document.to_string().as_bytes()).unwrap()));
+            let mut records = Records::new();
+            for (id, node) in (1..).zip(ring.nodes()) {
+                let disk = records.entry(id).or_default();
+                disk.member = node.id.unwrap().to_string();
+                disk.promise = Some(Promise {
+                    epoch: 9,
+                    known_epoch: if lagging.contains(&id) { 9 } else { 10 },
+                    exceptions: BTreeSet::new(),
+                });
+            }
+            assert_eq!(
+                is_superseded_for_readers(&ring, 10, &records),
+                expected,
+                "{factor} {zones} {lagging:?}"
+            );
+        }
+    }
+
+    #[test]
     fn member_is_left_out_only_by_a_promise_for_this_epoch_that_does_not_name_the_tenant() {
         let member = |id| json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE"});
         let members = Vec::from_iter((1..=7).map(member));
@@ -232,6 +293,7 @@ mod tests {
         let outside = placement.outside_shard(&tenant);
         let promise = |epoch, tenant: &str| Promise {
             epoch,
+            known_epoch: epoch,
             exceptions: [tenant.to_owned()].into(),
         };
         let promises = placement
