@@ -411,3 +411,51 @@ pub struct Fetched {
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub partial: Option<Bytes>,
 }
+
+/// Asks for hashes of the samples of listed series, and is also the response. It is sent in place of a [`Request`], and
+/// only to a process that has appended it, with `is_supported`, to its first [`Page`].
+#[derive(Message)]
+#[non_exhaustive]
+pub struct HashSpans {
+    /// Whether the process serves this request.
+    #[prost(bool, tag = "1003")]
+    pub is_supported: bool,
+    /// The series and times to hash.
+    #[prost(message, repeated, tag = "1004")]
+    pub spans: Vec<Span>,
+    /// The position of the first series that may still be fetched.
+    #[prost(uint32, tag = "1005")]
+    pub first_needed: u32,
+}
+
+/// The samples of a listed series in a time range.
+#[derive(Message, Clone, Copy)]
+pub struct Span {
+    /// The position of the series' entry in the scan.
+    #[prost(uint32, tag = "1")]
+    pub position: u32,
+    #[prost(sint64, tag = "2")]
+    min_time: i64,
+    #[prost(sint64, tag = "3")]
+    length: i64,
+    /// In a response, the hash of the samples if all are floats.
+    #[prost(fixed64, optional, tag = "4")]
+    pub digest: Option<u64>,
+}
+
+impl Span {
+    /// Creates a span without a hash.
+    pub fn new(position: u32, range: TimeRange) -> Self {
+        Self {
+            position,
+            min_time: range.min,
+            length: range.max.wrapping_sub(range.min),
+            digest: None,
+        }
+    }
+
+    /// Returns the time range. A response narrows it to the first and last sample.
+    pub fn range(&self) -> TimeRange {
+        TimeRange::new(self.min_time, self.min_time.wrapping_add(self.length))
+    }
+}

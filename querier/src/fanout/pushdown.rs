@@ -2,6 +2,7 @@
 
 mod worker;
 mod holder;
+mod coverage;
 mod coordinator;
 
 pub(super) use coordinator::Outcome;

@@ -102,6 +102,21 @@ async fn identical_copies_of_a_series_are_sent_or_aggregated_only_once() {
 }
 
 #[tokio::test]
+async fn moved_series_are_aggregated_by_an_owner_that_has_all_their_samples() {
+    let (mut former, mut new) = (counters(200, 0..5), counters(200, 5..10));
+    // One sample is only on the new owner, and the former one has another value for a second.
+    new[0].1.push_float(10 * STEP, 99.0);
+    former[1].1.values[4] = 5.0;
+    let copies = [former, counters(200, 0..10), counters(200, 0..10), new];
+    let cluster = Cluster::start(copies.map(Node::member).into()).await;
+    check(&cluster, "sum by (group) (m_total)", &plain()).await;
+    assert_eq!(
+        ["sent", "aggregated", "fallbacks"].map(|name| cluster.count(name)),
+        [6, 198, 0]
+    );
+}
+
+#[tokio::test]
 async fn count_succeeds_on_more_series_than_fit_in_memory_but_quantile_fails() {
     // Use more series than fit in one page of series summaries, on members whose series partly overlap. Together the
     // series need several times the query's memory limit.
@@ -393,11 +408,12 @@ async fn block_seen_by_several_processes_counts_as_one_copy_when_values_conflict
 }
 
 /// Generates one process's data for twelve series (two groups of three HA pairs). Each series is absent, has the usual
-/// samples, or has random ones.
+/// samples or a span of them, or has random ones.
 fn holdings() -> impl Strategy<Value = Data> {
     let odd = proptest::collection::btree_map(0i64..11, 0u8..3, 1..11);
     let one = prop_oneof![1 => Just(None), 5 => Just(Some(None)), 1 => odd.prop_map(|odd| Some(Some(odd)))];
-    proptest::collection::vec(one, 12).prop_map(|all| {
+    let span = prop_oneof![3 => Just(0..11i64), 1 => (0..5i64, 7..11i64).prop_map(|(from, to)| from..to)];
+    (proptest::collection::vec(one, 12), span).prop_map(|(all, span)| {
         let make = |(number, held): (usize, Option<Option<std::collections::BTreeMap<i64, u8>>>)| {
             let [group, id, replica] = [number / 6, number / 2 % 3, number % 2].map(|value| value.to_string());
             let labels = [
@@ -406,7 +422,7 @@ fn holdings() -> impl Strategy<Value = Data> {
                 ("id", &*id),
                 ("replica", &*replica),
             ];
-            let usual = (0..11)
+            let usual = (span.clone())
                 .filter(|step| (step + number as i64) % 5 != 0)
                 .map(|step| (step, step as u8));
             let points = held?.unwrap_or_else(|| usual.collect());

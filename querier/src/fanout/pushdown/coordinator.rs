@@ -6,8 +6,9 @@
 //! lists are merged in batches, called *windows*, so the querier's memory does not grow with the number of series.
 
 use super::{
-    holder::{Holder, Scan},
-    worker::{HeldScan, Replicas, Scans, packed::Entry},
+    coverage::{self, Candidate},
+    holder::{Holder, Scan, SeriesCopy},
+    worker::{HeldScan, Replicas, Scans},
 };
 use crate::{
     fanout::{
@@ -26,8 +27,9 @@ use model::{
     error::ErrorKind,
     quota::{self, Hold},
     select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
+    time::TimeRange,
 };
-use proto::thanos::session::{Command, Open, Page, Read, decode, malformed};
+use proto::thanos::session::{Command, HashSpans, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
@@ -40,6 +42,10 @@ const WINDOW_SERIES: usize = 1 << 15;
 
 /// Batches shrink in proportion if a read may hold less than this, since each is in memory several times over.
 const FULL_WINDOW_LEASE_BYTES: usize = 512 << 20;
+
+/// Differing copies are compared by their samples if they exceed this fraction of a batch. A few always differ by writes
+/// in flight, and are not worth two more requests.
+const COMPARED_SHARE: usize = 8;
 
 /// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
 /// merge.
@@ -173,6 +179,7 @@ impl TenantFanout {
             holders,
             bucket_votes: assignment.bucket_votes,
             labels_only: request.labels_only,
+            range: request.range,
             replicas: replicas.map(|how| Replicas::new(how.labels, how.join, request, inseparable_label(work))),
             aggregation: aggregation(work).cloned(),
             failures,
@@ -190,14 +197,17 @@ impl TenantFanout {
         work: &PushDown,
         scans: &Scans,
     ) -> Result<Opened, SelectError> {
-        let select = &self.selects[input.source];
+        let (select, mut hashes_spans) = (&self.selects[input.source], true);
         let opened = match session.or_else(|| select.session()).filter(|_| !input.is_whole()) {
             Some(mut session) => {
                 let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
                 let page = session
                     .exchange(self.open_command(&request, work, scans))
                     .await
-                    .and_then(decode::<Page>);
+                    .and_then(|response| {
+                        hashes_spans = decode::<HashSpans>(response.clone())?.is_supported;
+                        decode::<Page>(response)
+                    });
                 page.map(|mut page| {
                     (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));
                     (Scan::Remote(session, name), page)
@@ -226,7 +236,9 @@ impl TenantFanout {
         };
         input.verify(&page.blocks)?;
         let (warnings, probe) = (std::mem::take(&mut page.warnings), self.trace.source(input.source));
-        Ok(Some((Holder::new(scan, input.is_share, probe, page)?, warnings)))
+        let mut holder = Holder::new(scan, input.is_share, probe, page)?;
+        holder.hashes_spans = hashes_spans;
+        Ok(Some((holder, warnings)))
     }
 }
 
@@ -254,18 +266,11 @@ struct PushDownSet {
     bucket_votes: usize,
     /// Whether only labels are read, in which case any one copy of a series is enough.
     labels_only: bool,
+    range: TimeRange,
     replicas: Option<Replicas>,
     aggregation: Option<Arc<dyn Aggregation>>,
     failures: Failures,
     scans: Arc<Scans>,
-}
-
-/// A copy of a series.
-#[derive(Clone, Copy)]
-struct SeriesCopy {
-    entry: Entry,
-    holder: usize,
-    position: u32,
 }
 
 /// A copy of a series that one source sends to the querier during a push-down.
@@ -287,6 +292,9 @@ struct Window {
     bytes: usize,
     /// The part of `bytes` that is certain to be transferred, because no source is asked to aggregate those series.
     sent_bytes: usize,
+    /// The groups that are not requested yet, because one source may turn out to have all their samples.
+    candidates: Vec<Candidate>,
+    candidate_bytes: usize,
 }
 
 impl PushDownSet {
@@ -299,8 +307,9 @@ impl PushDownSet {
         let divisor = quota::current().map_or(1, |lease| {
             (FULL_WINDOW_LEASE_BYTES / lease.bytes_max().max(1)).clamp(1, 32)
         });
-        while window.bytes < WINDOW_BYTES / divisor
-            && window.series < WINDOW_SERIES / divisor
+        let mut candidate_series = 0;
+        while window.bytes + window.candidate_bytes < WINDOW_BYTES / divisor
+            && window.series + candidate_series < WINDOW_SERIES / divisor
             && !self.holders.iter().any(Holder::needs_page)
             && let Some(group) = self.holders.iter().filter_map(|of| Some(of.peek()?.group)).min()
         {
@@ -315,41 +324,51 @@ impl PushDownSet {
                     });
                 }
             }
-            if !self.offer(&copies, &mut window) {
-                copies.sort_by_key(|copy| copy.entry.member);
-                self.request(&copies, &mut window);
+            let is_complete = |own: &&[SeriesCopy]| {
+                (copies.iter()).all(|copy| copy.among(own).is_some_and(|own| own.entry.digest == copy.entry.digest))
+            };
+            if self.aggregation.is_none() {
+                self.request(&mut copies, &mut window);
+            } else if let Some(own) = copies.chunk_by(|a, b| a.holder == b.holder).find(is_complete) {
+                self.offer(own, &mut window);
+            } else if let Some(candidate) = Candidate::new(&copies, &self.holders) {
+                window.candidate_bytes += copies.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
+                candidate_series += copies.len();
+                window.candidates.push(candidate);
+            } else {
+                self.request(&mut copies, &mut window);
             }
         }
         window
     }
 
-    /// If one source has all samples of a group of HA replicas, asks that source to aggregate the group. Returns
-    /// whether a source was asked. `copies` must be sorted by source (`holder`).
-    fn offer(&mut self, copies: &[SeriesCopy], window: &mut Window) -> bool {
-        let is_same =
-            |a: &SeriesCopy, b: &SeriesCopy| (a.entry.member, a.entry.digest) == (b.entry.member, b.entry.digest);
-        // One source's copies are sorted by `member`, the hash of the replica labels, so binary search works. It finds
-        // nothing if that source lacks this HA replica.
-        let covers = |own: &[SeriesCopy], copy: &SeriesCopy| {
-            let found = own.binary_search_by_key(&copy.entry.member, |own| own.entry.member);
-            found.is_ok_and(|index| is_same(&own[index], copy))
-        };
-        let is_complete = |own: &&[SeriesCopy]| copies.iter().all(|copy| covers(own, copy));
-        let mut by_holder = copies.chunk_by(|a, b| a.holder == b.holder);
-        let Some(own) = self.aggregation.as_ref().and_then(|_| by_holder.find(is_complete)) else {
-            return false;
-        };
+    /// Requests the window's candidates: from one source if it has all their samples, and otherwise every distinct copy.
+    async fn settle(&mut self, window: &mut Window) -> Result<(), SelectError> {
+        let mut candidates = std::mem::take(&mut window.candidates);
+        if window.candidate_bytes > window.bytes / COMPARED_SHARE {
+            coverage::verify(&mut candidates, &mut self.holders, self.range).await?;
+        }
+        for mut candidate in candidates {
+            match candidate.whole() {
+                Some(own) => self.offer(own, window),
+                None => self.request(&mut candidate.copies, window),
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the source that has all samples of a group of HA replicas, in the copies `own`, to aggregate the group.
+    fn offer(&mut self, own: &[SeriesCopy], window: &mut Window) {
         let holder = own[0].holder;
         (self.holders[holder].wanted.aggregate).extend(own.iter().map(|copy| copy.position));
         window.offered[holder].push(own.len() as u32);
         window.series += own.len();
         window.bytes += own.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
-        true
     }
 
-    /// Requests one copy of each distinct version of a series. `copies` must be sorted by HA replica (`member`), then
-    /// by source (`holder`).
-    fn request(&mut self, copies: &[SeriesCopy], window: &mut Window) {
+    /// Requests one copy of each distinct version of a series. `copies` must be sorted by source (`holder`).
+    fn request(&mut self, copies: &mut [SeriesCopy], window: &mut Window) {
+        copies.sort_by_key(|copy| copy.entry.member);
         for copies in copies.chunk_by(|a, b| a.entry.member == b.entry.member) {
             let all_agree = self.labels_only || copies.iter().all(|copy| copy.entry.digest == copies[0].entry.digest);
             for (index, copy) in copies.iter().enumerate() {
@@ -392,7 +411,8 @@ impl PushDownSet {
     /// Fetches the next batch, and returns those of its series that were not aggregated; `None` after the last batch.
     async fn next_window(&mut self) -> Result<Option<Vec<Series>>, SelectError> {
         try_join_all(self.holders.iter_mut().map(Holder::refill)).await?;
-        let window = self.plan_window();
+        let mut window = self.plan_window();
+        self.settle(&mut window).await?;
         if window.series == 0 {
             return Ok(None);
         }

@@ -7,12 +7,30 @@ use super::worker::{
 use crate::fanout::observed::Probe;
 use bytes::{Buf as _, Bytes};
 use model::select::{SelectError, Series, Session};
-use proto::thanos::session::{Command, Fetch, Fetched, Page, decode, malformed};
+use proto::thanos::session::{Command, Fetch, Fetched, HashSpans, Page, Span, decode, encode, malformed};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The next page of series summaries is requested when fewer than this many remain, so that the querier always has a
 /// large batch to merge.
 const REFILL_ENTRIES: usize = 1 << 12;
+
+/// A copy of a series.
+#[derive(Clone, Copy)]
+pub(super) struct SeriesCopy {
+    pub(super) entry: Entry,
+    pub(super) holder: usize,
+    pub(super) position: u32,
+}
+
+impl SeriesCopy {
+    /// Finds the same series among one source's copies of its group, which are sorted by `member`.
+    pub(super) fn among<'a>(&self, own: &'a [Self]) -> Option<&'a Self> {
+        own.get(
+            own.binary_search_by_key(&self.entry.member, |own| own.entry.member)
+                .ok()?,
+        )
+    }
+}
 
 /// Where a scan runs.
 pub(super) enum Scan {
@@ -27,6 +45,9 @@ pub(super) struct Holder {
     probe: Probe,
     /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
+    pub(super) hashes_spans: bool,
+    /// The value of `position` at the last fetch.
+    first_needed: u32,
     /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
     listed: VecDeque<Bytes>,
     is_listed: bool,
@@ -49,6 +70,8 @@ impl Holder {
             scan,
             probe,
             is_bucket,
+            hashes_spans: false,
+            first_needed: 0,
             listed: VecDeque::new(),
             is_listed: false,
             position: 0,
@@ -104,8 +127,23 @@ impl Holder {
         self.position.wrapping_sub(1)
     }
 
+    /// Returns `spans` with the hashes of their samples.
+    pub(super) async fn hash_spans(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, SelectError> {
+        let (count, mut request) = (spans.len(), HashSpans::default());
+        (request.spans, request.first_needed) = (spans, self.first_needed);
+        let response = match &mut self.scan {
+            _ if count == 0 => request,
+            Scan::Local(scan) => scan.hash_spans(request).await?,
+            Scan::Remote(session, _) => decode(self.probe.run(session.exchange(encode(&request))).await?)?,
+        };
+        Some(response.spans)
+            .filter(|spans| spans.len() == count)
+            .ok_or_else(malformed)
+    }
+
     /// Fetches from the source the series and the partial aggregation that [`wanted`](Self::wanted) asks for.
     pub(super) async fn fetch(&mut self) -> Result<Delivery, SelectError> {
+        self.first_needed = self.position;
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
         let (series, partial) = match &mut self.scan {

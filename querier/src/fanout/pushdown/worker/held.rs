@@ -6,16 +6,19 @@ use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
     error::ErrorKind,
+    sample::SampleBuffer,
     select::{
         Account, Contents, IdentifiedSet, Listing, Origin, Select, SelectError, SelectRequest, Series, SeriesListing,
         Summary,
     },
+    time::TimeRange,
 };
 use promql::engine::{Claim, Pool};
-use proto::thanos::session::{Page, malformed};
-use std::{mem::take, sync::Arc};
+use proto::thanos::session::{HashSpans, Page, Span, malformed};
+use std::{collections::BTreeMap, mem::take, sync::Arc};
 use storage::{chunk::digest, merge::select_identified};
 use tokio::task::yield_now;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The most series summaries per page. A page may exceed it, so that the HA replicas of its last series stay together.
 const PAGE_ENTRIES: usize = 1 << 15;
@@ -25,6 +28,9 @@ const ROOM_PARTS_MAX: usize = 1 << 17;
 
 /// The number of series parts (portions of a series in one head or block) to process before yielding to other tasks.
 const LOAD_PARTS: usize = 1024;
+
+/// The number of series whose samples are hashed before yielding to other tasks.
+const HASHED_SERIES: usize = 64;
 
 /// How many series parts ahead to prefetch into the CPU cache while building a page of series summaries.
 const PREFETCH_AHEAD: usize = 16;
@@ -70,6 +76,10 @@ pub(in crate::fanout) struct HeldScan {
     account: Arc<dyn Account>,
     /// The bytes charged to `account` for the series that were loaded last.
     loaded_bytes: usize,
+    key: u64,
+    /// The series whose samples were hashed, by position, and their charge. A fetch gets exactly what was compared.
+    hashed: BTreeMap<u32, Series>,
+    hashed_bytes: usize,
 }
 
 fn too_large() -> SelectError {
@@ -103,6 +113,9 @@ impl HeldScan {
             warnings: Vec::new(),
             account,
             loaded_bytes: 0,
+            key,
+            hashed: BTreeMap::new(),
+            hashed_bytes: 0,
         };
         for inventory in set.inventories(&listing) {
             scan.list(inventory).await?;
@@ -208,6 +221,40 @@ impl HeldScan {
         positions.chunk_by(move |a, b| group(a) == group(b)).map(<[u32]>::len)
     }
 
+    /// Hashes the samples in each span of `request`.
+    pub(in crate::fanout) async fn hash_spans(&mut self, mut request: HashSpans) -> Result<HashSpans, SelectError> {
+        self.hashed = self.hashed.split_off(&request.first_needed);
+        if self.hashed.is_empty() {
+            self.account.release(take(&mut self.hashed_bytes));
+        }
+        let mut positions = Vec::from_iter(request.spans.iter().map(|span| span.position));
+        positions.sort_unstable();
+        positions.dedup();
+        let series = self.load(&positions).await?.into_requested();
+        self.hashed.extend(positions.into_iter().zip(series));
+        self.hashed_bytes += take(&mut self.loaded_bytes);
+        let (mut samples, mut words) = (SampleBuffer::default(), Vec::new());
+        for spans in request.spans.chunks_mut(HASHED_SERIES) {
+            for span in spans {
+                samples.clear();
+                words.clear();
+                let series = self.hashed.get(&span.position).ok_or_else(malformed)?;
+                series.samples.read(span.range(), &mut samples)?;
+                for (index, (at, value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
+                    let start = samples.starts.get(index).unwrap_or(&0);
+                    words.extend([at.to_le_bytes(), value.to_le_bytes(), start.to_le_bytes()]);
+                }
+                if let Some((first, last)) = samples.timestamps.first().zip(samples.timestamps.last()) {
+                    *span = Span::new(span.position, TimeRange::new(*first, *last));
+                }
+                span.digest =
+                    (samples.histograms.is_empty()).then(|| xxh3_64_with_seed(words.as_flattened(), self.key));
+            }
+            yield_now().await;
+        }
+        Ok(request)
+    }
+
     /// Loads the series at `positions` in the list that was sent to the querier. Their memory stays charged until the
     /// next load.
     pub(in crate::fanout) async fn load(&mut self, positions: &[u32]) -> Result<Loaded, SelectError> {
@@ -235,6 +282,15 @@ impl HeldScan {
         self.account.release(self.loaded_bytes);
         self.loaded_bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
         self.account.hold(self.loaded_bytes)?;
+        if !self.hashed.is_empty() {
+            for (position, index) in positions.iter().zip(&mut loaded.indices) {
+                if let Some(series) = self.hashed.remove(position) {
+                    *index = loaded.series.len() as u32;
+                    loaded.series.push(series);
+                }
+            }
+            wanted.retain(|word| loaded.indices[*word as u32 as usize] == u32::MAX);
+        }
         let (mut rest, mut first, mut batch) = (&wanted[..], 0, Vec::new());
         let mut later = Vec::new();
         for (inventory, end) in &mut self.inventories {

@@ -18,7 +18,8 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode, malformed, with_usage,
+    CatalogResponse, Command, Fetch, Fetched, HashSpans, Open, Page, Read, Request, decode, encode, malformed,
+    with_usage,
 };
 use std::sync::Arc;
 
@@ -120,7 +121,10 @@ impl Session for Served {
 
 impl Served {
     async fn respond(&mut self, request: Bytes) -> Result<Bytes, SelectError> {
-        let command = decode::<Request>(request)?.command.ok_or_else(malformed)?;
+        let Some(command) = decode::<Request>(request.clone())?.command else {
+            let scan = self.open.as_mut().ok_or_else(malformed)?;
+            return Ok(encode(&scan.held.hash_spans(decode(request)?).await?));
+        };
         Ok(match (command, &mut self.open) {
             (Command::Catalog(read), _) => {
                 let (request, resolution) = self.scans.compile(read).await?;
@@ -130,7 +134,12 @@ impl Served {
                     source.bucket_view(),
                 ))
             }
-            (Command::Open(open), None) => encode(&self.open(open).await?),
+            (Command::Open(open), None) => {
+                let (mut page, mut announcement) = (Vec::from(encode(&self.open(open).await?)), HashSpans::default());
+                announcement.is_supported = true;
+                page.extend_from_slice(&encode(&announcement));
+                page.into()
+            }
             (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
             (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
             _ => return Err(malformed()),
