@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 impl Ingester {
     /// For each range, a number that changes whenever a query of `tenant` over that range may return something else:
-    /// after a write, a deletion, a change of local blocks or external labels, expiry or a restart. `None` until the
-    /// WAL is replayed.
+    /// after a write, a deletion, a change of local blocks or external labels, expiry or a restart. A range before all data
+    /// of this process keeps its number across restarts. `None` until the WAL is replayed.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let core = &self.core;
         core.serving_wal()?;
@@ -20,22 +20,29 @@ impl Ingester {
             }
             return Some(sums);
         }
+        let mut oldest = i64::MAX;
         let changes: Option<Vec<u64>> = {
             let mut committer = core.committer.lock();
             let id = core.head.index.read().tenant_id(tenant);
             let state = id.and_then(|id| committer.tenants.get_mut(id as usize));
+            if let Some(state) = &state {
+                oldest = state.oldest.min(state.in_head().min);
+            }
             state.map(|state| ranges.iter().map(|range| state.changes.version(range.max)).collect())
         };
         let mut common = DefaultHasher::new();
-        (core.salt, core.external_labels(tenant)).hash(&mut common);
+        core.external_labels(tenant).hash(&mut common);
         let retained = core.retained(tenant, TimeRange::ALL).min;
         let additions = core.blocks.addition_versions(tenant, ranges);
         let blocks = core.blocks.of(tenant, TimeRange::ALL);
+        let oldest = blocks.iter().map(|block| block.range().min).fold(oldest, i64::min);
         let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().bucket_only));
         let version = |(index, range): (usize, &TimeRange)| {
             let mut hasher = common.clone();
-            changes.as_ref().map(|changes| changes[index]).hash(&mut hasher);
-            additions.as_ref().map(|additions| additions[index]).hash(&mut hasher);
+            let counts = [&changes, &additions].map(|counts| counts.as_ref().map(|counts| counts[index]));
+            if oldest <= range.max || counts.iter().any(|count| *count > Some(0)) {
+                (core.salt, counts).hash(&mut hasher);
+            }
             retained
                 .min(range.max.saturating_add(1))
                 .max(range.min)

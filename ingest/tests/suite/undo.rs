@@ -212,6 +212,18 @@ async fn deletion_on_a_full_disk_removes_nothing_and_a_failed_restore_can_be_ret
 }
 
 #[tokio::test(start_paused = true)]
+async fn restart_changes_only_the_data_versions_of_ranges_that_the_node_may_hold() {
+    let mut fs = MemoryFs::new();
+    let mut world = World::in_memory(&fs);
+    let (ingester, tenant) = (filled(&world).await, Tenant::default());
+    let ranges = [seconds(-200_000, -100_000), seconds(0, 1)];
+    let before = ingester.data_versions(&tenant, &ranges).unwrap();
+    let ingester = lose_power(&mut world, &mut fs, ingester, 1).await;
+    let after = ingester.data_versions(&tenant, &ranges).unwrap();
+    assert_eq!([after[0] == before[0], after[1] == before[1]], [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restore_keeps_values_written_after_the_deletion_and_changes_the_data_version() {
     let mut fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
