@@ -17,7 +17,10 @@ spec:
     spec:
       topologySpreadConstraints:
         - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: *labels}}
-        - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: *labels}}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: *labels}}
       containers:
         - name: narthex
           args:
@@ -28,6 +31,8 @@ spec:
             - --cluster.replication-factor=3
             - --cluster.zone=$(ZONE)
             - --objstore.config-file=/etc/bucket/bucket.yml
+            # The receivers evaluate the rules, so they need the queriers' replica labels.
+            - --query.replica-label=replica
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

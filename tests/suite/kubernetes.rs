@@ -166,14 +166,16 @@ fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()
         if number == 2 {
             servers.remove(writers[0]).context("not started")?.kill()?;
         }
-        let line = format!("hello{{via=\"{writer}\"}} 1 {}", now_ms());
+        let line = format!("hello{{via=\"{writer}\",replica=\"a\"}} 1 {}\n", now_ms());
+        let line = line.replace("\"a\"", "\"b\"") + &line;
         eventually(|| {
             let response = client(&servers[writer]).post("/api/v1/import/prometheus", "", line.as_bytes())?;
             ensure!(response.status == 204, "{}", response.text());
             Ok(())
         })?;
     }
-    readers.iter().try_for_each(|reader| {
+    // Receivers evaluate rules, and must merge the HA pair as the queriers do.
+    readers.iter().chain(&writers[1..]).try_for_each(|reader| {
         eventually(|| {
             let result = servers[reader].api().instant("hello", now_ms())?;
             ensure!(result.series.len() == 3 && result.warnings.is_empty(), "{result:?}");
