@@ -96,6 +96,9 @@ enum Verb {
 impl Ring {
     /// Runs the command and prints the resulting ring.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
+        if let Verb::Recover { data_dir } = &self.verb {
+            return recover(data_dir).await;
+        }
         let base = format!("{}/api/v1/cluster/ring", self.server);
         let client = self.credentials.client(&self.server, REQUEST_TIMEOUT)?;
         let (change, body) = match &self.verb {
@@ -108,7 +111,7 @@ impl Ring {
                 }
                 return Ok(ExitCode::SUCCESS);
             }
-            Verb::Recover { data_dir } => return recover(data_dir).await,
+            Verb::Recover { .. } => unreachable!("it needs no client"),
             Verb::Wait { timeout } => return wait_until_whole(&client, &base, *timeout).await,
             Verb::Join { member } => ("join", json!({"member": member})),
             Verb::Drain { member, .. } => ("drain", json!({"member": member})),
