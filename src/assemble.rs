@@ -162,6 +162,7 @@ pub async fn assemble_on_bucket(
     warn_if_grpc_exposed(addresses.grpc, authenticates);
     let mut build = Build {
         role,
+        web: open_web(settings, addresses.http, &files)?,
         default_tenant: settings.tenancy.default_tenant()?,
         security,
         settings,
@@ -258,6 +259,7 @@ fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, rem
 /// The state shared by the steps that wire up a process.
 struct Build<'a> {
     role: Role,
+    web: Arc<Web>,
     settings: &'a ServerSettings,
     default_tenant: Tenant,
     addresses: Addresses,
@@ -288,7 +290,7 @@ impl Build<'_> {
         ready: watch::Receiver<bool>,
     ) -> anyhow::Result<Assembly> {
         let tenancy = &self.settings.tenancy;
-        let web = open_web(self.settings, self.addresses.http, &self.files)?;
+        let web = self.web.clone();
         let refusals = self.refusals(receiver.as_ref());
         web.record_refusals_in(refusals.clone());
         let write_front = self.write_front(receiver.as_ref(), &web)?;

@@ -172,7 +172,9 @@ impl Build<'_> {
         if flags.has_rules() && alertmanagers.is_empty() {
             tracing::warn!("alerts are not sent anywhere; set --alertmanagers.url");
         }
-        let own_url = settings.listeners.base_url(self.addresses.http);
+        let own_url = settings
+            .listeners
+            .base_url(self.addresses.http, self.web.access().tls.is_some());
         let external_url = flags.alert_query_url.as_ref().unwrap_or(&own_url).trim_end_matches('/');
         let notifier = NotifierSettings {
             external_labels: labels::visible(settings)?,

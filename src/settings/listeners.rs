@@ -52,9 +52,10 @@ impl ListenerSettings {
     }
 
     /// The URL of the routes, for a process that listens on `address`.
-    pub(crate) fn base_url(&self, address: SocketAddr) -> String {
+    pub(crate) fn base_url(&self, address: SocketAddr, has_tls: bool) -> String {
+        let scheme = if has_tls { "https" } else { "http" };
         let absolute = self.web_external_url.clone().filter(|url| url.contains("://"));
-        absolute.unwrap_or_else(|| format!("http://{address}{}", self.route_prefix()))
+        absolute.unwrap_or_else(|| format!("{scheme}://{address}{}", self.route_prefix()))
     }
 }
 

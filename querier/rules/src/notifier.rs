@@ -312,7 +312,7 @@ impl Notifier {
         let targets: Vec<_> = self.targets.lock().values().cloned().collect();
         let mut idle = Vec::new();
         for alert in alerts {
-            let (mut labels, link) = match self.thanos_link.get() {
+            let (mut labels, mut link) = match self.thanos_link.get() {
                 Some(template) => (
                     alert.labels.overridden_by(&settings.external_labels),
                     relink(&alert.link, template),
@@ -321,6 +321,9 @@ impl Notifier {
             };
             if *tenant != settings.default_tenant {
                 labels = with_tenant(&labels, tenant);
+                if link.contains("g0.expr=") && self.thanos_link.get().is_none() {
+                    link = format!("{link}&g0.tenant={tenant}");
+                }
             }
             let labels = labels.without(|name| settings.drop_labels.iter().any(|dropped| dropped == name));
             let Some(labels) = settings.relabel.apply(labels) else {
