@@ -176,7 +176,7 @@ planted: ## checks that the simulation catches bugs planted in a copy of the sou
 model: ## ten thousand random operation sequences on an ingester, against a model (an hour or less)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10000} $(CARGO) test --release -p ingest --test model
 
-history: ## 100 seeds of random deletions, backfill, retention, repairs and restores against a model (half an hour)
+history: ## 100 seeds of random deletions, backfill, retention, damage and restores against a model (half an hour); NARTHEX_BUCKET=seaweedfs uses that
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-100} $(CARGO) test --release --test e2e long_term::model::
 
 crash: ## power losses, kills, faults and flipped bits by the thousand (an hour or less)

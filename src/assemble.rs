@@ -7,6 +7,7 @@ mod background;
 mod labels;
 mod translate;
 mod local;
+mod readers;
 mod receive;
 mod query;
 mod views;
@@ -29,6 +30,7 @@ pub(crate) use sidecar::assemble_sidecar;
 
 use crate::ops::status::RuleSlot;
 use crate::{
+    notices::Posted,
     ops::{
         admin::{self, Admin},
         blocks,
@@ -74,6 +76,7 @@ pub struct Assembly {
     ingester: Option<Arc<Ingester>>,
     membership: Option<Arc<Membership>>,
     usage: Option<(Arc<Tracker>, Arc<Cluster>)>,
+    notices: Vec<Posted>,
     pub(crate) ruler: Option<Arc<::rules::ruler::Ruler>>,
     /// The handlers, TLS and credentials of the separate write listener (`--remote-write.address`), if there is one.
     pub(crate) write_front: Option<(Front, Arc<Web>)>,
@@ -99,6 +102,9 @@ impl Assembly {
     /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
     /// nothing is uploaded; killing the process instead loses no acknowledged sample.
     pub async fn shutdown(&self) {
+        for notice in &self.notices {
+            notice.withdraw().await;
+        }
         if let Some((tracker, cluster)) = &self.usage {
             tracker.close(cluster).await;
         }
@@ -176,12 +182,14 @@ pub async fn assemble_on_bucket(
         book,
         pushgateway: None,
         refusals: None,
+        notices: Vec::new(),
     };
     let thanos_data = build.find_thanos_data()?;
     let local = build
         .open_local(bucket)
         .map_err(|error| with_permission_hint(error, &settings.data_dir))?;
     build.import_thanos_data(thanos_data, &local).await?;
+    let sync_route = build.announce_reader(&local);
     let reading = build.open_read_path(&local)?;
     let membership = build.open_membership(&local).await?;
     if let Some(membership) = &membership {
@@ -227,7 +235,7 @@ pub async fn assemble_on_bucket(
     if let Some(member) = &membership {
         views = ::membership::readers::with_roster(views, member.clone());
     }
-    let services = assembly.services.into_axum_router().merge(views);
+    let services = assembly.services.into_axum_router().merge(views).merge(sync_route);
     let services = usage::notice_older_readers(services, reading.usage.clone());
     assembly.usage = Some((reading.usage, reading.cluster));
     assembly.services = match membership {
@@ -275,6 +283,7 @@ struct Build<'a> {
     pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
     /// See [`Self::refusals`].
     refusals: Option<Refusals>,
+    notices: Vec<Posted>,
     /// TLS settings for gRPC between nodes.
     security: Security,
 }
@@ -358,6 +367,7 @@ impl Build<'_> {
             ingester: local.ingester,
             membership,
             usage: None,
+            notices: self.notices,
             ruler: None,
             write_front,
             write_handler,

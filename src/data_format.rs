@@ -5,12 +5,17 @@
 use anyhow::{Context, ensure};
 use model::env::Fs;
 use std::{io::ErrorKind, path::Path};
+use storage::block::BlockFormat;
 
 /// The current format version. Raise it with any change to the WAL, the head checkpoint or the ring's state that the
-/// previous release would misread. Version 2 has start timestamps in the WAL.
+/// previous release would misread. Version 2 has start timestamps in the WAL, or columnar blocks in the
+/// embedded bucket.
 const VERSION: u32 = 2;
 
 const FILE: &str = "format-version";
+
+/// The file whose presence makes columnar the default block format of the embedded bucket.
+const COLUMNAR_FILE: &str = "columnar-by-default";
 
 /// The version of `dir`, if it has one. Directories of 0.1.0 have none, and are in format 1.
 fn read(fs: &dyn Fs, dir: &Path) -> anyhow::Result<Option<u32>> {
@@ -52,10 +57,46 @@ pub(crate) fn record(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     if read(fs, dir)?.is_some() {
         return Ok(());
     }
-    match storage::file::replace(fs, &dir.join(FILE), b"1\n") {
-        // No file means version 1, so a node with a full disk can still start.
+    unless_full(storage::file::replace(fs, &dir.join(FILE), b"1\n"), &dir.join(FILE))
+}
+
+/// For each block of the embedded bucket, whether it is columnar.
+fn blocks<'a>(fs: &'a dyn Fs, dir: &Path) -> impl Iterator<Item = bool> + use<'a> {
+    let bucket = dir.join("bucket");
+    let entries = fs.list(&bucket).unwrap_or_default().into_iter();
+    let blocks = entries.filter(|entry| entry.name.parse::<ulid::Ulid>().is_ok());
+    blocks.map(move |entry| fs.list(&bucket.join(entry.name).join("columns")).is_ok())
+}
+
+/// Raises the version if the embedded bucket has columnar blocks, or is about to get blocks in such a `format`.
+pub(crate) fn cover_blocks(fs: &dyn Fs, dir: &Path, format: BlockFormat) -> anyhow::Result<()> {
+    if read(fs, dir)? >= Some(VERSION)
+        || (format == BlockFormat::Thanos && !blocks(fs, dir).any(|is_columnar| is_columnar))
+    {
+        return Ok(());
+    }
+    unless_full(raise(fs, dir), &dir.join(FILE))
+}
+
+/// Makes columnar the default block format of `dir` if no node has used it. One that was restored keeps its format.
+pub(crate) fn begin_columnar(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
+    let is_used = fs.list(&dir.join("wal")).is_ok();
+    if is_used || blocks(fs, dir).max() == Some(false) {
+        return Ok(());
+    }
+    let path = dir.join(COLUMNAR_FILE);
+    unless_full(storage::file::replace(fs, &path, b""), &path)
+}
+
+pub(crate) fn began_columnar(fs: &dyn Fs, dir: &Path) -> bool {
+    fs.size(&dir.join(COLUMNAR_FILE)).is_ok()
+}
+
+/// Lets a node with a full disk start without the file at `path`.
+fn unless_full(written: std::io::Result<()>, path: &Path) -> anyhow::Result<()> {
+    match written {
         Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(()),
-        result => result.with_context(|| format!("write {}", dir.join(FILE).display())),
+        written => written.with_context(|| format!("write {}", path.display())),
     }
 }
 

@@ -10,6 +10,7 @@ pub mod env;
 mod data_format;
 pub mod settings;
 mod budget;
+mod notices;
 pub mod server;
 pub mod ops;
 pub mod assemble;

@@ -227,7 +227,7 @@ pub struct Settings {
     )]
     pub cluster_weight: u32,
 
-    /// gRPC address at which other members reach this node; default: --grpc.address
+    /// gRPC address at which ring members reach this process; default: --grpc.address
     #[arg(
         long = "cluster.advertise",
         env = "NARTHEX_CLUSTER_ADVERTISE",

@@ -3,6 +3,7 @@
 use super::{Build, local::Local, open_web};
 use crate::{
     env::spawn,
+    notices::{self, Posted, RetentionNotice},
     ops::{
         blocks,
         metrics::{self, MetricsHandle},
@@ -29,6 +30,9 @@ use tokio_util::sync::CancellationToken;
 /// The longest delay before an embedded compactor's first pass. The delay keeps the disk free for the WAL replay.
 const START_DELAY: Duration = Duration::from_secs(60);
 
+/// The time that a read which has chosen a replaced block gets to finish.
+const LONGEST_READ: Duration = Duration::from_secs(10 * 60);
+
 /// The settings of the embedded compactor; `None` if the process runs none.
 pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyhow::Result<Option<CompactorSettings>> {
     if !role.ingests() {
@@ -54,6 +58,9 @@ pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyh
         );
         compactor.delete_delay = served;
     }
+    if has_own_bucket && !settings.given.iter().any(|flag| flag == "delete-delay") {
+        compactor.redundant_delay = Some(served.saturating_add(LONGEST_READ));
+    }
     compactor.stand_down = settings.compact.compact_enable.is_none();
     Ok(Some(compactor))
 }
@@ -64,6 +71,8 @@ impl Build<'_> {
         let (Some(settings), Some(store)) = (embedded(self.role, self.settings, &self.env)?, &local.bucket) else {
             return Ok(());
         };
+        self.notices
+            .push(announce_retention(&settings, store, &self.env, &self.stop));
         let compactor = Compactor::new(self.env.clone(), Arc::clone(store), settings, &mut self.registry);
         let interval = self.settings.compact.wait_interval;
         let delay = interval.min(START_DELAY);
@@ -89,6 +98,7 @@ pub fn assemble_compactor(
     let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
     CompactSettings::warn_if_minutes(&compactor.retention);
+    announce_retention(&compactor, &store, env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let shown = MetricsHandle::of(registry, settings);
@@ -121,6 +131,22 @@ pub(super) fn process_routes(about: &'static str, shown: MetricsHandle) -> Route
         .route("/metrics", shown.route())
 }
 
+fn announce_retention(
+    settings: &CompactorSettings,
+    store: &Arc<dyn ObjectStore>,
+    env: &Env,
+    stop: &CancellationToken,
+) -> Posted {
+    let name = notices::process_name(env, &settings.work_dir);
+    Posted::keep(
+        env,
+        store,
+        &name,
+        std::future::ready(RetentionNotice::of(settings)),
+        stop,
+    )
+}
+
 fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration, env: &Env, stop: &CancellationToken) {
     let clock = Arc::clone(&env.clock);
     let passes = async move {
@@ -130,6 +156,11 @@ fn keep_compacting(mut compactor: Compactor, delay: Duration, interval: Duration
             match compactor.run_once(&|line| tracing::info!("{line}")).await {
                 Ok(report) => {
                     log_pass(&report, &last);
+                    if report.stood_down.is_none()
+                        && let Err(error) = compactor.scrub().await
+                    {
+                        tracing::warn!(%error, "cannot verify a stored block");
+                    }
                     last = report;
                 }
                 Err(error) => tracing::warn!(%error, "compaction pass failed; retrying in {interval:?}"),

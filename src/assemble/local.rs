@@ -79,6 +79,12 @@ impl Build<'_> {
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
         let gateway = gateway.with_header_disk_bytes(settings.headers.store_header_disk_bytes);
         let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
+        if is_embedded {
+            gateway.set_bucket_local();
+            if settings.compact.data_initial_block_format == Some(crate::settings::compact::Format::Columnar) {
+                data_format::begin_columnar(&*env.fs, &settings.data_dir)?;
+            }
+        }
         let name = match is_embedded {
             true => format!("{} {}", bucket.shown, env.rng.next_u64()),
             false => bucket.shown.clone(),
@@ -112,6 +118,9 @@ impl Build<'_> {
                 });
             }
             data_format::record(&*env.fs, &settings.data_dir)?;
+            if is_embedded {
+                data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.block_format(env))?;
+            }
             registry.register_collector(Box::new(SeriesMetrics {
                 book: self.book.clone(),
                 ingester: ingester.clone(),

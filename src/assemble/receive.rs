@@ -129,8 +129,8 @@ impl Build<'_> {
                 self.stop.clone(),
                 &mut self.registry,
             );
-            if is_enabled {
-                local.admin.get_or_init(|| deletions);
+            if is_enabled && let Some(store) = local.bucket.clone() {
+                local.admin.get_or_init(|| self.reaching_readers(deletions, store));
             }
         }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);

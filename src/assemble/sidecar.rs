@@ -121,6 +121,7 @@ pub(crate) fn assemble_sidecar(
     let services = with_otlp(services, &front);
     let assembly = Assembly {
         usage: None,
+        notices: Vec::new(),
         front,
         services: services.into_axum_router().merge(nodes.grpc_routes()).into(),
         web,

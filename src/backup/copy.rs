@@ -2,12 +2,14 @@
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use model::env::Env;
 use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart, path::Path};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use storage::{
     block::META_FILE,
-    bucket::{BlockListing, DELETION_MARK_FILE, block_object},
+    bucket::{BlockListing, DELETION_MARK_FILE, RESTORED_MARK_FILE, block_object, forget_retirement, object_checksum},
+    compact::{BlockEditor, CompactError},
 };
 
 /// Objects are read, and uploaded, in parts of this size.
@@ -40,6 +42,15 @@ pub(crate) struct Copied {
 }
 
 impl Copied {
+    /// Reads the copied data back.
+    pub(crate) async fn verify(&self, env: &Env, target: &dyn ObjectStore) -> Result<()> {
+        for (name, sent) in self.checksums.iter().filter(|(name, _)| *name != META_FILE) {
+            let stored = object_checksum(target, env, &block_object(self.id, name), sent.bytes).await?;
+            ensure!(stored == sent.crc32c, "the copy of {name} differs from what was sent");
+        }
+        Ok(())
+    }
+
     /// Writes the block's `meta.json` to `target`, which makes the block visible there.
     pub(crate) async fn publish(self, target: &dyn ObjectStore) -> Result<()> {
         put(target, &block_object(self.id, META_FILE), self.meta).await
@@ -76,19 +87,35 @@ pub(crate) async fn copy_block(
     Ok(Copied { checksums, meta, id })
 }
 
+/// The damage of a block that is to be copied. One that cannot be decoded for lack of disk space passes with a warning.
+pub(crate) async fn known_damage(bucket: &BlockEditor, id: ulid::Ulid) -> Result<Option<String>> {
+    match bucket.damage(id).await {
+        Err(error @ (CompactError::Local(_) | CompactError::DiskSpace { .. })) => {
+            tracing::warn!(block = %id, %error, "the block cannot be verified under $TMPDIR");
+            Ok(None)
+        }
+        found => Ok(found?),
+    }
+}
+
+/// Prepares a bucket that is in use for a block from another one.
+pub(crate) async fn admit(target: &dyn ObjectStore, meta: &storage::block::BlockMeta) -> Result<()> {
+    if meta.compaction.level > 1 || meta.resolution() > 0 {
+        put(target, &block_object(meta.ulid, RESTORED_MARK_FILE), "{}".into()).await?;
+    }
+    Ok(forget_retirement(target, meta.ulid).await?)
+}
+
 /// Whether the files of a block have these checksums.
 pub(crate) async fn has_checksums(
+    env: &Env,
     store: &dyn ObjectStore,
     listing: &BlockListing,
     expected: &Checksums,
 ) -> Result<bool> {
     let mut found = Checksums::new();
     for (name, bytes) in block_files(listing) {
-        let (path, mut crc32c) = (block_object(listing.ulid, name), 0);
-        for start in (0..bytes).step_by(PART_BYTES as usize) {
-            let part = store.get_range(&path, start..bytes.min(start + PART_BYTES)).await;
-            crc32c = crc32c::crc32c_append(crc32c, &part.with_context(|| format!("read {path}"))?);
-        }
+        let crc32c = object_checksum(store, env, &block_object(listing.ulid, name), bytes).await?;
         found.insert(name.clone(), Checksum { bytes, crc32c });
     }
     Ok(found == *expected)

@@ -1,27 +1,44 @@
-//! Makes a backup while the bucket keeps changing, and deletes old backups.
+//! Makes a backup while the bucket keeps changing.
 
 use super::{
-    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get, get_optional, has_checksums, is_not_found, put},
+    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get_optional, is_not_found, put},
+    identity,
     inventory::{Block, Inventory},
-    manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Entry, MARKER, Manifest},
-    objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR},
+    manifest::{self, Entry, MARKER, Manifest, is_unchanged},
+    objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR, delete_all},
+    prune,
     undo::{self, Undo},
 };
 use anyhow::{Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use model::env::Env;
 use object_store::{ObjectStore, path::Path};
-use std::{collections::BTreeSet, num::NonZeroUsize, sync::Arc};
-use storage::bucket::{NO_COMPACT_MARK_FILE, block_object, delete_block, list_blocks, removed_blocks};
+use std::{collections::BTreeSet, sync::Arc};
+use storage::{
+    block::{BlockMeta, META_FILE},
+    bucket::{BlockListing, NoCompactMark, list_blocks, removed_blocks, write_mark},
+    compact::{CompactError, QUARANTINE_REASON, find_damage},
+};
 use ulid::Ulid;
 
 /// The maximum number of times a backup starts over because a compactor removed blocks. Blocks are not copied twice.
 const ROUNDS_MAX: usize = 20;
 
-/// The age after which an unchanged, partly copied block is assumed to belong to no running backup.
-const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
+/// What is known about the content of a block.
+enum State {
+    Intact,
+    Damaged(String),
+    /// The block has no checksums, and there was no room to decode it.
+    Unknown,
+}
 
 /// A backup in progress.
 pub(crate) struct Backup<'a> {
+    env: &'a Env,
+    /// Where blocks without checksums are decoded.
+    scratch: &'a std::path::Path,
+    /// The [`Manifest::verified`] blocks of the earlier backups.
+    verified: BTreeSet<Ulid>,
     source: &'a Arc<dyn ObjectStore>,
     target: &'a dyn ObjectStore,
     pub(crate) manifest: Manifest,
@@ -31,7 +48,13 @@ pub(crate) struct Backup<'a> {
 
 impl<'a> Backup<'a> {
     /// Starts a backup, and marks an empty target as a backup bucket. Fails if the target holds other Narthex data.
-    pub(crate) async fn begin(source: &'a Arc<dyn ObjectStore>, target: &'a dyn ObjectStore, id: Ulid) -> Result<Self> {
+    pub(crate) async fn begin(
+        env: &'a Env,
+        scratch: &'a std::path::Path,
+        source: &'a Arc<dyn ObjectStore>,
+        target: &'a dyn ObjectStore,
+        id: Ulid,
+    ) -> Result<Self> {
         ensure!(
             !manifest::is_backup_bucket(source).await?,
             "the source is itself a backup bucket; are the two buckets swapped?"
@@ -54,7 +77,11 @@ impl<'a> Backup<'a> {
         // The newest backup must sort last, also after the clock was set back.
         let newest = Manifest::ids(target).await?.pop();
         let after_newest = newest.map(|newest| Ulid::from_parts(newest.timestamp_ms() + 1, id.random()));
+        let (earlier, _) = Manifest::read_all(target).await?;
         Ok(Self {
+            env,
+            scratch,
+            verified: earlier.into_iter().flat_map(|manifest| manifest.verified).collect(),
             source,
             target,
             manifest: Manifest::new(id.max(after_newest.unwrap_or(id))),
@@ -86,6 +113,13 @@ impl<'a> Backup<'a> {
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {
                 undo::back_up((self.source, self.target), staged, &mut self.manifest).await?;
+                match identity::establish(self.source, self.manifest.id).await {
+                    Ok(id) => self.manifest.source = Some(id),
+                    Err(error) => {
+                        tracing::warn!("the source bucket has no identity, so --keep goes only by content: {error:#}")
+                    }
+                }
+                self.manifest.retired = prune::retired(self.source, self.target, &self.manifest).await?;
                 return self.finish().await;
             }
         }
@@ -116,76 +150,43 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// Copies the live blocks that the target lacks. Returns `false` if a block disappeared from the source.
+    /// Copies the live blocks of which the target has no intact copy. Returns `false` if a block disappeared from the source.
     async fn copy_blocks(&mut self, listing: &Inventory) -> Result<bool> {
-        let (source, target) = (self.source, self.target);
-        let (stored, recorded) = (
-            Inventory::read(target, &Inventory::default()).await?,
-            recorded_blocks(target).await?,
-        );
-        let (stored, recorded) = (&stored, &recorded);
-        let copy = async |block: &Block| {
-            let id = block.listing.ulid;
-            let entry = |block: &Block| {
-                let bytes = block_files(&block.listing).map(|(_, size)| size).sum();
-                block.whole().map(|meta| Entry::new(meta, bytes))
-            };
-            // Copies the quarantine mark, which tells later backups and restores that the copy is as damaged as the
-            // original.
-            let quarantine = async || {
-                let path = block_object(id, NO_COMPACT_MARK_FILE);
-                put(target, &path, get(source, &path).await?).await
-            };
-            // Reuse the copy from an earlier backup, even if the original has been damaged since.
-            let earlier = stored.blocks.get(&id).filter(|_| recorded.contains(&id));
-            if let Some(earlier) = earlier
-                && let Ok(entry) = entry(earlier)
-            {
-                match (&earlier.quarantine, &block.quarantine) {
-                    (None, Some(reason)) => {
-                        let checksums = manifest::read_checksums(target, id).await;
-                        let checksums = checksums.map_err(|error| anyhow!("{error:#}"))?;
-                        let is_same = has_checksums(source, &block.listing, &checksums).await?;
-                        if is_same {
-                            quarantine().await?;
-                        }
-                        return Ok((entry, false, is_same.then(|| reason.clone())));
-                    }
-                    // The backup's copy is damaged, but the original has been restored or released from quarantine, so
-                    // copy it again.
-                    (Some(_), None) if block.whole().is_ok() => {}
-                    (damage, _) => return Ok((entry, false, damage.clone())),
-                }
+        let stored = Inventory::read(self.target, &Inventory::default()).await?;
+        let live = BTreeSet::from_iter(listing.live().map(|block| block.listing.ulid));
+        self.manifest.verified.retain(|id| live.contains(id));
+        self.manifest.blocks.retain(|id, _| self.manifest.verified.contains(id));
+        let left = listing
+            .live()
+            .filter(|block| !self.manifest.verified.contains(&block.listing.ulid));
+        let copies = left.map(async |block| match self.secure(block, &stored).await {
+            Err(error) if !is_not_found(&error) && block.whole().is_ok() => {
+                Err(error.context(format!("block {}", block.listing.ulid)))
             }
-            let entry = entry(block).map_err(|problem| anyhow!(problem))?;
-            let copied = copy_block((source, target), &block.listing, None).await?;
-            let checksums = serde_json::to_vec(&copied.checksums)?;
-            put(target, &manifest::checksums_path(id), checksums.into()).await?;
-            match block.quarantine {
-                Some(_) => quarantine().await?,
-                None => stored.release(target, id).await?,
-            }
-            copied.publish(target).await?;
-            anyhow::Ok((entry, true, block.quarantine.clone()))
-        };
-        let copies = listing.live().map(async |block| (block, copy(block).await));
-        let mut copies = stream::iter(copies).buffer_unordered(BLOCKS_IN_FLIGHT);
+            secured => Ok((block.listing.ulid, secured)),
+        });
+        let copies: Vec<_> = stream::iter(copies)
+            .buffer_unordered(BLOCKS_IN_FLIGHT)
+            .try_collect()
+            .await?;
         let (mut problems, mut is_whole) = (Vec::new(), true);
-        self.manifest.blocks.clear();
-        while let Some((block, copied)) = copies.next().await {
-            let id = block.listing.ulid;
-            match copied {
-                Ok((entry, is_new, damage)) => {
+        for (id, secured) in copies {
+            match secured {
+                Ok((entry, is_new, state)) => {
                     if is_new {
                         self.copied = (self.copied.0 + 1, self.copied.1 + entry.bytes);
-                        tracing::info!(block = %id, bytes = entry.bytes, "copied a block");
                     }
-                    problems.extend(damage.map(|reason| format!("block {id} is quarantined: {reason}")));
+                    match state {
+                        State::Intact => _ = self.manifest.verified.insert(id),
+                        State::Damaged(reason) => problems.push(format!(
+                            "block {id} has no intact copy, and is quarantined in the backup: {reason}"
+                        )),
+                        State::Unknown => {}
+                    }
                     self.manifest.blocks.insert(id, entry);
                 }
                 Err(error) if is_not_found(&error) => is_whole = false,
-                Err(error) if block.whole().is_err() => problems.push(format!("block {id} is damaged: {error}")),
-                Err(error) => return Err(error.context(format!("block {id}"))),
+                Err(error) => problems.push(format!("block {id} is damaged: {error}")),
             }
         }
         if is_whole {
@@ -193,6 +194,81 @@ impl<'a> Backup<'a> {
             self.manifest.problems.append(&mut problems);
         }
         Ok(is_whole)
+    }
+
+    /// Leaves the best copy of a block in the target. Returns its entry, whether it is new, and its state.
+    async fn secure(&self, block: &Block, stored: &Inventory) -> Result<(Entry, bool, State)> {
+        let (source, target, id) = (&**self.source, self.target, block.listing.ulid);
+        let entry =
+            |block: &Block, meta: &BlockMeta| Entry::new(meta, block_files(&block.listing).map(|(_, size)| size).sum());
+        let is_suspect = block.quarantine.is_some();
+        if let Some(earlier) = stored.blocks.get(&id)
+            && let Ok(meta) = earlier.whole()
+        {
+            let is_doubted = is_suspect || earlier.quarantine.is_some();
+            let state = match is_unchanged(self.env, target, &earlier.listing).await? {
+                false => State::Damaged("its copy has changed (checksum mismatch)".to_owned()),
+                true if self.verified.contains(&id) && !is_doubted => State::Intact,
+                true => self.state(target, &earlier.listing, meta, is_doubted).await?,
+            };
+            // Only an intact original replaces the copy, since two damaged ones may have all samples between them.
+            let is_replaced = match (&state, block.whole()) {
+                (State::Damaged(_), Ok(meta)) => !matches!(
+                    self.state(source, &block.listing, meta, is_doubted).await?,
+                    State::Damaged(_)
+                ),
+                _ => false,
+            };
+            if !is_replaced {
+                self.note(id, &state, stored).await?;
+                return Ok((entry(earlier, meta), false, state));
+            }
+            tracing::warn!(block = %id, "the copy in the backup bucket is damaged; copying the block again");
+        }
+        let meta = block.whole().map_err(|problem| anyhow!(problem))?;
+        let copied = copy_block((source, target), &block.listing, None).await?;
+        put(
+            target,
+            &manifest::checksums_path(id),
+            serde_json::to_vec(&copied.checksums)?.into(),
+        )
+        .await?;
+        let mut data = block.listing.clone();
+        data.files.remove(META_FILE);
+        // Reading the copy verifies both the original and the transfer.
+        let state = self.state(target, &data, meta, is_suspect).await?;
+        self.note(id, &state, stored).await?;
+        copied.publish(target).await?;
+        tracing::info!(block = %id, "copied a block");
+        Ok((entry(block, meta), true, state))
+    }
+
+    async fn state(
+        &self,
+        store: &dyn ObjectStore,
+        listing: &BlockListing,
+        meta: &BlockMeta,
+        is_suspect: bool,
+    ) -> Result<State> {
+        match find_damage(self.env, store, self.scratch, listing, meta, is_suspect).await {
+            Err(error @ (CompactError::Local(_) | CompactError::DiskSpace { .. })) if is_suspect => {
+                Ok(State::Damaged(format!("it cannot be verified: {error}")))
+            }
+            Err(error @ (CompactError::Local(_) | CompactError::DiskSpace { .. })) => {
+                tracing::warn!(block = %meta.ulid, %error, "the block has no checksums, and cannot be verified under $TMPDIR");
+                Ok(State::Unknown)
+            }
+            found => Ok(found?.map_or(State::Intact, State::Damaged)),
+        }
+    }
+
+    /// Gives the copy of a block a quarantine mark if it is damaged, for later backups and restores.
+    async fn note(&self, id: Ulid, state: &State, stored: &Inventory) -> Result<()> {
+        let State::Damaged(reason) = state else {
+            return stored.release(self.target, id).await;
+        };
+        let mark = NoCompactMark::new(id, QUARANTINE_REASON, reason, self.env.clock.now() / 1000);
+        Ok(write_mark(self.target, id, &mark).await?)
     }
 
     async fn finish(&self) -> Result<()> {
@@ -213,38 +289,6 @@ impl<'a> Backup<'a> {
         readable.retain(|path| !manifest.objects.contains_key(path.as_ref()));
         delete_all(self.target, readable).await
     }
-
-    /// Deletes the backups older than the newest `keep` complete ones, and the objects that only they need. Returns the
-    /// number of deleted backups.
-    pub(crate) async fn prune(&self, keep: NonZeroUsize) -> Result<usize> {
-        let target = self.target;
-        // List the candidates for deletion before reading the manifests. The objects of a backup that finishes in
-        // between are then either not candidates or protected by its manifest.
-        let (mut blocks, mut contents) = (
-            recorded_blocks(target).await?,
-            objects::list(target, CONTENT_DIR).await?,
-        );
-        let abandoned_before = self.manifest.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS;
-        let mut partial = list_blocks(target).await?;
-        partial.retain(|_, listing| !listing.is_complete() && listing.modified < abandoned_before);
-        blocks.extend(partial.into_keys());
-        let (mut old, mut kept) = (Manifest::ids(target).await?, 0);
-        while kept < keep.get()
-            && let Some(id) = old.pop()
-        {
-            let manifest = Manifest::read(target, id).await?;
-            kept += usize::from(manifest.problems.is_empty());
-            let digests = BTreeSet::from_iter(manifest.objects.values().map(String::as_str));
-            blocks.retain(|id| !manifest.blocks.contains_key(id));
-            contents.retain(|path| path.filename().is_some_and(|digest| !digests.contains(digest)));
-        }
-        delete_all(target, old.iter().map(|id| Manifest::path(*id)).collect()).await?;
-        for id in blocks {
-            delete_block(target, id).await?;
-            delete(target, &manifest::checksums_path(id)).await?;
-        }
-        delete_all(target, contents).await.map(|()| old.len())
-    }
 }
 
 /// Returns whether every live block of `before` is still live in `after`, or compacted into a block of `after`. A
@@ -255,15 +299,4 @@ fn is_settled(before: &Inventory, after: &Inventory) -> bool {
     let is_kept =
         |block: &Block| live.contains(&block.listing.ulid) || block.whole().is_ok_and(|meta| after.holds(meta));
     before.live().all(|block| is_kept(block))
-}
-
-/// Returns the IDs of the blocks that backups have copied into `target`, found by their checksum files.
-async fn recorded_blocks(target: &dyn ObjectStore) -> Result<BTreeSet<Ulid>> {
-    let paths = objects::list(target, CHECKSUMS_DIR).await?;
-    Ok(paths.iter().filter_map(manifest::id_of).collect())
-}
-
-async fn delete_all(store: &dyn ObjectStore, paths: Vec<Path>) -> Result<()> {
-    let deletions = stream::iter(&paths).map(|path| delete(store, path));
-    deletions.buffer_unordered(OBJECTS_IN_FLIGHT).try_collect().await
 }

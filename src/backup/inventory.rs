@@ -11,8 +11,8 @@ use std::{
 use storage::{
     block::BlockMeta,
     bucket::{
-        BlockListing, BucketError, DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NoCompactMark, block_object, check_files,
-        list_block, list_blocks, read_mark, read_meta,
+        BlockListing, BucketError, NO_COMPACT_MARK_FILE, NoCompactMark, block_object, check_files, list_blocks,
+        read_mark, read_meta,
     },
     compact::{QUARANTINE_REASON, missing_successors},
 };
@@ -122,6 +122,11 @@ impl Inventory {
     /// Returns whether the block, or one compacted from it at the same resolution, is intact and not marked for
     /// deletion.
     pub(crate) fn holds(&self, meta: &BlockMeta) -> bool {
+        self.holder(meta).is_some()
+    }
+
+    /// The block for which [`Self::holds`] is true.
+    pub(crate) fn holder(&self, meta: &BlockMeta) -> Option<Ulid> {
         let wanted = sources(meta);
         let replaces = |other: &BlockMeta| {
             let own = sources(other);
@@ -131,7 +136,9 @@ impl Inventory {
         };
         let first = wanted.first().map(|source| (meta.resolution(), *source));
         let mut relatives = first.and_then(|key| self.by_source.get(&key)).into_iter().flatten();
-        relatives.any(|block| block.meta.as_ref().is_ok_and(replaces))
+        relatives
+            .find(|block| block.meta.as_ref().is_ok_and(replaces))
+            .map(|block| block.listing.ulid)
     }
 
     /// Whether the uploaded block `id`, or any block that was made from it, is in the bucket.
@@ -148,17 +155,6 @@ impl Inventory {
             true => delete(store, &block_object(id, NO_COMPACT_MARK_FILE)).await,
             false => Ok(()),
         }
-    }
-
-    /// Removes the deletion mark of the block `id` if the block is intact. Returns whether it is in use again.
-    pub(crate) async fn unmark(&self, store: &dyn ObjectStore, id: Ulid) -> Result<bool> {
-        let Some(meta) = self.blocks.get(&id).and_then(|block| block.intact()) else {
-            return Ok(false);
-        };
-        delete(store, &block_object(id, DELETION_MARK_FILE)).await?;
-        // List the block's files again, because a compactor may have begun to delete them.
-        let listing = list_block(store, id).await?;
-        Ok(listing.is_complete() && check_files(&listing.files, meta).is_empty())
     }
 }
 

@@ -1,18 +1,21 @@
 //! The record of one backup, and where a backup bucket keeps its parts.
 
 use super::{
-    copy::{Checksums, get, get_optional, put},
+    copy::{Checksums, get, get_optional, has_checksums, put},
     objects,
 };
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use model::{external::TENANT_LABEL, time::Timestamp};
+use model::{env::Env, external::TENANT_LABEL, time::Timestamp};
 use object_store::{ObjectStore, path::Path};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use std::collections::BTreeMap;
-use storage::{block::BlockMeta, bucket::UndoBlocks};
+use std::collections::{BTreeMap, BTreeSet};
+use storage::{
+    block::BlockMeta,
+    bucket::{BlockListing, UndoBlocks},
+};
 use ulid::Ulid;
 
 /// The object whose presence identifies a backup bucket.
@@ -50,7 +53,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(meta: &BlockMeta, bytes: u64) -> Self {
+    pub(crate) fn new(meta: &BlockMeta, bytes: u64) -> Self {
         Self {
             tenant: (meta.thanos.as_ref()).and_then(|thanos| thanos.labels.get(TENANT_LABEL).cloned()),
             resolution: meta.resolution(),
@@ -68,6 +71,15 @@ pub(crate) struct Manifest {
     version: u32,
     /// The backup's ID. The timestamp in the ULID is the time at which the backup started.
     pub(crate) id: Ulid,
+    /// The identity of the source bucket. Earlier releases recorded none.
+    #[serde(default)]
+    pub(crate) source: Option<Ulid>,
+    /// The blocks of earlier backups that the source gave up on purpose. The source itself forgets that after a while.
+    #[serde(default)]
+    pub(super) retired: BTreeSet<Ulid>,
+    /// The blocks that are known to have been intact when their checksums were recorded.
+    #[serde(default)]
+    pub(super) verified: BTreeSet<Ulid>,
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
     /// The SHA-256 of each of the [`objects`], by its path.
     pub(crate) objects: BTreeMap<String, String>,
@@ -84,6 +96,9 @@ impl Manifest {
         Self {
             version: VERSION,
             id,
+            source: None,
+            retired: BTreeSet::new(),
+            verified: BTreeSet::new(),
             blocks: BTreeMap::new(),
             objects: BTreeMap::new(),
             undo: BTreeMap::new(),
@@ -114,6 +129,18 @@ impl Manifest {
             manifest.version
         );
         Ok(manifest)
+    }
+
+    /// The readable manifests, oldest first, and the errors of the others.
+    pub(crate) async fn read_all(store: &dyn ObjectStore) -> Result<(Vec<Self>, Vec<anyhow::Error>)> {
+        let (mut manifests, mut errors) = (Vec::new(), Vec::new());
+        for id in Self::ids(store).await? {
+            match Self::read(store, id).await {
+                Ok(manifest) => manifests.push(manifest),
+                Err(error) => errors.push(error),
+            }
+        }
+        Ok((manifests, errors))
     }
 
     pub(super) async fn write(&self, store: &dyn ObjectStore) -> Result<()> {
@@ -150,6 +177,15 @@ pub(super) fn checksums_path(block: Ulid) -> Path {
 pub(super) async fn read_checksums(store: &dyn ObjectStore, block: Ulid) -> Result<Checksums> {
     let path = checksums_path(block);
     serde_json::from_slice(&get(store, &path).await?).with_context(|| format!("parse {path}"))
+}
+
+/// Whether the copy of a block is as it was when it was backed up.
+pub(super) async fn is_unchanged(env: &Env, store: &dyn ObjectStore, listing: &BlockListing) -> Result<bool> {
+    let recorded = get_optional(store, &checksums_path(listing.ulid)).await?;
+    match recorded.and_then(|bytes| serde_json::from_slice(&bytes).ok()) {
+        Some(checksums) => has_checksums(env, store, listing, &checksums).await,
+        None => Ok(false),
+    }
 }
 
 pub(super) fn digest(content: &[u8]) -> String {

@@ -1,9 +1,9 @@
 //! The small objects that belong to a backup besides the blocks: rule groups, deletion requests and marks.
 
-use super::inventory::Block;
+use super::{copy::delete, inventory::Block};
 use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore, path::Path};
 use storage::bucket::{DELETIONS_DIR, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object};
 use ulid::{ULID_LEN, Ulid};
@@ -53,6 +53,11 @@ impl Kind {
 pub(crate) async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<Path>> {
     let paths = store.list(Some(&dir.into())).map_ok(|object| object.location);
     paths.try_collect().await.with_context(|| format!("list {dir}"))
+}
+
+pub(super) async fn delete_all(store: &dyn ObjectStore, paths: Vec<Path>) -> Result<()> {
+    let deletions = stream::iter(&paths).map(|path| delete(store, path));
+    deletions.buffer_unordered(OBJECTS_IN_FLIGHT).try_collect().await
 }
 
 /// Returns the paths of the deletion requests and of the objects that record their state.

@@ -1,18 +1,19 @@
 //! Restores the parts of a backup that the target bucket lacks. It never deletes data.
 
+mod blocks;
+
 use super::{
-    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, get_optional, put},
+    copy::{get_optional, put},
     deletions::{Target, describe, hides_present, in_force, is_older, is_within},
     inventory::Inventory,
-    manifest::{Entry, Manifest, read_checksums, read_content},
+    manifest::{Entry, Manifest, read_content},
     objects::{self, Kind},
     undo,
 };
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use futures::{StreamExt as _, stream};
-use model::{env::Env, time::TimeRange};
+use anyhow::{Result, bail, ensure};
+use model::{env::Env, matcher::Matcher, time::TimeRange};
 use object_store::{ObjectStore, path::Path};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 use storage::{
     block::BlockMeta,
     bucket::{DeletionRequest, DeletionState, StoredDeletion, list_deletion_states},
@@ -25,11 +26,19 @@ pub(crate) struct Selection {
     pub(crate) tenants: Vec<String>,
     /// The tenant of blocks without a tenant label.
     pub(crate) default_tenant: String,
-    /// The time range to restore. If set, rule groups are not restored; only blocks and deletion requests are.
     pub(crate) range: Option<TimeRange>,
+    /// The series to restore; empty means all.
+    pub(crate) selectors: Vec<Vec<Matcher>>,
+    /// The final deletions whose samples are restored too.
+    pub(crate) undone: BTreeSet<Ulid>,
 }
 
 impl Selection {
+    /// Whether rule groups and limits are restored. They are not if only some samples are selected.
+    pub(crate) fn has_settings(&self) -> bool {
+        self.range.is_none() && self.selectors.is_empty()
+    }
+
     pub(crate) fn has_tenant(&self, tenant: &str) -> bool {
         self.tenants.is_empty() || self.tenants.iter().any(|selected| selected == tenant)
     }
@@ -61,8 +70,10 @@ pub(crate) struct Report {
 /// The buckets and options of one restore run.
 pub(crate) struct Restore<'a> {
     pub(crate) env: &'a Env,
-    pub(crate) backup: &'a dyn ObjectStore,
-    pub(crate) target: &'a dyn ObjectStore,
+    pub(crate) backup: &'a Arc<dyn ObjectStore>,
+    pub(crate) target: &'a Arc<dyn ObjectStore>,
+    /// Where blocks are merged.
+    pub(crate) scratch: &'a std::path::Path,
     pub(crate) manifest: &'a Manifest,
     pub(crate) selection: &'a Selection,
     /// Whether rule groups that differ in the target are replaced.
@@ -89,7 +100,10 @@ impl Restore<'_> {
         }
         let stored = Inventory::read(self.backup, &Inventory::default()).await?;
         let present = Inventory::read(self.target, &Inventory::default()).await?;
-        blocks.retain(|(id, _)| is_among(&needed, id) || !is_among(&self.manifest.undo, id));
+        self.check_undone(&mut report).await?;
+        let mut undone = self.manifest.undo.clone();
+        undone.retain(|id, _| self.selection.undone.contains(id));
+        blocks.retain(|(id, _)| is_among(&needed, id) || is_among(&undone, id) || !is_among(&self.manifest.undo, id));
         let metas = blocks.iter().filter_map(|(id, _)| stored.blocks.get(id)?.whole().ok());
         let (copies, metas): (Vec<_>, Vec<_>) = metas.partition(|meta| is_among(&needed, &meta.ulid));
         if !self.dry_run {
@@ -105,11 +119,17 @@ impl Restore<'_> {
             let exposed = undo::cover(&self.destination(&present), &copies, &mut report.warnings).await?;
             blocks.retain(|(id, _)| !exposed.contains(id));
         }
-        let arrived = self.restore_blocks(blocks, &stored, &present, &mut report).await;
+        let arrived = Box::pin(self.restore_blocks(
+            &Vec::from_iter(blocks.iter().map(|(id, _)| **id)),
+            &stored,
+            &present,
+            &mut report,
+        ))
+        .await?;
         if !self.dry_run {
             undo::finish(self.target, &needed, &arrived).await?;
         }
-        if self.selection.range.is_none() {
+        if self.selection.has_settings() {
             self.restore_rules(&mut report).await?;
         }
         Ok(report)
@@ -281,80 +301,44 @@ impl Restore<'_> {
             if is_newer && !self.dry_run {
                 target.extend(&extension).await?;
             }
-            let is_covered = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
-            if extension.is_partial || (!is_newer && extension.covered > 0) {
+
+            // A block that a newer deletion cannot be extended to is restored without its samples.
+            let is_applied = is_newer && parts[0].has_terms();
+            let is_affected = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
+            let id = parts[0].deletion_id();
+            if self.selection.undone.contains(&id) {
+                continue;
+            }
+            if !is_applied && (extension.is_partial || extension.covered > 0) {
                 report.warnings.push(format!(
-                    "{name} is not in the backup, and does not cover all restored blocks; repeat it to delete their samples"
-                ));
-            } else if extension.covered > 0 || missing.iter().any(is_covered) {
+        "{name} is not in the backup, and may not cover all restored blocks; repeat it to delete their samples"
+    ));
+            } else if extension.is_partial || extension.covered > 0 || blocks.iter().any(is_affected) {
                 report.warnings.push(format!(
                     "{name} is not in the backup, and applies to the restored blocks too; to get its samples back, \
-                     restore into an empty bucket, or cancel it if it is not final"
+                     add --undo-deletion={id}, or cancel it if it is not final"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Restores `blocks`, and returns the IDs of those whose samples the target now has.
-    async fn restore_blocks(
-        &self,
-        mut blocks: Vec<(&Ulid, &Entry)>,
-        stored: &Inventory,
-        present: &Inventory,
-        report: &mut Report,
-    ) -> BTreeSet<Ulid> {
-        // Restore downsampled blocks first, or a compactor on the target would create them again from the raw blocks.
-        blocks.sort_by_key(|(_, block)| -block.resolution);
-        let restores = blocks.into_iter().map(async |(id, block)| {
-            let restored = self.restore_block(*id, stored, present).await;
-            (id, block, restored)
-        });
-        let mut restores = stream::iter(restores).buffered(BLOCKS_IN_FLIGHT);
-        let mut arrived = BTreeSet::new();
-        while let Some((id, block, restored)) = restores.next().await {
-            arrived.extend(restored.is_ok().then_some(*id));
-            match restored {
-                Ok(true) => {
-                    report.blocks.push(block.clone());
-                    let damage = stored.blocks.get(id).and_then(|block| block.quarantine.as_ref());
-                    let failure = |reason| format!("block {id} was damaged when it was backed up: {reason}");
-                    report.failures.extend(damage.map(failure));
-                }
-                Ok(false) => report.present += 1,
-                Err(error) => report.failures.push(format!("block {id}: {error:#}")),
-            }
+    /// Fails if a deletion to undo is not final.
+    async fn check_undone(&self, report: &mut Report) -> Result<()> {
+        for id in &self.selection.undone {
+            let stored = list_deletion_states(self.target).await?;
+            let Some(stored) = stored.iter().find(|stored| stored.request.deletion_id() == *id) else {
+                report.warnings.push(format!(
+                    "the bucket has no deletion {id}; /api/v1/admin/tsdb/deletions lists them"
+                ));
+                continue;
+            };
+            ensure!(
+                stored.state == DeletionState::Final,
+                "deletion {id} is not final; use cancel_deletion, or wait until the compactor has applied it"
+            );
         }
-        arrived
-    }
-
-    /// Restores one block. Returns `false` if the target already has its samples.
-    async fn restore_block(&self, id: Ulid, stored: &Inventory, present: &Inventory) -> Result<bool> {
-        let block = stored.blocks.get(&id).context("it is missing from the backup bucket")?;
-        let meta = block
-            .whole()
-            .map_err(|problem| anyhow!("its backup is damaged: {problem}"))?;
-        if present.holds(meta) {
-            return Ok(false);
-        }
-        let checksums = read_checksums(self.backup, id).await?;
-        let recorded = checksums.iter().map(|(name, checksum)| (name, checksum.bytes));
-        ensure!(
-            recorded.eq(block_files(&block.listing)),
-            "its files have changed since it was backed up"
-        );
-        if self.dry_run || present.unmark(self.target, id).await? {
-            return Ok(true);
-        }
-        let copied = copy_block((self.backup, self.target), &block.listing, Some(&checksums)).await?;
-        present.release(self.target, id).await?;
-        let marks = self.manifest.objects.range(format!("{id}/")..format!("{id}0"));
-        for (path, digest) in marks.filter(|(path, _)| Kind::of(path).is_some()) {
-            self.write(&Path::parse(path)?, digest).await?;
-        }
-        copied.publish(self.target).await?;
-        tracing::info!(block = %id, "restored a block");
-        Ok(true)
+        Ok(())
     }
 
     async fn restore_rules(&self, report: &mut Report) -> Result<()> {

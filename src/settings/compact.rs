@@ -30,6 +30,24 @@ pub struct CompactSettings {
     )]
     pub(super) compact_block_format: Format,
 
+    /// --compact.block-format for the embedded bucket of a new data directory, which remembers it. Other buckets and
+    /// existing directories are not affected
+    #[arg(
+        long = "data.initial-block-format",
+        env = "NARTHEX_DATA_INITIAL_BLOCK_FORMAT",
+        value_name = "FORMAT",
+        value_enum
+    )]
+    pub(crate) data_initial_block_format: Option<Format>,
+
+    /// Bytes per day that running compactors read to verify stored blocks; 0 turns that off
+    #[arg(long = "compact.scrub-bytes", env = "NARTHEX_COMPACT_SCRUB_BYTES", value_name = "BYTES", default_value = "4GiB", value_parser = config::parse_bytes)]
+    pub(super) compact_scrub_bytes: u64,
+
+    /// Verify a block again after this long
+    #[arg(long = "compact.scrub-interval", env = "NARTHEX_COMPACT_SCRUB_INTERVAL", value_name = "DURATION", default_value = "7d", value_parser = positive_duration)]
+    pub(super) compact_scrub_interval: Duration,
+
     /// Most series in one shard of a columnar block; default: 131072
     #[arg(long = "compact.shard-series", env = "NARTHEX_COMPACT_SHARD_SERIES", value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
     pub(super) compact_shard_series: Option<u32>,

@@ -2,7 +2,7 @@
 
 use super::{
     ServerSettings,
-    compact::{Format, ReplicaFunc, warn_of_thanos_readers},
+    compact::{ReplicaFunc, warn_of_thanos_readers},
     frontend::system_file,
 };
 use anyhow::ensure;
@@ -13,7 +13,10 @@ use querier::{
     frontend::FrontendSettings,
 };
 use std::{net::IpAddr, time::Duration};
-use storage::compact::{CompactorSettings, Deduplication};
+use storage::{
+    block::BlockFormat,
+    compact::{CompactorSettings, Deduplication},
+};
 
 /// The compactor's directory inside the data directory.
 const WORK_DIR: &str = "compact";
@@ -36,11 +39,12 @@ impl ServerSettings {
         settings.retention = flags.retention(env)?;
         settings.selector = super::bucket::selector(&self.store, env)?;
         settings.downsample = !flags.downsampling_disable;
-        settings.block_format = flags.compact_block_format.into();
-        warn_of_thanos_readers(settings.block_format);
+        settings.block_format = self.block_format(env);
+        warn_of_thanos_readers(flags.compact_block_format.into());
+        (settings.scrub_bytes, settings.scrub_interval) = (flags.compact_scrub_bytes, flags.compact_scrub_interval);
         if let Some(series) = flags.compact_shard_series {
             ensure!(
-                flags.compact_block_format == Format::Columnar,
+                settings.block_format == BlockFormat::Columnar,
                 "--compact.shard-series needs --compact.block-format=columnar"
             );
             settings.shard_series = series as usize;
@@ -61,6 +65,15 @@ impl ServerSettings {
             "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
         );
         Ok(settings)
+    }
+
+    /// The format that the compactor writes: that of the flag, or else the one that the data directory began with.
+    pub(crate) fn block_format(&self, env: &Env) -> BlockFormat {
+        let is_open = !self.has_bucket() && !self.given.iter().any(|flag| flag == "compact.block-format");
+        match is_open && crate::data_format::began_columnar(&*env.fs, &self.data_dir) {
+            true => BlockFormat::Columnar,
+            false => self.compact.compact_block_format.into(),
+        }
     }
 
     /// How long readers with these settings may use a block after it was marked for deletion.

@@ -8,6 +8,7 @@ use config::{self, Role};
 pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     let under = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
     let for_receivers = under(&[
+        "data.initial-block-format",
         "wal.",
         "import.",
         "remote-write.",
@@ -36,6 +37,7 @@ pub(crate) fn unused_by_role(role: Role, name: &str) -> Option<&'static str> {
     match name {
         // These flags also affect the StoreAPI, which every role serves.
         "query.partial-response" | "query.replica-label" => None,
+        "cluster.advertise" if matches!(role, Role::Store | Role::Query) => None,
         _ if super::frontend::is_proxy_flag(name) => Some("only `narthex query-frontend` has a downstream"),
         _ if is_compactor_flag(name) && !role.ingests() => Some("this role runs no compactor"),
         _ if super::rules::is_rule_flag(name) => (!role.ingests()).then_some("this role does not evaluate rules"),
@@ -56,6 +58,7 @@ impl Settings {
             "store.all-tenants" | "store.concurrency" | "store.show-tenant-label" => return None,
             _ if under(&["store.", "selector."]) && !role.reads_bucket(self.has_bucket()) => "no bucket is configured",
             _ if under(&["endpoint.tls-"]) && !self.endpoint_tls => "--endpoint.tls is off",
+            "cluster.advertise" if !role.reads_bucket(self.has_bucket()) => "no bucket is configured",
             "ring.algorithm" if self.ring_file.is_none() => "there is no --ring.file",
             "cluster.zone" | "cluster.weight" if self.ring_file.is_some() => "--ring.file decides placement",
             "tenant.certificate-field" if self.tenancy.web_config_file.is_none() => {

@@ -1,14 +1,19 @@
 //! `narthex tools backup`: uploads the heads of a running node or cluster, and copies its bucket.
 
 use super::{
-    bucket::{Location, open_given},
+    bucket::{Location, TempDir, open_given},
     server::{Credentials, call, server},
 };
 use crate::{
-    backup::{create, deletions::describe, manifest::Limits},
+    backup::{
+        create,
+        deletions::describe,
+        manifest::{Limits, Manifest},
+        prune::prune,
+    },
     ops::{banner::say, views::flush::Flushed},
 };
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
 use config::Secret;
 use model::env::Env;
@@ -61,6 +66,9 @@ pub(crate) struct Backup {
     /// After a complete backup, delete all but this many complete backups. Default: keep all
     #[arg(long, value_name = "COUNT")]
     keep: Option<NonZeroUsize>,
+    /// After a complete backup, delete this backup, even if --keep spares it (repeatable)
+    #[arg(long, value_name = "ID")]
+    forget: Vec<Ulid>,
     #[command(flatten)]
     credentials: Credentials,
 }
@@ -70,7 +78,14 @@ impl Backup {
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (source, target) = (self.bucket.open(env)?, self.backup.open(env)?);
         let id = Ulid::from_parts(env.clock.now().unsigned_abs(), env.rng.next_u64().into());
-        let mut backup = create::Backup::begin(&source, &*target, id).await?;
+        for id in &self.forget {
+            ensure!(
+                Manifest::ids(&*target).await?.contains(id),
+                "there is no backup {id} to forget"
+            );
+        }
+        let scratch = TempDir::new(env);
+        let mut backup = create::Backup::begin(env, &scratch.path, &source, &*target, id).await?;
         let mut flushed = Flushed::default();
         if !self.bucket_only {
             let prepared = self.flush().await;
@@ -79,7 +94,7 @@ impl Backup {
         }
         flushed.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         backup.manifest.problems = flushed.problems;
-        let done = backup.run(&flushed.blocks, &flushed.undo).await;
+        let done = Box::pin(backup.run(&flushed.blocks, &flushed.undo)).await;
         if !self.bucket_only
             && let Err(error) = clear_undo_staging(&*source, &[]).await
         {
@@ -114,9 +129,17 @@ impl Backup {
         if !manifest.problems.is_empty() {
             bail!("the backup is incomplete:\n{}", manifest.problems.join("\n"));
         }
-        if let Some(keep) = self.keep {
-            let deleted = backup.prune(keep).await.context("delete old backups")?;
+        if self.keep.is_some() || !self.forget.is_empty() {
+            let pruned = prune(env, &*target, manifest, self.keep, &self.forget).await;
+            let (deleted, spared) = pruned.context("delete old backups")?;
             say(format_args!("deleted {deleted} old backups"));
+            ensure!(
+                spared.is_empty(),
+                "the backup is complete, but --keep has spared older ones:\n{}\n\
+                 Restore what is missing with `tools restore --backup=ID`, or delete a backup with --forget=ID. \
+                 Give each source its own prefix in the backup bucket",
+                spared.join("\n")
+            );
         }
         Ok(ExitCode::SUCCESS)
     }

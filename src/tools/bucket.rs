@@ -1,7 +1,11 @@
 //! `narthex tools bucket ls|inspect|verify|mark` and `narthex tools block inspect|verify`: list, check and mark blocks.
 
+mod verify;
+
+pub use verify::Verify;
+
 use crate::{env, ops::banner::say, settings::bucket};
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};
 use futures::StreamExt as _;
@@ -21,7 +25,7 @@ use storage::{
         NoCompactMark, NoDownsampleMark, NoQueryMark, block_object, list_blocks, mark_for_deletion, read_meta,
         write_mark,
     },
-    compact::{BlockEditor, CompactError, Outcome, Repair, file_problems, missing_successors, verify_local},
+    compact::verify_local,
 };
 use ulid::Ulid;
 
@@ -87,22 +91,6 @@ pub(super) struct Location {
         default_value = "./data"
     )]
     pub(super) data_dir: PathBuf,
-}
-
-/// Flags of `verify`.
-#[derive(Debug, Args)]
-pub struct Verify {
-    #[command(flatten)]
-    options: Options,
-    /// Fetch each block, check its checksums and read every sample
-    #[arg(long)]
-    deep: bool,
-    /// Restore blocks without a successor, and replace damaged ones: with their intact parents, or else with a copy without the damaged chunks. Implies --deep
-    #[arg(long)]
-    repair: bool,
-    /// Check only this block (repeatable)
-    #[arg(long, value_name = "ULID")]
-    id: Vec<Ulid>,
 }
 
 /// Flags of `mark`.
@@ -251,6 +239,15 @@ impl BlockTool {
 }
 
 impl Location {
+    /// Raises the format version of the data directory if its bucket is the one in use, and needs that for its blocks or
+    /// for new ones in `format`.
+    pub(super) fn cover_blocks(&self, env: &Env, format: BlockFormat) -> anyhow::Result<()> {
+        match (&self.config, &self.config_file) {
+            (None, None) => crate::data_format::cover_blocks(&*env.fs, &self.data_dir, format),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
         match open_given(env, &self.config, &self.config_file)? {
             Some(store) => Ok(store),
@@ -399,117 +396,6 @@ pub(super) fn print(output: Output, rows: &[Value]) {
     say(line(columns.iter().map(|column| column.to_uppercase()).collect()));
     for row in rows {
         say(line(columns.iter().map(|column| cell(row, column)).collect()));
-    }
-}
-
-impl Verify {
-    async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
-        let (store, mut blocks) = find(&self.options, env).await?;
-        for id in &self.id {
-            ensure!(
-                blocks.iter().any(|block| block.listing.ulid == *id),
-                "block {id} is not in the bucket"
-            );
-        }
-        blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
-        let orphans = missing_successors(&*store).await?;
-        let dir = TempDir::new(env);
-        let editor = match self.deep || self.repair {
-            true => Some(BlockEditor::open(env.clone(), store, &dir.path).await?),
-            false => None,
-        };
-        let (mut rows, mut code) = (Vec::new(), ExitCode::SUCCESS);
-        for block in &blocks {
-            let result = self.check(block, editor.as_ref()).await;
-            let mut result = result.with_context(|| format!("verify block {}", block.listing.ulid))?;
-            if orphans.contains(&block.listing.ulid) {
-                result = self.restore(block.listing.ulid, result, editor.as_ref()).await;
-            }
-            let result = result.unwrap_or_else(|problem| {
-                code = ExitCode::FAILURE;
-                problem
-            });
-            rows.push(json!({"ulid": block.listing.ulid.to_string(), "result": result}));
-        }
-        print(self.options.output, &rows);
-        Ok(code)
-    }
-
-    /// Handles a block that is marked as replaced but whose replacement is lost: adds that problem to the block's
-    /// `result`, and with `--repair` restores the block.
-    async fn restore(
-        &self,
-        ulid: Ulid,
-        result: Result<String, String>,
-        editor: Option<&BlockEditor>,
-    ) -> Result<String, String> {
-        let (Ok(own) | Err(own)) = result;
-        let is_whole = own.starts_with("ok");
-        let lost = "marked as replaced, but its successor is missing or damaged";
-        let problem = if is_whole {
-            lost.to_owned()
-        } else {
-            format!("{own}; {lost}")
-        };
-        let Some(editor) = editor.filter(|_| self.repair) else {
-            return Err(format!("{problem}; --repair or the compactor restores it"));
-        };
-        match editor.restore(ulid).await {
-            Ok(()) if is_whole => Ok(format!("{problem}; restored")),
-            Ok(()) => Err(format!("{problem}; restored, so repeat the repair")),
-            Err(error) => Err(format!("{problem}; repair failed: {error}")),
-        }
-    }
-
-    /// Verifies one block, and repairs it with `--repair`. The inner error describes a problem that remains.
-    async fn check(&self, block: &ListedBlock, editor: Option<&BlockEditor>) -> anyhow::Result<Result<String, String>> {
-        let ulid = block.listing.ulid;
-        let mut problems = match &block.meta {
-            Ok(meta) => file_problems(&block.listing, meta),
-            Err(reason) => return Ok(Err(reason.clone())),
-        };
-        if let Some(editor) = editor.filter(|_| problems.is_empty()) {
-            match editor.verify(&block.listing).await {
-                Err(CompactError::Damaged { reason, .. }) => problems.push(reason),
-                verified => verified?,
-            }
-        }
-        let problem = problems.join("; ");
-        let Some(editor) = editor.filter(|_| self.repair) else {
-            return Ok(if problems.is_empty() {
-                Ok("ok".to_owned())
-            } else {
-                Err(problem)
-            });
-        };
-        if problems.is_empty() {
-            let released = editor.release(ulid).await?;
-            return Ok(Ok(if released { "ok; quarantine lifted" } else { "ok" }.to_owned()));
-        }
-        if block.listing.is_marked_for_deletion() {
-            return Ok(Ok(format!("{problem}; already marked for deletion")));
-        }
-        Ok(match editor.repair(ulid).await {
-            Ok(Repair::Discarded) => Ok(format!(
-                "{problem}; marked for deletion, the compactor downsamples it again"
-            )),
-            Ok(Repair::Restored(1)) => Ok(format!(
-                "{problem}; restored from its parent, so repeat any `rewrite` of that"
-            )),
-            Ok(Repair::Restored(parents)) => Ok(format!("{problem}; restored from its {parents} parents")),
-            Ok(Repair::Salvaged(Outcome::Written(meta))) => {
-                let (before, after) = (
-                    block.meta.as_ref().map_or(0, |old| old.stats.num_samples),
-                    meta.stats.num_samples,
-                );
-                Ok(format!(
-                    "{problem}; replaced by {} with {after} of {before} samples",
-                    meta.ulid
-                ))
-            }
-            Ok(_) => Ok(format!("{problem}; nothing was readable, marked for deletion")),
-            Err(error) => Err(format!("{problem}; repair failed: {error}")),
-        })
     }
 }
 

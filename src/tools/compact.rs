@@ -78,6 +78,9 @@ impl Pass {
             true => bucket::open_to_read(settings, env)?,
             false => bucket::open_own(&settings.data_dir, env)?,
         };
+        if !settings.has_bucket() && !self.dry_run {
+            crate::data_format::cover_blocks(&*env.fs, &settings.data_dir, settings.block_format(env))?;
+        }
         // Reopen a directory bucket for writing, so that new blocks are linked into it instead of copied.
         match existing.shown.contains("://") {
             true => Ok(existing),
@@ -89,6 +92,14 @@ impl Pass {
     pub(crate) async fn run(self, scope: Scope, env: &Env) -> anyhow::Result<ExitCode> {
         let mut settings = self.settings.compactor(env)?;
         settings.scope = scope;
+        for flag in self
+            .settings
+            .given
+            .iter()
+            .filter(|flag| scope == Scope::All && flag.starts_with("compact.scrub-"))
+        {
+            tracing::warn!("--{flag} has no effect without --wait; `narthex tools bucket verify --deep` verifies once");
+        }
         CompactSettings::warn_if_minutes(&settings.retention);
         let mut compactor = Compactor::new(
             env.clone(),

@@ -71,6 +71,7 @@ impl Convert {
         let blocks = self.choose(&all)?;
         if !self.dry_run {
             warn_of_thanos_readers(format);
+            self.bucket.cover_blocks(env, format)?;
         }
         let (mut total, mut sampled, mut converted) = (Sizes::default(), BTreeMap::<i64, Sizes>::new(), 0);
         for (number, block) in (1..).zip(&blocks) {

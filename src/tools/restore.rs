@@ -2,12 +2,15 @@
 
 use super::{
     backup::{BackupLocation, ring_limits},
-    bucket::{Location, Output, print, shown},
+    bucket::{Location, Output, TempDir, print, shown},
     server::{Credentials, call, server},
 };
 use crate::{
     backup::{
+        copy::{delete, get_optional, put},
+        identity,
         manifest::{Entry, Limits, Manifest, is_backup_bucket},
+        objects,
         restore::{self, Report, Selection},
     },
     ops::banner::say,
@@ -23,10 +26,13 @@ use model::{
 use object_store::ObjectStore;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
-use storage::gateway::TimeBound;
+use storage::{block::BlockFormat, bucket::list_blocks, gateway::TimeBound};
 use ulid::Ulid;
 
 const RING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Names the backup of an unfinished restore with `--if-empty`, so that the next run continues it.
+const UNFINISHED: &str = "narthex-restore-unfinished";
 
 /// Flags of `restore`.
 #[derive(Debug, Args)]
@@ -38,7 +44,7 @@ pub(crate) struct Restore {
     /// List the backups, and restore nothing
     #[arg(long, conflicts_with_all = ["backup", "tenant", "min_time", "max_time", "overwrite", "server", "limits_file"])]
     list: bool,
-    /// The backup to restore. Default: the newest
+    /// The backup to restore. Default: the newest of this bucket, or else the newest
     #[arg(long, value_name = "ID")]
     backup: Option<Ulid>,
     /// Restore only this tenant (repeatable)
@@ -53,6 +59,15 @@ pub(crate) struct Restore {
     /// The same for samples at or before this time
     #[arg(long, value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true)]
     max_time: Option<TimeBound>,
+    /// Restore only the series that match this selector, and no rules or limits (repeatable)
+    #[arg(long = "match", value_name = "SELECTOR", conflicts_with_all = ["list", "server", "limits_file", "overwrite"])]
+    selectors: Vec<String>,
+    /// Also restore the samples that this final deletion removed (repeatable). Try it with --dry-run
+    #[arg(long, value_name = "ID", conflicts_with = "list")]
+    undo_deletion: Vec<Ulid>,
+    /// Succeed without restoring if the bucket has data or there is no backup, as an init container needs
+    #[arg(long, conflicts_with_all = ["list", "undo_deletion"])]
+    if_empty: bool,
     /// HTTP address of a ring member, to restore the limits that the ring stored
     #[arg(long, value_name = "URL", value_parser = server, conflicts_with_all = ["min_time", "max_time"])]
     server: Option<String>,
@@ -74,30 +89,65 @@ impl Restore {
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let backup = self.backups.open(env)?;
         let ids = Manifest::ids(&*backup).await?;
-        let newest = *ids.last().context("the backup bucket holds no backup")?;
+        if ids.is_empty() && self.if_empty && self.backup.is_none() {
+            say("nothing to restore: the backup bucket holds no backup");
+            return Ok(ExitCode::SUCCESS);
+        }
+        ensure!(!ids.is_empty(), "the backup bucket holds no backup");
         if self.list {
             return list(&*backup, &ids).await;
         }
-        let id = self.backup.unwrap_or(newest);
-        ensure!(ids.contains(&id), "there is no backup {id}; --list shows them");
-        let (manifest, selection) = (Manifest::read(&*backup, id).await?, self.selection(env.clock.now())?);
+        let selection = self.selection(env.clock.now())?;
         let target = self.open_target(env)?;
         ensure!(
             !is_backup_bucket(&*target).await?,
             "the bucket to restore into is a backup bucket; name the bucket that Narthex uses"
         );
+        let has_blocks = list_blocks(&*target).await?.values().any(|block| block.is_complete());
+        let is_empty = !has_blocks && objects::list(&*target, objects::RULES_DIR).await?.is_empty();
+        let unfinished = get_optional(&*target, &UNFINISHED.into()).await?;
+        if self.if_empty && !is_empty && unfinished.is_none() {
+            say("nothing to restore: the bucket is not empty");
+            return Ok(ExitCode::SUCCESS);
+        }
+        let begun = unfinished
+            .as_ref()
+            .and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
+        let id = match self.backup.or(begun.filter(|id| self.if_empty && ids.contains(id))) {
+            Some(id) => id,
+            None => self.newest(&*backup, &*target).await?,
+        };
+        ensure!(ids.contains(&id), "there is no backup {id}; --list shows them");
+        let (manifest, scratch) = (Manifest::read(&*backup, id).await?, TempDir::new(env));
+        if self.if_empty && !self.dry_run {
+            put(&*target, &UNFINISHED.into(), id.to_string().into()).await?;
+        }
+        // A bucket that takes the place of the source continues its series of backups.
+        if let Some(source) = manifest
+            .source
+            .filter(|_| is_empty && !self.dry_run && selection.has_settings() && self.tenant.is_empty())
+        {
+            identity::establish(&*target, source).await?;
+        }
         let restore = restore::Restore {
             env,
-            backup: &*backup,
-            target: &*target,
+            backup: &backup,
+            target: &target,
+            scratch: &scratch.path,
             manifest: &manifest,
             selection: &selection,
             overwrite: self.overwrite,
             dry_run: self.dry_run,
         };
         let mut report = restore.run().await?;
+        if !self.dry_run {
+            self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
+            if (self.if_empty && report.failures.is_empty()) || (!self.if_empty && unfinished.is_some()) {
+                delete(&*target, &UNFINISHED.into()).await?;
+            }
+        }
         let mut limits = 0;
-        if selection.range.is_none() {
+        if selection.has_settings() {
             limits += self.restore_limits_file(&manifest.limits, env, &mut report);
             let restored = self
                 .restore_ring_limits(&manifest.limits, &selection, &mut report)
@@ -118,11 +168,40 @@ impl Restore {
         self.conclude(id, &selection, &report, limits)
     }
 
+    /// The newest backup of `target`, or of any source if it has none.
+    async fn newest(&self, backup: &dyn ObjectStore, target: &dyn ObjectStore) -> anyhow::Result<Ulid> {
+        let ((all, mut errors), own) = (Manifest::read_all(backup).await?, identity::read(target).await?);
+        if all.last().map(|manifest| manifest.id) != Manifest::ids(backup).await?.pop()
+            && let Some(error) = errors.pop()
+        {
+            return Err(error.context("the newest backup is unreadable; name another with --backup"));
+        }
+        let of_target = all
+            .iter()
+            .rfind(|manifest| own.is_some() && (manifest.source == own || manifest.source.is_none()));
+        let newest = of_target.or(all.last()).context("the backup bucket holds no backup")?;
+        if let Some(other) = all
+            .iter()
+            .rfind(|other| other.source.is_some() && other.source != newest.source)
+        {
+            let text = format!(
+                "backups {} and {} are of different buckets; --list shows them, and --backup chooses",
+                newest.id, other.id
+            );
+            ensure!(of_target.is_some() || !self.if_empty, text);
+            tracing::warn!("{text}");
+        }
+        Ok(newest.id)
+    }
+
     fn selection(&self, now: Timestamp) -> anyhow::Result<Selection> {
         let min = self.min_time.map_or(Timestamp::MIN, |bound| bound.at(now));
         let max = self.max_time.map_or(Timestamp::MAX, |bound| bound.at(now));
         ensure!(min <= max, "--min-time is after --max-time");
+        let selectors = self.selectors.iter().map(|text| promql::parse::parse_selector(text));
         Ok(Selection {
+            selectors: selectors.collect::<Result<_, _>>().context("--match")?,
+            undone: self.undo_deletion.iter().copied().collect(),
             tenants: self.tenant.clone(),
             default_tenant: self.default_tenant.clone(),
             range: self.min_time.or(self.max_time).map(|_| TimeRange::new(min, max)),
@@ -253,14 +332,16 @@ impl Restore {
         if !report.failures.is_empty() {
             bail!("the restore is incomplete:\n{}", report.failures.join("\n"));
         }
-        if report.blocks.len() + report.rule_groups + report.deletions + limits > 0 {
+        if report.blocks.len() + report.rule_groups + report.deletions + limits > 0
+            || (self.if_empty && report.present > 0)
+        {
             return Ok(ExitCode::SUCCESS);
         }
         match report.present {
             0 => bail!("nothing to restore: the backup has nothing that was selected; --list shows the backups"),
             _ => bail!(
-                "nothing to restore: the bucket has everything that was selected, or blocks that replaced it. To undo \
-                 a deletion or a rewrite, restore into an empty bucket; --list shows older backups"
+                "nothing to restore: the bucket has everything that was selected, or blocks that replaced it. \
+                 --undo-deletion undoes a deletion, and --list shows older backups"
             ),
         }
     }
@@ -275,6 +356,7 @@ async fn list(store: &dyn ObjectStore, ids: &[Ulid]) -> anyhow::Result<ExitCode>
             Ok(manifest) => {
                 let (from, until) = span(&Vec::from_iter(manifest.blocks.values()));
                 json!({
+                    "source": manifest.source.map(|source| format!("bucket-{source}")),
                     "id": id, "time": time_of(*id), "blocks": manifest.blocks.len(), "from": from, "until": until,
                     "bytes": manifest.blocks.values().map(|block| block.bytes).sum::<u64>(),
                     "state": if manifest.problems.is_empty() { "complete" } else { "incomplete" },

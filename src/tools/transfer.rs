@@ -1,16 +1,17 @@
 //! `narthex tools bucket replicate` and `upload-blocks`: copy blocks into a bucket. Both can be repeated.
 
 use super::{
-    bucket::{Location, open_given},
+    bucket::{Location, TempDir, open_given},
     exit_code,
 };
 use crate::{
     backup::{
-        copy::{copy_block, get, get_optional, put},
+        copy::{admit, copy_block, get, get_optional, known_damage, put},
         deletions::{Target, describe, hides_present, in_force, is_older, is_within},
         inventory::{Block, Inventory},
         objects::{self, Kind},
     },
+    notices::{self, RetentionNotice},
     ops::banner::say,
     settings::{compact::warn_of_thanos_readers, duration, label},
 };
@@ -26,10 +27,11 @@ use std::{
     time::Duration,
 };
 use storage::{
-    block::BlockMeta,
+    block::{BlockFormat, BlockMeta},
     bucket::{
         DeletionRequest, DeletionState, list_deletion_states, removed_blocks, upload_block, upload_block_with_labels,
     },
+    compact::BlockEditor,
 };
 use ulid::Ulid;
 
@@ -96,19 +98,44 @@ impl Replicate {
         // Copy deletions before blocks, so that the target never serves deleted samples.
         let in_source = self.copy_deletions(&*source, &destination, &selected).await?;
         extend_deletions(&*source, &destination, &selected, &in_source).await?;
+        let (scratch, now) = (TempDir::new(env), env.clock.now());
+        let open = |store| BlockEditor::open(env.clone(), store, &scratch.path);
+        let (originals, copies) = (open(source.clone()).await?, open(target.clone()).await?);
+        let policies = notices::read::<RetentionNotice>(&*target, now).await?;
         let (mut copied, mut failed) = (0, 0);
         for block in blocks {
             let id = block.listing.ulid;
             let copy = async {
                 let meta = block.whole().map_err(|problem| anyhow!(problem))?;
-                if self.selects(meta, &selector) && !present.holds(meta) {
-                    replicate_block((&*source, &*target), block, &present).await?;
+                if !self.selects(meta, &selector) {
+                    return Ok(());
+                }
+                if let Some(holder) = present.holder(meta) {
+                    let Some(reason) = known_damage(&copies, holder).await? else {
+                        return Ok(());
+                    };
+                    ensure!(
+                        holder == id,
+                        "the target's block {holder} is damaged ({reason}); run `verify --repair --objstore-from.config-file` there"
+                    );
+                }
+                let damage = known_damage(&originals, id).await?;
+                // A damaged block is better than none, but does not replace another copy.
+                if damage.is_none() || !present.blocks.contains_key(&id) {
+                    replicate_block(env, (&*source, &*target), (block, meta), &present).await?;
                     say(format_args!("{id}: copied"));
                     copied += 1;
                 }
+                if let Some(reason) = damage {
+                    bail!("it is damaged in the source: {reason}");
+                }
+                ensure!(
+                    !policies.iter().any(|policy| policy.expires(meta, now)),
+                    "it is past the retention of the target's compactor"
+                );
                 anyhow::Ok(())
             };
-            if let Err(error) = copy.await {
+            if let Err(error) = Box::pin(copy).await {
                 say(format_args!("{id}: {error:#}"));
                 failed += 1;
             }
@@ -225,20 +252,15 @@ async fn extend_deletions(
 }
 
 async fn replicate_block(
+    env: &Env,
     (source, target): (&dyn ObjectStore, &dyn ObjectStore),
-    block: &Block,
+    (block, meta): (&Block, &BlockMeta),
     present: &Inventory,
 ) -> anyhow::Result<()> {
     let id = block.listing.ulid;
-    if let Some(reason) = &block.quarantine {
-        // Refuse a block that is quarantined in the source if the target already has a copy, because that copy may be
-        // intact.
-        ensure!(!present.blocks.contains_key(&id), "it is quarantined: {reason}");
-    }
-    if present.unmark(target, id).await? {
-        return Ok(());
-    }
     let copied = copy_block((source, target), &block.listing, None).await?;
+    copied.verify(env, target).await?;
+    admit(target, meta).await?;
     present.release(target, id).await?;
     for path in objects::marks(block) {
         put(target, &path, get(source, &path).await?).await?;
@@ -295,6 +317,7 @@ impl UploadBlocks {
                 result.unwrap_or_else(|problem| problem)
             ));
         }
+        self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
         Ok(code)
     }
 }

@@ -6,6 +6,7 @@ mod deletion;
 mod resolutions;
 pub(crate) mod site;
 mod backup;
+mod recovery;
 mod export;
 mod model;
 mod cancellation;

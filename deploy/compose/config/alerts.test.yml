@@ -463,6 +463,30 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad has quarantined damaged blocks", runbook: "docs/runbook.md#narthexblocksquarantined"}
+  - name: NarthexBlockHealed
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_blocks_healed_total{job="narthex", instance="bad"}', values: 0x9 1x80}
+      - {series: 'narthex_compact_blocks_healed_total{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexBlockHealed, eval_time: 8m}
+      - alertname: NarthexBlockHealed
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad found a damaged block and healed it", runbook: "docs/runbook.md#narthexblockhealed"}
+  - name: NarthexStoredSamplesLost
+    interval: 1m
+    input_series:
+      - {series: 'narthex_compact_blocks_with_lost_samples{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_compact_blocks_with_lost_samples{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexStoredSamplesLost, eval_time: 4m}
+      - alertname: NarthexStoredSamplesLost
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has blocks that lost samples in a repair", runbook: "docs/runbook.md#narthexstoredsampleslost"}
   - name: NarthexCompactedBlockLost
     interval: 1m
     input_series:

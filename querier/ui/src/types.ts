@@ -99,4 +99,7 @@ export interface Block {
   /** Known only to a process that has the bucket. */
   marks?: string[];
   quarantine?: string;
+  /** When the compactor last verified the block. */
+  scrubbed?: number;
+  losses?: string[];
 }

@@ -403,6 +403,26 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](backup.md).",
     },
     Condition {
+        name: "NarthexBlockHealed",
+        expr: "increase(narthex_compact_blocks_healed_total[1h]) > 0",
+        hold: "",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} found a damaged block and healed it",
+        runbook: "No sample is lost, but the disk or the bucket has changed stored data. The log names the block.\n\
+            Check the storage, and run `narthex tools bucket verify --deep`; see [Damaged blocks](damage.md).",
+    },
+    Condition {
+        name: "NarthexStoredSamplesLost",
+        expr: "narthex_compact_blocks_with_lost_samples > 0",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has blocks that lost samples in a repair",
+        runbook: "Queries over those times warn, and the Blocks page names them. [Restore](backup.md#restore) a backup\n\
+            from before the damage, or [accept the loss](damage.md#lost-samples).",
+    },
+    Condition {
         name: "NarthexCompactedBlockLost",
         expr: "sum by (job, instance) (increase(narthex_compact_blocks_restored_total{reason=\"successor\"}[1h])) > \
             0\n\

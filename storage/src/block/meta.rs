@@ -2,6 +2,7 @@
 //!
 //! Unknown keys are preserved, so rewriting the file keeps what other tools added.
 
+use super::checksum::{correct_bit, differ_in_one_bit};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,6 +11,9 @@ use ulid::Ulid;
 
 /// The start of a columnar block's `meta.json`. The CRC32C of all later lines follows, in hex.
 const CHECKSUM_PREFIX: &str = "{\n\t\"checksum\": \"";
+
+/// The `hashFunc` of the files that Narthex writes. Thanos uses a hash only to skip the download of a file that it has.
+const HASH_FUNCTION: &str = "CRC32C";
 
 /// The first two lines of a `meta.json` that continues with `rest`.
 fn checksum_lines(rest: &[u8]) -> String {
@@ -169,6 +173,19 @@ pub struct BlockFile {
 }
 
 impl BlockFile {
+    /// The CRC-32C of the file when it was written, if that is recorded.
+    pub(crate) fn checksum(&self) -> Option<u32> {
+        let hash = self.hash.as_ref().filter(|hash| hash.function == HASH_FUNCTION)?;
+        u32::from_str_radix(&hash.value, 16).ok()
+    }
+
+    pub(crate) fn set_checksum(&mut self, checksum: u32) {
+        self.hash = Some(FileHash {
+            function: HASH_FUNCTION.to_owned(),
+            value: format!("{checksum:08x}"),
+        });
+    }
+
     /// Describes a file without a hash.
     pub(crate) fn new(rel_path: String, size_bytes: u64) -> Self {
         Self {
@@ -236,13 +253,40 @@ impl BlockMeta {
         TimeRange::new(self.min_time, self.max_time.saturating_sub(1))
     }
 
+    /// The listed files, except `meta.json`.
+    pub(crate) fn data_files(&self) -> impl Iterator<Item = &BlockFile> {
+        let files = self.thanos.iter().flat_map(|thanos| &thanos.files);
+        files.filter(|file| file.rel_path != super::META_FILE)
+    }
+
+    /// Whether every file has a checksum. Blocks of Thanos and of earlier releases have none.
+    pub(crate) fn has_checksums(&self) -> bool {
+        self.data_files().next().is_some() && self.data_files().all(|file| file.checksum().is_some())
+    }
+
     /// Returns the milliseconds between samples; 0 for raw data.
     pub fn resolution(&self) -> i64 {
         self.thanos.as_ref().map_or(0, |thanos| thanos.downsample.resolution)
     }
 
+    /// Returns the original of a `meta.json` that has a checksum and one flipped bit.
+    pub(crate) fn corrected(bytes: &[u8]) -> Option<Vec<u8>> {
+        let (start, rest) = bytes.split_at_checked(checksum_lines(&[]).len())?;
+        let lines = checksum_lines(rest);
+        if differ_in_one_bit(start, lines.as_bytes()) {
+            return Some([lines.as_bytes(), rest].concat());
+        }
+        let digits = std::str::from_utf8(start)
+            .ok()?
+            .strip_prefix(CHECKSUM_PREFIX)?
+            .get(..8)?;
+        Some([start, &correct_bit(rest, u32::from_str_radix(digits, 16).ok()?)?].concat())
+    }
+
     /// Parses and validates `meta.json`.
     pub fn from_json(bytes: &[u8]) -> Result<Self, String> {
+        let corrected = Self::corrected(bytes);
+        let bytes = corrected.as_deref().unwrap_or(bytes);
         let mut meta: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if bytes.starts_with(CHECKSUM_PREFIX.as_bytes()) {
             let rest = bytes.get(checksum_lines(&[]).len()..).unwrap_or_default();

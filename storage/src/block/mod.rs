@@ -12,7 +12,9 @@
 //! The head writes blocks with [`BlockWriter`]; queries read them through [`Block`]. The compactor can also write
 //! columnar blocks, which have other files in place of the index and the chunks.
 
+mod checksum;
 mod meta;
+mod loss;
 mod segment;
 mod format;
 mod tombstones;
@@ -22,8 +24,10 @@ mod open;
 mod select;
 mod read_extras;
 
+pub(crate) use checksum::{differ_in_one_bit, file_checksum};
 pub use format::BlockFormat;
 pub(crate) use format::{is_index_file, is_samples_file};
+pub(crate) use loss::Loss;
 pub use meta::{
     BlockFile, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,
 };

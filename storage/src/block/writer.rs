@@ -3,6 +3,7 @@
 use super::{
     BlockFile, BlockFormat, BlockMeta, BlockStats, CHUNKS_DIR, INDEX_FILE, META_FILE, TOMBSTONES_FILE, Tombstones,
     extras::{self, EXEMPLARS_FILE, METADATA_FILE, PageWriter},
+    file_checksum,
     meta::IndexSizes,
     segment::{SEGMENT_BYTES_MAX, SegmentWriter, segment_name},
 };
@@ -347,6 +348,11 @@ impl BlockWriter {
                 thanos.files.push(BlockFile::new(name.to_owned(), size_bytes));
                 thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
             }
+        }
+        let files = self.meta.thanos.iter_mut().flat_map(|thanos| &mut thanos.files);
+        for file in files.filter(|file| file.rel_path != META_FILE) {
+            let path = self.temporary.join(&file.rel_path);
+            file.set_checksum(file_checksum(&*self.fs, &path, file.size_bytes).map_err(io)?);
         }
         let meta = self.temporary.join(META_FILE);
         write_file(&*self.fs, &meta, &self.meta.to_json(), durability).map_err(io)?;

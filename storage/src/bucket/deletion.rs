@@ -376,7 +376,8 @@ fn rewrites(meta: &BlockMeta) -> impl Iterator<Item = &Value> {
     rewrites.and_then(Value::as_array).into_iter().flatten()
 }
 
-fn applied_ids(meta: &BlockMeta) -> impl Iterator<Item = Ulid> {
+/// The requests that have been applied to a block.
+pub(crate) fn applied_ids(meta: &BlockMeta) -> impl Iterator<Item = Ulid> {
     let applied = rewrites(meta).filter_map(|rewrite| rewrite.get("deletions_applied")?.as_array());
     applied
         .flatten()

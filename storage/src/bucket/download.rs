@@ -136,6 +136,22 @@ pub(crate) async fn compare_with_file(
     Ok(())
 }
 
+/// Reads an object of `size` bytes, and returns its CRC-32C.
+pub async fn object_checksum(
+    store: &dyn ObjectStore,
+    env: &Env,
+    object: &ObjectPath,
+    size: u64,
+) -> Result<u32, BucketError> {
+    let (charge, mut checksum) = (env.memory().charge(model::memory::Consumer::Reads), 0);
+    charge.grow(size.min(RANGE_BYTES) as usize);
+    for range in ranges(size) {
+        let bytes = body(get(store, object, range.clone()).await?, object, &range).await?;
+        checksum = crc32c::crc32c_append(checksum, &bytes);
+    }
+    Ok(checksum)
+}
+
 fn ranges(size: u64) -> impl Iterator<Item = Range<u64>> {
     (0..size.div_ceil(RANGE_BYTES)).map(move |number| number * RANGE_BYTES..size.min((number + 1) * RANGE_BYTES))
 }

@@ -92,10 +92,16 @@ pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, Block
     Ok(blocks)
 }
 
+pub(crate) async fn read_meta_bytes(store: &dyn ObjectStore, ulid: Ulid) -> Result<bytes::Bytes, BucketError> {
+    Ok(object::read(store, &block_object(ulid, META_FILE), META_BYTES_MAX)
+        .await?
+        .1)
+}
+
 /// Reads and validates a block's `meta.json`.
 pub async fn read_meta(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockMeta, BucketError> {
     let path = block_object(ulid, META_FILE);
-    let (_, bytes) = object::read(store, &path, META_BYTES_MAX).await?;
+    let bytes = read_meta_bytes(store, ulid).await?;
     let meta = BlockMeta::from_json(&bytes).map_err(|reason| BucketError::invalid(&path, reason))?;
     if meta.ulid != ulid {
         return Err(BucketError::invalid(

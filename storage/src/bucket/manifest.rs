@@ -10,7 +10,7 @@
 //! {"written": …, "blocks": [{"ulid": …, "modified": …, "files": {…}, "meta": {…}}, …]}
 //! ```
 
-use super::{BlockListing, BucketError, object};
+use super::{BlockListing, BucketError, check_files, object};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
@@ -67,6 +67,14 @@ pub struct ManifestBlock {
 }
 
 impl ManifestBlock {
+    /// Whether `listing` has all the data of this block, and nobody has begun to delete it.
+    pub(crate) fn describes(&self, listing: &BlockListing) -> bool {
+        self.meta.ulid == listing.ulid
+            && self.deletion_time.is_none()
+            && !listing.is_marked_for_deletion()
+            && check_files(&listing.files, &self.meta).is_empty()
+    }
+
     /// Returns the equivalent entry of a bucket listing.
     pub fn listing(&self) -> BlockListing {
         BlockListing {

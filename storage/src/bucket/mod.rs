@@ -20,7 +20,7 @@
 #[expect(dead_code, reason = "only the simulation reads some details of a request")]
 pub(crate) mod faulty;
 mod layout;
-mod object;
+pub(crate) mod object;
 mod deletion;
 mod listing;
 mod mark;
@@ -37,18 +37,21 @@ mod presence;
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
-pub(crate) use deletion::{CORRECTION_TIME_MS, list_deletion_ids, list_deletion_parts, list_tenant_deletions};
+pub(crate) use deletion::{
+    CORRECTION_TIME_MS, applied_ids, list_deletion_ids, list_deletion_parts, list_tenant_deletions,
+};
 pub use deletion::{
     Corrections, Decision, DeletionIndex, DeletionState, StoredDeletion, UndoBlocks, cancel_deletion,
     clear_undo_staging, decide_deletion, list_deletion_states, read_decision, read_deletion, undo_staging,
 };
 pub(crate) use download::compare_with_file;
-pub use download::{DownloadError, check_files, download_block, list_block};
+pub use download::{DownloadError, check_files, download_block, list_block, object_checksum};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};
 pub use layout::{
-    DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_dir, block_object,
-    chunks_object,
+    DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, RESTORED_MARK_FILE,
+    block_dir, block_object, chunks_object,
 };
+pub(crate) use listing::read_meta_bytes;
 pub use listing::{BlockListing, list_blocks, read_meta};
 pub use manifest::{MANIFEST_FILE, Manifest, ManifestBlock, manifest_tag, read_manifest, write_manifest};
 pub use mark::{
@@ -58,8 +61,8 @@ pub use mark::{
 pub use metered::MeteredBucket;
 pub(crate) use object::delete_object;
 pub use presence::missing_blocks;
-pub use removed::removed_blocks;
-pub(crate) use removed::{forget_removal, prune_removals, record_removal};
+pub(crate) use removed::{forget_removal, prune_removals, record_removal, record_retirement, retired_sources};
+pub use removed::{forget_retirement, removed_blocks};
 pub use selector::{Selector, SelectorAction, SelectorRule};
 pub use upload::{
     UploadError, Uploaded, upload_block, upload_block_as, upload_block_with_labels, upload_open_block,

@@ -37,7 +37,7 @@ pub(super) async fn read(
 }
 
 /// Returns `None` if the object does not exist.
-pub(super) async fn read_json<T: DeserializeOwned>(
+pub(crate) async fn read_json<T: DeserializeOwned>(
     store: &dyn ObjectStore,
     path: &Path,
     bytes_max: u64,
@@ -47,12 +47,12 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     parsed.map_err(|error| BucketError::invalid(path, error.to_string()))
 }
 
-pub(super) fn to_json(path: &Path, value: &impl Serialize, bytes_max: u64) -> Result<Vec<u8>, BucketError> {
+pub(crate) fn to_json(path: &Path, value: &impl Serialize, bytes_max: u64) -> Result<Vec<u8>, BucketError> {
     let bytes = serde_json::to_vec(value).map_err(|error| BucketError::invalid(path, error.to_string()))?;
     check_size(path, bytes.len() as u64, bytes_max).map(|()| bytes)
 }
 
-pub(super) async fn write(store: &dyn ObjectStore, path: &Path, bytes: Vec<u8>) -> Result<(), BucketError> {
+pub(crate) async fn write(store: &dyn ObjectStore, path: &Path, bytes: Vec<u8>) -> Result<(), BucketError> {
     let put = store.put(path, bytes.into()).await;
     put.map(drop).map_err(BucketError::store(format!("write {path}")))
 }

@@ -2,6 +2,9 @@
 //! again.
 //!
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
+//!
+//! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given up,
+//! rather than lost with a damaged block. Backups use it to tell retention from a loss.
 
 use super::{BucketError, object};
 use futures::TryStreamExt as _;
@@ -11,6 +14,8 @@ use std::collections::BTreeSet;
 use ulid::Ulid;
 
 const REMOVED_DIR: &str = "narthex-compactor/removed";
+
+const RETIRED_DIR: &str = "narthex-compactor/retired";
 
 /// How long a removal record is kept. A node that was down for longer may upload an expired block, which then expires
 /// again.
@@ -33,7 +38,7 @@ pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Resul
 /// Returns the IDs of the level-1 blocks whose raw samples were recently deleted on purpose, such as by retention.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
     let mut blocks = BTreeSet::new();
-    for record in list(store).await? {
+    for record in list(store, REMOVED_DIR).await? {
         match object::read_json::<Vec<Ulid>>(store, &record.location, RECORD_BYTES_MAX).await {
             Err(BucketError::Invalid { .. }) => {}
             sources => blocks.extend(sources?.unwrap_or_default()),
@@ -42,9 +47,42 @@ pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, B
     Ok(blocks)
 }
 
+fn retirement_path(ulid: Ulid) -> Path {
+    Path::from(format!("{RETIRED_DIR}/{ulid}.json"))
+}
+
+pub(crate) async fn record_retirement(
+    store: &dyn ObjectStore,
+    ulid: Ulid,
+    resolution: i64,
+    sources: &[Ulid],
+) -> Result<(), BucketError> {
+    let path = retirement_path(ulid);
+    object::write(store, &path, object::to_json(&path, &(resolution, sources), u64::MAX)?).await
+}
+
+/// Deletes the record that the samples of a block were given up. Call it when the block is restored.
+pub async fn forget_retirement(store: &dyn ObjectStore, ulid: Ulid) -> Result<(), BucketError> {
+    object::delete_object(store, &retirement_path(ulid)).await
+}
+
+/// The resolutions and sources of the blocks whose samples were recently given up.
+pub(crate) async fn retired_sources(store: &dyn ObjectStore) -> Result<BTreeSet<(i64, Ulid)>, BucketError> {
+    let mut retired = BTreeSet::new();
+    for record in list(store, RETIRED_DIR).await? {
+        let (resolution, sources): (i64, Vec<Ulid>) =
+            match object::read_json(store, &record.location, RECORD_BYTES_MAX).await {
+                Err(BucketError::Invalid { .. }) => continue,
+                read => read?.unwrap_or_default(),
+            };
+        retired.extend(sources.into_iter().map(|source| (resolution, source)));
+    }
+    Ok(retired)
+}
+
 /// Deletes the removal records that are older than `KEPT_MS`.
 pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
-    for record in list(store).await? {
+    for record in [list(store, REMOVED_DIR).await?, list(store, RETIRED_DIR).await?].concat() {
         if now.saturating_sub(record.last_modified.timestamp_millis()) > KEPT_MS {
             object::delete_object(store, &record.location).await?;
         }
@@ -52,7 +90,7 @@ pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> R
     Ok(())
 }
 
-async fn list(store: &dyn ObjectStore) -> Result<Vec<ObjectMeta>, BucketError> {
-    let records = store.list(Some(&Path::from(REMOVED_DIR))).try_collect().await;
+async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<ObjectMeta>, BucketError> {
+    let records = store.list(Some(&Path::from(dir))).try_collect().await;
     records.map_err(BucketError::store("list the records of removed blocks"))
 }

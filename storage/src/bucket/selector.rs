@@ -81,8 +81,8 @@ impl Selector {
         Relabel::new(rules.into_iter().map(config).collect()).map(Self::from)
     }
 
-    /// Whether there is no rule.
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether there are no rules, so that every block is selected.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

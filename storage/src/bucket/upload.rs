@@ -5,6 +5,7 @@ use super::{BucketError, LocalFile, StoredBytes, block_object, object};
 use crate::block::{
     Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
     extras::{EXEMPLARS_FILE, METADATA_FILE, listed_size},
+    file_checksum,
 };
 use bytes::Bytes;
 use model::{env::Fs, time::Timestamp};
@@ -184,7 +185,7 @@ pub(crate) async fn upload_data(
     now: Timestamp,
 ) -> Result<BlockMeta, UploadError> {
     let block = Source::open(fs, dir)?;
-    let mut uploaded = Uploaded::nothing(meta_for_upload(&block, now)?);
+    let mut uploaded = Uploaded::nothing(meta_for_upload(&block, fs, dir, now)?);
     uploaded.send_data(store, fs, dir, block.files, true).await?;
     Ok(uploaded.meta)
 }
@@ -202,7 +203,7 @@ async fn upload(
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    let meta = meta_for_upload(&block, now)?;
+    let meta = meta_for_upload(&block, fs, dir, now)?;
     let ulid = meta.ulid;
     // An existing `meta.json` means that an earlier upload completed.
     let present = match is_new {
@@ -227,18 +228,22 @@ async fn upload(
 }
 
 /// Returns the block's metadata with the file list and upload time filled in. Rejects blocks that cannot be uploaded.
-fn meta_for_upload(block: &Source, now: Timestamp) -> Result<BlockMeta, UploadError> {
+fn meta_for_upload(block: &Source, fs: &dyn Fs, dir: &Path, now: Timestamp) -> Result<BlockMeta, UploadError> {
     let mut meta = block.meta.clone();
     let Some(thanos) = meta.thanos.as_mut().filter(|thanos| !thanos.labels.is_empty()) else {
         return Err(UploadError::NoLabels(meta.ulid));
     };
-    let file = |rel_path: &str, size_bytes| BlockFile::new(rel_path.to_owned(), size_bytes);
-    thanos.files = block
-        .files
-        .iter()
-        .map(|(path, bytes)| file(path, bytes.len() as u64))
-        .collect();
-    thanos.files.push(file(META_FILE, 0));
+    thanos.files = vec![BlockFile::new(META_FILE.to_owned(), 0)];
+    for (path, bytes) in &block.files {
+        let mut file = BlockFile::new(path.clone(), bytes.len() as u64);
+        // Keep the writer's checksum, which also reveals damage from before the upload.
+        let written = block.meta.data_files().find(|written| written.rel_path == *path);
+        file.set_checksum(match written.and_then(BlockFile::checksum) {
+            Some(checksum) => checksum,
+            None => file_checksum(fs, &dir.join(path), file.size_bytes)?,
+        });
+        thanos.files.push(file);
+    }
     thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
     thanos.upload_time = jiff::Timestamp::from_millisecond(now).ok().map(|time| time.to_string());
     Ok(meta)

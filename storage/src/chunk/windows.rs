@@ -66,7 +66,7 @@ pub fn first_raw_time(chunk: &Chunk) -> Option<Timestamp> {
 
 /// Iterates over the timestamps of a float aggregate. Iteration stops at corrupt data, which is reported when the
 /// values are decoded.
-fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp> {
+pub(crate) fn times(chunk: &Chunk, aggregate: Aggregate) -> impl Iterator<Item = Timestamp> {
     let (mut column, mut reader) = (Vec::new(), None);
     if is_column(chunk) {
         column = aggregates::times(&chunk.data, aggregate).unwrap_or_default();

@@ -3,12 +3,14 @@
 //! A block's series are divided, in label order, into shards. Each shard has a `series` file with the labels and a
 //! `columns` file with the samples. Readers see the same model as in a Thanos block: labels with chunk references.
 
+mod parity;
 mod pages;
 mod table;
 mod reader;
 mod writer;
 
 pub(crate) use pages::{Directory, Records, join, records_of};
+pub(crate) use parity::parity_len;
 pub(crate) use reader::Reader;
 pub(crate) use table::Table;
 pub(crate) use writer::Writer;
@@ -34,6 +36,20 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
+    /// Whether `file` is the shard's `series` file, undamaged.
+    pub(crate) fn is_intact(&self, file: &[u8]) -> bool {
+        let checksums = file
+            .split_last_chunk()
+            .map(|(content, sum)| [u32::from_be_bytes(*sum), crc32c::crc32c(content)]);
+        checksums == Some([self.checksum; 2])
+    }
+
+    /// Corrects a damaged `series` file. `columns` is the end of the `columns` file, which holds the parity.
+    pub(crate) fn correct(&self, file: &[u8], columns: &[u8]) -> Option<bytes::Bytes> {
+        let start = columns.len().checked_sub(parity_len(file.len() as u64) as usize)?;
+        parity::correct(file, &columns[start..], |file| self.is_intact(file))
+    }
+
     /// Whether the shard can have a series that matches, judging by the metric name.
     pub(crate) fn may_match(&self, matchers: &[Matcher]) -> bool {
         let mut names = matchers

@@ -2,7 +2,10 @@
 //!
 //! A chunk is stored as two records: its timestamps, which series share, and the rest.
 
-use super::invalid;
+use super::{
+    invalid,
+    parity::{correct, parity_len},
+};
 use crate::{
     cursor::{Cursor, put_uvarint},
     index::ChunkRef,
@@ -56,6 +59,11 @@ pub(crate) struct Page {
 }
 
 impl Page {
+    /// Corrects the page's damaged bytes with its parity.
+    pub(crate) fn correct(&self, stored: &[u8], parity: &[u8]) -> Option<Bytes> {
+        correct(stored, parity, |bytes| crc32c::crc32c(bytes) == self.checksum)
+    }
+
     /// Verifies and decompresses the page's bytes.
     pub(crate) fn open(&self, stored: Bytes) -> io::Result<Records> {
         let damaged = |what: &str| invalid(format!("the page at offset {} {what}", self.bytes.start));
@@ -147,6 +155,14 @@ impl Directory {
             pages.push(page);
         }
         Some(Self { pages })
+    }
+
+    /// Where the parity of page `number` is. A file without parity ends before that.
+    pub(crate) fn parity(&self, number: usize) -> Range<u64> {
+        let len = |page: &Page| parity_len(page.bytes.end - page.bytes.start);
+        let start =
+            self.pages.last().map_or(0, |last| last.bytes.end) + self.pages[..number].iter().map(len).sum::<u64>();
+        start..start + len(&self.pages[number])
     }
 
     /// Returns the number of the page that holds `record`.

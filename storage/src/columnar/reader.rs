@@ -50,9 +50,7 @@ impl<'a> Reader<'a> {
 
     /// The series of a shard, whose table must be readable.
     pub(crate) fn series_of(&self, shard: usize) -> io::Result<std::ops::Range<u32>> {
-        self.read(SERIES_DIR, shard, |file| {
-            Table::memory_needed(&file, &self.shards[shard])
-        })?;
+        self.read_series(shard, Table::memory_needed)?;
         Ok(self.starts[shard]..self.starts[shard + 1])
     }
 
@@ -92,6 +90,17 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Parses a `series` file, corrected if it is damaged.
+    fn read_series<T>(&self, number: usize, parse: fn(&Bytes, &Shard) -> io::Result<T>) -> io::Result<T> {
+        let shard = &self.shards[number];
+        self.read(SERIES_DIR, number, |file| {
+            parse(&file, shard).or_else(|error| {
+                let corrected = self.read(COLUMNS_DIR, number, |columns| Ok(shard.correct(&file, &columns)));
+                parse(&corrected.ok().flatten().ok_or(error)?, shard)
+            })
+        })
+    }
+
     fn table(&self, shard: usize) -> io::Result<Rc<Table>> {
         let mut tables = self.tables.borrow_mut();
         if let Some(table) = &tables[shard].0 {
@@ -101,7 +110,7 @@ impl<'a> Reader<'a> {
         for (number, (table, loads)) in tables.iter_mut().enumerate() {
             table.take_if(|_| *loads < LOADS_MAX && number + 1 != shard);
         }
-        let table = Rc::new(self.read(SERIES_DIR, shard, |file| Table::parse(&file, &self.shards[shard]))?);
+        let table = Rc::new(self.read_series(shard, Table::parse)?);
         tables[shard] = (Some(Rc::clone(&table)), tables[shard].1 + 1);
         Ok(table)
     }
@@ -113,10 +122,12 @@ impl<'a> Reader<'a> {
             Some(position) => pages.remove(position).1,
             None => Rc::new(self.read(COLUMNS_DIR, shard, |file| {
                 let page = &table.directory.pages[number];
-                let stored = file.get(page.bytes.start as usize..page.bytes.end as usize);
-                page.open(Bytes::copy_from_slice(
-                    stored.ok_or_else(|| invalid("the file is truncated"))?,
-                ))
+                let part = |range: std::ops::Range<u64>| file.get(range.start as usize..range.end as usize);
+                let stored = part(page.bytes.clone()).ok_or_else(|| invalid("the file is truncated"))?;
+                page.open(Bytes::copy_from_slice(stored)).or_else(|error| {
+                    let parity = part(table.directory.parity(number));
+                    page.open(parity.and_then(|parity| page.correct(stored, parity)).ok_or(error)?)
+                })
             })?),
         };
         if pages.len() >= 2 * table.slices + SPARE_PAGES {

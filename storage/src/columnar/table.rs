@@ -197,13 +197,10 @@ impl Lists {
 
 /// Verifies the file, and returns the stored bytes and the uncompressed length of each section.
 fn sections(file: &Bytes, shard: &Shard) -> io::Result<[(Bytes, usize); SECTIONS]> {
-    let is_intact = |(content, sum): &(&[u8], &[u8; 4])| {
-        [u32::from_be_bytes(**sum), crc32c::crc32c(content)] == [shard.checksum; 2]
-    };
-    let (content, _) = file
-        .split_last_chunk()
-        .filter(is_intact)
-        .ok_or_else(|| invalid("the file fails its checksum"))?;
+    if !shard.is_intact(file) {
+        return Err(invalid("the file fails its checksum"));
+    }
+    let content = &file[..file.len() - 4];
     let mut cursor = Cursor::new(
         content
             .strip_prefix(MAGIC)

@@ -71,18 +71,37 @@ fn series_round_trip_through_several_shards_slices_and_pages() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_truncation_is_an_error() {
-    let (fs, shards) = write(&series(4, 5, 1000), 10);
-    for path in ["/b/series/000001", "/b/columns/000001"].map(Path::new) {
-        let intact = fs.read(path).unwrap();
-        for bit in 0..8 * intact.len() {
-            let mut flipped = intact.clone();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            for bytes in [&flipped[..], &intact[..bit / 8]] {
-                crate::file::replace(&fs, path, bytes).unwrap();
-                assert_eq!(read(&fs, &shards).unwrap_err().kind(), io::ErrorKind::InvalidData);
+fn every_flipped_bit_is_corrected_and_without_parity_is_an_error() {
+    let series = series(4, 5, 1000);
+    let (fs, shards) = write(&series, 10);
+    let [table, columns] = ["/b/series/000001", "/b/columns/000001"].map(Path::new);
+    let put = |path, bytes: &[u8]| crate::file::replace(&fs, path, bytes).unwrap();
+    for has_parity in [true, false] {
+        for path in [table, columns] {
+            let intact = fs.read(path).unwrap();
+            assert_eq!(read(&fs, &shards).unwrap(), series);
+            for bit in 0..8 * intact.len() {
+                let mut flipped = intact.clone();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                if has_parity {
+                    put(path, &flipped);
+                    assert_eq!(read(&fs, &shards).unwrap(), series);
+                    continue;
+                }
+                for bytes in [&flipped[..], &intact[..bit / 8]] {
+                    put(path, bytes);
+                    assert_eq!(read(&fs, &shards).unwrap_err().kind(), io::ErrorKind::InvalidData);
+                }
             }
+            put(path, &intact);
         }
-        crate::file::replace(&fs, path, &intact).unwrap();
+        // Cut the file to what earlier releases wrote.
+        let directory = Table::parse(&fs.read(table).unwrap().into(), &shards[0])
+            .unwrap()
+            .directory;
+        put(
+            columns,
+            &fs.read(columns).unwrap()[..directory.parity(0).start as usize],
+        );
     }
 }

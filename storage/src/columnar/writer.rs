@@ -5,6 +5,7 @@
 use super::{
     COLUMNS_DIR, Reader, SERIES_DIR, Shard,
     pages::OpenPage,
+    parity::parity_of,
     shard_file,
     table::{SliceEntry, TableBuilder},
 };
@@ -216,10 +217,17 @@ impl Writer {
             let file = fs.map(&spool_path)?;
             pages.iter().try_for_each(|page| columns.write(&file[page.clone()]))?;
         }
-        columns.finish(Durability::Later)?;
+        for pages in spooled.chunks(16) {
+            let file = fs.map(&spool_path)?;
+            pages
+                .iter()
+                .try_for_each(|page| columns.write(&parity_of(&file[page.clone()])))?;
+        }
         fs.remove_file(&spool_path)?;
         let file;
         (file, entry.checksum) = table.finish(directory, &entries, &mut spool.compressor)?;
+        columns.write(&parity_of(&file))?;
+        columns.finish(Durability::Later)?;
         fs.create(&self.next_path(SERIES_DIR))?.append(&file)?;
         self.shards.push(entry);
         self.verify_last(digest.digest128())

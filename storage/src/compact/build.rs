@@ -4,6 +4,7 @@ use super::{
     edges::Edges,
     error::CompactError,
     extras,
+    fill::Mending,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series},
     series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
@@ -66,8 +67,8 @@ pub(super) struct Build {
     pub(super) deduplication: Option<Deduplication>,
     pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
-    /// Whether to leave out damaged series and chunks instead of failing.
-    pub(super) salvage: bool,
+    /// If set, damaged series and chunks are left out instead of causing an error.
+    pub(super) mending: Option<Arc<parking_lot::Mutex<Mending>>>,
     pub(super) cancelled: Arc<AtomicBool>,
 }
 
@@ -296,6 +297,10 @@ impl Attempt<'_> {
                 if !learned.distinct_metrics.is_empty() {
                     continue;
                 }
+                if let Some(mending) = &self.mending {
+                    let filled = mending.lock().fill(&mut parts, self.meta.resolution());
+                    filled.map_err(|error| CompactError::Verification(format!("series {labels}: {error}")))?;
+                }
                 let merged = self.merge(&labels, &parts, &relations);
                 let merged =
                     merged.map_err(|reason| self.blame(&labels, &parts, CompactError::Verification(reason)))?;
@@ -316,7 +321,7 @@ impl Attempt<'_> {
 
     fn carry_extras(&self, writer: &mut BlockWriter) -> Result<(), CompactError> {
         let rename = |labels: &Labels| self.renamed(labels.clone());
-        let inputs = (&self.inputs[..], self.salvage);
+        let inputs = (&self.inputs[..], self.mending.is_some());
         extras::carry(&*self.fs, inputs, rename, || self.check_cancelled(), writer)
     }
 
@@ -377,9 +382,9 @@ impl Attempt<'_> {
             return Ok(Ids::default());
         }
         let ids = input
-            .readable_ids(|error| self.tolerate::<()>(Err(error)).map(drop))?
+            .readable_ids(|error| self.tolerate::<()>(input, None, Err(error)).map(drop))?
             .into_iter();
-        let mut sorts = self.relabel.is_some() || self.salvage;
+        let mut sorts = self.relabel.is_some() || self.mending.is_some();
         for name in self
             .replica_labels()
             .iter()
@@ -446,7 +451,7 @@ impl Attempt<'_> {
     }
 
     fn read_entry(&self, input: usize, view: &View<'_>, id: u32) -> Result<Option<(Labels, Entry)>, CompactError> {
-        let Some((labels, mut chunks)) = self.tolerate(view.series(id))? else {
+        let Some((labels, mut chunks)) = self.tolerate(view.input, None, view.series(id))? else {
             return Ok(None);
         };
         let block = view.input.block;
@@ -490,13 +495,13 @@ impl Attempt<'_> {
             View::chunk
         };
         for reference in &entry.chunks {
-            let chunk = read(view, entry.id, reference).and_then(|chunk| match self.salvage {
+            let chunk = read(view, entry.id, reference).and_then(|chunk| match self.mending.is_some() {
                 true => check_chunk(&chunk)
                     .map(|()| chunk)
                     .map_err(|reason| view.input.damaged(reason)),
                 false => Ok(chunk),
             });
-            if let Some(chunk) = self.tolerate(chunk)? {
+            if let Some(chunk) = self.tolerate(view.input, Some(reference.range()), chunk)? {
                 *bytes += chunk.data.len();
                 remove_intervals(chunk, &entry.removed, &mut chunks).map_err(|error| view.input.damaged(error))?;
             }
@@ -509,13 +514,19 @@ impl Attempt<'_> {
         })
     }
 
-    fn tolerate<T>(&self, read: Result<T, CompactError>) -> Result<Option<T>, CompactError> {
-        match read {
-            Err(error @ CompactError::Damaged { .. }) if self.salvage => {
-                tracing::warn!(%error, "dropping a damaged series or chunk");
+    fn tolerate<T>(
+        &self,
+        input: &Input<'_>,
+        chunk: Option<TimeRange>,
+        read: Result<T, CompactError>,
+    ) -> Result<Option<T>, CompactError> {
+        match (read, &self.mending) {
+            (Err(error @ CompactError::Damaged { .. }), Some(mending)) => {
+                tracing::debug!(%error, "leaving out a damaged series or chunk");
+                mending.lock().note_damage(input.block, chunk);
                 Ok(None)
             }
-            read => read.map(Some),
+            (read, _) => read.map(Some),
         }
     }
 

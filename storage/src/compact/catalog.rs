@@ -116,6 +116,7 @@ impl Stored {
 }
 
 /// A complete block that is not marked for deletion.
+#[derive(Clone)]
 pub(super) struct LiveBlock<'a> {
     pub(super) meta: &'a BlockMeta,
     pub(super) candidate: Candidate,
@@ -292,6 +293,7 @@ impl Catalog {
                 && !awaits_purge(&self.deletions, meta),
             no_compact: listing.is_marked_no_compact(),
             no_downsample: listing.is_marked_no_downsample(),
+            keeps_windows: listing.is_marked_no_downsample() && !meta.losses().is_empty(),
             no_query: listing.is_marked_no_query(),
             quarantined: stored.quarantine.is_some(),
             incomplete: !file_problems(listing, meta).is_empty(),

@@ -1,28 +1,26 @@
 //! Deletes blocks whose delete delay has passed, and abandoned uploads.
 
 use super::{
-    background::in_background,
-    build::read_all,
     catalog::{Catalog, Stored, own_sources, sources_of},
     deletions::awaits_purge,
     error::CompactError,
-    input::LocalBlock,
-    job::Scratch,
+    integrity::{find_damage, recover_metas},
     reason::Cause,
     recovery::{Holdings, Orphans, is_given_up},
     retention::millis,
+    revision::is_revision,
     settings::CompactorSettings,
 };
 use crate::{
     block::{BlockMeta, META_FILE},
-    bucket::{BucketError, ObjectStore, block_object, delete_block, download_block, list_block, record_removal},
+    bucket::{BucketError, ObjectStore, block_object, delete_block, list_block, record_removal, record_retirement},
 };
 use model::{
     env::{Clock, Env},
     time::Timestamp,
 };
 use object_store::ObjectStoreExt as _;
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, time::Duration};
 use ulid::Ulid;
 
 /// How long an upload without `meta.json` must stay unchanged to count as abandoned.
@@ -56,6 +54,28 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
     is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))
 }
 
+/// Whether a replaced block may go before the delete delay ends, because nothing could be undone with it: a live block
+/// has its sources, and no revision that would stand for removed samples.
+fn is_redundant(catalog: &Catalog, stored: &Stored, settings: &CompactorSettings) -> bool {
+    let (Some(delay), Some(at), Some(meta)) = (settings.redundant_delay, stored.marked_at, stored.valid_meta()) else {
+        return false;
+    };
+    let own = own_sources(meta);
+    let has_all = |(other, successor): (&Stored, &BlockMeta)| {
+        let sources = &successor.compaction.sources;
+        other.marked_at.is_none()
+            && successor.resolution() == meta.resolution()
+            && own.iter().all(|id| sources.contains(id))
+            && sources.iter().all(|id| !is_revision(id) || own.contains(id))
+            && !other.is_damaged()
+    };
+    catalog.trusted_now().saturating_sub(at) >= millis(delay)
+        && stored.cause() == Some(Cause::Replaced)
+        && settings.deduplication.is_none()
+        && settings.selector.selects(meta)
+        && catalog.described().any(has_all)
+}
+
 /// Finds the blocks that are due for deletion, in an order in which they can be deleted safely.
 pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
     let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
@@ -79,7 +99,9 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
         let is_purged = |meta| {
             stored.marked_at.is_some() && settings.selector.selects(meta) && awaits_purge(&catalog.deletions, meta)
         };
-        let is_due = is_due(stored, settings, catalog.trusted_now()) || stored.valid_meta().is_some_and(is_purged);
+        let is_due = is_due(stored, settings, catalog.trusted_now())
+            || stored.valid_meta().is_some_and(is_purged)
+            || is_redundant(catalog, stored, settings);
         if !is_due || orphans.contains(&stored.listing.ulid) {
             continue;
         }
@@ -136,8 +158,8 @@ impl<'a> Successor<'a> {
         successors.collect()
     }
 
-    /// Downloads the block and verifies its checksums. This is skipped if disk space is short, because the deletion may
-    /// be what frees the disk; the check of the file sizes must then suffice.
+    /// Verifies the block's content. If that takes a download and disk space is short, the check of the file sizes must
+    /// suffice, because the deletion may be what frees the disk.
     pub(super) async fn verify(
         &self,
         env: &Env,
@@ -145,19 +167,14 @@ impl<'a> Successor<'a> {
         settings: &CompactorSettings,
     ) -> Result<(), CompactError> {
         let listing = &self.stored.listing;
-        if listing.files.values().sum::<u64>() > env.fs.free_space(&settings.work_dir)? / 5 * 4 {
+        if !self.meta.has_checksums()
+            && listing.files.values().sum::<u64>() > env.fs.free_space(&settings.work_dir)? / 5 * 4
+        {
             tracing::warn!(block = %listing.ulid, "not enough disk space to verify the block before its inputs are deleted");
             return Ok(());
         }
-        let scratch = Scratch::new(env, settings);
-        download_block(store, env, listing, &scratch.dir).await?;
-        let (fs, block) = (
-            Arc::clone(&env.fs),
-            LocalBlock::unfiltered(scratch.dir.clone(), self.meta.clone()),
-        );
-        in_background(env, move || read_all(&*fs, &block, |_| Ok(())))
-            .await
-            .map(drop)
+        let damage = find_damage(env, store, &settings.work_dir, listing, self.meta, false).await?;
+        damage.map_or(Ok(()), |reason| Err(CompactError::damaged(listing.ulid, reason)))
     }
 }
 
@@ -175,6 +192,16 @@ impl Garbage<'_> {
         let ulid = self.stored.listing.ulid;
         if list_block(store, ulid).await?.files != self.stored.listing.files {
             return Ok(false);
+        }
+        // What looks like an abandoned upload may be a block that has lost its `meta.json`.
+        if self.stored.marked_at.is_none() && !recover_metas(store, &[&self.stored.listing]).await?.is_empty() {
+            return Ok(false);
+        }
+        // The deletion must go on without this record, because it may be what frees the disk.
+        if let Some(meta) = self.stored.valid_meta().filter(|_| is_given_up(self.stored))
+            && let Err(error) = record_retirement(store, ulid, meta.resolution(), &sources_of(meta)).await
+        {
+            tracing::warn!(block = %ulid, %error, "cannot record the removal; backups of the block may be kept");
         }
         if let Some(sources) = &self.orphaned {
             record_removal(store, ulid, sources).await?;

@@ -38,6 +38,9 @@ pub enum CompactError {
         /// The labels of the first such counter.
         series: String,
     },
+    /// A repair or restore would make things worse, and has changed nothing.
+    #[error("{0}")]
+    Refused(String),
     /// The block that was written does not read back correctly.
     #[error("the new block failed verification: {0}")]
     Verification(String),

@@ -5,7 +5,7 @@
 
 use super::error::CompactError;
 use crate::{
-    block::{BlockFormat, BlockMeta, CHUNKS_DIR, INDEX_FILE, read_frame, segment_name},
+    block::{BlockFormat, BlockMeta, CHUNKS_DIR, INDEX_FILE, add_interval, outside, read_frame, segment_name},
     bucket::BlockDeletions,
     chunk::column::expand_aggregates,
     columnar::Reader,
@@ -38,20 +38,31 @@ pub(super) struct Filter {
     pub(super) expired: Vec<Vec<Matcher>>,
     /// Whether the block has exemplars, and all are past their retention.
     pub(super) drops_exemplars: bool,
+    /// If set, everything is removed but the series that match one of these selectors, in this time range.
+    pub(super) only: Option<(Vec<Vec<Matcher>>, TimeRange)>,
 }
 
 impl Filter {
     pub(super) fn is_empty(&self) -> bool {
-        self.deletions.is_empty() && self.expired.is_empty()
+        self.deletions.is_empty() && self.expired.is_empty() && self.only.is_none()
     }
 
     /// The removed intervals of a series, ascending and disjoint.
     pub(super) fn intervals(&self, labels: &Labels) -> Vec<TimeRange> {
         let matches = |matcher: &Matcher| matcher.matches(labels.get(&matcher.name).unwrap_or(""));
-        match self.expired.iter().any(|selector| selector.iter().all(matches)) {
-            true => vec![TimeRange::ALL],
-            false => self.deletions.intervals(labels),
+        let selects = |selectors: &[Vec<Matcher>]| selectors.iter().any(|selector| selector.iter().all(matches));
+        if selects(&self.expired) || self.only.as_ref().is_some_and(|(selectors, _)| !selects(selectors)) {
+            return vec![TimeRange::ALL];
         }
+        let mut intervals = self.deletions.intervals(labels);
+        for rest in self
+            .only
+            .iter()
+            .flat_map(|(_, range)| outside(TimeRange::ALL, &[*range]))
+        {
+            add_interval(&mut intervals, rest);
+        }
+        intervals
     }
 }
 

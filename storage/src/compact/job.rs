@@ -12,6 +12,7 @@ use super::{
     extras,
     input::{Filter, Input, LocalBlock},
     lease::Leases,
+    losses::inherited_losses,
     plan::{Candidate, Job, Kind},
     provenance::{Provenance, is_of_thanos},
     reason::{Cause, EMPTIED, EMPTIED_BY_REWRITE, REPLACED_BY, details},
@@ -68,6 +69,7 @@ pub(super) struct JobRun<'a> {
     pub(super) relabel: Option<Relabel>,
     /// The filter applied after relabelling.
     pub(super) after_relabel: Filter,
+    /// Whether the job is part of a repair or a restore, so that its inputs may be damaged.
     pub(super) salvage: bool,
     /// Whether to write the result only locally, without changing the bucket.
     pub(super) dry_run: bool,
@@ -126,7 +128,7 @@ impl JobRun<'_> {
     pub(super) async fn run(&self) -> Result<Outcome, CompactError> {
         let scratch = Scratch::new(self.env, self.settings);
         let listings = self.list(&self.job.inputs).await?;
-        let is_filter_only = self.job.kind == Kind::Rewrite && self.relabel.is_none() && !self.salvage;
+        let is_filter_only = self.job.kind == Kind::Rewrite && self.relabel.is_none();
         let checks = if is_filter_only {
             &self.job.inputs
         } else {
@@ -229,8 +231,8 @@ impl JobRun<'_> {
             .unwrap_or(self.settings.shard_series)
     }
 
-    /// Downloads the inputs.
-    async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
+    /// Downloads the first inputs, one for each of `listings`.
+    pub(super) async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
         let expanded = |block: &LiveBlock<'_>| {
             block
                 .meta
@@ -239,6 +241,7 @@ impl JobRun<'_> {
         };
         let growth = self.inputs().into_iter().filter_map(expanded).map(|(_, bytes)| bytes);
         let needed = growth.fold(self.job.bytes.saturating_mul(2), u64::saturating_add);
+        self.env.fs.create_dir(&self.settings.work_dir)?;
         let free = self.env.fs.free_space(&self.settings.work_dir)?;
         if needed > free {
             return Err(CompactError::DiskSpace { needed, free });
@@ -263,7 +266,7 @@ impl JobRun<'_> {
                 .clone()
                 .filter(|_| self.job.kind == Kind::Merge),
             relabel: self.relabel.clone(),
-            salvage: self.salvage,
+            mending: None,
             cancelled: Arc::clone(&scratch.cancelled),
         })
     }
@@ -288,7 +291,7 @@ impl JobRun<'_> {
     }
 
     /// Lists each block again, and fails if one is gone, marked for deletion or incomplete.
-    async fn list(&self, ids: &[Ulid]) -> Result<Vec<BlockListing>, CompactError> {
+    pub(super) async fn list(&self, ids: &[Ulid]) -> Result<Vec<BlockListing>, CompactError> {
         let lists: Vec<_> = ids.iter().map(|id| list_block(self.store, *id)).collect();
         let listings: Vec<_> = stream::iter(lists).buffered(REQUESTS_IN_FLIGHT).try_collect().await?;
         for (listing, block) in listings.iter().zip(self.blocks(ids)) {
@@ -404,6 +407,7 @@ impl JobRun<'_> {
             keep_series_labels(&mut meta, replica_labels);
         }
         meta.set_format(result.format);
+        meta.set_losses(&inherited_losses(inputs.iter().map(|block| block.meta)));
         meta.compaction.level = result.level;
         meta.compaction.sources = result.sources;
         meta.compaction.parents = inputs.iter().map(|block| BlockParent::from(block.meta)).collect();
@@ -475,7 +479,7 @@ impl JobRun<'_> {
         }
     }
 
-    async fn upload(&self, ulid: Ulid, dir: PathBuf) -> Result<(), CompactError> {
+    pub(super) async fn upload(&self, ulid: Ulid, dir: PathBuf) -> Result<(), CompactError> {
         match self.stage(ulid, dir).await {
             // Do not delete the uploaded objects if this fails: a put that reports failure may still have made the
             // block visible.
@@ -510,7 +514,7 @@ impl JobRun<'_> {
             ];
             for (name, is_set) in marks {
                 if is_set {
-                    copy_mark(self.store, input.ulid, ulid, name).await?;
+                    copy_mark((self.store, self.store), input.ulid, ulid, name).await?;
                 }
             }
         }
@@ -518,7 +522,7 @@ impl JobRun<'_> {
         Ok(meta)
     }
 
-    async fn retire_inputs(&self, result: Option<&BlockMeta>) -> Result<(), BucketError> {
+    pub(super) async fn retire_inputs(&self, result: Option<&BlockMeta>) -> Result<(), BucketError> {
         let now = self.env.clock.now() / 1000;
         let (inputs, replaced) = (self.inputs(), self.blocks(&self.job.replaces));
         match (self.job.kind, result) {
@@ -534,7 +538,7 @@ impl JobRun<'_> {
             }
             (_, Some(result)) => self.mark(&inputs, &format!("{REPLACED_BY}{}", result.ulid), now).await,
             (_, None) => {
-                let is_manual = self.compactor.is_empty() && !self.salvage && self.job.kind != Kind::Convert;
+                let is_manual = self.compactor.is_empty() && self.job.kind != Kind::Convert;
                 let text = if is_manual { EMPTIED_BY_REWRITE } else { EMPTIED };
                 if is_manual {
                     for block in inputs.iter().chain(&replaced) {
@@ -588,6 +592,7 @@ pub(super) fn pending_filter(
         deletions: BlockDeletions::new(requests, block.meta)?,
         expired: rewrite_selectors(&selectors, &block.visible),
         drops_exemplars: block.has_expired_exemplars(settings, now),
+        only: None,
     })
 }
 
@@ -629,9 +634,14 @@ async fn exclude(store: &dyn ObjectStore, block: &Candidate, now: i64) -> Result
     write_mark(store, id, &NoDownsampleMark::new(id, "manual", EMPTIED_BY_REWRITE, now)).await
 }
 
-async fn copy_mark(store: &dyn ObjectStore, from: Ulid, to: Ulid, name: &str) -> Result<(), BucketError> {
+pub(super) async fn copy_mark(
+    (source, store): (&dyn ObjectStore, &dyn ObjectStore),
+    from: Ulid,
+    to: Ulid,
+    name: &str,
+) -> Result<(), BucketError> {
     let copy = async {
-        let bytes = store.get(&block_object(from, name)).await?.bytes().await?;
+        let bytes = source.get(&block_object(from, name)).await?.bytes().await?;
         let mut mark: serde_json::Map<_, _> = serde_json::from_slice(&bytes).unwrap_or_default();
         mark.insert("id".to_owned(), to.to_string().into());
         let json = serde_json::Value::Object(mark).to_string();

@@ -1,33 +1,28 @@
-//! Operations on single blocks that an operator asks for: rewriting, deep verification and repair.
+//! Operations on single blocks that an operator asks for: rewriting, conversion and verification.
 
 use super::{
     background::in_background,
-    build::{Relabel, read_all},
-    catalog::{Catalog, LiveBlock, file_problems},
+    build::Relabel,
+    catalog::{Catalog, LiveBlock},
     error::CompactError,
     impact::{Edit, Impact},
     input::{Filter, Input, LocalBlock},
-    job::{JobRun, Outcome, Scratch, quarantine},
+    integrity::find_damage,
+    job::{JobRun, Outcome, Scratch},
     plan::{Candidate, Job, Kind, Lineage, final_at},
-    reason::{PARENTS_RESTORED, SUPERSEDED, details},
+    reason::{SUPERSEDED, details},
     recovery::unmark,
-    series::check_chunk,
     settings::CompactorSettings,
 };
 use crate::{
     block::{BlockFormat, BlockMeta, META_FILE, is_index_file},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, ObjectStore, block_object,
-        delete_object, download_block, list_block, mark_for_deletion,
+        delete_object, download_block, mark_for_deletion, read_meta,
     },
-    chunk::sample_count,
 };
-use model::{
-    env::{Env, Fs},
-    label::Labels,
-    matcher::Matcher,
-    time::TimeRange,
-};
+use model::{env::Env, label::Labels, matcher::Matcher, tenant::Tenant, time::TimeRange};
+use parking_lot::Mutex;
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 use ulid::Ulid;
 
@@ -58,19 +53,6 @@ pub struct Rewrite {
     pub semantics: Semantics,
 }
 
-/// How a block was repaired.
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub enum Repair {
-    /// The block's parents were intact and have been restored. The value is the number of parents.
-    Restored(usize),
-    /// The block was rewritten without its damaged series and chunks.
-    Salvaged(Outcome),
-    /// The block was downsampled from intact blocks, and has been marked for deletion so that the compactor rebuilds
-    /// it.
-    Discarded,
-}
-
 /// A block that is not in the wanted format.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -87,29 +69,33 @@ pub struct Conversion {
 
 /// Rewrites, converts, verifies and repairs blocks. It knows only the blocks that the bucket had when it was opened.
 pub struct BlockEditor {
-    env: Env,
-    store: Arc<dyn ObjectStore>,
-    settings: CompactorSettings,
-    catalog: Catalog,
+    pub(super) env: Env,
+    pub(super) store: Arc<dyn ObjectStore>,
+    pub(super) settings: CompactorSettings,
+    pub(super) catalog: Catalog,
+    /// The results of [`Self::damage`].
+    checked: Mutex<BTreeMap<Ulid, Option<String>>>,
 }
 
 impl BlockEditor {
-    /// Scans the bucket. `work_dir` is created, and the caller removes it.
+    /// Scans the bucket. `work_dir` is created when it is needed, and the caller removes it.
     pub async fn open(env: Env, store: Arc<dyn ObjectStore>, work_dir: &Path) -> Result<Self, CompactError> {
         let mut catalog = Catalog::default();
         catalog.scan(&*store, env.clock.now()).await?;
-        env.fs.create_dir(work_dir)?;
+
         Ok(Self {
             env,
             store,
             settings: CompactorSettings::new(work_dir),
             catalog,
+            checked: Mutex::default(),
         })
     }
 
-    /// Replaces a block with a changed copy, and marks it for deletion.
-    pub async fn rewrite(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Outcome, CompactError> {
-        self.replace(ulid, rewrite, false).await
+    /// Sets the tenant of the blocks without a tenant label.
+    pub fn with_default_tenant(mut self, tenant: Tenant) -> Self {
+        self.settings.default_tenant = tenant;
+        self
     }
 
     /// Lists the blocks without a deletion mark that are not known to have `format`. Fails if the list may be incomplete.
@@ -246,14 +232,28 @@ impl BlockEditor {
 
     /// Downloads a block and decodes every sample. Fails with [`CompactError::Damaged`] if that is impossible.
     pub async fn verify(&self, listing: &BlockListing) -> Result<(), CompactError> {
-        let scratch = Scratch::new(&self.env, &self.settings);
-        download_block(&*self.store, &self.env, listing, &scratch.dir).await?;
-        let (fs, dir, ulid) = (Arc::clone(&self.env.fs), scratch.dir.clone(), listing.ulid);
-        let verify = move || {
-            let meta = BlockMeta::from_json(&fs.read(&dir.join(META_FILE))?);
-            verify_local(&*fs, &dir, meta.map_err(|reason| CompactError::damaged(ulid, reason))?)
+        let (store, ulid) = (&*self.store, listing.ulid);
+        let damage = match read_meta(store, ulid).await {
+            Err(BucketError::Invalid { reason, .. }) => Some(reason),
+            meta => find_damage(&self.env, store, &self.settings.work_dir, listing, &meta?, true).await?,
         };
-        in_background(&self.env, verify).await.map(drop)
+        self.checked.lock().insert(ulid, damage.clone());
+        damage.map_or(Ok(()), |reason| Err(CompactError::damaged(ulid, reason)))
+    }
+
+    /// Says what is wrong with a block, judging by its content. Each block is read once.
+    pub async fn damage(&self, ulid: Ulid) -> Result<Option<String>, CompactError> {
+        if let Some(known) = self.checked.lock().get(&ulid) {
+            return Ok(known.clone());
+        }
+        let stored = self.catalog.blocks.get(&ulid);
+        let Some((stored, meta)) = stored.zip(stored.and_then(|stored| stored.valid_meta())) else {
+            return Ok(Some(format!("{META_FILE} is missing or unreadable")));
+        };
+        let (dir, is_deep) = (&self.settings.work_dir, stored.quarantine.is_some());
+        let damage = find_damage(&self.env, &*self.store, dir, &stored.listing, meta, is_deep).await?;
+        self.checked.lock().insert(ulid, damage.clone());
+        Ok(damage)
     }
 
     /// Lifts the quarantine of a block that has been verified. Returns whether it was quarantined.
@@ -267,71 +267,6 @@ impl BlockEditor {
             delete_object(&*self.store, &block_object(ulid, NO_COMPACT_MARK_FILE)).await?;
         }
         Ok(is_quarantined)
-    }
-
-    /// Replaces a damaged block, without loss if its parents still exist.
-    pub async fn repair(&self, ulid: Ulid) -> Result<Repair, CompactError> {
-        let live = self.catalog.live_blocks(&self.settings);
-        let (block, lineage) = (&find(&live, ulid)?.candidate, lineage(&live));
-        let now = self.env.clock.now();
-        for origin in [0, crate::chunk::aggregate::RESOLUTION_5M]
-            .into_iter()
-            .filter(|finer| *finer < block.resolution)
-        {
-            let origins: Vec<_> = lineage
-                .relatives(block)
-                .filter(|other| other.resolution == origin)
-                .collect();
-            let is_usable = origins.iter().all(|other| !other.no_downsample) && lineage.is_held_at(block, origin);
-            if is_usable
-                && self
-                    .are_intact(origins.iter().map(|other| other.ulid).collect())
-                    .await?
-            {
-                quarantine(&*self.store, ulid, "to be downsampled again", now).await?;
-                mark_for_deletion(&*self.store, ulid, "damaged; to be downsampled again", now / 1000).await?;
-                return Ok(Repair::Discarded);
-            }
-        }
-        let Some(parents) = self.intact_parents(ulid).await? else {
-            return self
-                .replace(ulid, &Rewrite::default(), true)
-                .await
-                .map(Repair::Salvaged);
-        };
-        // Quarantine the block first. It then supersedes nothing, so a running compactor does not mark the restored
-        // parents for deletion again.
-        quarantine(&*self.store, ulid, "being restored from its parents", now).await?;
-        for parent in &parents {
-            unmark(&*self.store, *parent).await?;
-        }
-        mark_for_deletion(&*self.store, ulid, PARENTS_RESTORED, now / 1000).await?;
-        Ok(Repair::Restored(parents.len()))
-    }
-
-    /// Returns the blocks that `ulid` replaced, if all of them are still in the bucket and readable.
-    async fn intact_parents(&self, ulid: Ulid) -> Result<Option<Vec<Ulid>>, CompactError> {
-        let meta_of = |ulid| self.catalog.blocks.get(&ulid)?.valid_meta();
-        let Some(meta) = meta_of(ulid) else { return Ok(None) };
-        let parents: Vec<Ulid> = meta.compaction.parents.iter().map(|parent| parent.ulid).collect();
-        let is_input = |parent: &Ulid| meta_of(*parent).is_some_and(|parent| parent.resolution() == meta.resolution());
-        let is_restorable = !parents.is_empty() && parents.iter().all(is_input);
-        Ok((is_restorable && self.are_intact(parents.clone()).await?).then_some(parents))
-    }
-
-    async fn are_intact(&self, blocks: Vec<Ulid>) -> Result<bool, CompactError> {
-        for ulid in blocks {
-            let listing = list_block(&*self.store, ulid).await?;
-            let meta = self.catalog.blocks.get(&ulid).and_then(|stored| stored.valid_meta());
-            if !meta.is_some_and(|meta| listing.is_complete() && file_problems(&listing, meta).is_empty()) {
-                return Ok(false);
-            }
-            match self.verify(&listing).await {
-                Err(CompactError::Damaged { .. }) => return Ok(false),
-                verified => verified?,
-            }
-        }
-        Ok(true)
     }
 
     /// Converts the deletions of `rewrite` into deletion requests that apply only to `block`.
@@ -379,7 +314,8 @@ impl BlockEditor {
         Ok(edit)
     }
 
-    async fn replace(&self, ulid: Ulid, rewrite: &Rewrite, salvage: bool) -> Result<Outcome, CompactError> {
+    /// Replaces a block with a changed copy, and marks it for deletion.
+    pub async fn rewrite(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Outcome, CompactError> {
         let invalid = |reason: &str| BucketError::invalid(&block_object(ulid, META_FILE), reason);
         let live = self.catalog.live_blocks(&self.settings);
         let (block, lineage) = (find(&live, ulid)?, lineage(&live));
@@ -402,29 +338,26 @@ impl BlockEditor {
             _ => deletions.extend(self.requests(block, rewrite, semantics, semantics == Semantics::Query)),
         }
         let own = &block.candidate;
-        let contained = || lineage.relatives(own).filter(|other| other.is_within(own));
-        // When repairing, also merge in the blocks that the damaged block was compacted from, if they have been
-        // restored. They still have the samples that it lost.
-        let live_parents =
-            contained().filter(|other| salvage && own.resolution == 0 && other.resolution == 0 && other.is_usable());
-        let mut job = Job::new(
-            Kind::Rewrite,
-            &[own].into_iter().chain(live_parents).collect::<Vec<_>>(),
-        );
-        // A repair keeps the downsampled blocks: if it salvages nothing, they are the only data left.
-        let derived = contained().filter(|other| !salvage && other.resolution > own.resolution);
+        let mut job = Job::new(Kind::Rewrite, &[own]);
+        let derived = lineage
+            .relatives(own)
+            .filter(|other| other.is_within(own) && other.resolution > own.resolution);
         job.replaces = derived.map(|other| other.ulid).collect();
         let run = JobRun {
             deletions: &deletions,
             relabel: rewrite.relabel.clone(),
             after_relabel,
-            salvage,
             ..self.job_run(&job, &live, rewrite.dry_run)
         };
         Box::pin(run.run()).await
     }
 
-    fn job_run<'a>(&'a self, job: &'a Job, live: &'a BTreeMap<Ulid, LiveBlock<'a>>, dry_run: bool) -> JobRun<'a> {
+    pub(super) fn job_run<'a>(
+        &'a self,
+        job: &'a Job,
+        live: &'a BTreeMap<Ulid, LiveBlock<'a>>,
+        dry_run: bool,
+    ) -> JobRun<'a> {
         JobRun {
             env: &self.env,
             store: &*self.store,
@@ -443,13 +376,13 @@ impl BlockEditor {
     }
 }
 
-fn find<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'a>>, ulid: Ulid) -> Result<&'a LiveBlock<'a>, BucketError> {
+pub(super) fn find<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'a>>, ulid: Ulid) -> Result<&'a LiveBlock<'a>, BucketError> {
     let reason = "the block is missing, unreadable or marked for deletion";
     live.get(&ulid)
         .ok_or_else(|| BucketError::invalid(&block_object(ulid, META_FILE), reason))
 }
 
-fn lineage<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'_>>) -> Lineage<'a> {
+pub(super) fn lineage<'a>(live: &'a BTreeMap<Ulid, LiveBlock<'_>>) -> Lineage<'a> {
     Lineage::new(&live.values().map(|block| &block.candidate).collect::<Vec<_>>())
 }
 
@@ -479,15 +412,4 @@ pub(super) async fn measure(
     download_block(store, env, &rest, &scratch.dir).await?;
     let fs = Arc::clone(&env.fs);
     in_background(env, move || edit.impact(&*fs, &block)).await
-}
-
-/// Decodes every sample of the local block in `dir`. Returns the number of series and of samples or windows.
-pub fn verify_local(fs: &dyn Fs, dir: &Path, meta: BlockMeta) -> Result<(u64, u64), CompactError> {
-    let block = LocalBlock::unfiltered(dir.to_owned(), meta);
-    let mut samples = 0;
-    let (series, _) = read_all(fs, &block, |chunk| {
-        samples += sample_count(chunk.encoding, &chunk.data).map_or(0, u64::from);
-        check_chunk(chunk)
-    })?;
-    Ok((series, samples))
 }

@@ -26,6 +26,14 @@ model::metrics! {
         pub(super) blocked: Gauge as "blocks_blocked",
         /// Damaged blocks in the bucket
         pub(super) quarantined: Gauge as "blocks_quarantined",
+        /// Blocks that have lost samples to damage, without an operator having accepted that
+        pub(super) lossy: Gauge as "blocks_with_lost_samples",
+        /// Bytes read to verify stored blocks
+        pub(super) scrubbed_bytes: Counter as "scrubbed_bytes",
+        /// Blocks that are due for verification
+        pub(super) scrub_pending: Gauge as "scrub_pending_blocks",
+        /// Damaged blocks that scrubbing has healed without loss
+        pub(super) healed: Counter as "blocks_healed",
         /// Failed operations; the next pass retries them
         pub(super) failures: Counter as "failures",
         /// End of the last pass without a failure or a blocked block

@@ -18,35 +18,46 @@ mod deletions;
 mod plan;
 mod provenance;
 mod catalog;
+mod losses;
 mod lease;
 mod input;
 mod extras;
 mod replicas;
 mod rebase;
 mod series;
+mod fill;
 mod edges;
 mod build;
 mod impact;
 mod sharing;
 mod job;
+mod integrity;
 mod recovery;
 mod cleanup;
 mod clock;
 mod preview;
 mod pass;
 mod manual;
+mod mend;
+mod restore;
+mod repair;
+mod scrub;
 mod overview;
 
 pub use build::Relabel;
 pub use catalog::{QUARANTINE_REASON, file_problems};
 pub use error::CompactError;
 pub use impact::Impact;
+pub use integrity::{find_damage, recover_metas, verify_local};
 pub use job::Outcome;
-pub use manual::{BlockEditor, Conversion, Repair, Rewrite, Semantics, verify_local};
+pub use losses::{uploads, whole_uploads};
+pub use manual::{BlockEditor, Conversion, Rewrite, Semantics};
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};
 pub use provenance::block_of_thanos;
-pub use recovery::missing_successors;
+pub use recovery::{given_up_sources, missing_successors};
+pub use repair::Repair;
+pub use restore::{MergedBack, RestorePlan, Wanted};
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};
 
@@ -102,6 +113,13 @@ impl Compactor {
                 metrics.quarantined.set(report.quarantined as i64);
                 metrics.standing_down.set(report.stood_down.is_some().into());
                 metrics.blocked.set(report.blocked as i64);
+                let live = self
+                    .catalog
+                    .described()
+                    .filter(|(stored, _)| stored.marked_at.is_none());
+                metrics
+                    .lossy
+                    .set(live.filter(|(_, meta)| !meta.open_losses().is_empty()).count() as i64);
                 if report.failed == 0 {
                     metrics.last_progress.set(self.env.clock.now() / 1000);
                 }
@@ -111,6 +129,25 @@ impl Compactor {
             }
         }
         result
+    }
+
+    /// Verifies the blocks that are due, as far as the byte budget allows, and heals damaged ones where that loses
+    /// nothing. It works on the blocks that the last [`Self::run_once`] found.
+    pub async fn scrub(&self) -> Result<(), CompactError> {
+        let Some(leases) = self.leases.as_ref().filter(|_| self.settings.scrub_bytes > 0) else {
+            return Ok(());
+        };
+        let _lock = self.lock().await?;
+        let scrub = scrub::Scrub {
+            env: &self.env,
+            leases,
+            settings: &self.settings,
+            metrics: &self.metrics,
+            catalog: &self.catalog,
+        };
+        Box::pin(scrub.run())
+            .await
+            .inspect_err(|_| _ = self.metrics.failures.inc())
     }
 
     /// Describes what [`Self::run_once`] would do, one line per step. Writes nothing.

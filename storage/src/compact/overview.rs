@@ -3,6 +3,7 @@
 use super::{
     catalog::{Catalog, Stored},
     preview::Preview,
+    scrub::Progress,
     settings::CompactorSettings,
 };
 use crate::{
@@ -59,10 +60,15 @@ struct TimelineBlock {
     marks: Vec<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     quarantine: Option<String>,
+    /// When scrubbing last read the block.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scrubbed: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    losses: Vec<String>,
 }
 
 impl TimelineBlock {
-    fn of(stored: &Stored) -> Option<Self> {
+    fn of(stored: &Stored, progress: &Progress) -> Option<Self> {
         let (meta, listing) = (stored.valid_meta()?, &stored.listing);
         Some(Self {
             id: meta.ulid,
@@ -80,6 +86,12 @@ impl TimelineBlock {
             bytes: listing.files.values().sum(),
             marks: listing.marks(),
             quarantine: stored.quarantine.clone(),
+            scrubbed: progress
+                .checked
+                .get(&meta.ulid)
+                .copied()
+                .filter(|_| !progress.skipped.contains(&meta.ulid)),
+            losses: meta.open_losses(),
         })
     }
 }
@@ -128,6 +140,7 @@ impl BlockOverview {
     /// `settings`.
     pub async fn timeline(&self, settings: &CompactorSettings) -> Result<Timeline, BucketError> {
         let catalog = self.refreshed().await?;
+        let progress = Progress::read(&*self.store).await?;
         let live = || {
             let unmarked = catalog.blocks.values().filter(|stored| stored.marked_at.is_none());
             unmarked.filter_map(|stored| stored.valid_meta())
@@ -149,7 +162,7 @@ impl BlockOverview {
             blocks: catalog
                 .blocks
                 .values()
-                .filter_map(|stored| TimelineBlock::of(stored))
+                .filter_map(|stored| TimelineBlock::of(stored, &progress))
                 .collect(),
             plan,
             deletions: catalog

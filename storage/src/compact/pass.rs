@@ -19,7 +19,7 @@ use super::{
     sharing,
     stream::Stream,
 };
-use crate::bucket::{ObjectStore, list_block, mark_for_deletion, prune_removals, record_removal};
+use crate::bucket::{ObjectStore, RESTORED_MARK_FILE, list_block, mark_for_deletion, prune_removals, record_removal};
 use model::env::Env;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -504,7 +504,11 @@ impl Pass<'_> {
 
 /// Returns the ULID of a block that was recently written by a compactor other than `own_id`, if there is one.
 fn foreign_work(catalog: &Catalog, own_id: &str) -> Option<Ulid> {
-    let mut metas = catalog.blocks.values().filter_map(|stored| stored.valid_meta());
+    let made_here = catalog
+        .blocks
+        .values()
+        .filter(|stored| !stored.listing.files.contains_key(RESTORED_MARK_FILE));
+    let mut metas = made_here.filter_map(|stored| stored.valid_meta());
     let foreign = metas.rfind(|meta| {
         let written = i64::try_from(meta.ulid.timestamp_ms()).unwrap_or(i64::MAX);
         catalog.scanned_at.saturating_sub(written) < RECENT_WORK_MS

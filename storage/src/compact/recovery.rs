@@ -12,11 +12,19 @@ use super::{
 };
 use crate::{
     block::BlockMeta,
-    bucket::{BucketError, DELETION_MARK_FILE, ObjectStore, block_object, delete_object, forget_removal, publish_meta},
+    bucket::{
+        BucketError, DELETION_MARK_FILE, ObjectStore, block_object, delete_object, forget_removal, publish_meta,
+        retired_sources,
+    },
     chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
 };
 use model::time::Timestamp;
-use std::{cell::LazyCell, cmp::Reverse, collections::HashSet, fmt};
+use std::{
+    cell::LazyCell,
+    cmp::Reverse,
+    collections::{BTreeSet, HashSet},
+    fmt,
+};
 use ulid::Ulid;
 
 /// The source IDs that a set of blocks contains, by resolution.
@@ -169,6 +177,15 @@ pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, Bu
     Ok(orphans.unwrap_or_default())
 }
 
+/// The resolutions and sources of the blocks that retention, a deletion or an operator has recently removed or marked.
+pub async fn given_up_sources(store: &dyn ObjectStore) -> Result<BTreeSet<(i64, Ulid)>, BucketError> {
+    let (mut catalog, mut marked) = (Catalog::default(), Holdings::default());
+    catalog.scan(store, 0).await?;
+    let given_up = catalog.described().filter(|(stored, _)| is_given_up(stored));
+    given_up.for_each(|(_, meta)| marked.add(meta));
+    Ok(retired_sources(store).await?.into_iter().chain(marked.0).collect())
+}
+
 /// Why a deletion mark is taken back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ground {
@@ -190,7 +207,9 @@ impl Ground {
 impl fmt::Display for Ground {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::SuccessorLost => "its successor is missing or damaged; repeat any `rewrite` that made the successor",
+            Self::SuccessorLost => {
+                "its successor is missing or damaged; repeat any `rewrite` or `restore` that made the successor"
+            }
             Self::RetentionExtended => "it is no longer past its retention",
             Self::NotDownsampled => "it is past its retention, but its downsampled blocks are missing or damaged",
             Self::RuleLifted => "a series retention rule no longer applies to it",

@@ -50,7 +50,7 @@ pub struct SeriesRule {
 impl SeriesRule {
     /// Returns a hash of the selector. It identifies the rule in the `meta.json` of the blocks that the rule was
     /// applied to.
-    pub(super) fn fingerprint(&self) -> String {
+    pub fn fingerprint(&self) -> String {
         let matchers = self.selector.iter();
         let matchers = matchers.map(|matcher| (&*matcher.name, matcher.op.as_str(), &*matcher.value));
         digest(&serde_json::json!(matchers.collect::<Vec<_>>()).to_string())

@@ -65,6 +65,12 @@ pub struct CompactorSettings {
     pub block_format: BlockFormat,
     /// Maximum number of series in a shard of a columnar block.
     pub shard_series: usize,
+    /// A shorter [`Self::delete_delay`] for a block whose successor has every one of its samples.
+    pub redundant_delay: Option<Duration>,
+    /// The bytes per day that scrubbing may read; 0 turns it off.
+    pub scrub_bytes: u64,
+    /// How long after its last verification a block is due again.
+    pub scrub_interval: Duration,
 }
 
 impl CompactorSettings {
@@ -85,6 +91,9 @@ impl CompactorSettings {
             scope: Scope::All,
             block_format: BlockFormat::Thanos,
             shard_series: SHARD_SERIES,
+            redundant_delay: None,
+            scrub_bytes: 4 << 30,
+            scrub_interval: Duration::from_secs(7 * 86_400),
         }
     }
 

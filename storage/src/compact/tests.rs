@@ -7,6 +7,7 @@ mod derived;
 mod recovery;
 mod cancellation;
 mod columnar;
+mod healing;
 
 use super::*;
 use crate::{

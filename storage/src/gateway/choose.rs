@@ -1,7 +1,7 @@
 //! Chooses the blocks that a query reads, so that it sees the data of each uploaded block once, at the best resolution.
 
 use super::{
-    remote::RemoteBlock,
+    remote::{RemoteBlock, is_revision},
     resolutions::{candidates, choose_resolutions},
 };
 use crate::chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours};
@@ -50,11 +50,6 @@ pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
         is_given_up(old) || candidates.is_some_and(|candidates| candidates.iter().any(|new| replaces(new, old)))
     };
     blocks.iter().filter(is_replaced).map(|old| old.ulid()).collect()
-}
-
-/// Whether a source ID records a change to a block rather than an uploaded block; see `compact/revision.rs`.
-fn is_revision(source: &Ulid) -> bool {
-    source.random() >> 40 == 0xff_4e58_5256
 }
 
 /// The blocks that a query reads, sorted by start time.

@@ -33,7 +33,7 @@ pub(super) enum Location {
     Disk,
     /// In a file that is unlinked once it is open, because headers in use by queries already fill the disk limit.
     Temporary,
-    /// In memory, because the disk is full or failing.
+    /// In memory, because the disk is full or failing, or by [`HeaderCache::prefers_memory`].
     Memory,
 }
 
@@ -52,6 +52,8 @@ struct State {
     open_bytes: u64,
     disk_bytes: u64,
     disk_bytes_max: u64,
+    /// Whether the bucket is on the same disk as the cache.
+    is_bucket_local: bool,
     /// A logical clock for LRU order, incremented on each use.
     clock: u64,
 }
@@ -122,6 +124,19 @@ impl HeaderCache {
 
     pub(super) fn set_disk_bytes_max(&self, bytes: u64) {
         self.state.lock().disk_bytes_max = bytes;
+    }
+
+    pub(super) fn set_bucket_local(&self) {
+        self.state.lock().is_bucket_local = true;
+    }
+
+    /// Whether the header of a columnar shard should get no file. It can be several times as large as its block, and a
+    /// local bucket has what it is built from. A file is used once the open headers take a sixteenth of the memory.
+    pub(super) fn prefers_memory(&self, bytes: usize) -> bool {
+        let budget = self.charge.budget();
+        let fits = self.charge.bytes() + bytes <= budget.limit() / 16 && bytes <= budget.available(Demand::Cache);
+        let state = self.state.lock();
+        state.is_bucket_local && fits && state.open_bytes + bytes as u64 <= self.open_bytes_max
     }
 
     pub(super) fn path(&self, ulid: Ulid) -> PathBuf {

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     block::INDEX_FILE,
     bucket::{BucketError, ManifestBlock, block_object},
-    columnar::{SERIES_DIR, Shard, Table, shard_file},
+    columnar::{COLUMNS_DIR, SERIES_DIR, Shard, Table, parity_len, shard_file},
     index::{HeaderPlan, Index, IndexError},
 };
 use bytes::Bytes;
@@ -158,7 +158,17 @@ impl Shared {
             .ok_or_else(|| damaged(&"the file is missing or empty"))?;
         let _download = self.charge(*size as usize, "the labels of a block cannot be read")?;
         let file = self.reads.range(&object, 0..*size).await;
-        let file = file.map_err(BucketError::store(format!("read {object}")))?;
+        let mut file = file.map_err(BucketError::store(format!("read {object}")))?;
+        let columns = shard_file(COLUMNS_DIR, number);
+        if !shard.is_intact(&file)
+            && let Some(&end) = block.files.get(&columns)
+            && let Some(start) = end.checked_sub(parity_len(*size))
+        {
+            let object = block_object(block.meta.ulid, &columns);
+            let parity = self.reads.range(&object, start..end).await;
+            let parity = parity.map_err(BucketError::store(format!("read {object}")))?;
+            file = shard.correct(&file, &parity).unwrap_or(file);
+        }
         let permit = Arc::clone(&self.header_builds).acquire_owned().await;
         let needed = Table::memory_needed(&file, &shard).map_err(|error| damaged(&error))?;
         let charge = self.charge(needed, "the labels of a block cannot be indexed")?;
@@ -174,6 +184,12 @@ impl Shared {
             .ok_or_else(|| io::Error::other("the task was interrupted"))?
             .map_err(|error| damaged(&error))?;
 
+        let open =
+            |bytes| Header::open(bytes, number, &shard).ok_or_else(|| io::Error::other("a new header is damaged"));
+        if self.headers.prefers_memory(built.bytes.len()) {
+            // From here on the cache charges the header.
+            return Ok((open(Mapped::new(built.bytes.into_boxed_slice()))?, Location::Memory));
+        }
         let (location, discard) = (
             self.headers.reserve(id, built.bytes.len() as u64),
             Discard(Some(&self.headers), id),
@@ -187,7 +203,7 @@ impl Shared {
             Some(Ok(bytes)) => (bytes, location),
             _ => (Mapped::new(built), Location::Memory),
         };
-        let header = Header::open(bytes, number, &shard).ok_or_else(|| io::Error::other("a new header is damaged"))?;
+        let header = open(bytes)?;
         self.settle(location, discard);
         Ok((header, location))
     }

@@ -222,6 +222,11 @@ impl Gateway {
         self
     }
 
+    /// Declares that the bucket is on the local disk. The headers of columnar blocks then stay in memory if they fit.
+    pub fn set_bucket_local(&self) {
+        self.shared.headers.set_bucket_local();
+    }
+
     /// Lists the bucket, starts serving new blocks, and stops serving deleted ones and those whose deletion mark is
     /// past its delay. If listing fails, the known blocks are kept. Concurrent calls are serialized.
     ///

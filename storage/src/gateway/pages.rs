@@ -172,11 +172,17 @@ impl RemoteShard<'_> {
             let Some(mut bytes) = bytes else { continue };
             shared.metrics.needed_bytes.inc_by(bytes.len() as u64);
             for want in &fetch.wants {
-                let (page, stored) = (
+                let (page, mut stored) = (
                     &self.directory.pages[want.number],
                     bytes.split_to((want.end - want.begin) as usize),
                 );
-                let opened = page.open(stored.clone()).map_err(|error| self.damaged(error));
+                let mut opened = page.open(stored.clone());
+                if opened.is_err()
+                    && let Some(corrected) = Box::pin(self.correct(shared, want.number, &stored)).await
+                {
+                    (opened, stored) = (page.open(corrected.clone()), corrected);
+                }
+                let opened = opened.map_err(|error| self.damaged(error));
                 let Some(records) = gaps.tolerate("a part of a block", opened)? else {
                     continue;
                 };
@@ -196,6 +202,14 @@ impl RemoteShard<'_> {
             chunks.extend(chunk.map(|chunk| (series, chunk)));
         }
         Ok(chunks)
+    }
+
+    /// Fetches the parity of a damaged page, and returns the page as it was written.
+    async fn correct(&self, shared: &Shared, page: usize, stored: &[u8]) -> Option<Bytes> {
+        let (file, range) = (shard_file(COLUMNS_DIR, self.number), self.directory.parity(page));
+        self.block.known.files.get(&file).filter(|size| range.end <= **size)?;
+        let parity = shared.reads.range(&block_object(self.block.ulid(), &file), range).await;
+        self.directory.pages[page].correct(stored, &parity.ok()?)
     }
 
     /// Takes records from cached pages, and returns the pages that must be fetched.

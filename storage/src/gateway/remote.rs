@@ -47,6 +47,11 @@ const DELETION_BATCH_SERIES: usize = 4096;
 /// The marker of [`BlockVanished`].
 pub const BLOCK_VANISHED: &str = BlockVanished.marker();
 
+/// Whether a source ID records a change to a block rather than an uploaded block; see `compact/revision.rs`.
+pub(super) fn is_revision(source: &Ulid) -> bool {
+    source.random() >> 40 == 0xff_4e58_5256
+}
+
 /// A block that is served.
 pub(super) struct RemoteBlock {
     /// The block's metadata and file list, shared with the state that syncs keep.
@@ -62,6 +67,8 @@ pub(super) struct RemoteBlock {
     pub(super) sources: Vec<Ulid>,
     /// The block's resolution, time range and sources, as needed to choose between it and blocks of other resolutions.
     pub(super) lineage: Lineage,
+    /// The losses that queries warn of.
+    pub(super) losses: Vec<crate::block::Loss>,
     /// The pending deletions, whose samples are still in the block but must be hidden from queries.
     pub(super) deletions: BlockDeletions,
     /// Mutable state, shared with the views of this block that [`Self::with_labels`] creates.
@@ -179,7 +186,12 @@ impl RemoteBlock {
             stream: visible.stable_hash(),
             range: known.meta.range(),
         };
-        let mut lineage = Lineage::new(block, known.meta.resolution(), sources.iter().map(hash).collect());
+        // The downsampled blocks of a salvaged block are not rebuilt. They lack its revisions, but are not outdated.
+        let mut losses = known.meta.losses();
+        let keeps_windows = !losses.is_empty() && known.listing().is_marked_no_downsample();
+        losses.retain(|loss| !loss.accepted);
+        let compared = sources.iter().filter(|source| !(keeps_windows && is_revision(source)));
+        let mut lineage = Lineage::new(block, known.meta.resolution(), compared.map(hash).collect());
         let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
         lineage.backfill = Backfill::of(&known.meta).iter().map(backfill).collect();
         let gaps = crate::downsample::gaps_of(&known.meta);
@@ -189,6 +201,7 @@ impl RemoteBlock {
             shards: known.meta.shards(),
             sources,
             lineage,
+            losses,
             deletions,
             known,
             tenant,

@@ -218,6 +218,11 @@ impl TenantBlocks {
                 ]
                 .concat(),
             };
+            for block in &blocks {
+                let losses = block.losses.iter().filter(|loss| loss.range().overlaps(range));
+                let losses = losses.filter(|_| rewrite_matchers(matchers, &block.visible).is_some());
+                warnings.extend(losses.map(ToString::to_string));
+            }
             let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await?;
             blocks.retain(|block| block.status.missing.load(Ordering::Relaxed));
             if !std::mem::take(&mut may_retry) || blocks.is_empty() {

@@ -121,7 +121,7 @@ impl Shared {
             }
             Ok::<_, BucketError>(listed)
         };
-        let listed = listing.await.inspect_err(|_| {
+        let mut listed = listing.await.inspect_err(|_| {
             self.metrics.sync_failures.inc();
             self.freshness.failed();
             if !ledger.listed {
@@ -132,6 +132,13 @@ impl Shared {
             }
         })?;
         ledger.listed = true;
+        // A block that has lost only its `meta.json` stays served, and stays in the manifest, from which it is repaired.
+        for listing in listed.values_mut().filter(|listing| !listing.is_complete()) {
+            let known = ledger.known.get(&listing.ulid).filter(|known| known.describes(listing));
+            if let Some(size) = known.and_then(|known| known.files.get(META_FILE)) {
+                listing.files.insert(META_FILE.to_owned(), *size);
+            }
+        }
         let all = listed.len();
         let complete: BTreeMap<Ulid, BlockListing> = listed
             .into_iter()

@@ -10,11 +10,11 @@ use loadtest::harness::{clock::now_ms, process::Server, wait::eventually};
 use serde_json::{Value, json};
 
 const DAY: i64 = 86_400_000;
-const NO_DELAYS: [&str; 2] = ["--consistency-delay=0s", "--delete-delay=0s"];
+pub(super) const NO_DELAYS: [&str; 2] = ["--consistency-delay=0s", "--delete-delay=0s"];
 const RULES_API: &str = "--rule.enable-api";
 const GROUP: &str = "{name: g, rules: [{alert: Down, expr: up == 0}]}";
 
-fn expect_count(server: &Server, tenant: &str, expected: Option<&str>) -> Result<()> {
+pub(super) fn expect_count(server: &Server, tenant: &str, expected: Option<&str>) -> Result<()> {
     eventually(|| {
         let found = get(
             server,
@@ -27,13 +27,13 @@ fn expect_count(server: &Server, tenant: &str, expected: Option<&str>) -> Result
 }
 
 #[track_caller]
-fn assert_fails(result: Result<String>, part: &str) {
+pub(super) fn assert_fails(result: Result<String>, part: &str) {
     let text = format!("{:#}", result.unwrap_err());
     assert!(text.contains(part), "{text}");
 }
 
 /// Deletes the metric `m` of the tenant `main`, and returns the id of the deletion.
-fn delete(server: &Server, parameters: &str) -> Result<String> {
+pub(super) fn delete(server: &Server, parameters: &str) -> Result<String> {
     let path = format!("/api/v1/admin/tsdb/delete_series?match[]=m{parameters}");
     post(server, "main", &path, "text/plain", "")?;
     let listed = get(server, "main", "admin/tsdb/deletions")?;
@@ -41,13 +41,13 @@ fn delete(server: &Server, parameters: &str) -> Result<String> {
     Ok(newest.context("no deletion")?.to_owned())
 }
 
-fn cancel(server: &Server, id: &str) -> Result<()> {
+pub(super) fn cancel(server: &Server, id: &str) -> Result<()> {
     let path = format!("/api/v1/admin/tsdb/cancel_deletion?id={id}");
     post(server, "main", &path, "text/plain", "")
 }
 
 /// Uploads four blocks with one sample of `m` each, which the compactor merges into one.
-fn upload_four_blocks(server: &Server) -> Result<()> {
+pub(super) fn upload_four_blocks(server: &Server) -> Result<()> {
     let start = (now_ms() / DAY - 3) * DAY;
     write(server, "main", "m", &[0, 1, 2, 3].map(|n| (start + n * DAY / 12, 1.0)))?;
     cut(server)
@@ -224,7 +224,7 @@ fn a_backup_is_incomplete_while_it_has_no_intact_copy_of_a_quarantined_block() -
     let back_up = |to: &Site| site.run("tools backup --bucket-only", &[&to.flag("objstore-backup")]);
     back_up(&intact)?;
     damage(&site.live_blocks()?[0].0)?;
-    back_up(&early)?;
+    assert_fails(back_up(&early), "has no intact copy");
     assert_fails(site.run("compact", &NO_DELAYS), "1 quarantined");
     for backups in [&early, &early, &late, &late] {
         assert_fails(back_up(backups), "is quarantined");

@@ -1,7 +1,12 @@
 //! Random writes, backfill, deletions, cancellations, compactions, retention changes, repairs, backups and restores.
 //! After each step, every resolution must agree with a map of the samples. `NARTHEX_SEEDS` is a count or `FROM..TO`.
+//! With `NARTHEX_BUCKET=seaweedfs` the buckets are on SeaweedFS.
 
-use super::site::{Site, damage, get, output_of, post, server_flag, write};
+mod faults;
+mod storage;
+
+use self::storage::Storage;
+use super::site::{Site, get, output_of, post, server_flag, write};
 use crate::{differential::chance::Rng, equivalence::deployment::cut};
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server, wait::eventually_within};
@@ -48,6 +53,8 @@ impl Model {
 
 struct World {
     rng: Rng,
+    /// Chooses the faults, so that they do not change which other steps a seed has.
+    fault_rng: Rng,
     /// The block formats that successive runs of the compactor write.
     formats: Vec<&'static str>,
     /// The start of the data, aligned to two days. In some runs the data crosses a 14-day boundary.
@@ -60,6 +67,7 @@ struct World {
     node: Server,
     site: Site,
     backups: Site,
+    storage: Storage,
     log: Vec<String>,
     dir: TempDir,
 }
@@ -67,10 +75,12 @@ struct World {
 impl World {
     fn new(seed: u64) -> Result<Self> {
         let (dir, mut rng) = (tempfile::tempdir()?, Rng::new(seed));
-        let site = Site::new(dir.path(), "site")?;
+        let storage = Storage::start(dir.path())?;
+        let site = storage.site("site")?;
         let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + rng.of(&[0, 10]) * DAY;
         Ok(Self {
             rng,
+            fault_rng: Rng::new(!seed),
             formats: [&["thanos"][..], &["columnar"], &["columnar", "thanos", "thanos"]][seed as usize % 3].to_vec(),
             start,
             model: Model::default(),
@@ -78,7 +88,8 @@ impl World {
             newest: start,
             node: site.launch()?.start()?,
             site,
-            backups: Site::new(dir.path(), "backups")?,
+            backups: storage.site("backups")?,
+            storage,
             log: Vec::new(),
             dir,
         })
@@ -278,11 +289,10 @@ impl World {
     /// Damages and repairs a block that can be rebuilt, either from the blocks that it was merged from or from raw
     /// data.
     fn repair(&mut self) -> Result<()> {
-        let exists = |parent: &Value| {
-            let id = parent["ulid"].as_str().unwrap_or_default();
-            self.site.bucket.join(id).join("meta.json").exists()
-        };
-        let mut blocks = self.site.live_blocks()?;
+        let objects = self.storage.list(&self.site)?;
+        let exists =
+            |parent: &Value| objects.contains(&format!("{}/meta.json", parent["ulid"].as_str().unwrap_or_default()));
+        let mut blocks = self.storage.live_blocks(&self.site)?;
         blocks.retain(|(_, meta)| match meta["thanos"]["downsample"]["resolution"] == 0 {
             true => {
                 (meta["compaction"]["parents"].as_array()).is_some_and(|all| all.len() > 1 && all.iter().all(exists))
@@ -295,7 +305,12 @@ impl World {
         let (block, meta) = &blocks[self.rng.below(blocks.len())];
         self.log
             .push(format!("repair {} {}", meta["ulid"], meta["thanos"]["downsample"]));
-        damage(block)?;
+        // Overwrite more than parity corrects.
+        let samples = objects
+            .iter()
+            .find(|path| path.starts_with(&format!("{block}/c")))
+            .context("no samples")?;
+        self.storage.change(&self.site, samples, |bytes| bytes[8..].fill(7))?;
         let id = format!("--id={}", meta["ulid"].as_str().unwrap_or_default());
         self.site.run("tools bucket verify --repair", &[&id])?;
         self.compact(false, &[])
@@ -315,14 +330,21 @@ impl World {
 
     fn restore_lost_block(&mut self) -> Result<()> {
         self.back_up()?;
-        let blocks = self.site.live_blocks()?;
+        let blocks = self.storage.live_blocks(&self.site)?;
         let (block, meta) = &blocks[self.rng.below(blocks.len())];
         self.log.push(format!(
             "lose and restore {} {}",
             meta["ulid"], meta["thanos"]["downsample"]
         ));
-        std::fs::remove_dir_all(block)?;
-        let restored = self.site.run("tools restore", &[&self.backups.flag("objstore-backup")]);
+        self.storage.remove(&self.site, block)?;
+        self.restore(&[])
+    }
+
+    fn restore(&self, flags: &[&str]) -> Result<()> {
+        let restored = self.site.run(
+            "tools restore",
+            &[&[&*self.backups.flag("objstore-backup")], flags].concat(),
+        );
         match restored {
             // It is not an error if nothing was restored because another block already has the same samples.
             Err(error) if error.to_string().contains("blocks that replaced it") => Ok(()),
@@ -335,7 +357,7 @@ impl World {
             return Ok(());
         };
         self.log.push("restore into a new site".to_owned());
-        self.site = Site::new(self.dir.path(), &format!("site{}", self.log.len()))?;
+        self.site = self.storage.site(&format!("site{}", self.log.len()))?;
         self.site
             .run("tools restore", &[&self.backups.flag("objstore-backup")])?;
         (self.node, self.model) = (self.site.launch()?.start()?, model);
@@ -457,7 +479,10 @@ fn run(seed: u64) -> Result<()> {
     let mut world = World::new(seed)?;
     let mut outcome = world.append();
     for _ in 0..STEPS {
-        outcome = outcome.and_then(|()| world.step()).and_then(|()| world.check());
+        outcome = outcome
+            .and_then(|()| world.step())
+            .and_then(|()| world.check())
+            .and_then(|()| world.maybe_fault());
     }
     if let Err(error) = outcome {
         let kept = world.dir.keep();

@@ -21,21 +21,21 @@ use std::{
 pub(crate) struct Site {
     dir: PathBuf,
     pub(crate) bucket: PathBuf,
+    /// The configuration of the bucket.
+    pub(super) document: String,
 }
 
 impl Site {
     pub(crate) fn new(parent: &Path, name: &str) -> Result<Self> {
         let (dir, bucket) = (parent.join(name), parent.join(name).join("bucket"));
         std::fs::create_dir_all(&bucket)?;
-        Ok(Self { dir, bucket })
+        let document = format!("{{type: FILESYSTEM, config: {{directory: {bucket:?}}}}}");
+        Ok(Self { dir, bucket, document })
     }
 
     /// The flag `--NAME.config` for this bucket.
     pub(crate) fn flag(&self, name: &str) -> String {
-        format!(
-            "--{name}.config={{type: FILESYSTEM, config: {{directory: {:?}}}}}",
-            self.bucket
-        )
+        format!("--{name}.config={}", self.document)
     }
 
     /// Returns the launch settings of a node that uses this bucket and has the default tenant `main`.

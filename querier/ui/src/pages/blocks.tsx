@@ -53,7 +53,7 @@ const LEGEND = {
   "level-3": "level 3",
   "level-4": "level 4 and up",
   warn: "marked",
-  bad: "quarantined",
+  bad: "damaged",
   border: "to be deleted",
 };
 
@@ -62,8 +62,10 @@ const stream = (block: Block) => `${selector(block.labels)} · ${resolution(bloc
 
 const isDeleted = (block: Block) => block.marks?.includes("deletion");
 
+const damage = (block: Block) => (block.quarantine ? `Quarantined: ${block.quarantine}` : block.losses?.join("; "));
+
 function color(block: Block): string {
-  if (block.quarantine) return "bad";
+  if (damage(block)) return "bad";
   if (isDeleted(block)) return "border";
   return block.marks?.length ? "warn" : `level-${Math.max(1, Math.min(4, block.level))}`;
 }
@@ -258,6 +260,12 @@ function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
               { title: "Series", numeric: true, sort: (block) => block.series, cell: (block) => count(block.series) },
               { title: "Size", numeric: true, sort: (block) => block.bytes, cell: (block) => bytes(block.bytes) },
               {
+                title: "Scrubbed",
+                numeric: true,
+                sort: (block) => block.scrubbed ?? 0,
+                cell: (block) => block.scrubbed && time(block.scrubbed),
+              },
+              {
                 title: "Marks",
                 cell: (block) =>
                   block.marks?.map((mark) => (
@@ -267,7 +275,7 @@ function Inventory({ all, timeline }: { all: Block[]; timeline?: Timeline }) {
                   )),
               },
             ]}
-            detail={(block) => block.quarantine && <code class="bad">Quarantined: {block.quarantine}</code>}
+            detail={(block) => damage(block) && <code class="bad">{damage(block)}</code>}
           />
         </Card>
       )}

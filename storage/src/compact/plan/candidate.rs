@@ -35,6 +35,8 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) fresh: bool,
     pub(in crate::compact) no_compact: bool,
     pub(in crate::compact) no_downsample: bool,
+    /// Whether the block has lost samples that its downsampled blocks still have. A merge would rebuild those.
+    pub(in crate::compact) keeps_windows: bool,
     pub(in crate::compact) no_query: bool,
     pub(in crate::compact) quarantined: bool,
     /// Whether the block's objects in the bucket differ from the file list in its `meta.json`.
@@ -63,8 +65,8 @@ impl Section {
 }
 
 impl Candidate {
-    pub(super) fn is_mergeable(&self) -> bool {
-        !self.no_compact && !self.no_query && !self.quarantined
+    pub(in crate::compact) fn is_mergeable(&self) -> bool {
+        !self.keeps_windows && !self.no_compact && !self.no_query && !self.quarantined
     }
 
     /// Whether queries can read all of the block's samples.
@@ -97,6 +99,14 @@ impl Candidate {
     /// Whether `other` covers this block's time range and lists all of this block's level-1 source blocks as sources.
     pub(in crate::compact) fn is_within(&self, other: &Self) -> bool {
         other.min_time <= self.min_time && self.max_time <= other.max_time && self.uploads().all(|id| other.lists(id))
+    }
+
+    /// Whether this block records a change that `copy` does not, so that it may lack samples of that.
+    pub(in crate::compact) fn is_revised_since(&self, copy: &Self) -> bool {
+        // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
+        self.sources
+            .iter()
+            .any(|id| (is_revision(id) || *id == self.ulid) && !copy.lists(id))
     }
 
     pub(super) fn section(&self, uploads: usize) -> Section {

@@ -143,7 +143,8 @@ fn repair_keeps_the_shards_that_are_intact() {
     let (ulid, mut expected) = (world.blocks()[0].ulid, world.query("t"));
     for name in ["series/000001", "columns/000002"] {
         let mut bytes = world.object(ulid, name);
-        bytes[5] ^= 1;
+        // This is more than parity corrects.
+        bytes[1..9].fill(0xee);
         world.put(ulid, name, bytes);
         expected.pop_first();
     }
@@ -152,7 +153,9 @@ fn repair_keeps_the_shards_that_are_intact() {
     assert_eq!((&found, warnings.len()), (&expected, 2), "{warnings:?}");
     let repair = block_on(editor(&world).repair(ulid)).unwrap();
     assert!(matches!(repair, Repair::Salvaged(Outcome::Written(meta)) if meta.shards().len() == 7));
-    assert_eq!(world.query("t"), expected);
+    let (found, warnings) = world.query_with_warnings("t");
+    assert_eq!(found, expected);
+    assert!(warnings.len() == 1 && warnings[0].contains("were lost"), "{warnings:?}");
 }
 
 #[test]
@@ -164,11 +167,7 @@ fn no_flipped_bit_changes_what_meta_json_says() {
     for bit in 0..8 * intact.len() {
         let mut bytes = intact.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
-        if let Ok(mut read) = BlockMeta::from_json(&bytes) {
-            // Only the name of the checksum's key, or the white space around it, can have changed.
-            read.unknown.retain(|key, _| meta.unknown.contains_key(key));
-            assert!(bit < 8 * 16 && read == meta, "bit {bit}");
-        }
+        assert_eq!(BlockMeta::from_json(&bytes).as_ref(), Ok(&meta), "bit {bit}");
     }
 }
 

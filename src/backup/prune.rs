@@ -1,0 +1,166 @@
+//! Deletes old backups, except those of other sources and those that hold data which the source has lost.
+
+use super::{
+    copy::delete,
+    inventory::Inventory,
+    manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Manifest, is_unchanged},
+    objects::{self, delete_all},
+};
+use crate::notices::{self, RetentionNotice};
+use anyhow::Result;
+use model::env::Env;
+use object_store::ObjectStore;
+use std::{collections::BTreeSet, num::NonZeroUsize};
+use storage::{
+    block::BlockMeta,
+    bucket::{delete_block, list_blocks},
+    compact::{given_up_sources, uploads, whole_uploads},
+};
+use ulid::Ulid;
+
+/// The age after which an unchanged, partly copied block is assumed to belong to no running backup.
+const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
+
+/// The uploads that some blocks hold, each with whether none of its samples is lost, and the resolution.
+#[derive(Default)]
+struct Holdings(BTreeSet<(Ulid, bool, i64)>);
+
+impl Holdings {
+    fn of(manifest: &Manifest, stored: &Inventory) -> Self {
+        let mut holdings = Self::default();
+        stored
+            .metas()
+            .filter(|meta| manifest.blocks.contains_key(&meta.ulid))
+            .for_each(|meta| holdings.add(meta));
+        holdings
+    }
+
+    fn add(&mut self, meta: &BlockMeta) {
+        let whole = whole_uploads(meta).into_iter().map(|id| (id, true, meta.resolution()));
+        self.0
+            .extend(whole.chain(uploads(meta).map(|id| (id, false, meta.resolution()))));
+    }
+
+    /// The uploads of a block that are not held as completely, at its resolution or a finer one.
+    fn lacks(&self, meta: &BlockMeta) -> Vec<Ulid> {
+        let whole = whole_uploads(meta);
+        let is_lacking = |id: &Ulid| {
+            let at = |resolution| (*id, whole.contains(id), resolution);
+            self.0.range(at(i64::MIN)..=at(meta.resolution())).next().is_none()
+        };
+        uploads(meta).filter(is_lacking).collect()
+    }
+}
+
+/// The blocks of the backup bucket whose samples `current` lacks because of a retention, a deletion or an operator's mark.
+pub(super) async fn retired(
+    source: &dyn ObjectStore,
+    target: &dyn ObjectStore,
+    current: &Manifest,
+) -> Result<BTreeSet<Ulid>> {
+    let (stored, now) = (
+        Inventory::read(target, &Inventory::default()).await?,
+        current.id.timestamp_ms() as i64,
+    );
+    let (earlier, _) = Manifest::read_all(target).await?;
+    let last = earlier.iter().rfind(|manifest| manifest.source == current.source);
+    let (held, given_up) = (Holdings::of(current, &stored), given_up_sources(source).await?);
+    let policies = notices::read::<RetentionNotice>(source, now).await?;
+    let is_retired = |meta: &&BlockMeta| {
+        let lacking = held.lacks(meta);
+        !lacking.is_empty()
+            && (lacking.iter().all(|id| given_up.contains(&(meta.resolution(), *id)))
+                || policies.iter().any(|policy| policy.expires(meta, now))
+                || last.is_some_and(|last| last.retired.contains(&meta.ulid)))
+    };
+    Ok(stored.metas().filter(is_retired).map(|meta| meta.ulid).collect())
+}
+
+/// Deletes the backups in `forget`, those before the newest `keep` complete ones of the source of `current`, and the objects
+/// that only they need. Returns the number of deleted backups, and the reason for each old one that stays.
+pub(crate) async fn prune(
+    env: &Env,
+    target: &dyn ObjectStore,
+    current: &Manifest,
+    keep: Option<NonZeroUsize>,
+    forget: &[Ulid],
+) -> Result<(usize, Vec<String>)> {
+    // List the candidates for deletion before reading the manifests. The objects of a backup that finishes in
+    // between are then either not candidates or protected by its manifest.
+    let mut blocks = BTreeSet::from_iter(
+        objects::list(target, CHECKSUMS_DIR)
+            .await?
+            .iter()
+            .filter_map(manifest::id_of),
+    );
+    let mut contents = objects::list(target, CONTENT_DIR).await?;
+    let mut partial = list_blocks(target).await?;
+    partial.retain(|_, listing| {
+        !listing.is_complete() && listing.modified < current.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS
+    });
+    blocks.extend(partial.into_keys());
+
+    let stored = Inventory::read(target, &Inventory::default()).await?;
+    let (mut held, mut room) = (
+        Holdings::of(current, &stored),
+        keep.map_or(usize::MAX, NonZeroUsize::get),
+    );
+    let (mut old, mut spared) = (Vec::new(), Vec::new());
+    for id in Manifest::ids(target).await?.into_iter().rev() {
+        if forget.contains(&id) {
+            old.push(Manifest::path(id));
+            continue;
+        }
+        let manifest = Manifest::read(target, id)
+            .await
+            .map_err(|error| error.context(format!("backup {id} is unreadable; --forget={id} deletes it")))?;
+        if room > 0 {
+            let is_own = manifest.source.is_none() || manifest.source == current.source;
+            room -= usize::from(is_own && manifest.problems.is_empty());
+        } else if let Some(source) = manifest.source.filter(|source| Some(*source) != current.source) {
+            spared.push(format!(
+                "backup {id} is of another bucket, {source}: another node's, or this node's before it lost its data"
+            ));
+        } else if let Some(lost) = last_copies(env, target, (&manifest, current), &stored, &mut held).await? {
+            spared.push(format!(
+                "backup {id} holds samples that vanished without a retention or deletion, as in block {lost}"
+            ));
+        } else if id != current.id {
+            old.push(Manifest::path(id));
+            continue;
+        }
+        let digests = BTreeSet::from_iter(manifest.objects.values().map(String::as_str));
+        blocks.retain(|id| !manifest.blocks.contains_key(id));
+        contents.retain(|path| path.filename().is_some_and(|digest| !digests.contains(digest)));
+    }
+    let deleted = old.len();
+    delete_all(target, old).await?;
+    for id in blocks {
+        delete_block(target, id).await?;
+        delete(target, &manifest::checksums_path(id)).await?;
+    }
+    delete_all(target, contents).await.map(|()| (deleted, spared))
+}
+
+/// Returns a block of the backup `old` with samples that are neither `held` nor retired. All such blocks count as held from
+/// then on, if they are intact.
+async fn last_copies(
+    env: &Env,
+    target: &dyn ObjectStore,
+    (old, current): (&Manifest, &Manifest),
+    stored: &Inventory,
+    held: &mut Holdings,
+) -> Result<Option<Ulid>> {
+    let mut lost = None;
+    for meta in stored.metas().filter(|meta| old.blocks.contains_key(&meta.ulid)) {
+        let is_undo = old.undo.values().any(|undo| undo.blocks.contains(&meta.ulid));
+        if !is_undo && !current.retired.contains(&meta.ulid) && !held.lacks(meta).is_empty() {
+            let block = &stored.blocks[&meta.ulid];
+            lost = Some(meta.ulid);
+            if old.verified.contains(&meta.ulid) && is_unchanged(env, target, &block.listing).await? {
+                held.add(meta);
+            }
+        }
+    }
+    Ok(lost)
+}

@@ -1,0 +1,203 @@
+//! Notices: small objects by which running processes make themselves known to others that share only the bucket.
+//!
+//! A process renews its notice while it runs and withdraws it when it stops. That of a killed process expires.
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use model::{
+    env::{Env, within},
+    external::TENANT_LABEL,
+    time::Timestamp,
+};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher as _},
+    sync::Arc,
+    time::Duration,
+};
+use storage::{
+    block::BlockMeta,
+    compact::{CompactorSettings, Periods},
+};
+use tokio_util::sync::CancellationToken;
+
+const RENEWAL: Duration = Duration::from_secs(60);
+const LIFETIME_MS: i64 = 180_000;
+const REMOVED_AFTER_MS: i64 = 86_400_000;
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) trait Notice: Serialize + DeserializeOwned {
+    /// Where notices of this kind are stored.
+    const DIR: &'static str;
+    /// What follows if the notice cannot be written.
+    const UNPOSTED: &'static str;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Dated<T> {
+    written: Timestamp,
+    notice: T,
+}
+
+/// A notice of this process.
+#[derive(Clone)]
+pub(crate) struct Posted {
+    env: Env,
+    store: Arc<dyn ObjectStore>,
+    path: Path,
+}
+
+pub(crate) fn host_name(env: &Env) -> Option<String> {
+    let name = env.fs.read("/proc/sys/kernel/hostname".as_ref()).ok()?;
+    Some(String::from_utf8(name).ok()?.trim().to_owned())
+}
+
+/// A name that stays the same when a process restarts, so that it replaces its notice. `place` is unique on its host.
+pub(crate) fn process_name(env: &Env, place: impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    (host_name(env), place).hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
+}
+
+impl Posted {
+    /// Keeps `notice` in the bucket until `stop`. With `None`, it only withdraws that of an earlier process.
+    pub(crate) fn keep<T: Notice + Send + Sync>(
+        env: &Env,
+        store: &Arc<dyn ObjectStore>,
+        name: &str,
+        notice: impl Future<Output = Option<T>> + Send + 'static,
+        stop: &CancellationToken,
+    ) -> Self {
+        let posted = Self {
+            env: env.clone(),
+            store: Arc::clone(store),
+            path: format!("{}/{name}.json", T::DIR).into(),
+        };
+        let (own, stop) = (posted.clone(), stop.clone());
+        let task = async move {
+            if let Some(notice) = notice.await {
+                stop.run_until_cancelled(own.renew(&notice)).await;
+            }
+            own.withdraw().await;
+        };
+        env.spawn.service("notice", Box::pin(task));
+        posted
+    }
+
+    async fn renew<T: Notice>(&self, notice: &T) {
+        let mut has_failed = false;
+        loop {
+            let json = serde_json::json!(Dated {
+                written: self.env.clock.now(),
+                notice
+            })
+            .to_string();
+            let put = self.store.put(&self.path, json.into()).await;
+            if !std::mem::replace(&mut has_failed, put.is_err())
+                && let Err(error) = put
+            {
+                tracing::warn!(%error, "cannot write {}, so {}", self.path, T::UNPOSTED);
+            }
+            self.env.clock.sleep(RENEWAL).await;
+        }
+    }
+
+    /// Removes the notice. If that fails, it expires.
+    pub(crate) async fn withdraw(&self) {
+        within(&*self.env.clock, WITHDRAWAL_TIMEOUT, self.store.delete(&self.path)).await;
+    }
+}
+
+/// The notices of the running processes.
+pub(crate) async fn read<T: Notice>(store: &dyn ObjectStore, now: Timestamp) -> object_store::Result<Vec<T>> {
+    let read = |object: ObjectMeta| async move {
+        let bytes = match store.get(&object.location).await {
+            Err(object_store::Error::NotFound { .. }) => return Ok(None),
+            response => response?.bytes().await?,
+        };
+        let Ok(Dated { written, notice }) = serde_json::from_slice(&bytes) else {
+            return Ok(None);
+        };
+        if now.saturating_sub(written) > REMOVED_AFTER_MS {
+            // The next reader tries again.
+            let _ = store.delete(&object.location).await;
+        }
+        Ok((now.saturating_sub(written) < LIFETIME_MS).then_some(notice))
+    };
+    let reads: Vec<_> = store.list(Some(&T::DIR.into())).map_ok(read).try_collect().await?;
+    let notices: object_store::Result<Vec<_>> = futures::stream::iter(reads).buffered(16).try_collect().await;
+    Ok(notices?.into_iter().flatten().collect())
+}
+
+/// The retention of a running compactor, by which tools tell whether restored data would expire again.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RetentionNotice {
+    default_tenant: String,
+    /// The periods of raw, 5m and 1h data.
+    default: [Duration; 3],
+    tenants: BTreeMap<String, [Duration; 3]>,
+    /// The tenant, period and fingerprint of each series rule.
+    series: Vec<(Option<String>, Duration, String)>,
+}
+
+impl Notice for RetentionNotice {
+    const DIR: &'static str = "narthex-compactor/retention";
+    const UNPOSTED: &'static str = "a restore cannot tell which blocks would expire again";
+}
+
+impl RetentionNotice {
+    /// Returns `None` if nothing expires, or if the compactor works on only some blocks.
+    pub(crate) fn of(settings: &CompactorSettings) -> Option<Self> {
+        let (retention, list) = (&settings.retention, |periods: &Periods| {
+            [periods.raw, periods.five_minutes, periods.one_hour]
+        });
+        let keeps_all =
+            retention.default == Periods::default() && retention.tenants.is_empty() && retention.series.is_empty();
+        (!keeps_all && settings.selector.is_empty()).then(|| Self {
+            default_tenant: settings.default_tenant.to_string(),
+            default: list(&retention.default),
+            tenants: retention
+                .tenants
+                .iter()
+                .map(|(id, periods)| (id.clone(), list(periods)))
+                .collect(),
+            series: retention
+                .series
+                .iter()
+                .map(|rule| (rule.tenant.clone(), rule.period, rule.fingerprint()))
+                .collect(),
+        })
+    }
+
+    fn tenant<'a>(&'a self, meta: &'a BlockMeta) -> &'a String {
+        let label = meta.thanos.as_ref().and_then(|thanos| thanos.labels.get(TENANT_LABEL));
+        label.unwrap_or(&self.default_tenant)
+    }
+
+    pub(crate) fn expires(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+        let [raw, five_minutes, one_hour] = *self.tenants.get(self.tenant(meta)).unwrap_or(&self.default);
+        has_passed(
+            Periods {
+                raw,
+                five_minutes,
+                one_hour,
+            }
+            .of(meta.resolution()),
+            meta,
+            now,
+        )
+    }
+
+    /// The fingerprints of the series rules that apply to a block.
+    pub(crate) fn rules(&self, meta: &BlockMeta, now: Timestamp) -> Vec<String> {
+        let due = self.series.iter().filter(|(tenant, period, _)| {
+            tenant.as_ref().is_none_or(|only| only == self.tenant(meta)) && has_passed(*period, meta, now)
+        });
+        due.map(|(.., fingerprint)| fingerprint.clone()).collect()
+    }
+}
+
+fn has_passed(period: Duration, meta: &BlockMeta, now: Timestamp) -> bool {
+    !period.is_zero() && i128::from(now) - i128::from(meta.max_time) >= period.as_millis() as i128
+}

@@ -1,0 +1,126 @@
+//! Checks the content of stored blocks, and writes a lost `meta.json` again.
+
+use super::{
+    background::in_background, build::read_all, catalog::file_problems, error::CompactError, input::LocalBlock,
+    job::Scratch, series::check_chunk, settings::CompactorSettings,
+};
+use crate::{
+    block::{BlockFile, BlockFormat, BlockMeta, META_FILE},
+    bucket::{
+        BlockListing, BucketError, ObjectStore, block_object, download_block, object, object_checksum, read_manifest,
+        read_meta_bytes,
+    },
+    chunk::sample_count,
+};
+use model::env::{Env, Fs};
+use std::{path::Path, sync::Arc};
+use ulid::Ulid;
+
+/// Reads a block, and says what is wrong with it. If it has no checksums, or with `is_deep`, it is downloaded to `dir` and
+/// decoded.
+pub async fn find_damage(
+    env: &Env,
+    store: &dyn ObjectStore,
+    dir: &Path,
+    listing: &BlockListing,
+    meta: &BlockMeta,
+    is_deep: bool,
+) -> Result<Option<String>, CompactError> {
+    if let Some(damage) = outward_damage(store, listing, meta).await? {
+        return Ok(Some(damage));
+    }
+    for file in meta.data_files() {
+        if let Some(damage) = file_damage(env, store, meta.ulid, file).await? {
+            return Ok(Some(damage));
+        }
+    }
+    if meta.has_checksums() && !is_deep {
+        return Ok(None);
+    }
+    let settings = CompactorSettings::new(dir);
+    let (needed, free) = (listing.files.values().sum(), settings.free_space(&*env.fs));
+    if needed > free / 5 * 4 {
+        return Err(CompactError::DiskSpace { needed, free });
+    }
+    let scratch = Scratch::new(env, &settings);
+    Box::pin(download_block(store, env, listing, &scratch.dir)).await?;
+    let (fs, dir, meta) = (Arc::clone(&env.fs), scratch.dir.clone(), meta.clone());
+    match in_background(env, move || verify_local(&*fs, &dir, meta)).await {
+        Err(CompactError::Damaged { reason, .. }) => Ok(Some(reason)),
+        verified => verified.map(|_| None),
+    }
+}
+
+/// The damage that shows without reading a block's data.
+pub(super) async fn outward_damage(
+    store: &dyn ObjectStore,
+    listing: &BlockListing,
+    meta: &BlockMeta,
+) -> Result<Option<String>, BucketError> {
+    let mut problems = file_problems(listing, meta);
+    let has_checksum = meta.format() == BlockFormat::Columnar && listing.is_complete();
+    if has_checksum && BlockMeta::corrected(&read_meta_bytes(store, meta.ulid).await?).is_some() {
+        problems.push(format!("{META_FILE} fails its checksum"));
+    }
+    Ok((!problems.is_empty()).then(|| problems.join("; ")))
+}
+
+pub(super) async fn file_damage(
+    env: &Env,
+    store: &dyn ObjectStore,
+    block: Ulid,
+    file: &BlockFile,
+) -> Result<Option<String>, BucketError> {
+    let Some(expected) = file.checksum() else {
+        return Ok(None);
+    };
+    let found = object_checksum(store, env, &block_object(block, &file.rel_path), file.size_bytes).await?;
+    Ok((found != expected).then(|| format!("{} fails its checksum", file.rel_path)))
+}
+
+/// Gives `blocks`, whose `meta.json` is missing or invalid, the copy from the bucket's manifest. Returns those that it has.
+pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) -> Result<Vec<Ulid>, BucketError> {
+    let mut recovered = Vec::new();
+    if blocks.is_empty() {
+        return Ok(recovered);
+    }
+    let (manifest, _) = match read_manifest(store).await {
+        Err(BucketError::Invalid { .. }) => return Ok(recovered),
+        read => read?.unwrap_or_default(),
+    };
+    for known in manifest.blocks {
+        if blocks.iter().any(|listing| known.describes(listing)) {
+            let ulid = known.meta.ulid;
+            object::write(store, &block_object(ulid, META_FILE), known.meta.to_json()).await?;
+            tracing::warn!(block = %ulid, "{META_FILE} was missing or damaged, and is restored from the manifest");
+            recovered.push(ulid);
+        }
+    }
+    Ok(recovered)
+}
+
+/// Decodes every sample of the local block in `dir`. Returns the number of series and of samples or windows.
+pub fn verify_local(fs: &dyn Fs, dir: &Path, meta: BlockMeta) -> Result<(u64, u64), CompactError> {
+    let block = LocalBlock::unfiltered(dir.to_owned(), meta);
+    let mut samples = 0;
+    let (series, _) = read_all(fs, &block, |chunk| {
+        samples += sample_count(chunk.encoding, &chunk.data).map_or(0, u64::from);
+        check_chunk(chunk)
+    })?;
+    // Decoding does not show damage that parity corrects, or damage to the postings.
+    for file in block.meta.data_files().filter(|file| file.checksum().is_some()) {
+        if file.checksum()
+            != Some(crate::block::file_checksum(
+                fs,
+                &dir.join(&file.rel_path),
+                file.size_bytes,
+            )?)
+        {
+            return Err(CompactError::damaged(
+                block.meta.ulid,
+                format!("{} fails its checksum", file.rel_path),
+            ));
+        }
+    }
+    Ok((series, samples))
+}

@@ -1,0 +1,222 @@
+//! Pruning backups, restoring into a bucket in use, scrubbing, and what a single node keeps on its disk.
+
+use super::{
+    backup::{NO_DELAYS, assert_fails, cancel, delete, expect_count, upload_four_blocks},
+    site::{Site, damage, get, output_of},
+};
+use crate::compaction::history;
+use anyhow::{Result, ensure};
+use loadtest::harness::{
+    process::{Launch, narthex_binary},
+    wait::eventually,
+};
+use std::{
+    path::Path,
+    process::{Command, Stdio},
+};
+
+fn sites<const N: usize>(dir: &Path) -> [Site; N] {
+    std::array::from_fn(|number| Site::new(dir, &format!("site{number}")).unwrap())
+}
+
+fn await_file_in(dir: &Path) -> Result<()> {
+    eventually(|| {
+        ensure!(
+            std::fs::read_dir(dir)?
+                .flatten()
+                .any(|entry| entry.path().extension() == Some("json".as_ref()))
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn pruning_spares_vanished_data_and_other_sources_but_not_expired_data() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, other, backups] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    let back_up = |site: &Site| site.run("tools backup --bucket-only --keep=1", &[&to]);
+    history(8, 1).write(&site.bucket)?;
+    let first = back_up(&site)?["backup ".len()..][..26].to_owned();
+    std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
+    for _ in 0..2 {
+        assert_fails(back_up(&site), &format!("backup {first} holds samples that vanished"));
+    }
+    site.run("tools restore", &[&to, &format!("--backup={first}")])?;
+    assert!(back_up(&site)?.contains("deleted 2 old backups"));
+    site.run("compact --retention.resolution-raw=1d", &NO_DELAYS)?;
+    assert!(back_up(&site)?.contains("deleted 1 old backups"));
+    site.run("compact --retention.resolution-5m=1d", &NO_DELAYS)?;
+    let last = back_up(&site)?["backup ".len()..][..26].to_owned();
+    assert_eq!(backups.live_blocks()?.len(), 1);
+
+    history(2, 1).write(&other.bucket)?;
+    assert_fails(back_up(&other), "is of another bucket");
+    assert_eq!(backups.live_blocks()?.len(), 2);
+    other.run(
+        "tools backup --bucket-only --keep=1",
+        &[&to, &format!("--forget={last}")],
+    )?;
+    assert_eq!(backups.live_blocks()?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn backup_restore_and_replicate_replace_damaged_copies() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, replica] = sites(dir.path());
+    history(2, 1).write(&site.bucket)?;
+    let (to, copy) = (backups.flag("objstore-backup"), replica.flag("objstore-to"));
+    let commands = [
+        (&backups, "tools backup --bucket-only", &to),
+        (&replica, "tools bucket replicate", &copy),
+        (&site, "tools restore", &to),
+    ];
+    for (_, command, flag) in &commands[..2] {
+        site.run(command, &[flag])?;
+    }
+    for (damaged, command, flag) in commands {
+        damage(&damaged.live_blocks()?[0].0)?;
+        site.run(command, &[flag])?;
+        damaged.run("tools bucket verify --deep", &[])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_purge_is_undone_only_on_request() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = sites(dir.path());
+    let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
+    upload_four_blocks(&node)?;
+    site.run("compact", &NO_DELAYS)?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    let end = site.live_blocks()?[0].1["minTime"].as_i64().unwrap() / 1000 + 7200;
+    let undo = format!("--undo-deletion={}", delete(&node, &format!("&purge=true&end={end}"))?);
+    site.run("compact", &NO_DELAYS)?;
+    assert_fails(site.run("tools restore", &[&to]), &undo);
+    let blocks = site.live_blocks()?;
+    assert!(
+        site.run("tools restore --dry-run", &[&to, &undo])?
+            .contains("raw: 1 blocks, 2 samples")
+    );
+    assert_eq!(site.live_blocks()?, blocks);
+    expect_count(&node, "main", Some("2"))?;
+    site.run("tools restore", &[&to, &undo])?;
+    site.run("compact --retention.resolution-raw=1d", &NO_DELAYS)?;
+    expect_count(&node, "main", Some("4"))
+}
+
+#[test]
+fn restore_if_empty_acts_once_and_continues_an_unfinished_restore() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, target] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    let restore = || target.run("tools restore --if-empty", &[&to]);
+    assert!(restore()?.contains("holds no backup"));
+    history(4, 1).write(&site.bucket)?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    damage(&backups.live_blocks()?[0].0)?;
+    assert_fails(restore(), "checksum mismatch");
+    site.run("tools backup --bucket-only", &[&to])?;
+    restore()?;
+    std::fs::remove_dir_all(&target.live_blocks()?[1].0)?;
+    assert!(restore()?.contains("is not empty"));
+    assert_eq!(target.live_blocks()?.len(), 1);
+
+    let _node = target
+        .launch()?
+        .with("--compact.enable")
+        .with("--retention=1d")
+        .start()?;
+    await_file_in(&target.bucket.join("narthex-compactor/retention"))?;
+    assert_fails(target.run("tools restore", &[&to]), "will expire the samples again");
+    Ok(())
+}
+
+#[test]
+fn a_separate_reader_applies_a_deletion_before_the_response_or_is_named_in_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, _] = sites(dir.path());
+    let node = site.launch()?.start()?;
+    upload_four_blocks(&node)?;
+    let mut reader = Launch::narthex(&dir.path().join("site1"))?
+        .with(&site.flag("objstore"))
+        .with("--store.sync-interval=1h");
+    reader.arguments.insert(0, "query".to_owned());
+    let reader = reader.start()?;
+    expect_count(&reader, "main", Some("4"))?;
+    await_file_in(&site.bucket.join("narthex-readers"))?;
+    let has_samples =
+        || anyhow::Ok(get(&reader, "main", "query?query=count_over_time(m[9d])")?["result"][0].is_object());
+    let id = delete(&node, "")?;
+    assert!(!has_samples()?);
+    cancel(&node, &id)?;
+    assert!(has_samples()?);
+    reader.kill()?;
+    assert_fails(delete(&node, ""), "may take 3600s to apply the request");
+    Ok(())
+}
+
+#[test]
+fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_restore() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [old, new, restored, backups] =
+        ["old", "new", "restored", "backups"].map(|name| Site::new(&dir.path().join(name), "data").unwrap());
+    let flags = [
+        "--data.initial-block-format=columnar",
+        "--web.enable-admin-api",
+        "--consistency-delay=0s",
+        "--wait-interval=100ms",
+        "--compact.scrub-interval=1s",
+        "--store.sync-interval=100ms",
+    ];
+    let start = |name: &str| {
+        flags
+            .into_iter()
+            .fold(Launch::narthex(&dir.path().join(name))?, Launch::with)
+            .start()
+    };
+    let await_blocks = |site: &Site, version: u32, is_wanted: &dyn Fn(&Path) -> bool| {
+        eventually(|| {
+            let blocks = site.live_blocks()?;
+            ensure!(
+                blocks.len() == 3
+                    && blocks
+                        .iter()
+                        .all(|(path, meta)| meta["version"] == version && is_wanted(path))
+            );
+            Ok(blocks[0].0.clone())
+        })
+    };
+    let version = |site: &Site| std::fs::read_to_string(site.bucket.with_file_name("format-version"));
+    Launch::narthex(&dir.path().join("old"))?.start()?.kill()?;
+    let at = loadtest::harness::clock::now_ms() - 9 * 86_400_000;
+    for (name, site, expected) in [("old", &old, 1), ("new", &new, 2)] {
+        let node = start(name)?;
+        super::site::write(&node, "main", "m", &[(at, 1.0)])?;
+        crate::equivalence::deployment::cut(&node)?;
+        await_blocks(site, expected, &|_| true)?;
+        assert_eq!(version(site)?, format!("{expected}\n"));
+    }
+
+    let to = backups.flag("objstore-backup");
+    new.run("tools backup --bucket-only", &[&to])?;
+    let mut restore = Command::new(narthex_binary()?);
+    restore
+        .args(["tools", "restore", &to])
+        .current_dir(dir.path().join("restored"));
+    output_of(restore.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)?;
+    assert_eq!(version(&restored)?, "2\n");
+    let block = await_blocks(&restored, 2, &|_| true)?;
+    damage(&block)?;
+    let node = start("restored")?;
+    await_blocks(&restored, 2, &|path| path != block)?;
+    expect_count(&node, "main", Some("1"))?;
+    let headers = Command::new("find")
+        .arg(dir.path().join("restored"))
+        .args(["-name", "header"])
+        .output()?;
+    assert_eq!(String::from_utf8(headers.stdout)?, "");
+    Ok(())
+}
