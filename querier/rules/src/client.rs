@@ -152,12 +152,8 @@ impl Client {
                         .iter()
                         .try_for_each(|value| add_header(&mut headers, name, value.expose()))?;
                 }
-                let proxy = reqwest::Proxy::all(url).ok().context("invalid proxy_url")?;
-                builder.proxy(
-                    proxy
-                        .no_proxy(reqwest::NoProxy::from_string(&config.no_proxy))
-                        .headers(headers),
-                )
+                let proxy = objstore::proxy_except(url, &config.no_proxy).context("invalid proxy_url")?;
+                builder.no_proxy().proxy(proxy.headers(headers))
             }
         };
         let client = Self {

@@ -4,15 +4,15 @@
 //! never resolved, or repeatedly has no records (NXDOMAIN), stays in the list under its own name,
 //! so that the querier reports it as failed.
 
+mod dns;
 mod tls;
 
+pub use dns::{Resolve, SystemDns};
 pub use tls::{EndpointTls, LoadTls};
 
 use super::EndpointSet;
 use anyhow::Context;
 use config::Node;
-use futures::future::BoxFuture;
-use hickory_resolver::{TokioResolver, proto::rr::RData};
 use model::{
     env::{Env, Fs},
     glob::Glob,
@@ -31,70 +31,6 @@ const FILES_MAX: usize = 1000;
 /// Consecutive failed lookups of a previously resolved name after which responses carry a warning. A name without known
 /// addresses causes a warning at once. If the name has no records, its old addresses are also dropped at this limit.
 const LOOKUP_FAILURES_MAX: u32 = 3;
-
-/// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
-pub trait Resolve: Send + Sync {
-    /// Returns the IP addresses of a host.
-    fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>>;
-
-    /// Returns the host and port of each target of an SRV record.
-    fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>>;
-}
-
-/// A resolver that uses this machine's name servers.
-pub struct SystemDns(TokioResolver);
-
-impl SystemDns {
-    /// Creates a resolver from `/etc/resolv.conf` and `/etc/hosts`.
-    pub fn new() -> anyhow::Result<Self> {
-        let builder = TokioResolver::builder_tokio().context("read /etc/resolv.conf")?;
-        Ok(Self(builder.build().context("set up DNS")?))
-    }
-
-    #[cfg(test)]
-    fn with_server(server: std::net::SocketAddr) -> Self {
-        use hickory_resolver::{
-            config::{NameServerConfig, ResolverConfig},
-            net::runtime::TokioRuntimeProvider,
-        };
-        let mut name_server = NameServerConfig::udp(server.ip());
-        for connection in &mut name_server.connections {
-            connection.port = server.port();
-        }
-        let config = ResolverConfig::from_name_servers(vec![name_server]);
-        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        Self(builder.build().unwrap())
-    }
-}
-
-impl Resolve for SystemDns {
-    fn addresses(&self, host: String) -> BoxFuture<'_, anyhow::Result<Vec<String>>> {
-        Box::pin(async move {
-            let found = match self.0.lookup_ip(host).await {
-                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-                found => found?,
-            };
-            Ok(found.iter().map(|address| address.to_string()).collect())
-        })
-    }
-
-    fn services(&self, name: String) -> BoxFuture<'_, anyhow::Result<Vec<(String, u16)>>> {
-        Box::pin(async move {
-            let found = match self.0.srv_lookup(name).await {
-                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-                found => found?,
-            };
-            let targets = found.answers().iter().filter_map(|record| match &record.data {
-                RData::SRV(service) => {
-                    let host = service.target.to_utf8();
-                    Some((host.trim_end_matches('.').to_owned(), service.port))
-                }
-                _ => None,
-            });
-            Ok(targets.collect())
-        })
-    }
-}
 
 /// A parsed value of `--endpoint`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,10 +5,12 @@ mod container;
 use super::{
     Opened,
     client::Connector,
-    http::{HttpConfig, OptionalDuration, check_name, endpoint_url, retry},
+    http::{HttpConfig, OptionalDuration, check_name, endpoint_url},
     listing::Listings,
     no_effect,
     parts::Parts,
+    retry::retry,
+    token::{adopted, header_safe},
     variables::{Variables, non_empty},
 };
 use anyhow::{Context, bail, ensure};
@@ -18,7 +20,7 @@ use container::CreateContainer;
 use model::env::Env;
 use object_store::{
     RetryConfig,
-    azure::{AzureConfigKey as Key, MicrosoftAzureBuilder as Builder},
+    azure::{AzureConfigKey as Key, AzureCredential, MicrosoftAzureBuilder as Builder},
     client::HttpClient,
 };
 use serde::Deserialize;
@@ -113,18 +115,23 @@ pub(super) fn open(mut config: AzureConfig, writes: bool, variables: &Variables,
         .with_http_connector(Connector(clients.credentials))
         .build()
         .context("set up the client")?;
+    let check = |credential: &AzureCredential| match credential {
+        AzureCredential::BearerToken(token) => header_safe("the access token", token).map(drop),
+        _ => Ok(()),
+    };
+    let credentials = adopted(plain.credentials().clone(), check, env);
     let mut client = clients.store;
     if writes && !is_redirected && config.storage_create_container.unwrap_or(true) {
         client = HttpClient::new(CreateContainer {
             client,
-            credentials: plain.credentials().clone(),
+            credentials: credentials.clone(),
             account: account.to_owned(),
             url: format!("{endpoint}/{}", config.container),
             existed: false.into(),
         });
     }
     let builder = builder
-        .with_credentials(plain.credentials().clone())
+        .with_credentials(credentials)
         .with_http_connector(Connector(HttpClient::new(Listings(client))));
     Ok(Opened {
         store: Arc::new(builder.build().context("set up the client")?),
@@ -228,7 +235,7 @@ impl AzureConfig {
         });
         let backoff = &mut retry.backoff;
         let first = pipeline.retry_delay.0.unwrap_or(backoff.init_backoff);
-        backoff.max_backoff = pipeline.max_retry_delay.0.unwrap_or(backoff.max_backoff.max(first));
+        backoff.max_backoff = pipeline.max_retry_delay.0.unwrap_or(first.saturating_mul(10));
         backoff.init_backoff = first.min(backoff.max_backoff);
         retry
     }

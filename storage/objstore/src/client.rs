@@ -73,14 +73,20 @@ impl HttpService for Transport {
         } else {
             READ_STALL_TIMEOUT
         });
+        // `object_store` does not repeat a deletion that may have arrived, although that is harmless.
+        let is_deletion = head.method == http::Method::DELETE;
+        let failed = |error: HttpError| match error.kind() {
+            HttpErrorKind::Timeout | HttpErrorKind::Interrupted if is_deletion => temporary(error.to_string()),
+            _ => error,
+        };
         let request = self.client.request(head.method, head.uri.to_string());
         let mut sending = pin!(request.headers(head.headers).body(body).send());
         let response = loop {
             tokio::select! {
                 biased;
-                response = &mut sending => break response.map_err(classify)?,
+                response = &mut sending => break response.map_err(classify).map_err(failed)?,
                 () = progress.notified() => {}
-                () = sleep(limit) => return Err(stalled(limit)),
+                () = sleep(limit) => return Err(failed(stalled(limit))),
             }
         };
         Ok(http::Response::from(response).map(|body| timed(body, limit, permit)))
@@ -143,6 +149,11 @@ pub(super) fn parameter(request: &HttpRequest, name: &str) -> Option<String> {
 /// Wraps `error` in an `HttpError` that `object_store` does not retry.
 pub(super) fn fatal(error: impl Into<anyhow::Error>) -> HttpError {
     with_causes(HttpErrorKind::Unknown, &error.into())
+}
+
+/// Returns an error after which `object_store` repeats any request.
+pub(super) fn temporary(text: String) -> HttpError {
+    HttpError::new_boxed(HttpErrorKind::Request, text.into())
 }
 
 fn stalled(limit: Duration) -> HttpError {

@@ -5,10 +5,12 @@ mod account;
 use super::{
     Opened,
     client::Connector,
-    http::{HttpConfig, check_name, endpoint_url, retry},
+    http::{HttpConfig, check_name, endpoint_url},
     listing::Listings,
     no_effect,
     parts::Parts,
+    retry::retry,
+    token::{adopted, header_safe},
     variables::Variables,
 };
 use anyhow::{Context, ensure};
@@ -16,7 +18,7 @@ use config::{self, ByteSize, Secret};
 use model::env::Env;
 use object_store::{
     client::HttpClient,
-    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as Key},
+    gcp::{GcpCredential, GoogleCloudStorageBuilder, GoogleConfigKey as Key},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -70,6 +72,12 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
             json.is_object(),
             "the credentials (service_account) must be a JSON object"
         );
+        if let Some(url) = json["gcs_base_url"].as_str() {
+            ensure!(
+                url.contains("://") && endpoint_url(url, false).is_ok() && url.parse::<http::Uri>().is_ok(),
+                "gcs_base_url in the credentials is not a URL"
+            );
+        }
         builder = match json["type"].as_str() {
             None | Some("service_account") => builder.with_service_account_key(account.expose()),
             _ => builder.with_credentials(account::provider(json, clients.credentials.clone(), env)?),
@@ -83,8 +91,9 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
         .with_http_connector(Connector(clients.credentials))
         .build()
         .context("set up the client")?;
+    let check = |credential: &GcpCredential| header_safe("the access token", &credential.bearer).map(drop);
     let builder = builder
-        .with_credentials(plain.credentials().clone())
+        .with_credentials(adopted(plain.credentials().clone(), check, env))
         .with_http_connector(Connector(HttpClient::new(Listings(clients.store))));
     Ok(Opened {
         store: Arc::new(builder.build().context("set up the client")?),

@@ -1,10 +1,10 @@
-//! `http_config` and the retry policy, common to all cloud stores.
+//! `http_config`, which is common to all cloud stores.
 
 use super::{client::Transport, no_effect, tls::TlsConfig};
 use anyhow::{Context, ensure};
 use jiff::{Span, SpanRelativeTo};
 use model::env::Env;
-use object_store::{BackoffConfig, RetryConfig, client::HttpClient};
+use object_store::client::HttpClient;
 use reqwest::{Url, redirect::Policy};
 use serde::Deserialize;
 use std::{sync::Arc, time::Duration};
@@ -13,10 +13,6 @@ use tokio::sync::Semaphore;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 const REDIRECTS_MAX: usize = 10;
-
-/// Default maximum number of retries of one request.
-const RETRIES_MAX: usize = 6;
-const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A duration such as `1m30s`. Zero and blank select the default.
 #[derive(Debug, Default, Clone, Copy, Deserialize)]
@@ -134,18 +130,4 @@ pub(super) fn check_name(key: &str, name: &str) -> anyhow::Result<()> {
         "{key} contains an invalid character; a path inside the bucket belongs in `prefix`"
     );
     Ok(())
-}
-
-/// Returns the retry policy: exponential backoff from 0.1 s with jitter, within a time limit. A `max_retries` of 0
-/// selects the default.
-pub(super) fn retry(max_retries: usize) -> RetryConfig {
-    RetryConfig {
-        backoff: BackoffConfig {
-            init_backoff: Duration::from_millis(100),
-            max_backoff: Duration::from_secs(10),
-            base: 2.0,
-        },
-        max_retries: if max_retries == 0 { RETRIES_MAX } else { max_retries },
-        retry_timeout: RETRY_TIME_MAX,
-    }
 }

@@ -7,9 +7,11 @@
 mod variables;
 mod tls;
 mod client;
+mod proxy;
 mod builder;
 mod http;
 mod listing;
+mod retry;
 mod token;
 mod parts;
 mod layout;
@@ -19,6 +21,7 @@ mod s3;
 
 use anyhow::{Context, bail};
 pub use builder::http_client;
+pub use proxy::proxy_except;
 pub use tls::{TlsConfig, accept_any_name, accept_any_server};
 pub use variables::expand_variables;
 

@@ -2,16 +2,18 @@
 
 mod address;
 mod profile;
+mod services;
 mod credentials;
 mod requests;
 
 use super::{
     Opened,
     client::Connector,
-    http::{HttpConfig, check_name, endpoint_url, retry},
+    http::{HttpConfig, check_name, endpoint_url},
     listing::Listings,
     no_effect,
     parts::Parts,
+    retry::retry,
     token::header_safe,
     variables::{Variables, non_empty},
 };
@@ -23,7 +25,7 @@ use credentials::Chain;
 use http::{HeaderMap, HeaderName};
 use model::env::Env;
 use object_store::{
-    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredentialProvider},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey as Key},
     client::HttpClient,
 };
 use profile::Profiles;
@@ -128,9 +130,7 @@ pub(super) fn open(config: &S3Config, variables: &Variables, env: &Env) -> anyho
     let credentials = match is_on(Key::SkipSignature) {
         true => None,
         false => config.credentials(&Chain {
-            builder: builder
-                .clone()
-                .with_http_connector(Connector(clients.credentials.clone())),
+            builder: builder.clone(),
             client: clients.credentials,
             region: &region,
             sts_endpoint: non_empty(&config.sts_endpoint),
@@ -232,7 +232,7 @@ impl S3Config {
         header_safe("config.region", region)
     }
 
-    fn credentials(&self, chain: &Chain<'_>) -> anyhow::Result<Option<AwsCredentialProvider>> {
+    fn credentials(&self, chain: &Chain<'_>) -> anyhow::Result<Option<services::Provider>> {
         ensure!(
             self.access_key.is_empty() == self.secret_key.is_empty(),
             "config.access_key and config.secret_key go together; without both, credentials come from the environment"
@@ -251,7 +251,7 @@ impl S3Config {
             no_effect("config.sts_endpoint", "access_key is set");
         }
         let token = non_empty(self.session_token.expose());
-        credentials::fixed(self.access_key.expose(), self.secret_key.expose(), token).map(Some)
+        credentials::fixed(self.access_key.expose(), self.secret_key.expose(), token, chain.env).map(Some)
     }
 
     fn object_headers(&self) -> anyhow::Result<HeaderMap> {

@@ -3,6 +3,10 @@
 use crate::bucket::mock::{Mock, bucket_ls};
 use model::env::Fs as _;
 use serde_json::json;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::SeqCst},
+};
 use storage::disk::Disk;
 use tempfile::TempDir;
 
@@ -177,5 +181,67 @@ async fn azure_credentials_in_the_document_override_the_environment() {
             error.contains("AuthenticationFailed") && !error.contains("PLANTED"),
             "{error}"
         );
+    }
+}
+
+/// A metadata service that has no IMDSv2 and issues the keys `key0`, `key1` and so on, until `issued_max`. It is also a
+/// store that fails with each of `codes` in turn.
+async fn instance(issued_max: usize, codes: &'static [&str]) -> (Mock, String) {
+    let counts = Arc::<[AtomicUsize; 2]>::default();
+    let mock = Mock::start(move |request| match () {
+        () if request.starts_with("PUT") => (503, String::new()),
+        () if request.contains("/role") => match counts[0].fetch_add(1, SeqCst) {
+            number if number < issued_max => {
+                let id = format!("key{number}");
+                (
+                    200,
+                    json!({"AccessKeyId": id, "SecretAccessKey": "s", "Expiration": EXPIRY}).to_string(),
+                )
+            }
+            _ => (403, String::new()),
+        },
+        () if request.contains("/latest/") => (200, "role\n".to_owned()),
+        () => match codes.get(counts[1].fetch_add(1, SeqCst)) {
+            Some(code) => (400, format!("<Error><Code>{code}</Code></Error>")),
+            None => (200, "<ListBucketResult/>".to_owned()),
+        },
+    })
+    .await;
+    let config = json!({"bucket": "b", "region": "r", "endpoint": mock.url, "sts_endpoint": mock.url});
+    (mock, json!({"type": "S3", "config": config}).to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn temporary_errors_are_retried_with_renewed_keys_or_else_the_previous_ones() {
+    for (issued_max, id) in [(2, "Credential=key1/"), (1, "Credential=key0/")] {
+        let (mock, document) = instance(issued_max, &["Throttling", "ExpiredToken"]).await;
+        bucket_ls(&document, &[("AWS_EC2_METADATA_DISABLED", "false")])
+            .await
+            .unwrap();
+        mock.assert_last(&["GET /b?", id]);
+    }
+    let (_mock, document) = instance(0, &["InvalidArgument"]).await;
+    assert!(bucket_ls(&document, &[]).await.unwrap_err().contains("InvalidArgument"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_tokens_give_an_error_and_a_final_newline_does_not() {
+    let (dir, (mock, s3)) = (TempDir::new().unwrap(), instance(1, &[]).await);
+    let (url, role) = (&*mock.url, format!("{}/role", mock.url));
+    let (good, bad) = (file(&dir, "good", "a\n"), file(&dir, "bad", "a\nb"));
+    let container = |file| {
+        [
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &*role),
+            ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file),
+        ]
+    };
+    bucket_ls(&s3, &container(&*good)).await.unwrap();
+    let azure = format!("{{type: AZURE, config: {{storage_account: a, container: c, endpoint: '{url}'}}}}");
+    for (document, variables) in [
+        (&s3, &container(&*bad)[..]),
+        (&azure, &[("AZURE_STORAGE_TOKEN", "a\nb")]),
+    ] {
+        let error = bucket_ls(document, variables).await.unwrap_err();
+        assert!(error.contains("line break") && !error.contains("panic"), "{error}");
     }
 }

@@ -71,6 +71,7 @@ fn thirds(fault: Fault) -> impl Fn(&Seen) -> Fault {
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_survives_each_fault_on_every_third_request() {
     for fault in [
+        Fault::Refuse(400),
         Fault::Refuse(500),
         Fault::Refuse(503),
         Fault::Reset,

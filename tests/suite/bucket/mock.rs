@@ -57,7 +57,7 @@ impl Mock {
 }
 
 /// Returns a function that creates commands for the binary with an empty environment, and a mock proxy. The commands
-/// send requests for any host but 127.0.0.1 to the proxy, which refuses them, so a broken credential chain cannot reach
+/// send requests for any host but loopback to the proxy, which refuses them, so a broken credential chain cannot reach
 /// a cloud or metadata service.
 pub(crate) async fn confined() -> (impl Fn() -> Command, Mock) {
     let proxy = Mock::start(|_| (403, String::new())).await;
@@ -67,7 +67,6 @@ pub(crate) async fn confined() -> (impl Fn() -> Command, Mock) {
         command.env_clear().envs([
             ("HTTP_PROXY", &*url),
             ("HTTPS_PROXY", &url),
-            ("NO_PROXY", "127.0.0.1"),
             ("AWS_EC2_METADATA_DISABLED", "true"),
             ("AWS_METADATA_ENDPOINT", &url),
         ]);
@@ -92,13 +91,11 @@ pub(crate) async fn bucket_ls(document: &str, variables: &[(&str, &str)]) -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn confined_test_binary_sends_requests_for_other_hosts_to_the_mock_proxy() {
     let (narthex, proxy) = confined().await;
-    let store = Mock::start(|_| (200, String::new())).await;
-    let url = store.url.replace("127.0.0.1", "localhost");
+    let url = "http://bucket.invalid";
     let document = format!("{{type: S3, config: {{bucket: b, endpoint: '{url}', access_key: k, secret_key: s}}}}");
     narthex()
         .args(["tools", "bucket", "ls", "--objstore.config", &document])
         .output()
         .unwrap();
-    proxy.assert_last(&[&url]);
-    assert!(store.requests().is_empty());
+    proxy.assert_last(&[url]);
 }

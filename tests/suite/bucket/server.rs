@@ -221,7 +221,12 @@ fn status(code: u16) -> Response<Body> {
 }
 
 fn refused(code: u16) -> Response<Body> {
-    let text = if code == 503 { "SlowDown" } else { "InternalError" };
+    let text = match code {
+        400 => "RequestTimeout",
+        401..500 => "AccessDenied",
+        503 => "SlowDown",
+        _ => "InternalError",
+    };
     let body = format!("<Error><Code>{text}</Code><Message>as the script says</Message></Error>");
     Response::builder().status(code).body(body.into()).unwrap()
 }

@@ -1,6 +1,7 @@
 //! Tests of discovery from DNS names and files, including a name server on loopback.
 
 use super::*;
+use futures::future::BoxFuture;
 use model::env::memory::MemoryFs;
 use parking_lot::Mutex;
 

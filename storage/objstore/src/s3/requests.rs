@@ -1,10 +1,14 @@
 //! Adds what `object_store` lacks to its S3 requests, and signs them again: the discovered region, version 1 listings,
 //! object metadata, `Content-MD5`, and `If-Match` without quotes.
 
-use super::address::{Address, is_region};
+use super::{
+    address::{Address, is_region},
+    services::Provider,
+};
 use crate::{
-    client::{buffered, chunks, fatal, parameter},
+    client::{buffered, chunks, fatal, parameter, temporary},
     listing::{MARKER_TOKEN, xml_text},
+    retry::is_temporary,
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{
@@ -13,7 +17,8 @@ use http::{
 };
 use md5::{Digest as _, Md5};
 use object_store::{
-    aws::{AwsAuthorizer, AwsCredentialProvider},
+    CredentialProvider as _,
+    aws::AwsAuthorizer,
     client::{HttpClient, HttpError, HttpRequest, HttpRequestBody, HttpResponse, HttpService},
 };
 use std::sync::OnceLock;
@@ -22,7 +27,7 @@ use std::sync::OnceLock;
 pub(super) struct Requests {
     pub(super) client: HttpClient,
     /// The credential provider; `None` for anonymous access.
-    pub(super) credentials: Option<AwsCredentialProvider>,
+    pub(super) credentials: Option<Provider>,
     pub(super) address: Address,
     /// The region for which `object_store` addresses and signs requests.
     pub(super) assumed_region: String,
@@ -68,20 +73,32 @@ fn with_unquoted_etag(request: &HttpRequest) -> Option<HttpRequest> {
     let etag = etag.to_str().ok()?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()?;
     let mut request = request.clone();
     request.headers_mut().insert(IF_MATCH, etag);
-    request.headers_mut().remove(AUTHORIZATION);
     Some(request)
 }
 
 impl Requests {
     async fn dispatch(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        match self.region.get() {
-            Some(region) => self.send(request, region).await,
-            None => self.send_and_discover(request).await,
+        let response = match self.region.get() {
+            Some(region) => self.send(request, region).await?,
+            None => self.send_and_discover(request).await?,
+        };
+        // `object_store` retries by status alone, but S3 reports some temporary failures as the client's.
+        if !matches!(response.status().as_u16(), 400..=403 | 409 | 499) {
+            return Ok(response);
         }
+        let response = buffered(response).await?;
+        if !is_temporary(&response) {
+            return Ok(response.map(Into::into));
+        }
+        if let Some(credentials) = &self.credentials
+            && response.body().contains("ExpiredToken")
+        {
+            credentials.expire().await;
+        }
+        Err(temporary(format!("{}: {:.500}", response.status(), response.body())))
     }
 
-    /// Adds the headers and parameters that `object_store` omits. If the request changes, its now invalid signature is
-    /// removed.
+    /// Adds the headers and parameters that `object_store` omits.
     async fn amend(&self, request: &mut HttpRequest) -> anyhow::Result<()> {
         let is_put = request.method() == Method::PUT;
         if is_put && self.content_md5 && !request.headers().contains_key("x-amz-copy-source") {
@@ -93,12 +110,10 @@ impl Requests {
             request
                 .headers_mut()
                 .insert("content-md5", STANDARD.encode(md5.finalize()).parse()?);
-            request.headers_mut().remove(AUTHORIZATION);
         }
         let creates = is_put && parameter(request, "uploadId").is_none() || parameter(request, "uploads").is_some();
         if creates && !self.object_headers.is_empty() {
             request.headers_mut().extend(self.object_headers.clone());
-            request.headers_mut().remove(AUTHORIZATION);
         }
         let token = parameter(request, "continuation-token");
         let marker = token.as_deref().and_then(|token| token.strip_prefix(MARKER_TOKEN));
@@ -117,7 +132,6 @@ impl Requests {
                 .filter_map(|(name, value)| Some(format!("{name}={}", value?)))
                 .collect();
             *request.uri_mut() = format!("{base}?{}", pairs.join("&")).parse()?;
-            request.headers_mut().remove(AUTHORIZATION);
         }
         Ok(())
     }
@@ -131,11 +145,10 @@ impl Requests {
                 .replacen(&from, &to, 1)
                 .parse()
                 .map_err(fatal)?;
-            request.headers_mut().remove(AUTHORIZATION);
         }
-        if let Some(credentials) = &self.credentials
-            && !request.headers().contains_key(AUTHORIZATION)
-        {
+        // `object_store` repeats a request with its first signature, whose time or credential may have expired.
+        if let Some(credentials) = &self.credentials {
+            request.headers_mut().remove(AUTHORIZATION);
             let credential = credentials.get_credential().await.map_err(fatal)?;
             let digest = payload_digest(request.headers());
             request.headers_mut().remove("x-amz-security-token");
