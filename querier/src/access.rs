@@ -1,8 +1,11 @@
 //! Label-based access for reads: a source that has only the series that match a selector.
 //!
 //! The selector's matchers are added to every request, and the labels of the returned series are checked again, since
-//! an endpoint may answer more than it was asked. Label lists cannot be checked that way, so they are built from series.
+//! an endpoint may answer more than it was asked. Label lists cannot be checked that way, so they are built from series
+//! unless all sources are known to match exactly.
 
+use crate::merge::selectors::{list_names, merge_sets};
+use futures::FutureExt as _;
 use model::{
     access::Selector,
     label::METRIC_NAME,
@@ -27,12 +30,26 @@ pub fn restrict(source: Arc<dyn Select>, selector: &Selector) -> Arc<dyn Select>
     Arc::new(Restricted {
         source,
         selector: selector.clone(),
+        has_exact_lookups: false,
     })
 }
 
-struct Restricted {
-    source: Arc<dyn Select>,
-    selector: Selector,
+pub(crate) struct Restricted {
+    pub(crate) source: Arc<dyn Select>,
+    pub(crate) selector: Selector,
+    pub(crate) has_exact_lookups: bool,
+}
+
+impl Restricted {
+    /// Selects the series that match the selector's alternative `index`, and none before it.
+    async fn select_part(&self, mut request: SelectRequest, index: usize) -> SelectResult<Box<dyn SeriesSet>> {
+        let selector = self.selector.clone();
+        request.matchers.extend_from_slice(&selector.alternatives()[index]);
+        Ok(map_batches(self.source.select(request).await?, move |mut batch| {
+            batch.retain(|series| selector.position(&series.labels) == Some(index));
+            Ok(batch)
+        }))
+    }
 }
 
 impl Layer for Restricted {
@@ -43,26 +60,28 @@ impl Layer for Restricted {
     }
 
     async fn on_select(&self, mut request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
-        let selector = self.selector.clone();
-        request.matchers.extend_from_slice(selector.matchers());
+        if let count @ 2.. = self.selector.alternatives().len() {
+            (request.sorted, request.hints.labels) = (true, None);
+            let parts = Vec::from_iter((0..count).map(|index| self.select_part(request.clone(), index).boxed()));
+            return merge_sets(parts).await;
+        }
         if let Some(names) = &mut request.hints.labels {
-            let checked = selector.matchers().iter().map(|matcher| matcher.name.to_string());
+            let checked = self.selector.matchers().iter().map(|matcher| matcher.name.to_string());
             let mut all = Vec::from_iter(names.iter().cloned().chain(checked));
             all.sort_unstable();
             all.dedup();
             *names = all.into();
         }
-        let set = self.source.select(request).await?;
-        Ok(map_batches(set, move |mut batch| {
-            batch.retain(|series| selector.matches(&series.labels));
-            Ok(batch)
-        }))
+        self.select_part(request, 0).await
     }
 
     /// Relies on the added matchers alone, since partial aggregates no longer have the labels to check.
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+        let [matchers] = self.selector.alternatives() else {
+            return Ok(None);
+        };
         let mut request = request.clone();
-        request.matchers.extend_from_slice(self.selector.matchers());
+        request.matchers.extend_from_slice(matchers);
         self.source.select_distributed(&request, work).await
     }
 
@@ -74,6 +93,11 @@ impl Layer for Restricted {
             limit,
             ..
         } = query;
+        if self.has_exact_lookups {
+            let mut list = list_names(&*self.source, name, self.selector.narrow(&[matchers]), range, limit).await?;
+            list.items.truncate(if limit == 0 { usize::MAX } else { limit });
+            return Ok(list);
+        }
         // Thanos rejects a request that has matchers on external labels only.
         matchers.push(Matcher::not_equal(METRIC_NAME, ""));
         let mut request = SelectRequest::new(matchers, range);
@@ -95,13 +119,10 @@ impl Layer for Restricted {
 
     async fn on_exemplars(
         &self,
-        mut selectors: Vec<Vec<Matcher>>,
+        selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> SelectResult<Listed<ExemplarSeries>> {
-        for matchers in &mut selectors {
-            matchers.extend_from_slice(self.selector.matchers());
-        }
-        let mut found = self.source.exemplars(selectors, range).await?;
+        let mut found = self.source.exemplars(self.selector.narrow(&selectors), range).await?;
         found.items.retain(|series| self.selector.matches(&series.labels));
         Ok(found)
     }

@@ -31,6 +31,17 @@ const BLOCKED: &str = "blocked_queries";
 
 type Refusals = Family<[(&'static str, &'static str); 1], Counter>;
 
+/// Which of a tenant's limits apply to a read. Access control adds it to the extensions of a ruler's request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// The read is for a dashboard or another client.
+    #[default]
+    Query,
+    /// The read evaluates a rule.
+    Rule,
+}
+
 /// The memory quota and the tenants' limits, for a querier or a query frontend.
 #[derive(Clone)]
 pub struct ReadLimits {
@@ -64,17 +75,18 @@ impl ReadLimits {
     }
 
     /// The strictest limits of the tenants and of [`LIMITS_HEADER`], for a read that starts `now`.
-    pub(crate) fn of(&self, tenants: &[Tenant], headers: &HeaderMap, now: Timestamp) -> Limits {
+    pub(crate) fn of(&self, tenants: &[Tenant], purpose: Purpose, headers: &HeaderMap, now: Timestamp) -> Limits {
         let header = headers.get(LIMITS_HEADER).and_then(|value| value.to_str().ok());
         let mut numbers = header.unwrap_or_default().split(',');
         let mut number = || numbers.next()?.parse::<u64>().ok().filter(|number| *number > 0);
         let mut values = QueryLimits::default();
         (values.range_max, values.series_max, values.bytes_max) =
             (number().map(Duration::from_millis), number(), number());
-        for own in tenants
-            .iter()
-            .filter_map(|tenant| Some(self.source.as_ref()?.query_limits(tenant)))
-        {
+        let of_tenant = |tenant| match purpose {
+            Purpose::Query => Some(self.source.as_ref()?.query_limits(tenant)),
+            Purpose::Rule => Some(self.source.as_ref()?.rule_limits(tenant)),
+        };
+        for own in tenants.iter().filter_map(of_tenant) {
             values.range_max = lower(values.range_max, own.range_max);
             values.series_max = lower(values.series_max, own.series_max);
             values.bytes_max = lower(values.bytes_max, own.bytes_max);
@@ -87,6 +99,7 @@ impl ReadLimits {
         let refusals = Some(self.refusals.clone());
         Limits {
             values,
+            purpose,
             now,
             refusals,
             counts_repeats: false,
@@ -107,6 +120,7 @@ pub(crate) struct Exceeded(pub(crate) String);
 #[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) values: QueryLimits,
+    purpose: Purpose,
     now: Timestamp,
     refusals: Option<Refusals>,
     /// Whether a repeated identical selection counts against the limits again. Otherwise it is treated as a retry and
@@ -119,7 +133,10 @@ impl Limits {
         if let Some(refusals) = &self.refusals {
             refusals.get_or_create(&[("limit", key)]).inc();
         }
-        Exceeded(format!("tenant limit {key}: {what}"))
+        Exceeded(match self.purpose {
+            Purpose::Rule if key != BLOCKED => format!("tenant limit {key}: {what} (for rules, set rule_{key})"),
+            _ => format!("tenant limit {key}: {what}"),
+        })
     }
 
     /// Returns these limits with repeated selections counted each time, for reads that never retry a selection.
@@ -172,6 +189,19 @@ impl Limits {
     /// Fails if `range` is longer than the tenant may read. Without `has_end`, it is measured up to now.
     pub(crate) fn check_range(&self, range: TimeRange, has_end: bool) -> Result<(), Exceeded> {
         self.check_span(if has_end { range.max } else { self.now }.saturating_sub(range.min))
+    }
+
+    /// If `range` would fail [`Self::check_range`], returns its newest part that does not, and a warning.
+    pub(crate) fn narrow(&self, range: TimeRange, has_end: bool) -> Option<(TimeRange, String)> {
+        let max = i64::try_from(self.values.range_max?.as_millis()).ok()?;
+        let end = if has_end { range.max } else { self.now };
+        (end.saturating_sub(range.min) > max).then(|| {
+            let shown = promql::format::duration(max);
+            (
+                TimeRange::new(end - max, end),
+                format!("the lookup has no start, so it covers only the last {shown} (tenant limit {RANGE})"),
+            )
+        })
     }
 
     /// The error of a read that has reached its timeout.

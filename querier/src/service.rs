@@ -23,6 +23,7 @@ use futures::executor::block_on;
 use gate::{Bounds, Full, Gate, Permit};
 use model::{
     env::Env,
+    label::Labels,
     matcher::{MatchOp, Matcher},
     memory::Consumer,
     quota::{self, Quota},
@@ -44,6 +45,8 @@ use tokio::sync::oneshot;
 
 /// Serves queries and lookups over the data of a [`SelectTenants`].
 pub struct Querier {
+    pub(crate) has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub(crate) external_labels: Labels,
     pub(crate) env: Env,
     pub(crate) settings: QuerierSettings,
     pub(crate) status: Arc<dyn StatusProvider>,
@@ -72,6 +75,10 @@ pub struct Querier {
 #[derive(Default)]
 #[non_exhaustive]
 pub struct QuerierParts {
+    /// Tells whether every source applies all matchers of a label lookup. Otherwise a lookup under a selector lists series.
+    pub has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// The labels that storage adds to the output of this process's rules.
+    pub external_labels: Labels,
     /// Splits and caches range queries.
     pub frontend: Option<Frontend>,
     /// The processes that status routes report on, and that supply data versions for the cache.
@@ -184,6 +191,8 @@ impl Querier {
             parser,
             evaluator,
             has_thanos_source: parts.has_thanos_source.map(OnceLock::from).unwrap_or_default(),
+            has_exact_lookups: parts.has_exact_lookups,
+            external_labels: parts.external_labels,
             auto_downsampling: parts.auto_downsampling.into(),
             select,
             lookups,

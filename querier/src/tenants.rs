@@ -1,6 +1,6 @@
 //! Reads over several tenants at once. A label tells their series apart.
 
-use crate::{access::restrict, fanout::Fanout, narrowed::Narrowed};
+use crate::{access::Restricted, fanout::Fanout, narrowed::Narrowed};
 use model::{
     access::Selector,
     label::Labels,
@@ -76,6 +76,16 @@ impl TenantSet {
     /// Returns a source over the series of these tenants. If there are several and stored labels are not kept, each
     /// series gets the label [`TENANT_ID`].
     pub(crate) fn select(&self, source: &dyn SelectTenants, resolution: Resolution) -> Arc<dyn Select> {
+        self.select_trusting(source, resolution, false)
+    }
+
+    /// Like [`Self::select`]. With `has_exact_lookups`, label lookups leave the selector to the indexes of `source`.
+    pub(crate) fn select_trusting(
+        &self,
+        source: &dyn SelectTenants,
+        resolution: Resolution,
+        has_exact_lookups: bool,
+    ) -> Arc<dyn Select> {
         let source = match (&*self.0, &self.1) {
             (_, Some(StoredLabels::AllTenants)) => source.tenant_at(&Tenant::all(), resolution),
             (tenants, Some(StoredLabels::Named(unlabelled))) => {
@@ -85,7 +95,11 @@ impl TenantSet {
             (tenants, None) => labelled(source, tenants, TENANT_ID, resolution),
         };
         match &self.2 {
-            Some(selector) => restrict(source, selector),
+            Some(selector) => Arc::new(Restricted {
+                source,
+                selector: selector.clone(),
+                has_exact_lookups,
+            }),
             None => source,
         }
     }

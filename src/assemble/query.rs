@@ -209,6 +209,17 @@ impl Build<'_> {
         let has_thanos = move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos()));
         let (mut parts, registry) = (QuerierParts::default(), &mut self.registry);
         parts.auto_downsampling = self.settings.query_auto_downsampling;
+        // A querier drops the matchers on the labels that it announces, and Thanos ignores some too.
+        let (endpoints, announces, has_foreign) = (
+            Arc::downgrade(&reading.endpoints),
+            !reading.selector.is_empty(),
+            has_thanos.clone(),
+        );
+        parts.has_exact_lookups = Some(Box::new(move || {
+            let mut statuses = endpoints.upgrade().into_iter().flat_map(|set| set.statuses());
+            !(announces || has_foreign() || statuses.any(|status| matches!(&*status.component, "" | "query")))
+        }));
+        parts.external_labels = local.external.clone();
         parts.has_thanos_source = Some(Box::new(has_thanos));
         parts.limits = Some(ReadLimits::new(reading.quota.clone(), self.book.clone(), registry));
         parts.usage = Some(reading.usage.clone());

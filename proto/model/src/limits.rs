@@ -42,4 +42,9 @@ impl BlockedQuery {
 pub trait QueryLimitSource: Send + Sync {
     /// Returns the tenant's limits. It is called for each read, so it must be fast.
     fn query_limits(&self, tenant: &Tenant) -> QueryLimits;
+
+    /// Returns the limits of the tenant's rules, which by default are those of its queries.
+    fn rule_limits(&self, tenant: &Tenant) -> QueryLimits {
+        self.query_limits(tenant)
+    }
 }

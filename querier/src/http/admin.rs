@@ -46,15 +46,13 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     }
     let ignored = ignored_by_deletion(&api_request, &body)?;
     let (is_dry_run, purge) = (switch(&api_request, "dry_run")?, switch(&api_request, "purge")?);
-    let range = api_request.range()?;
+    let (range, _) = api_request.range()?;
     if range.is_empty() {
         return Err(ApiError::parameter("end", "it must not be before start"));
     }
     let mut selectors = selectors(&querier, &api_request).await?;
     if let Some(permitted) = api_request.tenants.selector() {
-        for matchers in &mut selectors {
-            matchers.extend_from_slice(permitted.matchers());
-        }
+        selectors = permitted.narrow(&selectors);
     }
     if is_dry_run {
         return Ok(count(&querier, &api_request, selectors, range).await?.into_response());

@@ -47,8 +47,9 @@ pub(super) async fn admit(
     // An invalid tenant is reported later, by the handlers that need one.
     let tenants = tenants_of(request.headers()).unwrap_or_else(|_| Tenant::default().into());
     let lease = limits.quota.lease(&tenants.as_slice()[0]);
+    let purpose = request.extensions().get().copied().unwrap_or_default();
     let limits = match reads_series(call) {
-        true => limits.of(tenants.as_slice(), request.headers(), env.clock.now()),
+        true => limits.of(tenants.as_slice(), purpose, request.headers(), env.clock.now()),
         false => Limits::default(),
     };
     if let Some(value) = limits.header() {

@@ -2,11 +2,12 @@
 
 use super::{
     answer::{ApiError, ApiResponse, ApiResult},
-    lookup::{select_any, selectors},
+    lookup::selectors,
     params::ApiRequest,
 };
 use crate::{
     cluster::cardinality::{count_pairs, top},
+    merge::selectors::select_any,
     service::Querier,
 };
 use axum::extract::State;
@@ -24,7 +25,7 @@ pub(super) async fn breakdown(State(querier): State<Arc<Querier>>, request: ApiR
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
     let limit = Some(request.limit()?).filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let (range, label) = (request.range()?, request.first("label").to_owned());
+    let ((range, narrowed), label) = (request.range()?, request.first("label").to_owned());
     let sets = selectors(&querier, &request).await?;
     let (select, account) = (request.select(&querier)?, querier.evaluator.account(&request.tenant));
     let count = async move {
@@ -48,7 +49,8 @@ pub(super) async fn breakdown(State(querier): State<Arc<Querier>>, request: ApiR
         ];
         Ok::<_, SelectError>((series, lists, set.warnings()))
     };
-    let (series, lists, warnings) = querier.lookup(&request.tenant, count).await??;
+    let (series, lists, mut warnings) = querier.lookup(&request.tenant, count).await??;
+    warnings.extend(narrowed);
     let entries = lists.iter().flat_map(|(_, list)| list);
     let _json = quota::Hold::of(entries.map(|(name, _)| ENTRY_BYTES + 2 * name.len()).sum())?;
     let mut response = ApiResponse::new().warned(warnings);

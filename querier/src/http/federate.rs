@@ -8,10 +8,10 @@ mod write;
 
 use super::{
     answer::{ApiError, ErrorType},
-    lookup::{select_any, selectors_that},
+    lookup::selectors_that,
     params::ApiRequest,
 };
-use crate::service::Querier;
+use crate::{merge::selectors::select_any, service::Querier};
 use ::http::header;
 use axum::{
     extract::State,

@@ -8,7 +8,7 @@ use super::{
     stream::{self, Aborted},
 };
 use crate::{
-    merge::{FailAlways, MergedSet},
+    merge::selectors::{list_names, select_any},
     service::{NotFinished, Querier, evaluate::hold_syntax},
 };
 use ::http::StatusCode;
@@ -17,12 +17,11 @@ use axum::{
     extract::{Path, State},
     response::Response,
 };
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use model::{
     matcher::{Matcher, compiles_quickly},
     metadata::Metadata,
     quota,
-    select::{Account, LabelList, Listed, ReadySet, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{Account, LabelList, Listed, Select, SelectError, SelectRequest, SeriesSet},
     time::TimeRange,
 };
 use promql::{
@@ -37,13 +36,6 @@ pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
 /// The most selectors in one request.
 const SELECTORS_MAX: usize = 1000;
-
-/// The maximum number of selectors of one request that are looked up at the same time.
-const SELECTORS_AT_ONCE: usize = 8;
-
-/// Maximum number of selectors in one request that are streamed; the rest are buffered. An unread stream occupies a
-/// slot at its source, so too many streams could block each other.
-const STREAMS_MAX: usize = 4;
 
 /// Parses the `match[]` selectors, each of which needs a matcher that does not match the empty string.
 pub(super) async fn selectors(querier: &Querier, request: &ApiRequest) -> ApiResult<Vec<Vec<Matcher>>> {
@@ -150,7 +142,7 @@ pub(super) async fn label_values(
 /// Responds with the values of the label `name`, or with label names if it is `None`.
 async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> ApiResult {
     let bound = Bound::new(request.limit()?, querier.settings.items_max);
-    let range = request.range()?;
+    let (range, narrowed) = request.range()?;
     let sets = selectors(querier, request).await?;
     if name.is_some() {
         request.record_lookup(querier, name.as_deref(), &sets);
@@ -162,7 +154,7 @@ async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> 
         mut items,
         mut warnings,
     } = querier.lookup(&request.tenant, names).await??;
-    warnings.extend(bound.warning(items.len()));
+    warnings.extend(bound.warning(items.len()).into_iter().chain(narrowed));
     items.truncate(bound.wanted);
     let _json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
     let mut response = ApiResponse::new().warned(warnings);
@@ -170,54 +162,12 @@ async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> 
     Ok(response)
 }
 
-/// Returns the values of the label `name`, or label names, over all selectors, with at most `limit` per selector. No
-/// selector means all series.
-pub(super) async fn list_names(
-    select: &dyn Select,
-    name: Option<String>,
-    mut selectors: Vec<Vec<Matcher>>,
-    range: TimeRange,
-    limit: usize,
-) -> Result<LabelList, SelectError> {
-    if selectors.is_empty() {
-        selectors.push(Vec::new());
-    }
-    let fetch = |matchers| match &name {
-        Some(name) => select.label_values(name.clone(), matchers, range, limit),
-        None => select.label_names(matchers, range, limit),
-    };
-    Ok(union(run_bounded(selectors.into_iter().map(fetch).collect()).await?))
-}
-
-/// Runs `calls`, at most `SELECTORS_AT_ONCE` at a time, and returns their results in order.
-async fn run_bounded<T>(calls: Vec<BoxFuture<'_, Result<T, SelectError>>>) -> Result<Vec<T>, SelectError> {
-    futures::stream::iter(calls)
-        .buffered(SELECTORS_AT_ONCE)
-        .try_collect()
-        .await
-}
-
-/// Merges sorted lists; a single list is returned unchanged.
-fn union(mut lists: Vec<LabelList>) -> LabelList {
-    let mut all = lists.pop().unwrap_or_default();
-    if lists.is_empty() {
-        return all;
-    }
-    for list in lists {
-        all.items.extend(list.items);
-        all.warnings.extend(list.warnings);
-    }
-    all.items.sort();
-    all.items.dedup();
-    all
-}
-
 pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     if request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
     let bound = Bound::new(request.limit()?, querier.settings.items_max);
-    let range = request.range()?;
+    let (range, narrowed) = request.range()?;
     let sets = selectors(&querier, &request).await?;
     request.record_lookup(&querier, None, &sets);
     let select = request.select(&querier)?;
@@ -226,7 +176,7 @@ pub(super) async fn series(State(querier): State<Arc<Querier>>, request: ApiRequ
     json.raw("[");
     let account = querier.evaluator.account(&request.tenant);
     let first = async {
-        let mut writer = SeriesWriter::open(&*select, sets, range, bound, account).await?;
+        let mut writer = SeriesWriter::open(&*select, sets, (range, narrowed), bound, account).await?;
         let mut state = writer.write(&mut json).await?;
         // With a series or byte limit, buffer the whole response: a limit error cannot be reported once streaming has
         // begun.
@@ -263,6 +213,8 @@ struct SeriesWriter {
     set: Box<dyn SeriesSet>,
     bound: Bound,
     found: usize,
+    /// The warning that the time range was narrowed.
+    narrowed: Option<String>,
 }
 
 /// The outcome of [`SeriesWriter::write`].
@@ -280,7 +232,7 @@ impl SeriesWriter {
     async fn open(
         select: &dyn Select,
         sets: Vec<Vec<Matcher>>,
-        range: TimeRange,
+        (range, narrowed): (TimeRange, Option<String>),
         bound: Bound,
         account: Arc<dyn Account>,
     ) -> Result<Self, SelectError> {
@@ -294,6 +246,7 @@ impl SeriesWriter {
             set: select_any(select, sets.into_iter().map(request)).await?,
             bound,
             found: 0,
+            narrowed,
         })
     }
 
@@ -318,53 +271,13 @@ impl SeriesWriter {
         }
         let mut warnings = self.set.warnings();
         warnings.extend(self.bound.warning(self.found));
+        warnings.extend(self.narrowed.take());
         let warned = !warnings.is_empty();
         json.raw("]")
             .out
             .extend(ApiResponse::tail(&mut warnings, &mut Vec::new()));
         Ok(Written::All { warned })
     }
-}
-
-/// Returns the sorted union of the series that the requests select.
-pub(super) async fn select_any(
-    select: &dyn Select,
-    requests: impl Iterator<Item = SelectRequest>,
-) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let mut buffered: Vec<_> = requests.collect();
-    let streamed = buffered.split_off(buffered.len().saturating_sub(STREAMS_MAX));
-    let mut sets = run_bounded(
-        buffered
-            .into_iter()
-            .map(|request| read_all(select, request).boxed())
-            .collect(),
-    )
-    .await?;
-    sets.extend(run_bounded(streamed.into_iter().map(|request| select.select(request)).collect()).await?);
-    match sets.pop() {
-        Some(lone) if sets.is_empty() => Ok(lone),
-        last => {
-            sets.extend(last);
-            Ok(Box::new(MergedSet::new(
-                sets.into_iter().map(Some).collect(),
-                0,
-                FailAlways,
-            )))
-        }
-    }
-}
-
-/// Reads all series of `request` into memory, which stays charged until the read ends.
-async fn read_all(select: &dyn Select, request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
-    let (mut set, mut all) = (select.select(request).await?, Vec::new());
-    while let Some(batch) = set.next().await {
-        let batch = batch?;
-        let bytes =
-            |series: &Series| 2 * (size_of::<Series>() + series.labels.text_len()) + series.samples.held_bytes();
-        quota::hold(batch.iter().map(bytes).sum())?;
-        all.extend(batch);
-    }
-    Ok(Box::new(ReadySet::remade(all, &*set)))
 }
 
 pub(super) async fn metadata(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
@@ -411,7 +324,7 @@ fn write_metadata(response: &mut ApiResponse, entries: &[Metadata], entries_max:
 }
 
 pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult {
-    let range = request.range()?;
+    let (range, narrowed) = request.range()?;
     if range.is_empty() {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
@@ -419,7 +332,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiR
     let expr = parsed.map_err(|error| ApiError::bad_data(error.to_string()))?;
     let selectors = expr.selectors();
     request.record_read(&querier, &selectors);
-    let Listed { items, warnings } = if selectors.is_empty() {
+    let Listed { items, mut warnings } = if selectors.is_empty() {
         Listed::default()
     } else {
         let (querier, request, selectors) = (&querier, &request, &selectors);
@@ -430,6 +343,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiR
         };
         request.list(read).await?
     };
+    warnings.extend(narrowed);
     let mut response = ApiResponse::new().warned(warnings);
     let json = response.json.raw("[");
     for series in items.iter().filter(|series| !series.exemplars.is_empty()) {

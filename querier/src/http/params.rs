@@ -304,20 +304,26 @@ impl ApiRequest {
         }
     }
 
-    /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. Fails if the range
-    /// is longer than the tenant may read.
-    pub(crate) fn range(&self) -> ApiResult<TimeRange> {
+    /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. A range that is
+    /// longer than the tenant may read is an error if it has a `start`, and is otherwise narrowed, with a warning.
+    pub(crate) fn range(&self) -> ApiResult<(TimeRange, Option<String>)> {
         let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
         let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
-        self.limits.check_range(range, range.max != TIME_MAX)?;
-        Ok(range)
+        let has_end = range.max != TIME_MAX;
+        if self.first("start").is_empty()
+            && let Some((range, warning)) = self.limits.narrow(range, has_end)
+        {
+            return Ok((range, Some(warning)));
+        }
+        self.limits.check_range(range, has_end)?;
+        Ok((range, None))
     }
 
-    /// Returns `start=…` and `end=…` from the [`DefaultRange`], for each bound that the request omits.
-    pub(crate) fn defaulted_bounds(&self) -> Vec<String> {
-        let bounds = self
-            .default_range
-            .iter()
+    /// Returns `start=…` and `end=…` from `narrowed` or the [`DefaultRange`], for each bound that the request omits.
+    pub(crate) fn defaulted_bounds(&self, narrowed: Option<TimeRange>) -> Vec<String> {
+        let bounds = narrowed
+            .or(self.default_range)
+            .into_iter()
             .flat_map(|range| [("start", range.min), ("end", range.max)]);
         let missing = bounds.filter(|(name, _)| self.first(name).is_empty());
         missing
@@ -464,7 +470,8 @@ impl ApiRequest {
             querier.sources(&self.store_selectors()?),
             self.read_options(&querier.settings)?,
         );
-        let source = tenants.select(&*sources, Resolution::RAW);
+        let is_exact = tenants.selector().is_some() && querier.has_exact_lookups.as_ref().is_some_and(|has| has());
+        let source = tenants.select_trusting(&*sources, Resolution::RAW, is_exact);
         Ok(self.limits.source(source, |source| read_options.of(source)))
     }
 

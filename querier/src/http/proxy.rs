@@ -22,7 +22,7 @@ use crate::{
     access::SELECTOR_HEADER,
     activity::Activity,
     frontend::Frontend,
-    limits::ReadLimits,
+    limits::{Limits, ReadLimits},
     metrics::Metrics,
     service::{
         NotFinished, Origins,
@@ -233,18 +233,33 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
         let text = "a credential with a selector cannot delete through a query frontend; call a receiver";
         return Ok((StatusCode::FORBIDDEN, ApiError::bad_data(text)).into_response());
     }
-    if call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some() {
-        for bound in ApiRequest::with_body(parts.clone(), body.clone())
-            .await?
-            .defaulted_bounds()
-        {
+    let is_limited = parts
+        .extensions
+        .get::<Limits>()
+        .is_some_and(|limits| limits.values.range_max.is_some());
+    let has_default = call.is_some_and(Call::is_label_lookup) && parts.extensions.get::<DefaultRange>().is_some();
+    let mut warning = None;
+    if has_default || is_limited && call.is_some_and(|call| call.names("start")) {
+        let api_request = ApiRequest::with_body(parts.clone(), body.clone()).await?;
+        let range;
+        (range, warning) = api_request.range()?;
+        // The downstream would prefer an empty `start` to the one that is added here.
+        if warning.is_some() && api_request.all("start").next().is_some() {
+            api_request.limits.check_span(i64::MAX)?;
+        }
+        for bound in api_request.defaulted_bounds(warning.as_ref().map(|_| range)) {
             outgoing
                 .target
                 .push(if outgoing.target.contains('?') { '&' } else { '?' });
             outgoing.target.push_str(&bound);
         }
     }
-    let send = async { Ok(proxy.send(&outgoing, !is_admin, 0).await?.into_response()) };
+    let send = async {
+        Ok(match &warning {
+            Some(warning) => proxy.send(&outgoing, true, usize::MAX).await?.warned(warning),
+            None => proxy.send(&outgoing, !is_admin, 0).await?.into_response(),
+        })
+    };
     let timeout = proxy.settings.timeout;
     // Status and administration must work while the queue is full.
     if is_admin
@@ -256,17 +271,13 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
             .ok_or(NotFinished::InExecution)?;
     }
     let mut api_request = ApiRequest::new(parts.clone(), &[])?;
-    if api_request.limits.values.range_max.is_some() || !api_request.limits.values.blocked.is_empty() {
+    if is_limited || !api_request.limits.values.blocked.is_empty() {
         api_request = ApiRequest::with_body(parts.clone(), body).await?;
     }
     let checked = async {
-        match call.filter(|_| api_request.limits.values.range_max.is_some()) {
-            Some(call) if call.path == "/api/v1/query" => {
-                let at = api_request.time_or("time", proxy.env.clock.now())?;
-                proxy.check_span(&api_request, Times::Instant(at)).await?;
-            }
-            Some(call) if call.names("start") => _ = api_request.range()?,
-            _ => {}
+        if is_limited && route == "/api/v1/query" {
+            let at = api_request.time_or("time", proxy.env.clock.now())?;
+            proxy.check_span(&api_request, Times::Instant(at)).await?;
         }
         send.await
     };

@@ -14,7 +14,7 @@ use crate::{
 };
 use axum::extract::State;
 use model::{
-    label::Labels,
+    label::{Labels, METRIC_NAME},
     matcher::Matcher,
     rules::{Alert, GroupStatus, RuleStatus},
     select::{Listed, SelectError},
@@ -33,15 +33,47 @@ async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet)
         Some(source) => source.groups(&request.tenant).await?,
         None => Listed::default(),
     };
+    keep_permitted(&mut all.items, tenants, &querier.external_labels);
     if let Some(inventory) = querier.status.inventory() {
         for tenant in tenants.listed() {
-            let remote = inventory.rules(&tenant).await?;
+            let mut remote = inventory.rules(&tenant).await?;
+            keep_permitted(&mut remote.items, tenants, &Labels::empty());
             all.items.extend(remote.items);
             all.warnings.extend(remote.warnings);
         }
     }
     all.items = merge_groups(all.items, &read_options.replica_labels);
     allowed(all, &read_options)
+}
+
+/// Keeps only the alerts that match the caller's selector once they have the labels `external`, and their rules.
+fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: &Labels) {
+    let Some(selector) = tenants.selector() else { return };
+    let is_permitted = |alert: &Alert| {
+        let labels = alert.labels.overridden_by(external);
+        let holds = |matcher: &Matcher| match &*matcher.name {
+            // An alert can show the value of any metric, so a selector that only excludes some does not permit it.
+            METRIC_NAME => matcher.matches("ALERTS") && !matcher.matches_empty(),
+            name => matcher.matches(labels.get(name).unwrap_or_default()),
+        };
+        selector
+            .alternatives()
+            .iter()
+            .any(|matchers| matchers.iter().all(holds))
+    };
+    groups.retain_mut(|group| {
+        group.rules.retain_mut(|rule| {
+            let Some(alerting) = &mut rule.alerting else {
+                return false;
+            };
+            alerting.alerts.retain(is_permitted);
+            if let Some(error) = &mut rule.last_error {
+                "the error may name other series, so it needs a credential without a selector".clone_into(error);
+            }
+            !alerting.alerts.is_empty()
+        });
+        !group.rules.is_empty()
+    });
 }
 
 /// Fails if the list is incomplete and the request wants no partial response.

@@ -11,11 +11,14 @@ mod score;
 use super::{
     answer::{ApiError, ApiResponse, ApiResult, ErrorType},
     json::Json,
-    lookup::{list_names, selectors},
+    lookup::selectors,
     params::{ApiRequest, atoi, unescape_name},
     stream,
 };
-use crate::service::{NotFinished, Querier};
+use crate::{
+    merge::selectors::list_names,
+    service::{NotFinished, Querier},
+};
 use ::http::header;
 use axum::{
     extract::State,
@@ -122,7 +125,8 @@ struct SearchRequest {
     /// The label whose values are searched; `None` to search label names.
     label: Option<String>,
     selectors: Vec<Vec<Matcher>>,
-    range: TimeRange,
+    /// The time range, and a warning if it was narrowed.
+    range: (TimeRange, Option<String>),
     terms: SearchTerms,
     order: Order,
     results_max: usize,
@@ -161,8 +165,9 @@ impl SearchRequest {
             self.names_max
         };
         let request = names_max.saturating_add(1);
-        let names = list_names(select, self.label, self.selectors, self.range, request).await?;
+        let names = list_names(select, self.label, self.selectors, self.range.0, request).await?;
         let mut warnings = names.warnings;
+        warnings.extend(self.range.1);
         let unseen = names.items.len() > self.names_max;
         if unseen {
             let text = format!(

@@ -316,11 +316,12 @@ impl Evaluator {
 }
 
 impl Querier {
-    /// Evaluates a query for another component of this process, with the server's deduplication, limits and timeout.
+    /// Evaluates a rule's query for this process, with the server's deduplication, limits and timeout.
     /// Unless `partial` is set, a possibly incomplete result is an error.
     pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
         let limits = (self.limits()).of(
             std::slice::from_ref(tenant),
+            crate::limits::Purpose::Rule,
             &http::HeaderMap::new(),
             self.env.clock.now(),
         );

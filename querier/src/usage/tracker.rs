@@ -185,10 +185,12 @@ impl Observer {
                 if let Some(selector) = self.tenants.selector() {
                     used.labels = used
                         .labels
-                        .with(selector.matchers().iter().map(|matcher| &matcher.name));
-                    used.forms = used.forms.filter(|_| !selector.matchers().iter().any(is_on_name));
+                        .with(selector.alternatives().iter().flatten().map(|matcher| &matcher.name));
+                    used.forms = used
+                        .forms
+                        .filter(|_| !selector.alternatives().iter().flatten().any(is_on_name));
                 }
-                self.tracker.add(&tenants, self.scope(), matchers, &used);
+                self.add(&tenants, matchers, &used);
             },
         };
         walk.expr(
@@ -198,8 +200,15 @@ impl Observer {
         );
     }
 
-    fn scope(&self) -> &[Matcher] {
-        self.tenants.selector().map_or(&[], |selector| selector.matchers())
+    fn add(&self, tenants: &[Tenant], matchers: &[Matcher], used: &Use) {
+        let unlimited = [Vec::new()];
+        for scope in self
+            .tenants
+            .selector()
+            .map_or(&unlimited[..], |selector| selector.alternatives())
+        {
+            self.tracker.add(tenants, scope, matchers, used);
+        }
     }
 
     /// Records a lookup of the values of `label`, or else of series, if it names the metrics.
@@ -209,7 +218,7 @@ impl Observer {
                 lookup: Some(self.tracker.env.clock.now()),
                 ..Use::NEVER
             };
-            self.tracker.add(&self.tenants.sources(), self.scope(), matchers, &used);
+            self.add(&self.tenants.sources(), matchers, &used);
         }
     }
 
@@ -220,7 +229,7 @@ impl Observer {
             self.reader.in_full(self.tracker.env.clock.now()),
         );
         for matchers in selectors {
-            self.tracker.add(&tenants, self.scope(), matchers, &used);
+            self.add(&tenants, matchers, &used);
         }
     }
 }

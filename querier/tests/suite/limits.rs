@@ -177,12 +177,32 @@ async fn range_limit_counts_query_span_selector_ranges_and_lookback() {
             instant("up[10m:1m]"),
             labels(301),
         ];
-        for uri in too_long.iter().map(String::as_str).chain(["/api/v1/series?match[]=up"]) {
+        for uri in too_long
+            .iter()
+            .map(String::as_str)
+            .chain(["/api/v1/series?match[]=up&start=0"])
+        {
             process.refuses(uri, "query_range_max_ms").await;
         }
         assert_eq!(process.refusals("query_range_max_ms"), "7");
         let matchers = format!("query=up{{{}}}[1y]", "a=~'b.*c',".repeat(400));
         assert_eq!(process.api.post("/api/v1/query", &matchers).await.status, 422);
+    }
+}
+
+#[tokio::test]
+async fn lookup_without_start_is_narrowed_to_the_range_limit_with_a_warning() {
+    let memory = Memory::new()
+        .floats(&[("__name__", "up"), ("pod", "ended")], &[(NOW - 900_000, 1.0)])
+        .floats(&[("__name__", "up"), ("pod", "running")], &[(NOW, 1.0)]);
+    for process in Process::both(memory, QuerierSettings::default()) {
+        process.book.0.lock().range_max = Some(Duration::from_secs(300));
+        for uri in ["/api/v1/series?match[]=up", "/api/v1/label/pod/values"] {
+            let json: serde_json::Value = process.api.get(uri).await.text().parse().unwrap();
+            let data = json["data"].to_string();
+            assert!(data.contains("running") && !data.contains("ended"), "{json}");
+            assert!(json["warnings"][0].to_string().contains("only the last 5m"), "{json}");
+        }
     }
 }
 

@@ -56,6 +56,10 @@ extended_limits! {
     query_series_max: u64,
     query_bytes_max: u64,
     query_timeout_ms: u64,
+    rule_query_range_max_ms: u64,
+    rule_query_series_max: u64,
+    rule_query_bytes_max: u64,
+    rule_query_timeout_ms: u64,
     blocked_queries: Vec<BlockedSpec>,
     series_limits: Vec<SelectorSpec>,
     /// Maximum number of exemplars in each node's head. Unlike in the other limits, 0 means that none are kept.
@@ -149,13 +153,17 @@ impl Layers {
         self.0.iter().flatten().find_map(|limits| key(limits))
     }
 
-    pub(crate) fn query_limits(&self) -> QueryLimits {
-        let bound = |key: fn(&Spec) -> Option<u64>| self.first(|limits| key(&limits.spec)).filter(|max| *max > 0);
+    pub(crate) fn query_limits(&self, is_rule: bool) -> QueryLimits {
+        let bound = |keys: fn(&Spec) -> [Option<u64>; 2]| {
+            let [of_queries, of_rules] = [0, 1].map(|key| self.first(|limits| keys(&limits.spec)[key]));
+            of_rules.filter(|_| is_rule).or(of_queries).filter(|max| *max > 0)
+        };
         let mut limits = QueryLimits::default();
-        limits.range_max = bound(|spec| spec.query_range_max_ms).map(Duration::from_millis);
-        limits.series_max = bound(|spec| spec.query_series_max);
-        limits.bytes_max = bound(|spec| spec.query_bytes_max);
-        limits.timeout = bound(|spec| spec.query_timeout_ms).map(Duration::from_millis);
+        limits.range_max =
+            bound(|spec| [spec.query_range_max_ms, spec.rule_query_range_max_ms]).map(Duration::from_millis);
+        limits.series_max = bound(|spec| [spec.query_series_max, spec.rule_query_series_max]);
+        limits.bytes_max = bound(|spec| [spec.query_bytes_max, spec.rule_query_bytes_max]);
+        limits.timeout = bound(|spec| [spec.query_timeout_ms, spec.rule_query_timeout_ms]).map(Duration::from_millis);
         limits.blocked = self.first(|limits| limits.blocked.clone()).unwrap_or_default();
         limits
     }

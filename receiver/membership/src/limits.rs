@@ -180,7 +180,11 @@ impl LimitSource for LimitBook {
 
 impl QueryLimitSource for LimitBook {
     fn query_limits(&self, tenant: &Tenant) -> QueryLimits {
-        self.layers(tenant).query_limits()
+        self.layers(tenant).query_limits(false)
+    }
+
+    fn rule_limits(&self, tenant: &Tenant) -> QueryLimits {
+        self.layers(tenant).query_limits(true)
     }
 }
 

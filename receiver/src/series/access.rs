@@ -9,6 +9,7 @@ use model::{
     access::Selector,
     env::Rng,
     label::{Labels, METRIC_NAME},
+    matcher::Matcher,
     metadata::Metadata,
     tenant::Tenant,
     verdict::Reason,
@@ -106,8 +107,11 @@ impl WriteFilter {
                     .lock()
                     .contains(&self.hash(tenant, &format!("{family}{suffix}")))
             };
-            let mut matchers = self.selector.matchers().iter();
-            matchers.all(|matcher| &*matcher.name == METRIC_NAME && matcher.matches(family))
+            let permits = |matcher: &Matcher| &*matcher.name == METRIC_NAME && matcher.matches(family);
+            self.selector
+                .alternatives()
+                .iter()
+                .any(|matchers| matchers.iter().all(permits))
                 || SUFFIXES.into_iter().any(is_written)
         });
         (count - metadata.len()) as u64

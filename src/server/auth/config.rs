@@ -179,6 +179,7 @@ mod tests {
             ),
             ("bearer_tokens: [{token: secret, roles: [raed]}]", "read"),
             ("basic_auth_users: {a: {password_hash: secret, role: [read]}}", "roles"),
+            ("bearer_tokens: [{token: secret, tenant: a, selector: []}]", "selector"),
             ("bearer_tokens: [{token: secret, tenant: a, selector: }]", "selector"),
             (
                 "bearer_tokens: [{token: secret, tenant: a, selector: '{}'}]",

@@ -18,6 +18,13 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<O
     T::deserialize(value).map(Some)
 }
 
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "expected a selector in quotes, or a list of them")]
+enum Selectors {
+    One(String),
+    Any(Vec<String>),
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Token {
@@ -31,7 +38,7 @@ pub(super) struct Token {
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
     #[serde(deserialize_with = "present")]
-    selector: Option<String>,
+    selector: Option<Selectors>,
 }
 
 /// A basic authentication user. In the file it is either a map or just the bcrypt hash.
@@ -44,7 +51,7 @@ pub(super) struct User {
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
     #[serde(deserialize_with = "present")]
-    selector: Option<String>,
+    selector: Option<Selectors>,
 }
 
 impl<'de> Deserialize<'de> for User {
@@ -86,7 +93,7 @@ pub(super) struct Certificate {
     #[serde(deserialize_with = "present")]
     roles: Option<Vec<Role>>,
     #[serde(deserialize_with = "present")]
-    selector: Option<String>,
+    selector: Option<Selectors>,
 }
 
 /// Validates the users, tokens and client certificates of the web configuration file, and builds the lookup table.
@@ -125,7 +132,7 @@ fn grant(
     name: String,
     roles: Option<Vec<Role>>,
     tenants: Option<Vec<String>>,
-    selector: Option<String>,
+    selector: Option<Selectors>,
 ) -> anyhow::Result<Grant> {
     ensure!(
         roles.as_ref().is_none_or(|roles| !roles.is_empty()),
@@ -138,8 +145,10 @@ fn grant(
         Some(ids) => Tenants::Only(ids.iter().map(|id| tenant(id)).collect::<Result<_, _>>()?),
     };
     let selector = selector
-        .as_deref()
-        .map(selector::parse)
+        .map(|texts| match texts {
+            Selectors::One(text) => selector::parse(&[text]),
+            Selectors::Any(texts) => selector::parse(&texts),
+        })
         .transpose()
         .context("selector")?;
     Ok(Grant {

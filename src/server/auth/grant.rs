@@ -39,8 +39,7 @@ pub(super) struct Grant {
 
 /// Returns the selector of the series that all of `grants` permit.
 pub(super) fn selector_of(grants: &[Grant]) -> Option<Selector> {
-    let selectors = grants.iter().filter_map(|grant| grant.selector.as_ref());
-    Selector::new(selectors.flat_map(Selector::matchers).cloned())
+    Selector::all_of(grants.iter().filter_map(|grant| grant.selector.clone()))
 }
 
 impl Grant {

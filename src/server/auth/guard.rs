@@ -28,7 +28,11 @@ use model::{
     env::Spawn,
     tenant::{TENANT_HEADERS, Tenant},
 };
-use querier::access::{ENFORCED_HEADER, SELECTOR_HEADER};
+use querier::{
+    access::{ENFORCED_HEADER, SELECTOR_HEADER},
+    limits::Purpose,
+    usage::RULE_HEADER,
+};
 use receiver::api::http::BoundTenant;
 use std::sync::Arc;
 
@@ -191,6 +195,14 @@ impl Guard {
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
         selector::attach(request, permission, selector_of(grants))?;
+        // Anyone can send the header, so it does not change the limits of a credential that may only read.
+        let may = |permission| grants.iter().all(|grant| grant.check_permission(permission).is_ok());
+        if permission == Some(Permission::Read)
+            && request.headers().contains_key(RULE_HEADER)
+            && (may(Permission::Write) || may(Permission::AdminTenant))
+        {
+            request.extensions_mut().insert(Purpose::Rule);
+        }
         if grants.iter().any(Grant::is_tenant_bound) {
             request.extensions_mut().insert(BoundTenant);
         }

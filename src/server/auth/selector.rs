@@ -14,6 +14,8 @@ use model::{
 };
 use querier::access::SELECTOR_HEADER;
 use receiver::api::{http, otlp, text};
+use regex::Regex;
+use std::sync::LazyLock;
 
 /// The routes that apply a selector, or whose responses do not depend on any series. All others are denied.
 const FILTERED: &[&[&str]] = &[
@@ -25,6 +27,8 @@ const FILTERED: &[&[&str]] = &[
     QUERY_PATHS,
     &[
         "/",
+        "/api/v1/alerts",
+        "/api/v1/rules",
         "/api/v1/features",
         "/api/v1/openapi.yaml",
         "/api/v1/status/buildinfo",
@@ -37,11 +41,38 @@ const FILTERED: &[&[&str]] = &[
     ],
 ];
 
-/// Parses a selector such as `{team="a"}`.
-pub(super) fn parse(text: &str) -> anyhow::Result<Selector> {
+/// Each alternative of a selector costs a read of its own.
+const ALTERNATIVES_MAX: usize = 32;
+
+/// Parses selectors such as `{team="a"}` or `{team="a"} or {shared="true"}`, and returns their union.
+pub(super) fn parse(texts: &[impl AsRef<str>]) -> anyhow::Result<Selector> {
+    let parts = Vec::from_iter(texts.iter().flat_map(|text| alternatives(text.as_ref())));
+    ensure!(
+        parts.len() <= ALTERNATIVES_MAX,
+        "it has more than {ALTERNATIVES_MAX} alternatives"
+    );
+    ensure!(compiles_quickly(&parts.concat()), "it is too long or too complex");
+    let selectors: anyhow::Result<Vec<_>> = parts.into_iter().map(parse_one).collect();
+    Selector::any_of(selectors?).context("the list is empty")
+}
+
+/// Splits `text` at each `or` that follows a closing brace outside strings and comments.
+fn alternatives(text: &str) -> Vec<&str> {
+    static TOKEN: LazyLock<Regex> = LazyLock::new(|| {
+        Regex::new(r#""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`|#.*|\}\s*or\b"#).expect("it is valid")
+    });
+    let (mut parts, mut start) = (Vec::new(), 0);
+    for token in TOKEN.find_iter(text).filter(|token| token.as_str().starts_with('}')) {
+        parts.push(&text[start..=token.start()]);
+        start = token.end();
+    }
+    parts.push(&text[start..]);
+    parts
+}
+
+fn parse_one(text: &str) -> anyhow::Result<Selector> {
     // Without this check, a bare `team` would be taken as a metric name.
     ensure!(text.contains('{'), "expected label matchers, such as '{{team=\"a\"}}'");
-    ensure!(compiles_quickly(text), "it is too long or too complex");
     let matchers = promql::parse::parse_selector(text).map_err(|error| anyhow!("{error}"))?;
     for name in matchers.iter().map(|matcher| &*matcher.name) {
         // These labels exist in some reads only, so a matcher on them would not restrict the others.
@@ -62,9 +93,14 @@ pub(super) fn attach(
 ) -> Result<(), Denial> {
     let sent = sent(request, permission);
     let sent = sent.map_err(|error| Reason::Selector.because(format!("the header {SELECTOR_HEADER}: {error:#}")))?;
-    let Some(selector) = Selector::new(granted.iter().chain(&sent).flat_map(Selector::matchers).cloned()) else {
+    let Some(selector) = Selector::all_of(granted.into_iter().chain(sent)) else {
         return Ok(());
     };
+    if selector.alternatives().len() > ALTERNATIVES_MAX {
+        return Err(Reason::Selector.because(format!(
+            "the selectors combine to more than {ALTERNATIVES_MAX} alternatives"
+        )));
+    }
     // A request that matches no route gets 404.
     if route_of(request).is_some_and(|route| !FILTERED.iter().any(|routes| routes.contains(&route))) {
         let text = format!("{RestrictedCredential} {selector}, and this route cannot be filtered");
@@ -82,7 +118,7 @@ fn sent(request: &Request, permission: Option<Permission>) -> anyhow::Result<Opt
     let Some(value) = values.next() else { return Ok(None) };
     ensure!(values.next().is_none(), "it is repeated");
     ensure!(permission != Some(Permission::Write), "it does not apply to writes");
-    parse(str::from_utf8(value.as_bytes())?).map(Some)
+    parse(&[str::from_utf8(value.as_bytes())?]).map(Some)
 }
 
 #[cfg(test)]
@@ -97,6 +133,7 @@ mod tests {
         #[test]
         fn selector_survives_the_header(name in "[a-z:.\"é ]{1,4}", value in "([\"\\\\,}\n\0\u{fffd}]|(?s:.)){0,8}") {
             let selector = Selector::new([Matcher::equal(&name, &value), Matcher::not_equal("on", &value)]).unwrap();
+            let selector = Selector::any_of([selector, parse(&["{x='} or {'}"]).unwrap()]).unwrap();
             let mut request = Request::default();
             prop_assert!(attach(&mut request, None, Some(selector.clone())).is_ok());
             prop_assert_eq!(sent(&request, None).unwrap(), Some(selector));

@@ -25,6 +25,8 @@ bearer_tokens:
 - {token: all, tenants: ['*']}
 - {token: a, tenants: ['*'], selector: '{team="a"}'}
 - {token: not-b, tenants: ['*'], selector: '{team!~".+-b", site="eu"}'}
+- {token: any, tenants: ['*'], selector: ['shared{team="a"}', '{visible_label="x", site="eu"}']}
+- {token: reader, tenants: ['*'], roles: [read]}
 - {token: us, tenants: ['*'], selector: '{site="us"}'}
 "#;
 
@@ -149,7 +151,7 @@ async fn filtered_routes(server: &Server, prefix: &str) -> BTreeSet<&'static str
         // The second query fails with an error that names series.
         for (method, query) in [(Method::GET, ALL), (Method::POST, "shared * on () {__name__=~'.+'}")] {
             let mut shows_own = true;
-            for token in ["a", "not-b"] {
+            for token in ["a", "not-b", "any"] {
                 let (code, text) = send(request(&method, query).bearer_auth(token)).await;
                 let case = format!("{method} {path} as {token}: {code} {text}");
                 assert!(
@@ -544,4 +546,79 @@ async fn metadata_is_stored_only_for_families_that_the_selector_writes() {
     }
     let stored = data(&server, "all", "/api/v1/metadata").await;
     assert_eq!(Vec::from_iter(stored.as_object().unwrap().keys()), ["earlier", "own"]);
+}
+
+#[tokio::test]
+async fn several_selectors_permit_each_series_once_and_the_matching_alerts() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let rules = "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: shared}]}]\n";
+    let rules = format!("--rule-file={}", file(dir, "rules.yml", rules));
+    let server = node(
+        dir,
+        "node",
+        &[&web_flag(dir), &rules, "--label=site=eu", "--web.enable-admin-api"],
+    )
+    .await;
+    populate(&server, "default-tenant", now()).await;
+    let import = || {
+        server
+            .client
+            .post(server.url("/api/v1/import/prometheus"))
+            .bearer_auth("any")
+    };
+    assert_eq!(
+        status(import().body("shared{team=\"a\"} 10\nother{visible_label=\"x\"} 1\n")).await,
+        204
+    );
+    assert_eq!(status(import().body("other{team=\"a\"} 1\n")).await, 400);
+    assert_eq!(value(&server, "any", "sum({__name__=~'shared|.*_metric'})").await, "13");
+    let alerts = async |token| {
+        data(&server, token, "/api/v1/alerts").await["alerts"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    until_async("all alerts fire", || async { alerts("all").await == 3 }).await;
+    assert_eq!([alerts("a").await, alerts("any").await, alerts("us").await], [2, 1, 0]);
+    let delete = server
+        .client
+        .post(server.url("/api/v1/admin/tsdb/delete_series?match[]={__name__=~'shared|.*_metric'}"));
+    assert_eq!(status(delete.bearer_auth("any")).await, 204);
+    assert_eq!(
+        value(&server, "all", "sum({__name__=~'shared|.*_metric'})").await,
+        "300"
+    );
+}
+
+#[tokio::test]
+async fn rules_have_their_own_limits_which_a_reader_cannot_claim() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let rules = "groups: [{name: g, interval: 1s, rules: [{record: r, expr: 'absent_over_time(x[30d])'}]}]\n";
+    let rules = format!("--rule-file={}", file(dir, "rules.yml", rules));
+    let limits = file(
+        dir,
+        "limits.yml",
+        "default: {query_range_max_ms: 60000, rule_query_range_max_ms: 0}\n",
+    );
+    let server = node(
+        dir,
+        "node",
+        &[&web_flag(dir), &rules, &format!("--limits.file={limits}")],
+    )
+    .await;
+    until_async("the rule runs", || async { value(&server, "all", "r").await == "1" }).await;
+    for (token, header, expected) in [
+        ("all", "x-other", 422),
+        ("all", "x-narthex-rule", 200),
+        ("reader", "x-narthex-rule", 422),
+    ] {
+        let request = server.client.get(server.url("/api/v1/query?query=x[30d]"));
+        assert_eq!(
+            status(request.bearer_auth(token).header(header, "true")).await,
+            expected,
+            "{token} {header}"
+        );
+    }
 }

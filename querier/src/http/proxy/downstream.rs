@@ -103,6 +103,28 @@ impl Incoming {
         }
     }
 
+    /// Returns the response with `warning` in a header, and also in its JSON if that is buffered.
+    pub(super) fn warned(self, warning: &str) -> Response {
+        const KEY: &[u8] = b"\"warnings\":[\"";
+        let quoted = serde_json::Value::from(warning);
+        let mut response = match self {
+            Self::Buffered(parts, body) if parts.status.is_success() && body.starts_with(b"{\"") => {
+                let (at, text) = match body.windows(KEY.len()).rposition(|bytes| bytes == KEY) {
+                    Some(at) => (at + KEY.len() - 1, format!("{quoted},")),
+                    None => (1, format!("\"warnings\":[{quoted}],")),
+                };
+                let pieces = [body.slice(..at), text.into(), body.slice(at..)].map(Ok::<_, axum::Error>);
+                Response::from_parts(parts, Body::from_stream(stream::iter(pieces)))
+            }
+            other => other.into_response(),
+        };
+        let value = HeaderValue::try_from(format!("299 narthex {quoted}"));
+        response
+            .headers_mut()
+            .extend(value.map(|value| (header::WARNING, value)));
+        response
+    }
+
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Buffered(parts, _) => parts.status,
