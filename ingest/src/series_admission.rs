@@ -170,11 +170,9 @@ impl SeriesAdmission {
         false
     }
 
-    /// Returns whether a tenant's exemplars and metadata may grow by `bytes`. They now use `own` bytes, and those of
-    /// all tenants use `all` bytes.
-    pub(crate) fn admit_extras(&self, (own, all): (usize, usize), bytes: usize) -> bool {
-        let share = self.budget().share(Consumer::Series);
-        own + bytes <= share / 32 && all + bytes <= share / 8
+    /// The bytes that series may use.
+    pub(crate) fn memory_share(&self) -> usize {
+        self.budget().share(Consumer::Series)
     }
 
     pub(crate) fn count_dropped_metadata(&self, entries: u64) {

@@ -66,7 +66,7 @@ pub struct ServerSettings {
         long = "write.exemplars-max",
         env = "NARTHEX_WRITE_EXEMPLARS_MAX",
         value_name = "COUNT",
-        default_value_t = 10_000,
+        default_value_t = 1_000_000,
         help_heading = "Writing"
     )]
     pub exemplars_max: u64,

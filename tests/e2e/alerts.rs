@@ -37,6 +37,7 @@ scenarios! {
         ThanosReceiveHttpRequestErrorRateHigh",
     writes::slow_disk: "NarthexDiskHanging NarthexWritesSlow ThanosReceiveHttpRequestLatencyHigh",
     writes::exploding_label: "NarthexSamplesRejected NarthexSeriesExplosion ThanosReceiveTenantLimitedByHeadSeries",
+    writes::too_many_exemplars: "NarthexExemplarsDropped",
     writes::wrong_url: "NarthexWritesRefused",
     writes::too_little_memory: "NarthexMemoryPressure NarthexMemoryExhausted",
     writes::invalid_files: "NarthexReloadFailed ThanosReceiveConfigReloadFailure ThanosReceiveLimitsConfigReloadFailure

@@ -116,6 +116,17 @@ tests:
           - exp_labels: {job: narthex, instance: bad, reason: unauthenticated, severity: warning}
             exp_annotations: {summary: "bad has refused write requests: unauthenticated", runbook: "docs/runbook.md#narthexwritesrefused"}
       - {alertname: NarthexWritesRefused, eval_time: 27m}
+  - name: NarthexExemplarsDropped
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_exemplars_evicted_total{job="narthex", instance="bad"}', values: 0+9x90}
+      - {series: 'narthex_ingest_exemplars_evicted_total{job="narthex", instance="good"}', values: 9x90}
+    alert_rule_test:
+      - alertname: NarthexExemplarsDropped
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad drops exemplars before they reach a block, runbook: "docs/runbook.md#narthexexemplarsdropped"}
   - name: NarthexSeriesExplosion
     interval: 1m
     input_series:

@@ -8,7 +8,7 @@ use super::{
 use crate::{
     head::{
         chunk::{FLAG_HISTOGRAM, NEVER},
-        extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
+        extras::StoredExemplar,
         out_of_order::OooValue,
         shard::{Shard, row_of},
     },
@@ -185,17 +185,20 @@ impl Step<'_> {
                     continue;
                 }
                 put_exemplar(&mut payload, number, exemplar);
-                // If the memory budget has no room, the new exemplar replaces the tenant's oldest.
-                let max = match admission.admit_extras(extras.bytes_of(self.tenant), exemplar_bytes(exemplar)) {
-                    true => max,
-                    false => max.min(extras.exemplar_count(self.tenant)),
-                };
+                let max = max.min(extras.exemplars_allowed(self.tenant, exemplar, admission.memory_share()));
                 let exemplar = exemplar.clone();
                 extras.put_exemplar(self.tenant, StoredExemplar { slot, number, exemplar }, max);
             }
         }
         admission.extras.set(extras.bytes());
-        admission.lost_exemplars.inc_by(extras.take_lost());
+        let lost = extras.take_lost();
+        admission.lost_exemplars.inc_by(lost);
+        if lost > 0 && extras.is_log_due(self.tenant, self.core.env.clock.now()) {
+            tracing::warn!(
+                tenant = %self.batch.tenant, exemplars_max = max,
+                "dropping exemplars that no block has yet; raise exemplars_max or --memory.limit, or send fewer"
+            );
+        }
         if !payload.is_empty() {
             log.record(RecordKind::Exemplars, self.durable, |out| {
                 out.extend_from_slice(&payload)
@@ -214,7 +217,7 @@ impl Step<'_> {
             if extras.has_metadata(self.tenant, metadata) {
                 return false;
             }
-            let fits = admission.admit_extras(extras.bytes_of(self.tenant), metadata_bytes(metadata));
+            let fits = extras.admits_metadata(self.tenant, metadata, admission.memory_share());
             admission.count_dropped_metadata(u64::from(!fits));
             fits && extras.put_metadata(self.tenant, metadata, max)
         };

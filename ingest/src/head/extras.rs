@@ -14,6 +14,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 /// Maximum length of an exemplar's label set in characters, as specified by OpenMetrics.
 const EXEMPLAR_LABELS_MAX: usize = 128;
 
+/// How many of a tenant's newest exemplars stay in the head although a block has them, so that retries are recognised.
+const SAVED_MAX: usize = 10_000;
+
 /// An exemplar and its series.
 #[derive(Debug, Clone)]
 pub(crate) struct StoredExemplar {
@@ -37,8 +40,11 @@ struct TenantExtras {
     keys: HashMap<ExemplarKey, bool>,
     /// How many of `exemplars` each series has.
     counts: HashMap<u64, usize>,
-    /// Estimated bytes of memory used by the tenant's metadata and exemplars.
+    /// Estimated bytes of memory used by the tenant's exemplars.
     bytes: usize,
+    metadata_bytes: usize,
+    /// When a loss of exemplars was last logged.
+    logged_at: Timestamp,
 }
 
 /// The exemplars and metadata of all tenants, keyed by tenant id.
@@ -51,12 +57,12 @@ pub(crate) struct Extras {
 }
 
 /// Estimates the memory of a metadata entry, including its family's entry in the map.
-pub(crate) fn metadata_bytes(metadata: &Metadata) -> usize {
+fn metadata_bytes(metadata: &Metadata) -> usize {
     384 + 2 * metadata.family.len() + metadata.help.len() + metadata.unit.len()
 }
 
 /// Estimates the memory of an exemplar, including its key and its series' count.
-pub(crate) fn exemplar_bytes(exemplar: &Exemplar) -> usize {
+fn exemplar_bytes(exemplar: &Exemplar) -> usize {
     192 + exemplar.labels.text_len() + 8 * exemplar.labels.len()
 }
 
@@ -66,13 +72,35 @@ impl Extras {
         self.bytes
     }
 
-    /// Returns the bytes used by the exemplars and metadata of this tenant, and by those of all tenants.
-    pub(crate) fn bytes_of(&self, tenant: u32) -> (usize, usize) {
-        (self.tenants.get(&tenant).map_or(0, |extras| extras.bytes), self.bytes)
+    /// Returns whether the tenant has room for `metadata`, if series may use `share` bytes.
+    pub(crate) fn admits_metadata(&self, tenant: u32, metadata: &Metadata, share: usize) -> bool {
+        let (own, bytes) = (
+            self.tenants.get(&tenant).map_or(0, |extras| extras.metadata_bytes),
+            metadata_bytes(metadata),
+        );
+        own + bytes <= share / 32 && self.bytes + bytes <= share / 8
     }
 
-    pub(crate) fn exemplar_count(&self, tenant: u32) -> usize {
-        self.tenants.get(&tenant).map_or(0, |extras| extras.exemplars.len())
+    /// Returns how many exemplars the tenant may have once `exemplar` is stored, if series may use `share` bytes. Without
+    /// room, it replaces the oldest. Exemplars leave some room for metadata.
+    pub(crate) fn exemplars_allowed(&self, tenant: u32, exemplar: &Exemplar, share: usize) -> usize {
+        let (own, count) = self
+            .tenants
+            .get(&tenant)
+            .map_or((0, 0), |extras| (extras.bytes, extras.exemplars.len()));
+        let bytes = exemplar_bytes(exemplar);
+        match own + bytes <= share / 12 && self.bytes + bytes <= share / 9 {
+            true => usize::MAX,
+            false => count,
+        }
+    }
+
+    /// Returns whether a loss of the tenant's exemplars should be logged `now`.
+    pub(crate) fn is_log_due(&mut self, tenant: u32, now: Timestamp) -> bool {
+        let logged_at = &mut self.tenants.entry(tenant).or_default().logged_at;
+        let is_due = now.abs_diff(*logged_at) >= 60_000;
+        *logged_at = if is_due { now } else { *logged_at };
+        is_due
     }
 
     /// Returns whether `metadata` equals the newest stored entry of its metric family.
@@ -100,7 +128,7 @@ impl Extras {
             entries.truncate(FAMILY_ENTRIES_MAX - 1);
             entries.insert(0, metadata.clone());
             let after: usize = entries.iter().map(metadata_bytes).sum();
-            extras.bytes = extras.bytes + after - before;
+            extras.metadata_bytes = extras.metadata_bytes + after - before;
             self.bytes = self.bytes + after - before;
         }
         is_new
@@ -187,8 +215,22 @@ impl Extras {
         }
     }
 
-    /// Removes the tenant's exemplars for which `is_deleted` holds.
-    pub(crate) fn delete_exemplars(&mut self, tenant: u32, is_deleted: impl Fn(&StoredExemplar) -> bool) {
+    /// Frees the tenant's older exemplars that a block has.
+    pub(crate) fn release_saved(&mut self, tenant: u32) {
+        let Some(extras) = self
+            .tenants
+            .get(&tenant)
+            .filter(|extras| extras.exemplars.len() > SAVED_MAX)
+        else {
+            return;
+        };
+        let older = extras.exemplars.range(..extras.exemplars.len() - SAVED_MAX);
+        let mut is_saved = Vec::from_iter(older.map(|stored| self.is_saved(tenant, stored))).into_iter();
+        self.delete_exemplars(tenant, |_| is_saved.next() == Some(true));
+    }
+
+    /// Removes the tenant's exemplars for which `is_deleted` holds. It sees them in arrival order.
+    pub(crate) fn delete_exemplars(&mut self, tenant: u32, mut is_deleted: impl FnMut(&StoredExemplar) -> bool) {
         let Some(extras) = self.tenants.get_mut(&tenant) else {
             return;
         };
@@ -204,6 +246,8 @@ impl Extras {
             }
             !is_deleted
         });
+        extras.exemplars.shrink_to(2 * extras.exemplars.len());
+        extras.keys.shrink_to(2 * extras.keys.len());
     }
 
     /// Returns a tenant's exemplars in `range`, in arrival order.
@@ -278,6 +322,20 @@ mod tests {
             extras.tenants[&0].counts.keys().eq([&2]) && extras.tenants[&0].keys.len() == 5,
             "what is gone is not remembered"
         );
+    }
+
+    #[test]
+    fn three_hours_at_seven_a_second_fit_a_small_node_and_a_cut_frees_only_the_saved() {
+        let (mut extras, count) = (Extras::default(), 7 * 3 * 3600);
+        for at in 0..count {
+            let max = extras.exemplars_allowed(0, &exemplar(at, 1.0), 256 << 20);
+            extras.put_exemplar(0, stored(1, at), max);
+        }
+        assert!(extras.take_lost() == 0 && extras.admits_metadata(0, &Metadata::default(), 256 << 20));
+        extras.mark_saved(0, &extras.exemplars(0, TimeRange::new(5, count)));
+        extras.release_saved(0);
+        assert_eq!(extras.exemplars(0, TimeRange::new(0, 100)).len(), 5);
+        assert_eq!(extras.bytes(), (5 + SAVED_MAX) * exemplar_bytes(&exemplar(0, 1.0)));
     }
 
     #[test]

@@ -350,7 +350,10 @@ fn conclude(
     match &written {
         Ok(local) => {
             if local.is_some() {
-                core.extras.lock().mark_saved(job.tenant_id, &marking.exemplars);
+                let mut extras = core.extras.lock();
+                extras.mark_saved(job.tenant_id, &marking.exemplars);
+                extras.release_saved(job.tenant_id);
+                core.series_admission.extras.set(extras.bytes());
                 core.metrics.blocks_cut.inc();
                 core.metrics
                     .cut_seconds

@@ -17,7 +17,7 @@ use crate::{
     commit::{delete, out_of_order},
     head::{
         chunk::NEVER,
-        extras::{StoredExemplar, exemplar_bytes, metadata_bytes},
+        extras::StoredExemplar,
         out_of_order::Plain,
         shard::{PREFETCH_SERIES, SHARD_SLOTS, Shard, row_of, shard_of},
     },
@@ -341,7 +341,7 @@ impl<'a> Rebuild<'a> {
                 let mut extras = self.core.extras.lock();
                 for metadata in &all {
                     let admission = &self.core.series_admission;
-                    if admission.admit_extras(extras.bytes_of(id), metadata_bytes(metadata)) {
+                    if extras.admits_metadata(id, metadata, admission.memory_share()) {
                         extras.put_metadata(id, metadata, max);
                     } else if !extras.has_metadata(id, metadata) {
                         admission.count_dropped_metadata(1);
@@ -542,15 +542,7 @@ impl<'a> Rebuild<'a> {
         // dropped and recreated.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
-            // If the memory budget has no room, the new exemplar replaces the tenant's oldest.
-            let max = match self
-                .core
-                .series_admission
-                .admit_extras(extras.bytes_of(tenant), exemplar_bytes(&exemplar))
-            {
-                true => max,
-                false => max.min(extras.exemplar_count(tenant)),
-            };
+            let max = max.min(extras.exemplars_allowed(tenant, &exemplar, self.core.series_admission.memory_share()));
             extras.put_exemplar(tenant, StoredExemplar { slot, number, exemplar }, max);
         }
     }

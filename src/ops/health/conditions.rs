@@ -103,6 +103,16 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             writes](troubleshooting.md#lost-writes).",
     },
     Condition {
+        name: "NarthexExemplarsDropped",
+        expr: "sum by (job, instance) (increase(narthex_ingest_exemplars_evicted_total[5m])) > 0",
+        hold: "",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} drops exemplars before they reach a block",
+        runbook: "A tenant sends more exemplars in three hours than the head may hold, and the oldest are lost. The log\n\
+            names the tenant. Raise its [`exemplars_max`](tenants.md#limits) or the memory limit, or send fewer.",
+    },
+    Condition {
         name: "NarthexSeriesExplosion",
         expr: "max by (job, tenant, metric, label) (narthex_ingest_series_explosion_refusals) > 0",
         hold: "5m",

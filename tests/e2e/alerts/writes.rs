@@ -46,6 +46,21 @@ pub(super) fn exploding_label(rig: &Rig) -> Result<()> {
     })
 }
 
+pub(super) fn too_many_exemplars(rig: &Rig) -> Result<()> {
+    let node = rig.node("receive", &["--write.exemplars-max=1"])?;
+    rig.fires("NarthexExemplarsDropped", || {
+        let url = node.launch().url.clone();
+        rig.repeat(move || {
+            post(
+                &url,
+                "/api/v1/import/prometheus",
+                "a 1 # {id=\"a\"} 1\nb 1 # {id=\"b\"} 1\n",
+            )
+        });
+        Ok(())
+    })
+}
+
 pub(super) fn wrong_url(rig: &Rig) -> Result<()> {
     let node = rig.node("receive", &[])?;
     rig.keep_writing(&node);
