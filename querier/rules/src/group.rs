@@ -246,6 +246,7 @@ impl Group {
         }
         self.analyse().await;
         let (inputs, mut outputs) = (&self.inputs, Outputs::default());
+        let mut ended = HashSet::new();
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
@@ -261,6 +262,10 @@ impl Group {
                 _ => {}
             }
             let has_failed = outcome.is_err();
+            if !has_failed {
+                rule.report_lost(&ended, inputs);
+            }
+            ended.extend(std::mem::take(&mut rule.ended));
             rule.report(outcome.err(), at, inputs, &mut counts);
             rule.evaluation_time = clock.monotonic().saturating_sub(started);
             if is_watchdog(&rule.spec) {

@@ -352,3 +352,52 @@ async fn rules_with_the_same_name_store_each_sample_once() {
     assert_eq!(site.values("same{k=''}").await, "2 2 2 2 2 2");
     assert_eq!(site.values("moving").await, "0 1 2 0 1 2");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_month_before_the_range_costs_few_queries_and_hides_no_old_input() {
+    let site = Site::start().await;
+    site.write([("__name__", "new"), ("k", "v")], &[0, 120]).await;
+    site.write([("__name__", "old"), ("k", "v")], &[-20 * 86_400, 0, 120])
+        .await;
+    let rules = [
+        ("a", "new"),
+        ("b", "a"),
+        ("c", "count_over_time(b[30d])"),
+        ("d", "old"),
+        ("e", "count_over_time(d[30d])"),
+    ];
+    let (is_done, text) = site.fill(0, 0, &rules);
+    assert!(is_done && text.contains("skipped 6 times"), "{text}");
+    assert_eq!([site.values("c").await, site.values("e").await], ["1 2 3 4 5 6", ""]);
+    let metrics = site
+        .server
+        .client
+        .get(site.server.url("/metrics"))
+        .send()
+        .await
+        .unwrap()
+        .text()
+        .await
+        .unwrap();
+    let counts = metrics
+        .lines()
+        .filter(|line| line.starts_with("narthex_querier_request_duration_seconds_count"));
+    let requests: usize = counts
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap())
+        .sum();
+    assert!((30..400).contains(&requests), "{requests}");
+}
+
+#[tokio::test]
+async fn the_ruler_logs_a_sample_that_it_loses_between_rules_of_the_same_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let rules = [0, 1].map(|rest| json!({"record": "moving", "expr": format!("floor(vector(time())) % 2 == {rest}")}));
+    let groups = json!({"groups": [{"name": "g", "interval": "1s", "rules": rules}]});
+    let flag = format!("--rule-file={}", file(dir.path(), "rules.yml", &groups.to_string()));
+    let _server = start(dir.path(), &[&flag], "http", client().build().unwrap()).await;
+    let log = || std::fs::read_to_string(dir.path().join("log")).unwrap();
+    loadtest::harness::wait::until_async("the loss is logged", || async {
+        log().contains("rule samples dropped")
+    })
+    .await;
+}

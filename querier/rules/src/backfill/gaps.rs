@@ -19,7 +19,13 @@ use std::{
     sync::Arc,
 };
 
-/// The number of checked evaluations of a rule between two log lines.
+/// Fewer instant queries than this cost less than a range query.
+const CHECKS_BEFORE_PROBE: usize = 10;
+
+/// The most evaluations that one range query checks for output.
+const PROBE_STEPS: i64 = 2880;
+
+/// The number of checks of a rule by instant queries between two log lines.
 const CHECKS_PER_LINE: usize = 5000;
 
 /// A job's index and the time of an evaluation whose output is missing.
@@ -37,10 +43,62 @@ struct Rule {
     stage: usize,
     /// The evaluations that this run has failed or skipped.
     gaps: BTreeSet<Timestamp>,
-    /// Whether the output is missing, for the evaluations outside this run that were checked.
-    checked: BTreeMap<Timestamp, bool>,
+    /// The evaluations outside this run whose output was found missing.
+    missing: BTreeSet<Timestamp>,
+    /// The others that were checked: for each span of them, its first time by its last.
+    complete: BTreeMap<Timestamp, Timestamp>,
+    /// The range that was last checked by a range query, and the times in it at which the rule has output.
+    probed: Option<(TimeRange, Vec<Timestamp>)>,
+    /// The number of range queries that failed, for example at a limit. Each halves the next.
+    failed_probes: u32,
+    checks: usize,
     /// The window that was last read for these checks, and its output unless that is only left downsampled.
     stored: Option<(TimeRange, Option<Recorded>)>,
+}
+
+impl Rule {
+    /// The first time of the complete span that has `at`.
+    fn complete_since(&self, at: Timestamp) -> Option<Timestamp> {
+        self.complete
+            .range(at..)
+            .next()
+            .map(|(_, first)| *first)
+            .filter(|first| *first <= at)
+    }
+
+    fn add_complete(&mut self, at: Timestamp, interval_ms: i64) {
+        let first = self.complete.remove(&(at - interval_ms)).unwrap_or(at);
+        let following = self
+            .complete
+            .range(at..)
+            .next()
+            .filter(|(_, first)| **first == at + interval_ms);
+        self.complete.insert(following.map_or(at, |(last, _)| *last), first);
+    }
+
+    /// Whether the rule has no output around `at`, if that was probed. A query frontend may have shifted the steps.
+    fn is_empty(&self, at: Timestamp, interval_ms: i64) -> Option<bool> {
+        let (_, times) = self.probed.as_ref().filter(|(range, _)| range.contains(at))?;
+        let next = times.get(times.partition_point(|time| *time <= at - interval_ms));
+        Some(next.is_none_or(|time| *time >= at + interval_ms))
+    }
+
+    /// Checks the evaluations up to `at` with one query, since an empty one usually has many before it.
+    async fn probe(&mut self, server: &Server, job: &Job, at: Timestamp) {
+        let steps = PROBE_STEPS >> self.failed_probes;
+        // These mean something else in a range query.
+        let is_relative = ["start()", "end()", "step()", "range()"]
+            .iter()
+            .any(|call| job.rule.formatted.contains(call));
+        if steps < 2 || is_relative {
+            return;
+        }
+        let range = TimeRange::new(at.saturating_sub(steps.saturating_mul(job.interval_ms)), at);
+        match server.times_with_output(&job.rule.expr, range, job.interval_ms).await {
+            Ok(times) => self.probed = Some((range, times)),
+            Err(_) => self.failed_probes += 1,
+        }
+    }
 }
 
 impl Gaps {
@@ -85,8 +143,8 @@ impl Gaps {
                 }
                 let after = TimeRange::new(range.min.max(filled.max.min(source.latest) + 1), range.max);
                 let before = TimeRange::new(range.min, range.max.min(filled.min - 1));
-                for time in source.newest_first(after).chain(source.newest_first(before)) {
-                    if self.is_missing(jobs, (input.rule, time), filled).await? {
+                for outside in [after, before] {
+                    if let Some(time) = self.last_missing(jobs, (input.rule, outside), filled).await? {
                         return Ok(Some((input.rule, time)));
                     }
                 }
@@ -95,7 +153,27 @@ impl Gaps {
         })
     }
 
-    /// Whether an evaluation outside this run may have output that is not stored.
+    /// Returns the newest evaluation in `range`, which is outside this run, that may have output that is not stored.
+    async fn last_missing(
+        &mut self,
+        jobs: &[Job],
+        (index, mut range): (usize, TimeRange),
+        filled: TimeRange,
+    ) -> Result<Option<Timestamp>, Failure> {
+        while let Some(at) = jobs[index].last_time(range) {
+            if let Some(first) = self.rules[index].complete_since(at) {
+                range.max = first - 1;
+            } else if self.rules[index].missing.contains(&at) || self.is_missing(jobs, (index, at), filled).await? {
+                self.rules[index].missing.insert(at);
+                return Ok(Some(at));
+            } else {
+                self.rules[index].add_complete(at, jobs[index].interval_ms);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the evaluation at `at` may have output that is not stored.
     async fn is_missing(
         &mut self,
         jobs: &[Job],
@@ -103,29 +181,33 @@ impl Gaps {
         filled: TimeRange,
     ) -> Result<bool, Failure> {
         let job = &jobs[index];
-        if let Some(known) = self.rules[index].checked.get(&at) {
-            return Ok(*known);
-        }
-        let is_missing = if self
-            .stored(job, index, at)
-            .await?
-            .is_none_or(|stored| stored.has_evaluation(at))
+        let is_empty = self.rules[index].is_empty(at, job.interval_ms);
+        if is_empty == Some(true) && self.read_by(jobs, (index, at), filled).await?.is_none()
+            || self
+                .stored(job, index, at)
+                .await?
+                .is_none_or(|stored| stored.has_evaluation(at))
         {
-            false
-        } else if self.read_by(jobs, (index, at), filled).await?.is_some() {
-            true
-        } else {
-            let output = job.evaluate(&self.server, at).await?;
-            let stored = self.stored(job, index, at).await?;
-            let is_stored = |labels| stored.is_some_and(|stored| stored.has(labels, at));
-            !(output.as_ref()).is_ok_and(|samples| samples.iter().map(|sample| &sample.labels).all(is_stored))
+            return Ok(false);
+        }
+        if self.read_by(jobs, (index, at), filled).await?.is_some() {
+            return Ok(true);
+        }
+        let Ok(samples) = job.evaluate(&self.server, at).await? else {
+            return Ok(true);
         };
-        let checked = &mut self.rules[index].checked;
-        checked.insert(at, is_missing);
-        if checked.len().is_multiple_of(CHECKS_PER_LINE) {
+        let rule = &mut self.rules[index];
+        rule.checks += 1;
+        if rule.checks.is_multiple_of(CHECKS_PER_LINE) {
             tracing::info!("checking the stored output of {} at {}", job.name, Moment(at));
         }
-        Ok(is_missing)
+        if samples.is_empty() && is_empty.is_none() && rule.checks >= CHECKS_BEFORE_PROBE {
+            rule.probe(&self.server, job, at).await;
+        }
+        let stored = self.stored(job, index, at).await?;
+        Ok(!samples
+            .iter()
+            .all(|sample| stored.is_some_and(|stored| stored.has(&sample.labels, at))))
     }
 
     async fn stored(&mut self, job: &Job, index: usize, at: Timestamp) -> Result<Option<&Recorded>, Failure> {

@@ -77,10 +77,10 @@ impl Job {
         (first..=range.max.min(self.latest)).step_by(self.interval_ms as usize)
     }
 
-    /// The times of the rule's schedule in `range`, including those that are left to the ruler.
-    pub(super) fn newest_first(&self, range: TimeRange) -> impl Iterator<Item = Timestamp> + use<> {
+    /// The last time of the rule's schedule in `range`, even if it is left to the ruler.
+    pub(super) fn last_time(&self, range: TimeRange) -> Option<Timestamp> {
         let last = (range.max).saturating_sub(range.max.saturating_sub(self.anchor).rem_euclid(self.interval_ms));
-        (range.min..=last).rev().step_by(self.interval_ms as usize)
+        (last >= range.min).then_some(last)
     }
 
     /// Returns the rule's output at `at`, or the reason why it has none. Fails if the server stays unavailable.

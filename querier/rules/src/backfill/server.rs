@@ -157,6 +157,34 @@ impl Server {
         results.into_iter().flatten().map(StoredSeries::new).collect()
     }
 
+    /// Returns the steps of `range` at which `expr` has a result, in ascending order.
+    pub(super) async fn times_with_output(
+        &self,
+        expr: &str,
+        range: TimeRange,
+        step_ms: i64,
+    ) -> Result<Vec<Timestamp>, Failure> {
+        let [start, end, step] = [range.min, range.max, step_ms].map(|at| format!("{:.3}", at as f64 / 1000.0));
+        let query = format!("count({expr}\n)");
+        let form = [
+            ("query", &*query),
+            ("start", &start),
+            ("end", &end),
+            ("step", &step),
+            ("partial_response", "false"),
+        ];
+        let build = |request: RequestBuilder| request.header(querier::usage::RULE_HEADER, "true").form(&form);
+        let body = self.post((&self.reads, "/api/v1/query_range"), 200, build).await?;
+        let found: serde_json::Value = serde_json::from_slice(&body).map_err(invalid)?;
+        let series = found["data"]["result"]
+            .as_array()
+            .ok_or_else(|| invalid("it has no result"))?;
+        let points = series.iter().filter_map(|series| series["values"].as_array()).flatten();
+        Ok(points
+            .filter_map(|point| Some((point[0].as_f64()? * 1000.0).round() as i64))
+            .collect())
+    }
+
     /// Whether every series of the tenant in `range` has this label.
     pub(super) async fn is_on_all_series(
         &self,

@@ -41,6 +41,8 @@ pub(super) struct Rule {
     memory: RuleMemory,
     /// The series that the last evaluation wrote. Those missing from the next output get stale markers.
     pub(super) previous: HashSet<Labels>,
+    /// The series that the evaluation in progress has marked stale, until the group takes them.
+    pub(super) ended: Vec<Labels>,
     /// Whether `previous` may be incomplete, because another process may have evaluated the rule in the meantime.
     is_previous_unknown: bool,
     /// Whether any rule of the group may read this rule's output.
@@ -117,6 +119,7 @@ impl Rule {
             restoration: None,
             memory: RuleMemory::default(),
             previous: HashSet::new(),
+            ended: Vec::new(),
             is_previous_unknown: false,
             is_read: false,
             backlog: Arc::default(),
@@ -208,7 +211,7 @@ impl Rule {
         }
         let ended: Vec<_> = self.previous.difference(&current).cloned().collect();
         inputs.mark_stale(ended.clone(), at).await;
-        self.previous = current;
+        (self.previous, self.ended) = (current, ended.clone());
         let is_in_transit = !(samples.is_empty() && ended.is_empty() || inputs.is_delivered());
         let written = is_in_transit.then(|| Written {
             series: samples.into_iter().map(|sample| sample.labels).collect(),
@@ -282,6 +285,19 @@ impl Rule {
             }
         }
         Ok(found)
+    }
+
+    /// Logs the output that storage has ignored, because earlier rules have `ended` its series at the same timestamp.
+    pub(super) fn report_lost(&self, ended: &HashSet<Labels>, inputs: &Inputs) {
+        let mut lost = self.previous.intersection(ended);
+        if let Some(series) = lost.next() {
+            let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &self.spec.name);
+            tracing::warn!(
+                %tenant, ?file, ?group, ?rule, count = 1 + lost.count(), series = ?series.to_string(),
+                "rule samples dropped: an earlier rule of the same name marked their series stale at the same \
+                 timestamp; join the rules with `or`, or give them different labels"
+            );
+        }
     }
 
     /// Records the outcome of the evaluation at `at`. A failure is logged when it first occurs.
