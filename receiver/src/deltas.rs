@@ -6,6 +6,7 @@
 mod value;
 mod rule;
 mod lookup;
+mod total;
 mod table;
 mod part;
 mod ring;
@@ -13,6 +14,7 @@ mod round;
 
 pub use formats::otlp::Fingerprint;
 pub use lookup::read_totals;
+pub(crate) use part::overlap_notice;
 pub use ring::DeltaRing;
 
 use crate::ring::series_hash::SeriesHasher;

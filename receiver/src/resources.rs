@@ -18,7 +18,6 @@ const OVERLAPS_MAX: usize = 1_024;
 /// Time, in milliseconds, after which an OTLP resource that has sent nothing no longer counts as writing the same
 /// series as another resource.
 const ACTIVE_MS: Timestamp = 600_000;
-const LOG_INTERVAL_MS: Timestamp = 600_000;
 
 #[derive(Default)]
 pub(crate) struct Resources {
@@ -32,7 +31,6 @@ struct State {
     /// to write it.
     writers: Vec<(u32, u32)>,
     overlaps: HashMap<(Tenant, u32), Overlap>,
-    logged_at: Timestamp,
 }
 
 #[derive(Clone)]
@@ -111,12 +109,7 @@ impl Resources {
             };
             state.insert((tenant.clone(), overlap.other), reverse);
         }
-        let warning = format!("{MERGED_WARNING}; example: {}", shared?);
-        if now.abs_diff(state.logged_at) >= LOG_INTERVAL_MS as u64 {
-            state.logged_at = now;
-            tracing::warn!(%tenant, warning, "OTLP resources share series");
-        }
-        Some(warning)
+        Some(format!("{MERGED_WARNING}; example: {}", shared?))
     }
 }
 

@@ -10,6 +10,7 @@ mod table;
 mod tests;
 
 pub use observation::{Cause, REFUSED, UNAVAILABLE};
+pub(crate) use observation::{DOUBTFUL_BODY, OVERLAPPING_DELTAS};
 pub(crate) use observation::{Failure, Observation, SENDER_HEADERS};
 pub use remedy::remedy;
 pub use statistics::{Rejection, Sender};

@@ -21,7 +21,7 @@ use crate::{
     deltas::Totals,
     limits::{LimitMetrics, LimitSource, RateLimited, RequestLimits, TenantLimits},
     metrics::{KindLabel, Metrics, ReasonLabel, RequestLabels},
-    resources::{MERGED_RESOURCES, Resources},
+    resources::Resources,
     senders::{Cause, Failure, Observation, Senders, UNAVAILABLE},
     series::{
         access::{VisibleLabels, WriteFilters},
@@ -309,7 +309,7 @@ impl Receiver {
             answer: reply,
             rejected_points,
             is_all_rejected: rejected_points > 0 && rejected_points >= tally.points,
-            warning: tally.warning,
+            warning: tally.warning.map(|(_, text)| text),
         }
     }
 
@@ -465,7 +465,13 @@ impl Receiver {
         }
         (tally.tenant, tally.received) = (Some(tenant), received);
         stored.map_err(|stop| explain(stop, body))?;
-        self.finish_otlp(&request, tally);
+        if let Some(document) = document {
+            tally.warning = tally
+                .warning
+                .take()
+                .or(protocol::warning(document, &tally.counts, body));
+            self.finish_otlp(&request, tally);
+        }
         if tally.counts.own_fields == 0 && tally.counts.foreign_fields > 0 {
             return Err(explain(other_version(version), body));
         }
@@ -629,7 +635,7 @@ impl Receiver {
     ) -> Result<(), Stop> {
         tally.settle(slice, &outcome, request);
         self.learn(slice, &outcome, cache);
-        self.note_resources(slice, &outcome, request, received);
+        self.note_resources(slice, &outcome, request, received, tally);
         if outcome.unknown.is_empty() {
             return Ok(());
         }
@@ -731,8 +737,8 @@ impl Receiver {
         let failure = match reply.status {
             StatusCode::NO_CONTENT => tally
                 .warning
-                .as_deref()
-                .map(|text| (Failure::Notice(MERGED_RESOURCES), text)),
+                .as_ref()
+                .map(|(reason, text)| (Failure::Warning(reason), &**text)),
             StatusCode::SERVICE_UNAVAILABLE => Some((Failure::Notice(UNAVAILABLE), &*reply.body)),
             _ if reply.is_partial || tally.has_no_body => None,
             _ => Some((Failure::Refused(Cause::Invalid), &*reply.body)),

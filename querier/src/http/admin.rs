@@ -44,10 +44,10 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     if api_request.all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    let ignored = ignored_by_deletion(&api_request, &body)?;
+    let mut ignored = ignored_by_deletion(&api_request, &body)?;
     let (is_dry_run, purge) = (switch(&api_request, "dry_run")?, switch(&api_request, "purge")?);
     let (range, _) = api_request.range()?;
-    if range.is_empty() {
+    if range.is_empty() && is_dry_run {
         return Err(ApiError::parameter("end", "it must not be before start"));
     }
     let mut selectors = selectors(&querier, &api_request).await?;
@@ -59,7 +59,12 @@ pub(super) async fn delete_series(State(querier): State<Arc<Querier>>, request: 
     }
     let tenant = api_request.tenant.as_str();
     tracing::info!(tenant, ?selectors, ?range, purge, "deleting series");
-    let receipt = admin.delete(&api_request.tenant, selectors, range, purge).await?;
+    let receipt = if range.is_empty() {
+        ignored.push("nothing was deleted, because end is before start".to_owned());
+        Default::default()
+    } else {
+        admin.delete(&api_request.tenant, selectors, range, purge).await?
+    };
     let (deletion, series) = (receipt.id.as_deref(), receipt.deleted.series);
     tracing::info!(tenant, deletion, series, "deleted series");
     let mut response = empty_unless_warned(receipt.deleted.unreached);

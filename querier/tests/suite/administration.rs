@@ -102,6 +102,8 @@ async fn each_admin_operation_reaches_the_handler_with_its_arguments() {
         )
         .await;
     assert_eq!((reply.status, reply.body.len()), (StatusCode::NO_CONTENT, 0));
+    let reply = api.post(uri, "match[]=up&start=2&end=1").await;
+    assert!(reply.status == StatusCode::NO_CONTENT && reply.headers.contains_key("warning"));
     // A PUT may also carry a form, here for another tenant.
     let headers = [
         ("content-type", "application/x-www-form-urlencoded"),
@@ -171,7 +173,7 @@ async fn invalid_admin_requests_are_rejected_without_reaching_the_handler() {
             "unknown parameter \"dryrun\"; the parameters are match[], start, end, dry_run, purge",
         ),
         (
-            "delete_series?match[]=up&start=2&end=1",
+            "delete_series?match[]=up&start=2&end=1&dry_run=true",
             "invalid parameter \"end\": it must not be before start",
         ),
         (

@@ -3,6 +3,8 @@
 //!
 //! Both gRPC calls reuse the messages of a push session, with labels instead of series references.
 
+mod terms;
+
 use crate::{member::Membership, readers::Ring};
 use axum::Router;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -36,6 +38,7 @@ use std::{
     sync::{Arc, Once, Weak},
     time::Duration,
 };
+use terms::{Claim, Terms};
 
 const ADD: Method = Method::new("deltas-add");
 const LOOK_UP: Method = Method::new("deltas-look-up");
@@ -69,6 +72,7 @@ pub fn connect(
         totals: Arc::downgrade(totals),
         placement: Mutex::default(),
         unsupported: Once::new(),
+        terms: Terms::new(&env),
         membership,
         ingester,
         bucket,
@@ -78,6 +82,7 @@ pub fn connect(
     let handlers = &members.membership.handlers;
     handlers.serve_bytes(ADD, &members, Members::serve_add);
     handlers.serve_bytes(LOOK_UP, &members, Members::serve_look_up);
+    handlers.serve(&members, async |members, claim: Claim| Ok(members.terms.grant(&claim)));
     Router::new()
 }
 
@@ -90,6 +95,7 @@ struct Members {
     /// The most recently seen placement, and a generation number that identifies it.
     placement: Mutex<(Weak<Placement>, u64)>,
     unsupported: Once,
+    terms: Terms,
 }
 
 /// A view that makes the encoder send every series of a batch, each under the id that it has in the batch.
@@ -355,6 +361,10 @@ impl DeltaRing for Members {
             }
             Some(Ok(merged))
         })
+    }
+
+    fn claim<'a>(&'a self, tenant: &'a Tenant, hashes: &'a [u64]) -> BoxFuture<'a, Vec<Option<u64>>> {
+        Box::pin(self.terms.claim(&self.membership, tenant, hashes))
     }
 
     fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>> {

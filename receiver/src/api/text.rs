@@ -75,10 +75,15 @@ async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -
     let mut reservation = receiver.reserve_body(&parts.headers, None);
     match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
-            receiver
-                .ingest_from(peer, selector.as_ref(), protocol, &request)
-                .await
+            let mut ingested = receiver.ingest_from(peer, selector.as_ref(), protocol, &request).await;
+            let warning = ingested
+                .warning
+                .and_then(|text| format!("299 narthex {text:?}").parse().ok());
+            ingested
                 .answer
+                .headers
+                .extend(warning.map(|value| (http::header::WARNING, value)));
+            ingested.answer
         }
         Err(reply) => reply,
     }

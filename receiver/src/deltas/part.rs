@@ -46,8 +46,8 @@ impl Part {
     }
 
     /// Adds the exceptions of `outcome` to `merged`, with their indices translated to those of the original batch
-    /// `whole`. A late delta is written as two samples, a marker and a total. The verdict on a series' last sample is
-    /// reported for the original sample, and a verdict on a marker is dropped.
+    /// `whole`. A total may be preceded by a baseline or a marker. The verdict on a series' last sample is
+    /// reported for the original sample, and a verdict on another is dropped.
     pub(super) fn translate(&self, whole: &WriteBatch, outcome: &WriteOutcome, merged: &mut WriteOutcome) {
         for exception in &outcome.exceptions {
             let Some(&series) = self.origins.get(exception.series as usize) else {
@@ -60,7 +60,9 @@ impl Part {
                 SampleKind::Histogram => sample + 1 == histograms.end,
                 SampleKind::Exemplar => false,
             };
-            if is_last {
+            if *exception == overlap_notice(exception.series) {
+                merged.exceptions.push(overlap_notice(series));
+            } else if is_last {
                 merged.exceptions.push(exception_of(whole, series, exception.verdict));
             } else if exception.kind == SampleKind::Exemplar && exemplars.contains(&sample) {
                 let sample = (columns(whole, series as usize)[2].start + sample - exemplars.start) as u32;
@@ -86,5 +88,16 @@ pub(super) fn exception_of(batch: &WriteBatch, series: u32, verdict: Verdict) ->
         sample,
         kind,
         verdict,
+    }
+}
+
+/// Returns the entry by which an outcome reports that deltas of `series` overlap. It names no sample and rejects
+/// nothing, so an earlier release that has forwarded the deltas ignores it.
+pub(crate) fn overlap_notice(series: u32) -> Exception {
+    Exception {
+        series,
+        sample: u32::MAX,
+        kind: SampleKind::Exemplar,
+        verdict: Verdict::Duplicate,
     }
 }

@@ -26,6 +26,12 @@ pub trait DeltaRing: Send + Sync {
         received: Timestamp,
     ) -> BoxFuture<'a, Option<Result<WriteOutcome, PushError>>>;
 
+    /// Claims the sources with these hashes for this node, and returns the term of each: a number that changes whenever
+    /// another node has claimed the source. A term is `None` if too few nodes confirm it.
+    fn claim<'a>(&'a self, _tenant: &'a Tenant, hashes: &'a [u64]) -> BoxFuture<'a, Vec<Option<u64>>> {
+        Box::pin(async { vec![None; hashes.len()] })
+    }
+
     /// Runs [`read_totals`](super::read_totals) on enough nodes to cover every acknowledged sample, and returns all
     /// results.
     fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>>;

@@ -1,10 +1,11 @@
 //! Adds the deltas that this node coordinates: lock the series, read missing totals, compute, write, unlock.
 
 use super::{
-    part::{Part, exception_of},
+    part::{Part, exception_of, overlap_notice},
     ring::DeltaRing,
     rule::{self, Step},
-    table::{Claim, Entry, Table, Total},
+    table::Table,
+    total::{Tenure, Total},
     value::Sample,
 };
 use crate::series::validate::show;
@@ -20,12 +21,8 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use tokio::sync::Notify;
 
-/// In a ring, a delta that arrives more than this long after its timestamp is never added to a cached total; the stored
-/// samples are read instead.
+/// Without a term, a delta that arrives more than this long after its timestamp is never added to a cached total.
 const RECENT_MS: u64 = 5_000;
-
-/// Maximum number of claims (records of which source wrote which samples) kept for one cached total.
-const CLAIMS_MAX: usize = 64;
 
 const WARNING_INTERVAL_MS: u64 = 600_000;
 
@@ -96,7 +93,7 @@ impl Drop for Locks<'_> {
     }
 }
 
-/// Maps a table slot to the stored samples of its series, for each series whose cached total cannot be relied on.
+/// Maps a table slot to the stored samples of its series, for each series whose newest cached one is not enough.
 type Histories = HashMap<u32, Vec<Sample>>;
 
 impl Round<'_> {
@@ -124,10 +121,10 @@ impl Round<'_> {
         merged: &mut WriteOutcome,
     ) -> Result<Vec<Delta>, PushError> {
         let mut locks = Locks::acquire(self.tenant, deltas).await;
-        let (generation, is_alone) = self.ring.map_or((0, true), DeltaRing::generation);
-        let histories = self.histories(deltas, generation, is_alone).await?;
+        let tenures = self.tenures(deltas).await;
+        let histories = self.histories(deltas, &tenures).await?;
         let mut part = Part::of(self.batch, deltas.len() + others.len());
-        let written = self.compute(deltas, histories, generation, &mut part, merged);
+        let written = self.compute(deltas, histories, &tenures, &mut part, merged);
         for &index in others {
             part.copy(self.batch, index, self.batch.series[index as usize].id.clone());
         }
@@ -163,12 +160,17 @@ impl Round<'_> {
             } else {
                 histograms.end
             };
-            // The total was stored unless the series' last sample was rejected. A late delta writes two samples, a
-            // marker and then the adjusted total, and rejecting only the marker still stores the total.
+            // The total was stored unless the series' last sample was rejected.
             if series < written.len() && exception.sample as usize + 1 == end {
                 is_stored[series] = false;
-            } else if let Some(delta) = written.get(series) {
-                let cause = "a late delta is outside --write.out-of-order-window, so its retry may count twice";
+            } else if let Some(delta) = written.get(series)
+                && matches!(
+                    exception.verdict,
+                    Verdict::Rejected(Reason::TooOld | Reason::OutOfOrder)
+                )
+            {
+                let cause = "a delta begins outside --write.out-of-order-window, so its increase may not show or its \
+                             retry may count twice";
                 self.warn(&table.get(delta.slot).labels, cause);
             }
         }
@@ -176,11 +178,6 @@ impl Round<'_> {
             let entry = table.get(delta.slot);
             entry.is_admitted |= is_stored;
             entry.total.take_if(|_| !is_stored);
-            if !is_alone && entry.total.as_ref().is_some_and(|total| total.is_shared) {
-                let cause = "deltas of one series overlap in time, so a network partition may lose one; give each \
-                             source its own service.instance.id";
-                self.warn(&entry.labels, cause);
-            }
         }
         drop(table);
         locks.is_confirmed = true;
@@ -188,10 +185,28 @@ impl Round<'_> {
         Ok(again)
     }
 
-    /// Reads the stored samples of each series whose cached total is not enough to add its deltas: the total is
-    /// missing, may be outdated, or has a timestamp at or after a delta's.
-    async fn histories(&self, deltas: &[Delta], generation: u64, is_alone: bool) -> Result<Histories, PushError> {
-        let mut histories = Histories::new();
+    /// Claims the sources of `deltas`, and returns the tenure for each delta.
+    async fn tenures(&self, deltas: &[Delta]) -> Vec<Tenure> {
+        let (generation, is_alone) = self.ring.map_or((0, true), DeltaRing::generation);
+        let Some(ring) = self.ring.filter(|_| !is_alone && !deltas.is_empty()) else {
+            return vec![(generation, Some(0)); deltas.len()];
+        };
+        let hashes = {
+            let mut table = self.tenant.table.lock();
+            Vec::from_iter(deltas.iter().map(|delta| table.get(delta.slot).placement_hash))
+        };
+        let mut sources = hashes.clone();
+        sources.sort_unstable();
+        sources.dedup();
+        let terms = ring.claim(&self.batch.tenant, &sources).await;
+        let term = |hash| *terms.get(sources.binary_search(hash).ok()?)?;
+        hashes.iter().map(|hash| (generation, term(hash))).collect()
+    }
+
+    /// Returns the samples of each series whose newest cached one is not enough to add its deltas. They are read from
+    /// storage if the cached ones are missing, may be outdated, or do not reach back far enough.
+    async fn histories(&self, deltas: &[Delta], tenures: &[Tenure]) -> Result<Histories, PushError> {
+        let (mut histories, mut unknown) = (Histories::new(), HashSet::new());
         let mut wanted = WriteBatch {
             tenant: self.batch.tenant.clone(),
             ..WriteBatch::default()
@@ -201,27 +216,33 @@ impl Round<'_> {
             let mut table = self.tenant.table.lock();
             // For each series that occurs several times, the timestamp of its previous delta in this loop.
             let mut newest = HashMap::<u32, Timestamp, foldhash::fast::RandomState>::default();
-            for delta in deltas {
+            for (delta, tenure) in deltas.iter().zip(tenures) {
                 let (entry, sample) = (table.get(delta.slot), self.sample(delta));
                 let before = entry.has_several_users().then(|| newest.insert(delta.slot, sample.at));
-                let is_enough = entry.total.as_ref().is_some_and(|total| {
-                    let last = before.flatten().unwrap_or(total.sample.at);
-                    // Another coordinator may have added to the total. That is ruled out only if this delta directly
-                    // follows the previous one from the series' only source, and is so recent that no later delta can
-                    // have been processed elsewhere.
-                    let is_recent = self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last) / 2).min(RECENT_MS);
-                    let is_current = is_alone || (sample.start == last && !total.is_shared && is_recent);
-                    total.generation == generation && sample.at > last && is_current
+                let last = |total: &Total| before.flatten().unwrap_or(total.sample.at);
+                let current = entry.total.as_ref().filter(|total| match tenure {
+                    (_, Some(_)) => total.tenure == *tenure,
+                    // Another coordinator is then ruled out only if this delta directly follows the previous one from the
+                    // series' only source, and is so recent that no later delta can have been processed elsewhere.
+                    (generation, None) => {
+                        let is_recent =
+                            self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last(total)) / 2).min(RECENT_MS);
+                        total.tenure.0 == *generation && sample.start == last(total) && total.is_one_run() && is_recent
+                    }
                 });
-                if !is_enough {
-                    let cached = entry.total.iter().map(|total| total.sample.clone());
-                    histories.entry(delta.slot).or_insert_with(|| cached.collect());
+                if current.is_some_and(|total| sample.at > last(total)) {
+                    continue;
                 }
+                if !current.is_some_and(|total| total.samples().any(|known| known.at < sample.at)) {
+                    unknown.insert(delta.slot);
+                }
+                let cached = entry.total.iter().flat_map(Total::samples).cloned();
+                histories.entry(delta.slot).or_insert_with(|| cached.collect());
             }
-            if histories.is_empty() {
+            if unknown.is_empty() {
                 return Ok(histories);
             }
-            for delta in deltas.iter().filter(|delta| histories.contains_key(&delta.slot)) {
+            for delta in deltas.iter().filter(|delta| unknown.contains(&delta.slot)) {
                 wanted.floats.push(FloatSample {
                     at: self.sample(delta).at,
                     ..FloatSample::default()
@@ -248,47 +269,54 @@ impl Round<'_> {
         &self,
         deltas: &[Delta],
         mut histories: Histories,
-        generation: u64,
+        tenures: &[Tenure],
         part: &mut Part,
         merged: &mut WriteOutcome,
     ) -> Vec<Delta> {
         let mut table = self.tenant.table.lock();
         let (mut written, mut seen) = (Vec::with_capacity(deltas.len()), HashSet::new());
-        for delta in deltas {
+        let mut overlapping = None;
+        for (delta, &tenure) in deltas.iter().zip(tenures) {
             let (entry, sample) = (table.get(delta.slot), self.sample(delta));
             let history = if histories.is_empty() {
                 None
             } else {
                 histories.get_mut(&delta.slot)
             };
-            if let Some(last) = history.as_ref().and_then(|history| history.last())
-                && let Some(total) = entry.total.as_mut().filter(|total| total.sample.at < last.at)
-            {
-                // The stored total is newer than the cached one, so another coordinator has added deltas. The cached
-                // claims (records of which source wrote which samples) lack those deltas, so discard them.
-                total.claims.clear();
-            }
-            let step = match &history {
-                _ if sample.value.is_stale() => Step::Repeat(sample.clone(), None),
-                None => Step::Add(rule::next_total(
-                    entry.total.as_ref().map(|total| &total.sample),
-                    &sample,
-                )),
-                // The same series and timestamp twice in one request is a conflict, not a retry.
-                Some(_) if !seen.insert((delta.slot, sample.at)) => Step::Reject(Reason::DuplicateTimestamp),
-                Some(history) => checked_step(entry.total.as_ref(), history, &sample, delta.fingerprint),
+            let newest = history
+                .as_ref()
+                .and_then(|history| history.last())
+                .map_or(Timestamp::MIN, |last| last.at);
+            // If storage has a newer total, another coordinator has added deltas that the cache does not know.
+            entry.total.take_if(|total| total.sample.at < newest);
+            let step = match (&history, &entry.total) {
+                _ if sample.value.is_stale() => Step::Repeat(None, sample.clone()),
+                (None, total) => {
+                    let (baseline, total) = rule::next_total(total.as_ref().map(|total| &total.sample), &sample);
+                    Step::Add(baseline, total)
+                }
+                // The same point twice in one request is a conflict, not a retry.
+                _ if !seen.insert((delta.slot, sample.at, delta.fingerprint.0)) => {
+                    Step::Reject(Reason::DuplicateTimestamp)
+                }
+                (Some(history), Some(total)) => total.step(history, &sample, delta.fingerprint),
+                (Some(history), None) => rule::step(history, &sample, false),
             };
             let (first, second) = match step {
-                Step::Add(total) => {
-                    record(entry, total.clone(), (&sample, delta.fingerprint), generation);
-                    (total, None)
-                }
-                Step::AddLate { marker, adjustment } => {
-                    record(entry, adjustment.clone(), (&sample, delta.fingerprint), generation);
-                    (marker, Some(adjustment))
+                Step::Add(extra, sum) => {
+                    let added = (&sample, delta.fingerprint);
+                    if let Some(total) = &mut entry.total {
+                        total.tenure = tenure;
+                        if total.add((extra.as_ref(), sum.clone()), added) {
+                            overlapping = Some(delta.index);
+                        }
+                    } else {
+                        entry.total = Some(Total::new(sum.clone(), added, newest, tenure));
+                    }
+                    (extra, sum)
                 }
                 Step::Repeat(first, second) => {
-                    let is_known = |total: &Total| total.same_resource_since <= sample.at;
+                    let is_known = |total: &Total| total.knows(sample.at);
                     if !sample.value.is_stale() && !entry.total.as_ref().is_some_and(is_known) {
                         let cause = "a delta equals a stored one and counts as a retry, but may be from another source";
                         self.warn(&entry.labels, cause);
@@ -301,12 +329,12 @@ impl Round<'_> {
                     continue;
                 }
             };
-            first.append_to(&mut part.batch);
-            second.iter().for_each(|second| second.append_to(&mut part.batch));
+            first.iter().for_each(|first| first.append_to(&mut part.batch));
+            second.append_to(&mut part.batch);
             if let Some(history) = history.filter(|_| !sample.value.is_stale()) {
-                [first]
+                first
                     .into_iter()
-                    .chain(second)
+                    .chain([second])
                     .for_each(|sample| rule::insert(history, sample));
             }
             let id = entry
@@ -315,73 +343,7 @@ impl Round<'_> {
             part.finish(self.batch, delta.index, id);
             written.push(*delta);
         }
+        merged.exceptions.extend(overlapping.map(overlap_notice));
         written
     }
-}
-
-/// Decides like [`rule::step`], but also compares fingerprints, so that an equal delta from another source is not
-/// mistaken for a retry.
-fn checked_step(total: Option<&Total>, history: &[Sample], delta: &Sample, fingerprint: Fingerprint) -> Step {
-    let step = rule::step(history, delta);
-    let Some(total) = total else { return step };
-    let (latest, latest_at) = total.latest;
-    let is_same = |claim: &Claim| (claim.fingerprint, claim.at) == (fingerprint, delta.at);
-    if (latest, latest_at) == (fingerprint, delta.at) || total.claims.iter().any(is_same) {
-        return Step::Repeat(total.sample.clone(), None);
-    }
-    let Step::Repeat(_, adjustment) = &step else {
-        return step;
-    };
-    let is_known = (total.same_resource_since..=total.sample.at).contains(&delta.at);
-    let is_other = latest_at == delta.at || (is_known && !latest.has_resource_of(fingerprint));
-    let is_claimed = total.claims.iter().any(|claim| {
-        let is_within = (claim.from..claim.at).contains(&delta.at);
-        let is_adjustment = adjustment.as_ref().is_some_and(|one| one.at == claim.at);
-        claim.at == delta.at
-            || (is_within && !claim.fingerprint.has_resource_of(fingerprint))
-            || (is_adjustment && claim.fingerprint != fingerprint)
-    });
-    match is_other || is_claimed {
-        true => Step::Reject(Reason::DuplicateTimestamp),
-        false => step,
-    }
-}
-
-#[inline]
-fn record(entry: &mut Entry, sample: Sample, (delta, fingerprint): (&Sample, Fingerprint), generation: u64) {
-    let mut claims = entry
-        .total
-        .as_mut()
-        .map(|total| std::mem::take(&mut total.claims))
-        .unwrap_or_default();
-    let before = entry.total.as_ref();
-    let overlaps = |total: &Total| delta.at < total.sample.at || (delta.start != 0 && delta.start < total.sample.at);
-    let same_resource = before.filter(|total| total.latest.0.has_resource_of(fingerprint));
-    let is_late = sample.at != delta.at;
-    // Record which source wrote the samples up to the previous delta (a claim). Skip that if the previous delta was
-    // late, because its claims were recorded when it was added.
-    if let Some(total) = before.filter(|total| total.latest.1 == total.sample.at)
-        && (is_late || same_resource.is_none())
-    {
-        add_claim(&mut claims, total.same_resource_since, total.latest);
-    }
-    if is_late {
-        add_claim(&mut claims, delta.at, (fingerprint, delta.at));
-        add_claim(&mut claims, sample.at, (fingerprint, sample.at));
-    }
-    entry.total = Some(Total {
-        generation,
-        latest: (fingerprint, delta.at),
-        same_resource_since: same_resource.map_or(sample.at, |total| total.same_resource_since),
-        is_shared: before.is_some_and(|total| total.is_shared || overlaps(total)),
-        claims,
-        sample,
-    });
-}
-
-fn add_claim(claims: &mut Vec<Claim>, from: Timestamp, (fingerprint, at): (Fingerprint, Timestamp)) {
-    if claims.len() == CLAIMS_MAX {
-        claims.remove(0);
-    }
-    claims.push(Claim { from, at, fingerprint });
 }

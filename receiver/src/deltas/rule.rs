@@ -3,6 +3,9 @@
 //!
 //! A late delta cannot change the totals after it. It is added in an *adjustment*, one millisecond after the newest
 //! sample, and leaves a *marker* at its own timestamp that repeats the total before it.
+//!
+//! SDKs send nothing while idle. So a delta after a pause gets a *baseline*: the unchanged total just after the delta's
+//! start, without which no range would show the increase.
 
 use super::value::{Sample, Value};
 use model::{time::Timestamp, verdict::Reason};
@@ -17,69 +20,84 @@ const ADJUSTMENTS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) enum Step {
-    Add(Sample),
-    AddLate {
-        marker: Sample,
-        adjustment: Sample,
-    },
+    /// The new total, and the baseline or marker that precedes it.
+    Add(Option<Sample>, Sample),
     /// The delta was already added. Its samples are written again, because they may not have reached a quorum.
-    Repeat(Sample, Option<Sample>),
+    Repeat(Option<Sample>, Sample),
     Reject(Reason),
 }
 
-/// Returns the total after adding `delta` to the previous total `last`, which must be older. Starts a new total if
-/// `last` is absent, too old or of an incompatible type.
+/// Adds `delta` to the previous total `last`, which must be older, and returns any baseline and the new total. Starts a
+/// new total if `last` is absent, too old or of an incompatible type.
 #[inline]
-pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> Sample {
+pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sample>, Sample) {
     let last = last.filter(|last| delta.at - last.at <= LOOKBACK_MS);
-    let sum = last.and_then(|last| Some((last.start, last.value.plus(&delta.value)?)));
-    let (at, (start, value)) = (delta.at, sum.unwrap_or_else(|| (delta.start, delta.value.clone())));
-    Sample { at, start, value }
+    let (base, value) = last
+        .and_then(|last| Some((last, last.value.plus(&delta.value)?)))
+        .unzip();
+    let start = base.map_or(delta.start, |base| base.start);
+    // The start itself is the timestamp of the preceding delta, which may still arrive.
+    let at = delta
+        .start
+        .saturating_add(1)
+        .clamp(delta.at - LOOKBACK_MS, delta.at - 2);
+    let follows_pause = |last: &Sample| at - last.at > if base.is_some() { (delta.at - at) / 2 } else { 0 };
+    let baseline = ((1..=delta.at).contains(&delta.start) && last.is_none_or(follows_pause)).then(|| Sample {
+        at,
+        start: if start < at { start } else { 0 },
+        value: base.map_or_else(|| delta.value.zero(), |base| base.value.clone()),
+    });
+    let (at, value) = (delta.at, value.unwrap_or_else(|| delta.value.clone()));
+    (baseline, Sample { at, start, value })
 }
 
 /// Decides how to apply `delta` to a series. `history` is in time order and contains at least the samples that
-/// [`relevant`] selects.
-pub(super) fn step(history: &[Sample], delta: &Sample) -> Step {
+/// [`relevant`] selects. Unless the delta `is_new` for certain, it is a retry if the history has its increase.
+pub(super) fn step(history: &[Sample], delta: &Sample, is_new: bool) -> Step {
     let (before, rest) = history.split_at(history.partition_point(|sample| sample.at < delta.at));
+    let (baseline, total) = next_total(before.last(), delta);
     let (Some(next), Some(last)) = (rest.first(), rest.last()) else {
-        return Step::Add(next_total(before.last(), delta));
+        return Step::Add(baseline, total);
     };
-    let is_sum = |base: &Value, total: &Sample| base.plus(&delta.value).is_some_and(|sum| sum.matches(&total.value));
     let base = before
         .last()
         .map_or_else(|| delta.value.zero(), |base| base.value.clone());
-    if next.at == delta.at {
-        if next.value.matches(&next_total(before.last(), delta).value) {
-            return Step::Repeat(next.clone(), None);
+    if next.at == delta.at && !is_new {
+        if next.value.matches(&total.value) {
+            return Step::Repeat(None, next.clone());
         }
-        // A late delta leaves a marker at its timestamp: a sample that repeats the preceding total. Treat any such
-        // sample as a marker, including the zero at the start of a total.
-        let is_marker = next.value.matches(&base);
         let adjustments = rest.windows(2).filter(|pair| pair[1].at == pair[0].at + 1);
-        match adjustments.clone().find(|pair| is_sum(&pair[0].value, &pair[1])) {
-            Some(pair) if is_marker => return Step::Repeat(next.clone(), Some(pair[1].clone())),
-            None if is_marker && adjustments.count() < ADJUSTMENTS_MAX => {}
-            _ => return Step::Reject(Reason::DuplicateTimestamp),
+        let adds_delta = |pair: &&[Sample]| {
+            pair[0]
+                .value
+                .plus(&delta.value)
+                .is_some_and(|sum| sum.matches(&pair[1].value))
+        };
+        if let Some(pair) = adjustments.clone().find(adds_delta) {
+            return Step::Repeat(Some(next.clone()), pair[1].clone());
+        }
+        // Without the sample before it or all adjustments, a retry cannot be ruled out.
+        if (before.is_empty() && !next.value.matches(&base)) || adjustments.count() >= ADJUSTMENTS_MAX {
+            return Step::Reject(Reason::DuplicateTimestamp);
         }
     }
-    match last.value.plus(&delta.value) {
-        Some(value) if last.at - delta.at <= LOOKBACK_MS => Step::AddLate {
-            marker: match next.at == delta.at {
-                true => next.clone(),
-                false => Sample {
-                    at: delta.at,
-                    start: if next.start < delta.at { next.start } else { 0 },
-                    value: base,
-                },
-            },
-            adjustment: Sample {
-                at: last.at + 1,
-                start: last.start,
-                value,
-            },
+    let Some(value) = last
+        .value
+        .plus(&delta.value)
+        .filter(|_| last.at - delta.at <= LOOKBACK_MS)
+    else {
+        return Step::Reject(Reason::OutOfOrder);
+    };
+    let marker = match next.at == delta.at {
+        true => next.clone(),
+        false => Sample {
+            at: delta.at,
+            start: if next.start < delta.at { next.start } else { 0 },
+            value: base,
         },
-        _ => Step::Reject(Reason::OutOfOrder),
-    }
+    };
+    let (at, start) = (last.at + 1, last.start);
+    Step::Add(Some(marker), Sample { at, start, value })
 }
 
 /// Selects the stored samples that [`step`] needs for a delta at `at`: the samples just before and after that time, the

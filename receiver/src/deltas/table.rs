@@ -1,7 +1,6 @@
 //! One tenant's delta series with their latest totals. It is a cache: a missing total is read from storage.
 
-use super::{rule::LOOKBACK_MS, value::Sample};
-use formats::otlp::Fingerprint;
+use super::{rule::LOOKBACK_MS, total::Total};
 use model::{
     label::Labels,
     push::{SeriesId, SeriesRef},
@@ -25,32 +24,6 @@ pub(super) struct Entry {
     serial: u32,
     used_at: Timestamp,
     bytes: usize,
-}
-
-/// The cached running total of a series: its newest sample, and the origin of the deltas summed in it.
-#[derive(Clone)]
-pub(super) struct Total {
-    pub(super) sample: Sample,
-    /// The placement's generation number (`DeltaRing::generation`) at the time when the total was written.
-    pub(super) generation: u64,
-    /// The fingerprint and timestamp of the delta that was added last.
-    pub(super) latest: (Fingerprint, Timestamp),
-    /// All deltas from this time on came from the resource of `latest`.
-    pub(super) same_resource_since: Timestamp,
-    /// Whether deltas have overlapped in time, which shows that the series has several sources.
-    pub(super) is_shared: bool,
-    /// Records of which OTLP resource and delta produced recent samples. They are added when the resource changes or a
-    /// delta is late, oldest first. Empty for a single source that sends in order.
-    pub(super) claims: Vec<Claim>,
-}
-
-/// Records the source of a range of samples: all samples from `from` to `at` came from one OTLP resource, and the
-/// sample at `at` came from the delta with this `fingerprint`.
-#[derive(Clone, Copy)]
-pub(super) struct Claim {
-    pub(super) from: Timestamp,
-    pub(super) at: Timestamp,
-    pub(super) fingerprint: Fingerprint,
 }
 
 #[derive(Default)]
@@ -124,9 +97,7 @@ impl Table {
         if entry.users > 0 {
             return;
         }
-        let total = entry.total.as_ref().map_or(0, |total| {
-            total.sample.value.heap_bytes() + total.claims.capacity() * size_of::<Claim>()
-        });
+        let total = entry.total.as_ref().map_or(0, Total::heap_bytes);
         // Count the entry's fixed size twice, because the vector and the map that hold entries may be half empty.
         let bytes = 2 * (size_of::<Entry>() + 16) + entry.labels.text_len() + 8 * entry.labels.len() + total;
         let before = entry.bytes;

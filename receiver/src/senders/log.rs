@@ -39,6 +39,8 @@ pub(super) struct Line<'a> {
     /// The number of rejected samples and the time of the first; `None` if the request failed as a whole.
     pub(super) samples: Option<(u64, &'a str)>,
     pub(super) example: &'a str,
+    /// Whether the request was accepted all the same.
+    pub(super) is_warning: bool,
 }
 
 impl Line<'_> {
@@ -51,6 +53,10 @@ impl Line<'_> {
             Some((count, at)) => tracing::warn!(
                 %tenant, address, agent, protocol, reason, count, at, first, fix,
                 "rejected samples of a request"
+            ),
+            None if self.is_warning => tracing::warn!(
+                %tenant, address, agent, protocol, reason, warning = self.example, fix,
+                "accepted a write request with a warning"
             ),
             None => tracing::warn!(%tenant, address, agent, protocol, reason, error, fix, "refused a write request"),
         }

@@ -11,6 +11,12 @@ pub const REFUSED: &str = "request_refused";
 /// The rejection reason recorded for a request that failed temporarily and may be retried.
 pub const UNAVAILABLE: &str = "unavailable";
 
+/// The reason of the warning that several sources write deltas to one series.
+pub(crate) const OVERLAPPING_DELTAS: &str = "overlapping_deltas";
+
+/// The reason of the warning that a text body is empty or may be incomplete.
+pub(crate) const DOUBTFUL_BODY: &str = "doubtful_body";
+
 /// The headers that identify a sender.
 pub(crate) const SENDER_HEADERS: [HeaderName; 2] = [header::USER_AGENT, HeaderName::from_static("x-forwarded-for")];
 
@@ -56,8 +62,10 @@ impl Cause {
 pub(crate) enum Failure {
     /// The request was refused. This is counted and logged.
     Refused(Cause),
-    /// The request may be retried, or was stored with a warning. No sample is lost, so this reason is only listed.
+    /// The request may be retried. No sample is lost, so this reason is only listed.
     Notice(&'static str),
+    /// The request was accepted with a warning, which is logged.
+    Warning(&'static str),
 }
 
 /// The sender and the outcome of one request.

@@ -1,5 +1,6 @@
 //! Advice on each reason for a rejection.
 
+use super::observation::{DOUBTFUL_BODY, OVERLAPPING_DELTAS};
 use super::observation::{REFUSED, UNAVAILABLE};
 use crate::resources::MERGED_RESOURCES;
 use model::error::compat::{Explosion, WriteCause};
@@ -38,6 +39,10 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
         "series_limit" => "Drop series at the sender, or raise active_series_max in --limits.file.",
         "invalid_symbol_ref" | "no_samples" => "Update the sender: it writes invalid remote write 2.0.",
         "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
+        OVERLAPPING_DELTAS => "Give each worker process its own service.instance.id, and add the series up in queries.",
+        DOUBTFUL_BODY => {
+            "Check that the sender's body is complete and has numeric samples. End OpenMetrics with # EOF."
+        }
         MERGED_RESOURCES => {
             "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \
              --otlp.promote-resource-attributes. The samples are stored, but mixed."
@@ -85,7 +90,13 @@ mod tests {
     #[test]
     fn every_rejection_reason_has_advice_on_how_to_fix_it() {
         let reasons = Reason::ALL.map(Reason::id).into_iter().chain(Cause::ALL.map(Cause::id));
-        for reason in reasons.chain([UNREADABLE, UNAVAILABLE, MERGED_RESOURCES]) {
+        for reason in reasons.chain([
+            UNREADABLE,
+            UNAVAILABLE,
+            MERGED_RESOURCES,
+            OVERLAPPING_DELTAS,
+            DOUBTFUL_BODY,
+        ]) {
             assert_ne!(remedy(reason, ""), "", "{reason}");
         }
     }

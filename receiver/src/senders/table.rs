@@ -92,6 +92,7 @@ impl Tracked {
     #[cold]
     fn fail<'a>(&mut self, request: &Observation<'a>, allowance: &mut Allowance) -> Vec<Line<'a>> {
         let line = |reason, samples, text: &'a str| Line {
+            is_warning: false,
             reason,
             samples,
             example: text[..text.floor_char_boundary(EXAMPLE_BYTES_MAX)].trim_end(),
@@ -103,6 +104,13 @@ impl Tracked {
         let failed = request.failure.map(|(failure, text)| match failure {
             Failure::Refused(cause) => (line(cause.id(), None, text), true),
             Failure::Notice(reason) => (line(reason, None, text), false),
+            Failure::Warning(reason) => (
+                Line {
+                    is_warning: true,
+                    ..line(reason, None, text)
+                },
+                true,
+            ),
         });
         let mut due = Vec::new();
         for (line, is_logged) in rejected.chain(failed) {

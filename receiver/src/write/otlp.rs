@@ -3,8 +3,9 @@
 use super::{Receiver, Stop, outcome::Tally};
 use crate::{
     decode::{Request, Slice},
-    deltas::Totals,
-    resources::MERGED_WARNING,
+    deltas::{Totals, overlap_notice},
+    resources::{MERGED_RESOURCES, MERGED_WARNING},
+    senders::OVERLAPPING_DELTAS,
 };
 use formats::{Document, otlp};
 use futures::future::BoxFuture;
@@ -14,6 +15,9 @@ use model::{
     time::Timestamp,
 };
 use std::sync::Arc;
+
+const OVERLAP_WARNING: &str = "deltas overlap in time, so several workers write one series; all are added to its total, \
+    but irate can be far too high; give each worker its own service.instance.id";
 
 fn document<'a>(request: &Request<'a>) -> Option<&'a otlp::Document<'a>> {
     match request.document {
@@ -45,10 +49,25 @@ impl Receiver {
     }
 
     /// Records which OTLP resource wrote each series that was pushed with its labels, to detect resources that share a
-    /// series.
+    /// series. Also adds any warning of overlapping deltas to the tally.
     #[inline]
-    pub(super) fn note_resources(&self, slice: &Slice, outcome: &WriteOutcome, request: &Request<'_>, now: Timestamp) {
+    pub(super) fn note_resources(
+        &self,
+        slice: &Slice,
+        outcome: &WriteOutcome,
+        request: &Request<'_>,
+        now: Timestamp,
+        tally: &mut Tally,
+    ) {
         let Some(document) = document(request) else { return };
+        let overlap = outcome
+            .exceptions
+            .iter()
+            .find(|one| **one == overlap_notice(one.series));
+        if let Some(origin) = overlap.and_then(|notice| slice.origins.get(notice.series as usize)) {
+            let text = format!("{OVERLAP_WARNING}; example: {:.200}", request.describe(origin));
+            tally.warning = Some((OVERLAPPING_DELTAS, text));
+        }
         for (series, reference) in &outcome.refs {
             if let Some(origin) = slice.origins.get(*series as usize)
                 && let Some((resource, is_delta)) = document.resource_of(origin.locator())
@@ -69,10 +88,10 @@ impl Receiver {
     pub(super) fn finish_otlp(&self, request: &Request<'_>, tally: &mut Tally) {
         if let Some((document, tenant)) = document(request).zip(tally.tenant.as_ref()) {
             tally.points = document.points_read();
-            tally.warning = self.resources.check(tenant, document.resources(), tally.received);
-            // The example in the warning may be a series outside the selector.
-            if request.filter.is_some() && tally.warning.is_some() {
-                tally.warning = Some(MERGED_WARNING.to_owned());
+            if let Some(text) = self.resources.check(tenant, document.resources(), tally.received) {
+                // The example in the warning may be a series outside the selector.
+                let text = request.filter.map_or(text, |_| MERGED_WARNING.to_owned());
+                tally.warning = Some((MERGED_RESOURCES, text));
             }
         }
     }

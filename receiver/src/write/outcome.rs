@@ -35,8 +35,8 @@ pub(crate) struct Tally {
     pub(crate) received: Timestamp,
     /// Number of OTLP data points in the request.
     pub(crate) points: u64,
-    /// A warning for the sender about a request whose samples were stored.
-    pub(crate) warning: Option<String>,
+    /// The reason and text of a warning about a request that was accepted.
+    pub(crate) warning: Option<(&'static str, String)>,
     /// Whether the body is empty, as that of a probe is. Refusing such a request loses no sample.
     pub(crate) has_no_body: bool,
 }

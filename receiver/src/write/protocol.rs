@@ -1,6 +1,12 @@
 //! The write protocols, and the steps that differ between them before samples are decoded.
 
-use crate::decode::headers::{self, Refusal, Version};
+use crate::{
+    decode::{
+        Counts,
+        headers::{self, Refusal, Version},
+    },
+    senders::DOUBTFUL_BODY,
+};
 use formats::{
     Document, otlp,
     text::{influx, prometheus},
@@ -101,11 +107,25 @@ impl Protocol<'_> {
             }
             Self::Text { query } => {
                 let document = prometheus::Document::new(body, &media_type(context.headers), query, now)?;
-                Ok((Some(Document::Prometheus(document.require_samples()?)), 0))
+                Ok((Some(Document::Prometheus(document)), 0))
             }
             Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
         }
     }
+}
+
+/// Returns the warning for a text body that was read to its end, if it may not be what its sender meant.
+pub(super) fn warning(document: &Document<'_>, counts: &Counts, body: &[u8]) -> Option<(&'static str, String)> {
+    let text = match document {
+        Document::Otlp(_) => return None,
+        // Influx clients test their connection with an empty write.
+        Document::Influx(_) if body.trim_ascii().is_empty() => return None,
+        _ if counts.seen == 0 && counts.skipped_strings > 0 => "nothing was stored: all fields are strings",
+        _ if counts.seen == 0 => "nothing was stored: the body has no samples",
+        Document::Prometheus(page) if page.lacks_eof() => "the OpenMetrics body lacks # EOF and may be truncated",
+        _ => return None,
+    };
+    Some((DOUBTFUL_BODY, text.to_owned()))
 }
 
 /// The content type in lower case and without parameters; empty if there is none.

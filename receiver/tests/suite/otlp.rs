@@ -30,6 +30,12 @@ use tower::ServiceExt as _;
 /// as can happen after a failover.
 struct Shared(Arc<MemorySink>, Weak<Receiver>);
 
+thread_local! {
+    /// The last claimant, and its term.
+    static TERM: std::cell::RefCell<(Weak<Receiver>, u64)> = const { std::cell::RefCell::new((Weak::new(), 0)) };
+    static LOOKUPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 impl DeltaRing for Shared {
     fn generation(&self) -> (u64, bool) {
         (1, false)
@@ -48,7 +54,14 @@ impl DeltaRing for Shared {
         unreachable!("every node is the coordinator")
     }
 
+    fn claim<'a>(&'a self, _: &'a Tenant, hashes: &'a [u64]) -> BoxFuture<'a, Vec<Option<u64>>> {
+        let term = TERM.with_borrow(|(holder, term)| term + u64::from(!holder.ptr_eq(&self.1)));
+        TERM.set((self.1.clone(), term));
+        Box::pin(async move { vec![Some(term); hashes.len()] })
+    }
+
     fn look_up<'a>(&'a self, wanted: &'a WriteBatch) -> BoxFuture<'a, Result<Vec<WriteBatch>, PushError>> {
+        LOOKUPS.set(LOOKUPS.get() + 1);
         let handed_over = self.1.upgrade().unwrap().totals().hand_over(wanted);
         assert!(
             handed_over.is_none(),
@@ -143,6 +156,21 @@ fn post_json(fixture: &Fixture, body: String) -> (u16, String) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(57), ..ProptestConfig::default() })]
 
+    /// Four workers with one resource export within three milliseconds, in any order and with retries.
+    #[test]
+    fn deltas_of_workers_never_displace_each_other(steps in prop::collection::vec((0..4i64, 0..4i64), 1..40)) {
+        let (fixture, mut sent) = (fixture(), std::collections::BTreeSet::new());
+        let node = member(&fixture);
+        for (interval, worker) in [(-1, 0), (-1, 1)].into_iter().chain(steps) {
+            let at = nanos(interval) + worker * 900_000;
+            let body = delta("a", interval, 1 + worker as u32).replace(&nanos(interval).to_string(), &at.to_string());
+            prop_assert_eq!(send(&node, body), 204);
+            sent.insert((interval, worker));
+            let expected: i64 = sent.iter().map(|(_, worker)| 1 + worker).sum();
+            prop_assert_eq!(totals(&fixture).pop(), Some(expected as f64));
+        }
+    }
+
     /// Each step sends the delta of one interval to one node, optionally after a restart or a failed write.
     #[test]
     fn each_delta_counts_once_in_any_order_on_any_node(
@@ -176,32 +204,49 @@ proptest! {
 }
 
 #[test]
-fn equal_delta_from_another_source_is_rejected_but_a_retry_is_accepted() {
+fn equal_deltas_of_several_sources_are_each_added_once() {
     let fixture = fixture();
     let node = member(&fixture);
-    for interval in 0..3 {
-        assert_eq!(send(&node, delta("a", interval, 10)), 204);
-    }
-    for interval in 0..3 {
-        assert_eq!(send(&node, delta("b", interval, 10)), 400);
-        assert_eq!(send(&node, delta("a", interval, 10)), 204);
-    }
-    assert_eq!(totals(&fixture), [10.0, 20.0, 30.0]);
-}
-
-#[test]
-fn retry_is_accepted_and_an_equal_delta_from_a_new_source_is_rejected_on_a_series_with_several_sources() {
-    let fixture = fixture();
-    let node = member(&fixture);
-    let added = [("a", 0), ("a", 1), ("b", 3), ("c", 2), ("a", 4)];
+    let added = [("a", 0), ("a", 1), ("a", 2), ("b", 4), ("c", 3), ("a", 5)];
     for (host, interval) in added {
         assert_eq!(send(&node, delta(host, interval, 10)), 204);
     }
-    for (host, interval) in added {
-        assert_eq!(send(&node, delta("d", interval, 10)), 400, "{interval}");
+    for (host, interval) in added.repeat(2) {
+        assert_eq!(send(&node, delta("d", interval, 10)), 204, "{interval}");
         assert_eq!(send(&node, delta(host, interval, 10)), 204, "{interval}");
     }
-    assert_eq!(totals(&fixture).last(), Some(&50.0));
+    assert_eq!(totals(&fixture).last(), Some(&120.0));
+}
+
+#[test]
+fn delta_after_a_pause_gets_a_baseline_and_only_overlaps_cause_a_warning() {
+    let fixture = fixture();
+    for interval in [0, 1, 40] {
+        assert_eq!(post_json(&fixture, delta("a", interval, 5)), (200, "{}".to_owned()));
+    }
+    let at = |interval| nanos(interval) / 1_000_000;
+    let expected = [
+        (at(-1) + 1, 0.0),
+        (at(0), 5.0),
+        (at(1), 10.0),
+        (at(39) + 1, 10.0),
+        (at(40), 15.0),
+    ];
+    assert_eq!(fixture.floats(&[("__name__", "orders_total")]), expected);
+    assert_eq!(post_json(&fixture, delta("a", 39, 1)), (200, "{}".to_owned()));
+    let (status, text) = post_json(&fixture, delta("a", 40, 2));
+    assert!(status == 200 && text.contains("several workers"), "{text}");
+    assert_eq!(totals(&fixture).last(), Some(&18.0));
+}
+
+#[test]
+fn backlog_needs_no_further_lookup_even_out_of_order() {
+    let fixture = fixture();
+    let (node, before) = (member(&fixture), LOOKUPS.get());
+    for interval in [0, 1, 4, 2, 3, 6, 5, 7] {
+        assert_eq!(send(&node, delta("a", interval, 1)), 204);
+    }
+    assert_eq!((LOOKUPS.get() - before, totals(&fixture).pop()), (1, Some(8.0)));
 }
 
 #[test]
@@ -210,7 +255,7 @@ fn late_delta_at_the_timestamp_of_the_initial_zero_sample_is_added_once() {
     for (interval, value) in [(0, 0), (1, 10), (0, 7), (0, 7)] {
         assert_eq!(send(&member(&fixture), delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&fixture), [0.0, 10.0, 17.0]);
+    assert_eq!(totals(&fixture), [0.0, 0.0, 10.0, 17.0]);
 }
 
 #[test]
@@ -220,7 +265,7 @@ fn delta_running_total_resets_after_an_idle_hour_and_moves_to_another_node_only_
     for (interval, value) in [(-400, 10), (0, 3)] {
         assert_eq!(send(&node, delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&fixture), [10.0, 3.0]);
+    assert_eq!(totals(&fixture), [0.0, 10.0, 0.0, 3.0]);
     let mut wanted = WriteBatch::default();
     wanted.finish_series(SeriesId::New(fixture.sink.all_labels(&Tenant::default()).remove(0)));
     assert_eq!(node.totals().hand_over(&wanted).unwrap().floats[0].value, 3.0);
@@ -232,7 +277,7 @@ fn metrics_in_the_deprecated_instrumentation_library_field_are_stored() {
     let fixture = fixture();
     let body = delta("a", 0, 4).replace("scopeMetrics", "instrumentationLibraryMetrics");
     assert_eq!(send(&fixture.receiver, body), 204);
-    assert_eq!(totals(&fixture), [4.0]);
+    assert_eq!(totals(&fixture), [0.0, 4.0]);
 }
 
 #[test]
@@ -279,7 +324,7 @@ fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_the
     fixture.receiver.translate_otlp_by(options);
     assert_eq!(post_json(&fixture, delta("c", 3, 7)), (200, "{}".to_owned()));
     assert_eq!(
-        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[0].1,
+        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[1].1,
         7.0
     );
 }

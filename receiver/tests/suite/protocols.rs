@@ -265,3 +265,14 @@ fn after_a_refused_write_later_requests_are_pushed_in_small_batches_and_stored_c
     assert_eq!((pushes(NOW), pushes(NOW + 1)), (16, 2), "new series, then known ones");
     assert_eq!(fixture.sink.sample_count(), 2 * teams.len());
 }
+
+#[test]
+fn text_without_samples_is_accepted_with_a_warning() {
+    let fixture = Fixture::default();
+    for (protocol, body) in [(TEXT, ""), (TEXT, "# EOF\n"), (INFLUX, "log text=\"a\"")] {
+        let ingested = send(&fixture, protocol, body);
+        assert_eq!(ingested.answer.status, 204);
+        assert!(ingested.warning.unwrap().contains("nothing was stored"));
+    }
+    assert_eq!(send(&fixture, INFLUX, "").warning, None);
+}

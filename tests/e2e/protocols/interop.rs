@@ -26,7 +26,20 @@ fn start(section: &Value, features: &str) -> Result<[Node; 2]> {
 
 fn compare(nodes: &[Node; 2], case: &str) -> Result<()> {
     let read = |node: &Node| -> Result<Vec<String>> {
-        let samples = get(&node.launch, "/api/v1/query", r#"{__name__=~".+"}[1h]"#, "")?;
+        let mut samples = get(&node.launch, "/api/v1/query", r#"{__name__=~".+"}[1h]"#, "")?;
+        // Prometheus stores no zero at the start of a total.
+        for series in samples["result"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .filter(|_| case.contains("deltatocumulative"))
+        {
+            for key in ["values", "histograms"] {
+                if let Some(Value::Array(points)) = series.get_mut(key) {
+                    points.retain(|point| point[1] != "0" && point[1]["count"] != "0");
+                }
+            }
+        }
         // When converting deltas, Prometheus keeps only the exemplars of a series' first delta, so they are not
         // compared.
         let with_exemplars = if case.contains("deltatocumulative") {

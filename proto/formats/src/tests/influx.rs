@@ -31,7 +31,12 @@ fn numeric_fields_become_series() {
 #[test]
 fn precision_parameter_scales_timestamps_and_bucket_parameter_adds_a_db_label() {
     let lines = read("a b=1 5\na,db=own b=2 6", "precision=s&bucket=home&org=x").unwrap();
-    assert_eq!(lines, ["a_b{db=\"home\"} 1 @5000", "a_b{db=\"own\"} 2 @6000"]);
+    assert_eq!(
+        lines,
+        ["a_b{db=\"home\"} 1 @5000", "a_b{db=\"own\",influx_db=\"home\"} 2 @6000"]
+    );
+    assert_eq!(read("a,db=home b=1", "db=home").unwrap(), ["a_b{db=\"home\"} 1"]);
+    assert!(read("a,db=x,influx_db=y b=1", "db=z").unwrap()[0].contains("influx_influx_db=\"z\""));
     assert!(read("a b=1", "precision=days").is_err() && read("a b=1", "precison=s").is_err());
     assert!(read("a b=1 1700000000000", "precision=s").unwrap()[0].contains("out of range"));
 }
@@ -39,14 +44,14 @@ fn precision_parameter_scales_timestamps_and_bucket_parameter_adds_a_db_label() 
 #[test]
 fn unescaped_equals_signs_escaped_commas_and_trailing_nuls_are_accepted() {
     assert!(read("m,url=/?a=b f=1", "").unwrap()[0].contains("/?a=b"));
+    assert!(read(r"m,dn=cn=a\,ou=b f=1", "").unwrap()[0].contains("cn=a,ou=b"));
     assert!(read(r"m,dn=a\,b\=c f=1", "").unwrap()[0].contains("a,b=c"));
     assert!(read("m f=1\n\0\0", "").unwrap()[0].starts_with("m_f"));
 }
 
 #[test]
-fn a_body_without_samples_is_an_error_unless_it_is_empty() {
-    assert!(read("log text=\"a\"", "").unwrap()[0].contains("all fields are strings"));
-    assert!(read("# a\n# b\n", "").unwrap()[0].contains("only comments"));
+fn a_body_without_samples_is_an_error_only_in_another_format() {
+    assert!(read("# a\nlog text=\"a\"", "").unwrap().is_empty());
     assert!(read("up{job=\"a\"} 1", "").unwrap()[0].contains("/api/v1/import/prometheus"));
     assert!(read("\n", "").unwrap().is_empty());
 }

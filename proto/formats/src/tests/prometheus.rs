@@ -39,8 +39,14 @@ fn samples_metadata_and_exemplars_are_read() {
 fn open_metrics_has_timestamps_in_seconds() {
     let expected = ["a{} 1 @1700000001001"];
     assert_eq!(read("a 1 1700000001.001\r\n# EOF\r\n", "", "").unwrap(), expected);
-    let truncated = read("a 1 1700000001.001", "application/openmetrics-text", "");
-    assert!(truncated.unwrap_err().contains("may be truncated"));
+    let declared = |body| read(body, "application/openmetrics-text", "").unwrap();
+    assert_eq!(declared("a 1 1700000001.001"), expected);
+    assert_eq!(declared("# A page.\na 1 1700000001.001\n"), expected);
+    let cut = declared("# A page.\na 1 1700000001.001\nb 98");
+    assert!(
+        cut.len() == 2 && cut[0] == expected[0] && cut[1].contains("line 3: it may be truncated"),
+        "{cut:?}"
+    );
 }
 
 #[test]

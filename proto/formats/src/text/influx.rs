@@ -2,9 +2,7 @@
 //!
 //! Each numeric or boolean field is a sample of the metric `measurement_field`, with the tags as labels.
 
-use super::{
-    ExtraLabels, first_entry, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body, word,
-};
+use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body, word};
 use crate::sink::{Locator, Pair, Series, Sink, quoted};
 use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
 use parking_lot::Mutex;
@@ -132,14 +130,6 @@ impl<'a> Document<'a> {
                 }
             }
         }
-        // Reject a non-empty body that yields no samples. An empty body is accepted, as in InfluxDB, because clients
-        // send one to test their connection.
-        if !std::mem::replace(&mut cursor.has_result, true) && !body.trim_ascii().is_empty() {
-            sink.reject(|| match first_entry(body) {
-                [] => "nothing was stored: the body has only comments".to_owned(),
-                _ => "nothing was stored: all fields are strings; only numbers and booleans become samples".to_owned(),
-            });
-        }
         false
     }
 
@@ -245,11 +235,16 @@ impl<'a> Document<'a> {
                 _ => return Err(format!("invalid tag {}: expected name=value", quoted(tag))),
             }
         }
+        // A tag keeps its name, so the database gets the first name that no tag has with another value.
+        let (mut label, database) = (Cow::Borrowed(DATABASE_LABEL), self.database.as_bytes());
+        while tags.iter().any(|(name, value)| *name == label && **value != *database) {
+            label = [b"influx_", &*label].concat().into();
+        }
         let mut pairs: Vec<Pair<'_>> = Vec::with_capacity(tags.len() + 2);
         pairs.push((METRIC_NAME.as_bytes(), &name));
         pairs.extend(tags.iter().map(|(name, value)| (&**name, &**value)));
-        if pairs.iter().all(|(name, _)| *name != DATABASE_LABEL) {
-            pairs.push((DATABASE_LABEL, self.database.as_bytes()));
+        if pairs.iter().all(|(name, _)| **name != *label) {
+            pairs.push((&label, database));
         }
         self.extra.apply(&mut pairs);
         Ok(read(Series {
@@ -261,10 +256,11 @@ impl<'a> Document<'a> {
 }
 
 /// Whether a tag value has an unescaped `=` after an escaped comma. The sender then probably meant two tags, and the
-/// first tag's value ends in a backslash that escaped the separating comma.
+/// first tag's value ends in a backslash that escaped the separating comma. A value with an earlier unescaped `=`, such
+/// as `cn=a\,ou=b`, is from a sender that does not escape them.
 fn hides_a_tag(value: &[u8]) -> bool {
-    let comma = memchr::memchr(b',', value);
-    comma.is_some_and(|comma| !token(&value[comma..], |byte| byte == b'=').1.is_empty())
+    let (before, rest) = token(value, |byte| byte == b'=');
+    !rest.is_empty() && before.contains(&b',')
 }
 
 /// Whether a line looks like a sample in the Prometheus text format.

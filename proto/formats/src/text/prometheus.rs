@@ -36,6 +36,9 @@ type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 pub struct Document<'a> {
     pub(crate) body: &'a [u8],
     is_open_metrics: bool,
+    lacks_eof: bool,
+    /// Whether an unfinished last line was removed from `body`.
+    is_cut: bool,
     created: Created,
     default_time: Timestamp,
     extra: ExtraLabels,
@@ -60,21 +63,22 @@ struct Line<'a> {
 }
 
 impl<'a> Document<'a> {
-    /// Creates a decoder for `body`. The body is read as OpenMetrics if it ends with `# EOF`, which is required if
+    /// Creates a decoder for `body`. The body is read as OpenMetrics if it ends with `# EOF`, or if
     /// `content_type` is OpenMetrics. `query` is the URL's query string, and `now` is the timestamp for samples that
     /// have none.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
         let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         let has_eof = last_line.is_some_and(|line| skip_blanks(line) == EOF);
-        if !has_eof && content_type.starts_with("application/openmetrics-text") {
-            return Err(
-                "the OpenMetrics page does not end with \"# EOF\" and may be truncated; nothing was stored".to_owned(),
-            );
-        }
+        let lacks_eof = !has_eof && content_type.starts_with("application/openmetrics-text");
+        // Scripts omit the last line feed. An exporter, whose page begins with comments, does not.
+        let (lines, rest) = body.split_at(memchr::memrchr(b'\n', body).map_or(0, |at| at + 1));
+        let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty();
         let mut document = Self {
-            body,
-            is_open_metrics: has_eof,
+            body: if is_cut { lines } else { body },
+            is_open_metrics: has_eof || lacks_eof,
+            lacks_eof,
+            is_cut,
             default_time: now,
             created: Created::Sample,
             extra: ExtraLabels::default(),
@@ -98,6 +102,11 @@ impl<'a> Document<'a> {
             }
         }
         Ok(document)
+    }
+
+    /// Whether the body is declared as OpenMetrics but does not end with `# EOF`.
+    pub fn lacks_eof(&self) -> bool {
+        self.lacks_eof
     }
 
     /// Fails if the body has no sample line. Use it for requests whose only purpose is to store samples.
@@ -164,6 +173,10 @@ impl<'a> Document<'a> {
             if let Err(cause) = result {
                 sink.reject(|| line_error(body, start, line, cause));
             }
+        }
+        if self.is_cut {
+            let line = line_number(body, body.len());
+            sink.reject(|| format!("line {line}: it may be truncated, since neither a line feed nor # EOF follows"));
         }
         false
     }

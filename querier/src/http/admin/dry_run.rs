@@ -1,6 +1,6 @@
 //! Counts what a deletion would remove, by reading it as a query would.
 
-use crate::{ merge::selectors::select_any};
+use crate::merge::selectors::select_any;
 use model::{
     matcher::{Matcher, Pace},
     quota::Hold,

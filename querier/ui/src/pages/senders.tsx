@@ -14,9 +14,12 @@ const PROTOCOLS: Labels = {
   unknown: "Unknown",
 };
 
+const WARNINGS = ["merged_resources", "overlapping_deltas", "doubtful_body"];
+
 function State({ sender, now }: { sender: Sender; now: number }) {
   const reasons = recentRejections(sender, now).map((rejection) => rejection.reason);
-  if (reasons.some((reason) => reason !== "merged_resources")) return <Badge tone="bad">rejected</Badge>;
+  if (reasons.some((reason) => !WARNINGS.includes(reason))) return <Badge tone="bad">rejected</Badge>;
+  if (reasons.includes("doubtful_body")) return <Badge tone="warn">doubtful</Badge>;
   if (reasons.length) return <Badge tone="warn">merged</Badge>;
   if (now - sender.lastSeen > RECENT_MS) return <Badge tone="warn">silent</Badge>;
   if ((sender.lagMs ?? 0) > RECENT_MS) return <Badge tone="warn">behind</Badge>;
