@@ -11,6 +11,7 @@ mod templates;
 mod retention;
 mod tracker;
 mod file;
+mod bucket;
 mod sharing;
 mod source;
 pub(crate) mod cost;
@@ -18,6 +19,7 @@ mod metrics;
 mod advice;
 pub(crate) mod report;
 
+pub use advice::drop_rule;
 pub use metrics::TeamMetrics;
 pub(crate) use reads::Reader;
 pub use templates::template_queries;

@@ -27,6 +27,7 @@ impl Build<'_> {
         settings.cost_label.clone_from(&flags.usage_cost_label);
         settings.added_labels = selector.iter().map(|(name, _)| name.to_owned()).collect();
         if !matches!(self.role, Role::Query | Role::Store) {
+            settings.tenant_label.clone_from(&self.settings.tenancy.series_label);
             settings.retention = self.settings.compact.retention(&self.env)?;
         }
         Ok(Tracker::open(self.env.clone(), settings))
@@ -40,6 +41,9 @@ impl Build<'_> {
         membership: Option<&Arc<Membership>>,
         mut ready: watch::Receiver<bool>,
     ) {
+        if let Some(bucket) = local.bucket.clone().filter(|_| self.settings.has_bucket()) {
+            reading.usage.share_through(bucket);
+        }
         reading
             .usage
             .start(reading.cluster.clone(), ready.clone(), self.stop.clone());

@@ -1,5 +1,6 @@
 //! `narthex tools usage`: ranks what could be saved, and prints the configuration for it.
 
+mod queries;
 mod files;
 
 use super::server::{Credentials, call, server};
@@ -27,11 +28,11 @@ pub(crate) struct Usage {
     #[arg(long, conflicts_with = "tenant")]
     all_tenants: bool,
 
-    /// Rule files whose metrics must stay: files, directories or globs (repeatable)
+    /// Rule files or PrometheusRule objects whose metrics must stay: files, directories or globs (repeatable)
     #[arg(long, value_name = "PATH", num_args = 1..)]
     rules: Vec<PathBuf>,
 
-    /// Grafana dashboards in JSON whose metrics must stay: files, directories or globs (repeatable)
+    /// Grafana dashboards in JSON or ConfigMaps whose metrics must stay: files, directories or globs (repeatable)
     #[arg(long, value_name = "PATH", num_args = 1..)]
     dashboards: Vec<PathBuf>,
 
@@ -101,6 +102,7 @@ struct Advice {
     metric: String,
     action: String,
     reason: String,
+    tenant_label: Option<String>,
     saved_series: u64,
     saved_bytes_per_day: u64,
     configuration: Vec<Configuration>,
@@ -116,7 +118,9 @@ struct Configuration {
 impl Usage {
     /// Prints the report. Fails if the server withholds its advice.
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let protected = files::selectors(&self.rules, &self.dashboards)?;
+        let selectors = Vec::from_iter(files::selectors(&self.rules, &self.dashboards)?);
+        // A request has a limited number of parameters.
+        let protected = Vec::from_iter(selectors.chunks(16).map(|chunk| chunk.join(" or ")));
         let limit = Some(self.limit.to_string());
         let options = [
             ("metric", &self.metric),
@@ -184,7 +188,7 @@ impl Report {
             )?;
         }
         if !self.advice.is_empty() {
-            text += "\nSavings:\n    SERIES    BYTES/DAY  ACTION     METRIC (TENANT)\n";
+            text += "\nSavings:\nACTIVE SERIES  STORED BYTES/DAY  ACTION     METRIC (TENANT)\n";
         } else if self.advice_withheld.is_empty() {
             text += "\nThere is no advice.\n";
         }
@@ -196,8 +200,14 @@ impl Report {
             );
             writeln!(
                 text,
-                "{:>10} {bytes:>12}  {:<9}  {metric} ({})",
-                advice.saved_series, advice.action, advice.tenant
+                "{:>13} {bytes:>17}  {:<9}  {metric} ({})",
+                if advice.action == "drop" {
+                    advice.saved_series
+                } else {
+                    0
+                },
+                advice.action,
+                advice.tenant
             )?;
             for part in advice.configuration.iter().filter(|part| part.kind != "relabel") {
                 // The first line is the key of a list, which a file has only once.
@@ -206,13 +216,18 @@ impl Report {
                 write!(file, "  # {}\n{items}", advice.reason)?;
             }
         }
-        let mut drops: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut drops: BTreeMap<_, Vec<&str>> = BTreeMap::new();
         for advice in self.advice.iter().filter(|advice| advice.action == "drop") {
             for part in &advice.configuration {
-                drops.entry(&part.target).or_default().push(&advice.metric);
+                let scope = advice.tenant_label.as_deref().map(|label| (label, &*advice.tenant));
+                drops.entry((&*part.target, scope)).or_default().push(&advice.metric);
             }
         }
-        files.extend(drops.into_iter().map(|(target, metrics)| (target, drop_rules(metrics))));
+        files.extend(
+            drops
+                .into_iter()
+                .map(|((target, scope), metrics)| (target, drop_rules(metrics, scope))),
+        );
         for (target, yaml) in files {
             write!(text, "\n# Add to {target}:\n{yaml}")?;
         }
@@ -222,16 +237,10 @@ impl Report {
 
 /// Relabel rules that drop `metrics`. Many metrics share rules, because a list of rules is bounded and each rule is
 /// applied to every series.
-fn drop_rules(mut metrics: Vec<&str>) -> String {
+fn drop_rules(mut metrics: Vec<&str>, scope: Option<(&str, &str)>) -> String {
     const RULES_MAX: usize = 50;
     metrics.sort_unstable();
     metrics.dedup();
-    let rule = |metrics: &[&str]| {
-        let regex = Vec::from_iter(metrics.iter().map(|metric| regex::escape(metric))).join("|");
-        format!(
-            "- {{source_labels: [__name__], regex: {}, action: drop}}\n",
-            promql::format::quote(&regex)
-        )
-    };
+    let rule = |metrics| querier::usage::drop_rule(metrics, scope);
     metrics.chunks(metrics.len().div_ceil(RULES_MAX)).map(rule).collect()
 }

@@ -76,6 +76,23 @@ fn expect_withheld(server: &Server, reason: &str) -> Result<()> {
     })
 }
 
+fn expect_crash_warning(server: &Server, advised: &str) -> Result<()> {
+    eventually(|| {
+        let text = client(server, "main")
+            .get("/api/v1/usage/metrics?min_observed=0s")?
+            .text();
+        let response: Value = text.parse()?;
+        ensure!(
+            response["warnings"]
+                .to_string()
+                .contains("without reporting its last reads"),
+            "{text}"
+        );
+        ensure!(advice(&response["data"]).iter().any(|line| line == advised), "{text}");
+        Ok(())
+    })
+}
+
 /// The output of `narthex tools usage`.
 fn tool(server: &Server, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(narthex_binary()?);
@@ -210,7 +227,7 @@ fn every_kind_of_read_counts_on_every_member_and_outlives_its_querier() -> Resul
     ring.remove(2).kill()?;
     expect_withheld(&ring[0], "are unknown")?;
     ring.push(launch.start()?);
-    expect_withheld(&ring[0], "without reporting its last reads")
+    expect_crash_warning(&ring[0], "drop browsed")
 }
 
 #[test]
@@ -320,7 +337,7 @@ fn reads_that_are_not_recorded_withhold_advice() -> Result<()> {
 
 #[test]
 #[ignore = "waits until a querier counts as silent: make usage"]
-fn only_a_querier_that_is_killed_leaves_a_gap() -> Result<()> {
+fn only_a_querier_that_is_killed_causes_a_warning() -> Result<()> {
     let deployment = Deployment::new()?;
     let nodes = [deployment.process("", 0)?.start()?, deployment.process("", 1)?.start()?];
     let [stopped, _running, killed] = [0, 1, 2].map(|number| deployment.querier(number, &[&nodes[number / 2]]));
@@ -336,7 +353,8 @@ fn only_a_querier_that_is_killed_leaves_a_gap() -> Result<()> {
             .context("not shared")
     })?;
     killed.kill()?;
-    expect_withheld(&nodes[1], "without reporting its last reads")?;
-    ensure!(advice(&report(&nodes[0])?) == ["drop idle"]);
+    expect_crash_warning(&nodes[1], "drop idle")?;
+    let report = report(&nodes[0])?;
+    ensure!(advice(&report) == ["drop idle"] && report["completeSince"] == report["since"]);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Starts real S3 servers for tests, if installed: SeaweedFS, s3s-fs, Garage or moto. Each has one bucket and is killed
+//! Starts real S3 servers for tests, if installed: SeaweedFS, s3s-fs, Garage or moto, and emulators of Azure and GCS.
+//! Each has one bucket and is killed
 //! when its [`Bucket`] is dropped.
 //!
 //! A server is found in `PATH` or through an environment variable; see [`Kind::program`]. None is needed to build or
@@ -157,6 +158,53 @@ pub fn seaweedfs(dir: &Path) -> anyhow::Result<Option<Bucket>> {
             && status(master, "GET", &format!("dir/assign?collection={BUCKET}")) == Some(200)
     };
     launch(command, "seaweedfs", "us-east-1", port, is_ready)
+}
+
+/// Starts Azurite (`azurite-blob`) with its files in `dir`; `None` if it is not installed. The container is missing.
+pub fn azurite(dir: &Path) -> anyhow::Result<Option<Bucket>> {
+    let (mut command, port) = (Command::new("azurite-blob"), free_port()?);
+    command
+        .args([
+            "--blobHost",
+            "127.0.0.1",
+            "--blobPort",
+            &port.to_string(),
+            "--silent",
+            "--disableTelemetry",
+        ])
+        .env("AZURITE_ACCOUNTS", format!("account:{SECRET}"))
+        .current_dir(dir);
+    let mut bucket = launch(command, "azurite", "", port, || status(port, "GET", "").is_some())?;
+    if let Some(bucket) = &mut bucket {
+        let connection =
+            format!("AccountName=account;AccountKey={SECRET};BlobEndpoint=http://127.0.0.1:{port}/account");
+        bucket.document =
+            format!("{{type: AZURE, config: {{container: {BUCKET}, storage_connection_string: '{connection}'}}}}");
+    }
+    Ok(bucket)
+}
+
+/// Starts moto as a bucket of type GCS; `None` if it is not installed. The XML API of GCS is that of S3, and
+/// fake-gcs-server lacks its multipart uploads.
+pub fn gcs_on_moto() -> anyhow::Result<Option<Bucket>> {
+    let port = free_port()?;
+    let url = format!("http://127.0.0.1:{port}");
+    let is_ready = || status(port, "PUT", BUCKET) == Some(200);
+    let Some(mut bucket) = launch(moto("moto_server".into(), port), "gcs", "", port, is_ready)? else {
+        return Ok(None);
+    };
+    let policy = r#"{"Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": "*"}]}"#;
+    Client::new(&Url::parse(&url)?, &[], READY_TIMEOUT).send(
+        "PUT",
+        &format!("/{BUCKET}?policy"),
+        "",
+        policy.as_bytes(),
+    )?;
+    let account = serde_json::json!({
+        "gcs_base_url": url, "disable_oauth": true, "client_email": "", "private_key": "", "private_key_id": "",
+    });
+    bucket.document = format!("{{type: GCS, config: {{bucket: {BUCKET}, service_account: '{account}'}}}}");
+    Ok(Some(bucket))
 }
 
 fn launch(

@@ -85,7 +85,7 @@ async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: boo
         ids.remove(request.tenant.as_str());
         tenants.extend(ids.iter().filter_map(|id| Tenant::new(id).ok()).map(TenantSet::from));
     }
-    let mut builder = Builder::new(querier.usage(), querier.cluster(), options);
+    let mut builder = Builder::new(querier.usage(), querier.cluster(), options).await;
     for tenants in tenants {
         builder.add(subject(&querier, &tenants).await).await?;
     }

@@ -21,7 +21,12 @@ pub(super) struct Advice {
     pub(super) metric: String,
     pub(super) action: Action,
     reason: String,
+    /// The label that limits a drop rule to the tenant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant_label: Option<String>,
+    /// The series that are no longer stored, at once or beyond the retention.
     saved_series: u64,
+    saved_active_series: u64,
     pub(super) saved_bytes_per_day: u64,
     configuration: Vec<Configuration>,
 }
@@ -45,21 +50,39 @@ pub(super) fn is_exempt(metric: &str) -> bool {
     matches!(metric, "up" | "target_info" | "ALERTS" | "ALERTS_FOR_STATE") || metric.contains(':')
 }
 
+/// Returns a relabel rule that drops `metrics`, only from the series with the label and value `scope` if there is one.
+pub fn drop_rule(metrics: &[&str], scope: Option<(&str, &str)>) -> String {
+    let names = Vec::from_iter(metrics.iter().map(|metric| regex::escape(metric))).join("|");
+    // Go's escapes, which `quote` writes, are also those of YAML.
+    let (label, regex) = match scope {
+        Some((label, value)) => (quote(label) + ", ", format!("{};(?:{names})", regex::escape(value))),
+        None => (String::new(), names),
+    };
+    format!(
+        "- {{source_labels: [{label}__name__], regex: {}, action: drop}}\n",
+        quote(&regex)
+    )
+}
+
 impl Advice {
-    pub(super) fn drop(tenant: &str, metric: &str, cost: Cost) -> Self {
-        // Go's escapes, which `quote` writes, are also those of YAML.
-        let regex = quote(&regex::escape(metric));
+    /// With a tenant `label`, one sender may serve several tenants.
+    pub(super) fn drop(tenant: &str, label: Option<&str>, metric: &str, cost: Cost) -> Self {
+        let note = label
+            .map(|label| format!(" (series without the label {label} are kept)"))
+            .unwrap_or_default();
         Self {
             tenant: tenant.to_owned(),
             metric: metric.to_owned(),
             action: Action::Drop,
             reason: "No query or rule reads it.".to_owned(),
+            tenant_label: label.map(str::to_owned),
             saved_series: cost.series,
+            saved_active_series: cost.series,
             saved_bytes_per_day: cost.bytes_per_day,
             configuration: vec![Configuration {
                 kind: "relabel",
-                target: format!("write_relabel_configs of the senders of tenant {tenant}"),
-                yaml: format!("- {{source_labels: [__name__], regex: {regex}, action: drop}}\n"),
+                target: format!("write_relabel_configs of the senders of tenant {tenant}{note}"),
+                yaml: drop_rule(&[metric], label.map(|label| (label, tenant))),
             }],
         }
     }
@@ -67,6 +90,7 @@ impl Advice {
     /// Marks a drop rule as safe for the receivers, which apply it to every tenant.
     pub(super) fn for_all_tenants(&mut self) {
         "--write.relabel-config-file of all receivers".clone_into(&mut self.configuration[0].target);
+        (self.tenant_label, self.configuration[0].yaml) = (None, drop_rule(&[&self.metric], None));
     }
 
     pub(super) fn aggregate(tenant: &str, metric: &str, cost: Cost, aggregation: &Aggregation) -> Self {
@@ -103,10 +127,13 @@ impl Advice {
             action: Action::Aggregate,
             reason: format!(
                 "It is read only in aggregate, at most {read_days}d back. Rules can keep {series} series instead of {}. \
-                 Backfill them before setting the retention, and query them for data older than {days}d.",
+                 Backfill them before setting the retention, and query them for data older than {days}d. \
+                 This saves stored bytes beyond that age, and no active series.",
                 cost.series
             ),
+            tenant_label: None,
             saved_series: cost.series - series,
+            saved_active_series: 0,
             saved_bytes_per_day: cost.bytes_per_day / cost.series * (cost.series - series),
             configuration: rules.into_iter().chain([retention]).collect(),
         }

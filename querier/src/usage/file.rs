@@ -1,7 +1,7 @@
 //! Keeps the record in a file: a line with its checksum, then JSON.
 //!
-//! A marker beside the file exists only between a clean shutdown and the next start. Removing it works on a full disk,
-//! so a record that could not be updated is never taken for complete.
+//! One marker beside the file exists only between a clean shutdown and the next start, and another while saving works.
+//! Removing them works on a full disk, so a record that could not be updated is never taken for complete.
 
 use super::{
     DAY_MS,
@@ -28,11 +28,21 @@ fn marker(file: &Path) -> PathBuf {
     file.with_extension("clean")
 }
 
+fn saving_marker(file: &Path) -> PathBuf {
+    file.with_extension("current")
+}
+
+pub(super) fn encode(record: Record) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(&record)?;
+    drop(record);
+    Ok([first_line(&json).as_bytes(), &json].concat())
+}
+
 fn first_line(json: &[u8]) -> String {
     format!("narthex-usage 1 {:016x}\n", xxh3_64(json))
 }
 
-fn decode(bytes: &[u8]) -> Option<Record> {
+pub(super) fn decode(bytes: &[u8]) -> Option<Record> {
     let (line, json) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
     (line == first_line(json).as_bytes()).then(|| serde_json::from_slice(json).ok())?
 }
@@ -64,7 +74,10 @@ impl Tracker {
                 .ok_or("a file of the record was damaged")?,
         };
         self.merge(&record);
-        removal.map_err(|_| CRASH)?;
+        if removal.is_err() {
+            fs.size(&saving_marker(file)).map_err(|_| CRASH)?;
+            self.current().crash = Some(self.env.clock.now());
+        }
         // That time must not count as observed, and an older release may have served reads during it.
         match record
             .runs
@@ -84,10 +97,12 @@ impl Tracker {
             let (fs, _saving) = (&*tracker.env.fs, tracker.saving.lock());
             let has_ended = tracker.has_ended.load(Relaxed);
             let record = tracker.current().clone();
-            let json = serde_json::to_vec(&record)?;
-            drop(record);
             file.parent().map_or(Ok(()), |dir| fs.create_dir(dir))?;
-            storage::file::replace(fs, &file, &[first_line(&json).as_bytes(), &json].concat())?;
+            let current = saving_marker(&file);
+            storage::file::replace(fs, &file, &encode(record)?).inspect_err(|_| _ = fs.remove_file(&current))?;
+            if fs.size(&current).is_err() {
+                storage::file::replace(fs, &current, b"")?;
+            }
             match has_ended {
                 true => storage::file::replace(fs, &marker(&file), b""),
                 false => Ok(()),

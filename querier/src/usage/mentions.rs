@@ -2,6 +2,7 @@
 //!
 //! Such a query is not PromQL, so this works on tokens. In doubt, it finds too many.
 
+use super::reads::is_cardinality_scan;
 use model::{
     label::METRIC_NAME,
     matcher::{MatchOp, Matcher},
@@ -19,6 +20,8 @@ use std::{
 
 /// The selector of all metrics.
 const EVERYTHING: &str = "{__name__!=\"\"}";
+
+const SCAN_TOKENS_MAX: usize = 100;
 
 /// A variable without known values.
 pub const ANY_TEXT: &str = "${}";
@@ -59,8 +62,21 @@ pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
             .map(|token| token.as_str())
             .filter(|token| !token.starts_with('#')),
     );
+    // A log query reads no metric, and a lookup that names none needs none in particular.
+    let is_log_query = tokens.windows(2).any(|pair| pair == ["}", "|"]);
+    let is_lookup = matches!(
+        tokens[..],
+        ["label_values" | "label_names", "(", "{", ..] | ["label_values", "(", _, ")"]
+    );
+    if is_log_query {
+        return BTreeSet::new();
+    }
     let (mut found, mut rest, mut follows_name) = (BTreeSet::new(), &tokens[..], false);
     while let [token, after @ ..] = rest {
+        if let Some(after) = after_cardinality_scan(rest) {
+            rest = after;
+            continue;
+        }
         let until = |close| after.split_at(after.iter().position(|token| *token == close).unwrap_or(0));
         let (is_called, is_named) = (after.first() == Some(&"("), std::mem::take(&mut follows_name));
         rest = after;
@@ -86,7 +102,19 @@ pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
             }
         }
     }
+    found.retain(|selector| !is_lookup || selector.starts_with("{__name__="));
     found
+}
+
+/// If `tokens` begin with an aggregation that only counts the series of all metrics, returns the tokens after it.
+fn after_cardinality_scan<'a>(tokens: &'a [&'a str]) -> Option<&'a [&'a str]> {
+    tokens.first().filter(|token| matches!(**token, "count" | "group"))?;
+    // It has one pair of parentheses, or two with a grouping clause.
+    let ends = (1..=tokens.len().min(SCAN_TOKENS_MAX))
+        .filter(|end| tokens[end - 1] == ")")
+        .take(2);
+    let is_scan = |end: &usize| matches!(parse(&tokens[..*end].join(" "), ParserOptions::ALL), Ok(Expr::Aggregate(scan)) if is_cardinality_scan(&scan));
+    ends.filter(is_scan).max().map(|end| &tokens[end..])
 }
 
 /// The selectors for each value that `word` may have.
@@ -170,6 +198,9 @@ mod tests {
             (r#"vector(1) or {job="a", pod="$pod"}"#, r#"{job="a"}"#),
             (r#"{job="$job"}"#, EVERYTHING),
             ("metrics(a_.+|$x-b)", r#"{__name__=~".*(?:a_.+|(?:.*)-b).*"}"#),
+            (r#"count({job="$job"}) by (__name__) > a or count({__name__=~".+"})"#, a),
+            (r#"count({job="$job"})"#, EVERYTHING),
+            (r#"label_values({job="$job"}, a)"#, a),
             ("label_names(a)", r#"{__name__=~".*(?:a).*"}"#),
             ("metrics((?=a))", EVERYTHING),
             ("rate([[metric]][5m])", EVERYTHING),

@@ -146,7 +146,7 @@ impl Walk<'_> {
     }
 
     fn aggregate(&mut self, aggregate: &Aggregate, outer: &LabelSet, start: Timestamp) {
-        if self.reader == Reader::Query && is_cardinality_scan(aggregate) {
+        if is_cardinality_scan(aggregate) {
             return;
         }
         if let Some(param) = &aggregate.param {
@@ -197,18 +197,23 @@ fn shifted(start: Timestamp, shift: &Shift) -> Timestamp {
 }
 
 /// Whether it counts the series of all metrics, in total or by name, as `count by (__name__) ({job="a"})` does.
-fn is_cardinality_scan(aggregate: &Aggregate) -> bool {
+pub(super) fn is_cardinality_scan(aggregate: &Aggregate) -> bool {
     let (Op::Count | Op::Group, Expr::Vector(selector)) = (aggregate.op, aggregate.expr.unwrap_parens()) else {
         return false;
     };
-    let is_by_name = || !aggregate.without && aggregate.grouping.iter().any(|name| name == METRIC_NAME);
-    selector.matchers.iter().all(|matcher| match is_on_name(matcher) {
-        true => matches!(
+    let is_by_name = !aggregate.without && aggregate.grouping.iter().any(|name| name == METRIC_NAME);
+    let is_any = |matcher: &Matcher| {
+        matches!(
             (matcher.op, &*matcher.value),
             (MatchOp::Regex, ".+" | ".*") | (MatchOp::NotEqual, "")
-        ),
-        false => is_by_name(),
-    })
+        )
+    };
+    let mut on_name = selector
+        .matchers
+        .iter()
+        .filter(|matcher| is_on_name(matcher))
+        .peekable();
+    (is_by_name || on_name.peek().is_some()) && on_name.all(is_any)
 }
 
 /// If recording rules can stand in for the operand, returns its selector, the rules' forms and its range.

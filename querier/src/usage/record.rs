@@ -216,6 +216,10 @@ pub(super) struct Record {
     pub(super) since: Option<Timestamp>,
     /// The latest gap that concerns all tenants, with its cause.
     pub(super) gap: Option<(Timestamp, String)>,
+    /// When a process last crashed, and may have lost its last seconds of reads.
+    pub(super) crash: Option<Timestamp>,
+    /// The label by which receivers take the tenant from a series, and when one last used it.
+    pub(super) tenant_label: Option<(Timestamp, String)>,
     /// The last read of any tenant that was dropped as a whole.
     pub(super) overflow: Option<Timestamp>,
     /// By a random ID.
@@ -239,6 +243,8 @@ impl Record {
         Self {
             since: self.since,
             gap: self.gap.clone(),
+            crash: self.crash,
+            tenant_label: self.tenant_label.clone(),
             overflow: self.overflow,
             runs: self.runs.clone(),
             ..Self::default()
@@ -291,6 +297,8 @@ impl Record {
         let mut is_new = false;
         self.since = self.since.into_iter().chain(other.since).min();
         self.gap = self.gap.take().max(other.gap.clone());
+        self.crash = self.crash.max(other.crash);
+        self.tenant_label = self.tenant_label.take().max(other.tenant_label.clone());
         self.overflow = self.overflow.max(other.overflow);
         for (id, run) in &other.runs {
             if self.runs.get(id) < Some(run) {
@@ -301,7 +309,7 @@ impl Record {
             && let Some((&id, _)) = self.runs.iter().min_by_key(|(_, run)| run.until)
         {
             if let Some(run) = self.runs.remove(&id).filter(|run| !run.has_ended) {
-                self.add_gap(run.until, CRASH);
+                self.crash = self.crash.max(Some(run.until));
             }
         }
         for (id, tenant) in &other.tenants {

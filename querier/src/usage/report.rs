@@ -9,7 +9,7 @@ use super::{
     mentions::{self, Variables},
     reads::{Walk, for_each_key, is_on_name, is_pattern, narrows_names},
     record::{CRASH, LabelSet, OVERFLOW, Record, TenantRecord, Use},
-    sharing::SILENCE_MS,
+    sharing::{SILENCE_MS, collect},
     template_queries,
 };
 use crate::cluster::Cluster;
@@ -44,6 +44,9 @@ const GROUP_BYTES: usize = 24;
 
 /// A metric with more groups than this gets no recording rule.
 const GROUPS_MAX: usize = 100_000;
+
+const UNRECORDED: &str = "reads of the bucket are unknown if they come from tools, from Thanos, or from a process \
+    outside this cluster that runs 0.3.0 or may not write to the bucket";
 
 pub(crate) struct Options {
     pub(crate) names: Option<Matcher>,
@@ -170,10 +173,12 @@ pub(crate) struct Builder<'a> {
     report: Report,
     /// The keys of what any tenant needs, even if it has no such series now.
     needed: HashSet<String>,
+    /// Whether any process shares a bucket, and why records in buckets are missing.
+    buckets: (bool, Vec<String>),
 }
 
 impl<'a> Builder<'a> {
-    pub(crate) fn new(tracker: &'a Tracker, cluster: &'a Cluster, options: Options) -> Self {
+    pub(crate) async fn new(tracker: &'a Tracker, cluster: &'a Cluster, options: Options) -> Self {
         let now = tracker.env.clock.now();
         let report = Report {
             since: now,
@@ -190,6 +195,7 @@ impl<'a> Builder<'a> {
             now,
             report,
             needed: HashSet::new(),
+            buckets: collect(cluster).await,
         }
     }
 
@@ -198,7 +204,7 @@ impl<'a> Builder<'a> {
         let (record, missing) = self.tracker.fetch(self.cluster, &subject.tenant).await?;
         let expected = self.expected(&subject.rules.items).await;
         let _records = Hold::of(record.bytes() + expected.bytes())?;
-        let is_complete = self.check_record(&record, missing, asked);
+        let is_complete = self.check_record(&record, [&missing[..], &self.buckets.1].concat(), asked);
         let (mut metrics, warnings) = self.measure(&subject, &record, &expected).await?;
         self.report.warnings.extend(warnings.iter().cloned());
         let faults = warnings.into_iter().chain(subject.rules.warnings.iter().cloned());
@@ -268,6 +274,9 @@ impl<'a> Builder<'a> {
         if !report.advice_withheld.is_empty() {
             report.advice.clear();
         }
+        if self.buckets.0 && !report.advice.is_empty() {
+            report.warnings.insert(UNRECORDED.to_owned());
+        }
         report
             .metrics
             .sort_by_cached_key(|row| (Reverse(row.cost.series), row.name.clone(), row.tenant.clone()));
@@ -309,11 +318,18 @@ impl<'a> Builder<'a> {
             .values()
             .filter(|run| !run.has_ended)
             .map(|run| run.until.saturating_add(SILENCE_MS));
-        let gaps = (silent.filter(|end| *end < asked).map(|end| (end, CRASH)))
-            .chain(record.gap.as_ref().map(|(at, cause)| (*at, &**cause)));
-        let (gap, since) = (gaps.max(), record.since.unwrap_or(self.now));
+        let crash = silent.filter(|end| *end < asked).chain(record.crash).max();
+        let (gap, since) = (
+            record.gap.as_ref().map(|(at, cause)| (*at, &**cause)),
+            record.since.unwrap_or(self.now),
+        );
         report.since = report.since.min(since);
-        let complete = gap.map(|(at, _)| at).into_iter().chain(overflow).fold(since, Ord::max);
+        let complete = gap
+            .map(|(at, _)| at)
+            .into_iter()
+            .chain(overflow)
+            .chain(crash)
+            .fold(since, Ord::max);
         report.complete_since = report
             .complete_since
             .filter(|_| faults.is_empty())
@@ -328,6 +344,12 @@ impl<'a> Builder<'a> {
                 "any metric may have been read {} ago, because {cause}; this matters for {} (unused_for)",
                 shown(at),
                 duration(period_ms)
+            ));
+        }
+        if let Some(at) = crash.filter(|at| age(*at) < period_ms) {
+            report.warnings.insert(format!(
+                "{} ago, {CRASH}; a metric that only these read counts as unused",
+                shown(at)
             ));
         }
         faults.extend(lost.map(|at| {

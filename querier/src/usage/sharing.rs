@@ -3,7 +3,7 @@
 //! A process does not know the queriers that read from it, so each sends its reads to the processes that it reads from.
 //! They keep them after the querier is gone, and notice when it falls silent without having shut down.
 
-use super::{record::Record, retention::ListPeriods, tracker::Tracker};
+use super::{bucket::DECODING_FACTOR, record::Record, retention::ListPeriods, tracker::Tracker};
 use crate::{
     cluster::{Cluster, Outcome, Report, Topic, VIEW_TIMEOUT},
     guards::unless,
@@ -33,10 +33,9 @@ pub(super) const SILENCE_MS: i64 = 30_000;
 /// How long a shutdown waits for a disk or a peer.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const PAGE_BYTES: usize = 1 << 20;
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Memory of a record that arrives as JSON, relative to its own.
-const DECODING_FACTOR: usize = 4;
+const PAGE_BYTES: usize = 1 << 20;
 
 /// A page of an update.
 #[derive(Serialize, Deserialize)]
@@ -63,6 +62,36 @@ impl Topic for Fetch {
     type Reply = Record;
 }
 
+/// Makes a process merge the records in its bucket.
+#[derive(Serialize, Deserialize)]
+struct Collect;
+
+impl Topic for Collect {
+    const NAME: &'static str = "usage-collect";
+    /// Whether it shares a bucket.
+    type Reply = bool;
+}
+
+/// Has all processes merge the records in their buckets. Returns whether any has one, and a sentence for each failure.
+pub(super) async fn collect(cluster: &Cluster) -> (bool, Vec<String>) {
+    let (mut has_bucket, mut missing) = (false, Vec::new());
+    for Report { node, outcome, .. } in cluster.gather(&Collect, COLLECT_TIMEOUT).await {
+        let reason = match outcome {
+            Outcome::Reply(has) => {
+                has_bucket |= has;
+                continue;
+            }
+            Outcome::NotServed | Outcome::Foreign => continue,
+            Outcome::TimedOut => "it did not respond in time".to_owned(),
+            Outcome::Failed(reason) => reason,
+        };
+        missing.push(format!(
+            "the reads of other processes on the bucket of node {node} are unknown: {reason}"
+        ));
+    }
+    (has_bucket, missing)
+}
+
 impl Tracker {
     /// Serves the record to `cluster`, and saves and shares it until `stop`. Sharing begins once `started` is true.
     pub fn start(self: &Arc<Self>, cluster: Arc<Cluster>, mut started: watch::Receiver<bool>, stop: CancellationToken) {
@@ -82,21 +111,31 @@ impl Tracker {
                     stop.run_until_cancelled(pause).await;
                 }
             };
-            join(stop.run_until_cancelled(tracker.keep_saving()), share).await;
+            join(
+                stop.run_until_cancelled(join(tracker.keep_saving(), tracker.keep_publishing())),
+                share,
+            )
+            .await;
         };
         self.env.spawn.service("usage", Box::pin(work));
     }
 
-    /// Saves and shares the last reads. Call it after the last request; without it, the record gets a gap.
+    /// Saves and shares the last reads. Call it after the last request; without it, reports warn of a crash.
     pub async fn close(self: &Arc<Self>, cluster: &Cluster) {
         self.has_ended.store(true, Relaxed);
-        let both = join(self.save(), self.share(cluster, CLOSE_TIMEOUT / 3));
-        if let Some((Err(error), ())) = unless(both, self.env.clock.sleep(CLOSE_TIMEOUT)).await {
+        let publish = unless(self.publish(), self.env.clock.sleep(CLOSE_TIMEOUT / 2));
+        let all = join(self.save(), join(self.share(cluster, CLOSE_TIMEOUT / 3), publish));
+        if let Some((Err(error), _)) = unless(all, self.env.clock.sleep(CLOSE_TIMEOUT)).await {
             tracing::warn!(%error, "cannot save the record of metric usage");
         }
     }
 
     pub(crate) fn serve(self: &Arc<Self>, cluster: &Cluster) {
+        let tracker = self.clone();
+        cluster.serve(move |Collect| {
+            let tracker = tracker.clone();
+            async move { tracker.collect().await.map_err(|error| format!("{error:#}")) }
+        });
         let tracker = self.clone();
         cluster.serve(move |mut update: Update| {
             if update.informed.is_some_and(|informed| !informed.contains(&tracker.run)) {

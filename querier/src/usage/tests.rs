@@ -131,7 +131,7 @@ fn expressions_need_the_labels_that_they_match_group_join_or_return() {
     }
     let tracker = open(&Arc::new(MemoryFs::new()));
     read(&tracker, Reader::Rule, "count({__name__!=''})");
-    assert_ne!(summary(&tracker), "", "the result of a rule must not change");
+    assert_eq!(summary(&tracker), "", "a cardinality alert needs no metric");
 }
 
 /// A disk with a cleanly closed record of the metric `a`.
@@ -146,7 +146,7 @@ async fn used_disk() -> Arc<MemoryFs> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_power_loss_the_record_has_every_read_or_a_gap() {
+async fn after_a_power_loss_the_record_has_every_read_or_knows_of_the_crash() {
     let mut complete = 0;
     for step in 0..20 {
         let fs = used_disk().await;
@@ -156,7 +156,8 @@ async fn after_a_power_loss_the_record_has_every_read_or_a_gap() {
         close(tracker).await;
         let tracker = open(&Arc::new(fs.power_loss(step)));
         assert!(summary(&tracker).starts_with("a *"));
-        if tracker.current().gap.is_none() {
+        let Record { gap, crash, .. } = tracker.current().header();
+        if gap.is_none() && crash.is_none() {
             assert_eq!(summary(&tracker), "a *; b *");
             complete += 1;
         }
@@ -244,7 +245,7 @@ async fn an_evicted_read_counts_as_long_as_any_other() {
             source: Fanout::new(Vec::new()).tenant(&tenant),
             rules: Listed::default(),
         };
-        let mut builder = Builder::new(&tracker, &cluster, options);
+        let mut builder = Builder::new(&tracker, &cluster, options).await;
         builder.add(subject).await.unwrap();
         let report = serde_json::to_value(builder.finish().await).unwrap();
         assert_eq!(report["adviceWithheld"].to_string().contains("overflowed"), counts);

@@ -12,6 +12,7 @@ use model::{
     memory::{Charge, Consumer},
     tenant::Tenant,
 };
+use object_store::ObjectStore;
 use parking_lot::{Mutex, MutexGuard};
 use promql::{
     ast::Expr,
@@ -21,7 +22,7 @@ use std::{
     collections::BTreeSet,
     path::PathBuf,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
@@ -46,6 +47,8 @@ pub struct UsageSettings {
     pub added_labels: Vec<String>,
     /// The retention that this process knows of.
     pub retention: Retention,
+    /// The label by which this process takes the tenant from a written series.
+    pub tenant_label: Option<String>,
 }
 
 /// Records which metrics are read through this process, and holds a copy of what the others have recorded.
@@ -63,6 +66,11 @@ pub struct Tracker {
     /// Notified when the record has gained more than later times.
     pub(super) unsaved: Notify,
     pub(super) unshared: Notify,
+    pub(super) unpublished: Notify,
+    /// The bucket that other processes may read too.
+    pub(super) bucket: OnceLock<Arc<dyn ObjectStore>>,
+    /// Whether this process has served a read that its object in the bucket lacks.
+    pub(super) has_read: AtomicBool,
     /// Held while the file is written.
     pub(super) saving: Mutex<()>,
     /// The runs that have received all that this process has sent. Held while sending.
@@ -83,6 +91,9 @@ impl Tracker {
             has_ended: AtomicBool::new(false),
             unsaved: Notify::new(),
             unshared: Notify::new(),
+            unpublished: Notify::new(),
+            bucket: OnceLock::new(),
+            has_read: AtomicBool::new(false),
             saving: Mutex::default(),
             informed: Default::default(),
             env,
@@ -94,6 +105,9 @@ impl Tracker {
         let (until, has_ended) = (self.env.clock.now(), self.has_ended.load(Relaxed));
         let mut record = self.record.lock();
         record.runs.insert(self.run, Run { has_ended, until });
+        if let Some(label) = &self.settings.tenant_label {
+            record.tenant_label = Some((until, label.clone()));
+        }
         if self.settings.is_off {
             record.add_gap(until, "a process ran with --usage.tracking=false");
         }
@@ -120,6 +134,7 @@ impl Tracker {
         let scoped = (!scope.is_empty()).then(|| [matchers, scope].concat());
         for_each_key(scoped.as_deref().unwrap_or(matchers), added, |key| {
             let mut record = self.record.lock();
+            self.has_read.store(true, Relaxed);
             for tenant in tenants.iter().map(Tenant::as_str) {
                 let fits = scope.is_empty() || self.admit(&record, tenant, scope, key, used);
                 let mut add = |key: &str| {
@@ -128,6 +143,7 @@ impl Tracker {
                         self.charge.set(record.bytes());
                         self.unsaved.notify_one();
                         self.unshared.notify_one();
+                        self.unpublished.notify_one();
                     }
                 };
                 match fits {

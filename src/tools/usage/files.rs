@@ -1,45 +1,53 @@
-//! Finds the queries in rule files and Grafana dashboards.
+//! Reads rule files and Grafana dashboards, also from within Kubernetes manifests.
 
+use super::queries::Queries;
 use anyhow::{Context as _, ensure};
+use config::Node;
 use model::env::Fs as _;
-use promql::ast::ParserOptions;
-use querier::usage::{
-    mentions::{self, ANY_TEXT, Variables},
-    template_queries,
-};
-use serde_json::Value;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
 };
 use storage::disk::Disk;
 
+/// The extensions of the files that are read from a directory, besides those without one.
+const EXTENSIONS: [&str; 4] = ["yml", "yaml", "rules", "json"];
+
 /// Returns selectors for all that the files may read. A file that cannot be understood is an error, since its metrics
-/// would go unprotected.
+/// would go unprotected. It is a warning for a file in a directory whose name suggests that it is something else.
 pub(super) fn selectors(rules: &[PathBuf], dashboards: &[PathBuf]) -> anyhow::Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
-    let mut read = |patterns: &[PathBuf], extensions: &[&str], parse: fn(&str) -> anyhow::Result<Queries>| {
-        for pattern in patterns {
-            let files = files(pattern, extensions)?;
-            ensure!(!files.is_empty(), "{}: no file matches", pattern.display());
-            for file in files {
-                let shown = file.display();
-                let parsed = config::read(&Disk, &file).and_then(|text| parse(&text));
-                let (selectors, warnings) = parsed.with_context(|| shown.to_string())?.selectors();
+    let rules = rules.iter().map(|pattern| (pattern, &EXTENSIONS[..]));
+    for (pattern, expected) in rules.chain(dashboards.iter().map(|pattern| (pattern, &["json"][..]))) {
+        let mut is_read = false;
+        for file in files(pattern)? {
+            let shown = file.display();
+            let all = match config::read(&Disk, &file).and_then(|text| of_text(&text)) {
+                Err(error) if pattern.is_dir() && !has_extension(&file, expected) => {
+                    eprintln!("warning: {shown} is skipped: {error:#}");
+                    continue;
+                }
+                all => all.with_context(|| shown.to_string())?,
+            };
+            is_read = true;
+            for (selectors, warnings) in all.into_iter().map(Queries::selectors) {
                 warnings
                     .iter()
                     .for_each(|warning| eprintln!("warning: {shown}: {warning}"));
                 found.extend(selectors);
             }
         }
-        Ok(())
-    };
-    read(rules, &["yml", "yaml", "rules", "json"], Queries::of_rules)?;
-    read(dashboards, &["json"], Queries::of_dashboard)?;
+        ensure!(is_read, "{}: no file matches", pattern.display());
+    }
     Ok(found)
 }
 
-fn files(pattern: &Path, extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+    path.extension()
+        .is_some_and(|own| extensions.iter().any(|known| own.eq_ignore_ascii_case(known)))
+}
+
+fn files(pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if pattern.is_file() {
         return Ok(vec![pattern.to_owned()]);
     }
@@ -49,184 +57,103 @@ fn files(pattern: &Path, extensions: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in Disk.list(pattern).with_context(|| pattern.display().to_string())? {
         let path = pattern.join(&entry.name);
-        if path.is_dir()
-            || path
-                .extension()
-                .is_some_and(|own| extensions.iter().any(|known| own.eq_ignore_ascii_case(known)))
+        if !path.ends_with(".git") && (path.is_dir() || path.extension().is_none() || has_extension(&path, &EXTENSIONS))
         {
-            found.extend(files(&path, extensions)?);
+            found.extend(files(&path)?);
         }
     }
     Ok(found)
 }
 
-#[derive(Default)]
-struct Queries {
-    texts: BTreeSet<String>,
-    /// The metrics that rules write.
-    recorded: BTreeSet<String>,
-    variables: Variables,
-    warnings: Vec<String>,
+fn of_text(text: &str) -> anyhow::Result<Vec<Queries>> {
+    if let Ok(json) = text.parse::<serde_json::Value>()
+        && !(json.is_null()
+            || json
+                .as_object()
+                .is_some_and(|keys| keys.is_empty() || keys.contains_key("groups")))
+        && (json["apiVersion"].is_null() || json["kind"] == "Dashboard")
+    {
+        return Ok(vec![Queries::of_dashboard(text)?]);
+    }
+    let mut found = Vec::new();
+    for document in text.split("\n---") {
+        of_object(&Node::parse_lenient(document)?.0, &mut found)?;
+    }
+    Ok(found)
 }
 
-impl Queries {
-    fn of_rules(text: &str) -> anyhow::Result<Self> {
-        let mut queries = Self::default();
-        for group in rules::spec::parse_file("", text, ParserOptions::ALL)? {
-            queries.texts.extend(group.expressions().map(str::to_owned));
-            queries.texts.extend(group.templates().flat_map(template_queries));
-            queries.recorded.extend(group.recorded_names().map(str::to_owned));
+fn of_object(object: &Node, found: &mut Vec<Queries>) -> anyhow::Result<()> {
+    let (name, spec) = (object.get("metadata").get("name"), object.get("spec"));
+    let name = name.text()?;
+    match object.get("kind").text()? {
+        "" => {
+            let keys = object.entries()?;
+            ensure!(
+                keys.is_empty() || keys.iter().any(|(key, _)| key.text() == Ok("groups")),
+                "it is not a rule file, a Grafana dashboard or a Kubernetes object"
+            );
+            found.push(Queries::of_rules(&object.get("groups"))?);
         }
-        Ok(queries)
-    }
-
-    fn of_dashboard(text: &str) -> anyhow::Result<Self> {
-        let (mut queries, json) = (Self::default(), serde_json::from_str(text).context("invalid JSON")?);
-        queries.visit(&json);
-        let has_panels = [&json, &json["dashboard"], &json["spec"]]
-            .iter()
-            .any(|root| ["panels", "rows", "elements"].iter().any(|key| !root[key].is_null()));
-        ensure!(has_panels || !queries.texts.is_empty(), "it is not a Grafana dashboard");
-        Ok(queries)
-    }
-
-    /// Looks at every object, since panels nest differently in each version of the format.
-    fn visit(&mut self, value: &Value) {
-        let members = match value {
-            Value::Array(items) => return items.iter().for_each(|item| self.visit(item)),
-            Value::Object(members) => members,
-            _ => return,
-        };
-        let source = value["datasource"]["type"].as_str().unwrap_or_default();
-        if ["loki", "tempo", "sql", "postgres", "elasticsearch"]
-            .iter()
-            .any(|other| source.contains(other))
-        {
-            return ["panels", "targets"]
-                .iter()
-                .filter_map(|key| value[key].as_array())
-                .flatten()
-                .filter(|child| !child["datasource"].is_null() || child["expr"].is_null())
-                .for_each(|child| self.visit(child));
+        "PrometheusRule" | "VMRule" => found.push(Queries::of_rules(&spec.get("groups"))?),
+        "GrafanaDashboard" => {
+            let dashboard = Queries::of_dashboard(spec.get("json").text()?);
+            found.push(dashboard.with_context(|| format!("spec.json of {name}"))?);
         }
-        if let Some(name) = value["libraryPanel"]["name"]
-            .as_str()
-            .filter(|_| value["targets"].is_null())
-        {
-            self.warnings.push(format!(
-                "the library panel {name:?} is protected only if its JSON is given too"
-            ));
-        }
-        if let (Some("custom" | "constant" | "interval" | "textbox"), Some(name), Some(list)) =
-            (value["type"].as_str(), value["name"].as_str(), value["query"].as_str())
-        {
-            self.variables
-                .entry(name.to_owned())
-                .or_default()
-                .extend(values_of(value, list));
-            return;
-        }
-        for (key, member) in members {
-            match (&**key, member.as_str()) {
-                ("expr" | "query" | "definition" | "__legacyStringValue", Some(text)) => {
-                    _ = self.texts.insert(text.to_owned())
+        "ConfigMap" => {
+            if !object.get("binaryData").is_blank() {
+                eprintln!("warning: the binaryData of the ConfigMap {name} is not read");
+            }
+            for (key, value) in object.get("data").entries()? {
+                let (key, text) = (key.text()?, value.text()?);
+                match of_text(text) {
+                    Err(_) if !text.contains("\"expr\"") => found.push(Queries::of_words(text)),
+                    all => found.extend(all.with_context(|| format!("{key} in the ConfigMap {name}"))?),
                 }
-                _ => self.visit(member),
             }
         }
-    }
-
-    /// Returns the selectors, and warnings.
-    fn selectors(mut self) -> (BTreeSet<String>, Vec<String>) {
-        let mut found = BTreeSet::from_iter(self.recorded.iter().map(|name| mentions::of_name(name)));
-        for text in &self.texts {
-            let selectors = mentions::selectors(text, &self.variables);
-            if selectors.iter().any(|selector| !selector.contains("__name__=")) {
-                self.warnings.push(format!(
-                    "all metrics are protected, because this query may read any: {text:?}"
-                ));
+        kind if kind.ends_with("List") => {
+            for item in object.get("items").items()? {
+                of_object(item, found)?;
             }
-            found.extend(selectors);
         }
-        (found, self.warnings)
+        // These name metrics only to drop or rename them.
+        "ServiceMonitor" | "PodMonitor" | "CustomResourceDefinition" => {}
+        _ => found.push(Queries::of_words(&spec.to_yaml())),
     }
-}
-
-/// The values that a variable with the definition `list` may have.
-fn values_of(variable: &Value, list: &str) -> Vec<String> {
-    let mut values = vec![list.to_owned()];
-    if variable["type"] == "custom" {
-        // Items are `value` or `text : value`, and a backslash escapes the comma between them.
-        let value = |item: &str| item.rsplit(" : ").next().unwrap_or(item).trim().replace('\0', ",");
-        values = list.replace("\\,", "\0").split(',').map(value).collect();
-    }
-    let options = variable["options"].as_array().into_iter().flatten();
-    let saved = options.chain([&variable["current"]]).map(|option| &option["value"]);
-    for value in saved.chain([&variable["allValue"]]) {
-        let items = value.as_array().into_iter().flatten().chain([value]);
-        let texts = items
-            .filter_map(Value::as_str)
-            .filter(|text| !["", "$__all"].contains(text));
-        values.extend(texts.map(str::to_owned));
-    }
-    // A text box that holds a number is a threshold. Any other may be given any metric.
-    let is_free = variable["type"] == "textbox" && values.iter().any(|value| value.parse::<f64>().is_err());
-    if is_free || variable["valuesFormat"] == "json" {
-        values.push(ANY_TEXT.to_owned());
-    }
-    values
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use querier::usage::mentions::of_name;
 
     #[test]
-    fn queries_are_found_in_nested_panels_variables_and_annotations() {
-        let dashboard = json!({"dashboard": {
-            "annotations": {"list": [{"expr": "a"}]},
-            "panels": [
-                {"panels": [{"targets": [{"expr": "b > $limit"}]}]},
-                {"datasource": {"type": "loki"}, "targets": [{"expr": "{app=\"$app\"}"}]},
-                {"libraryPanel": {"name": "shared"}},
-            ],
-            "templating": {"list": [
-                {"type": "query", "name": "job", "query": {"query": "label_values(c{x=\"$x\"}, job)"}},
-                {"type": "custom", "name": "limit", "query": "1,2"},
-            ]},
-        }});
-        let (found, warnings) = Queries::of_dashboard(&dashboard.to_string()).unwrap().selectors();
-        assert_eq!(found, ["a", "b", "c", "job"].map(mentions::of_name).into());
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        for wrong in ["", "[]", "{\"title\": 1}", "groups: []"] {
-            assert!(Queries::of_dashboard(wrong).is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
-    fn a_variable_protects_every_metric_that_it_can_name() {
-        for (expr, kind, list, expected) in [
-            ("$v", "custom", r"Disk #1 : a, It's #2\, too : b,c", Some("a b c")),
-            ("a > $v", "textbox", "0.5", Some("a")),
-            ("$v", "textbox", "", None),
-            ("$v", "textbox", "a", None),
-            ("a $v {job='a'}", "custom", "Union : or", None),
-            ("$v{job='a'}", "custom", "a,", None),
+    fn rules_and_dashboards_are_found_among_other_manifests() {
+        let text = r#"---
+{kind: Service, spec: {type: ClusterIP}}
+--- # Rules.
+{kind: PrometheusRule, spec: {groups: [{name: g, rules: [{alert: A, expr: a > 1}]}]}}
+---
+kind: ConfigMapList
+items:
+- kind: ConfigMap
+  data:
+    d.json: '{"panels": [{"targets": [{"expr": "b"}]}]}'
+    adapter.yaml: 'query: sum(c_total{<<.LabelMatchers>>})'
+"#;
+        let found = of_text(text)
+            .unwrap()
+            .into_iter()
+            .flat_map(|queries| queries.selectors().0);
+        assert_eq!(Vec::from_iter(found), ["a", "b", "c_total"].map(of_name));
+        for wrong in [
+            "group: []",
+            "groups: [{rule: [{expr: a}]}]",
+            "[]",
+            &text.replace("}]}]}'", "'"),
         ] {
-            let variable = json!({"type": kind, "name": "v", "query": list});
-            let dashboard = json!({"panels": [{"expr": expr}], "templating": {"list": [variable]}});
-            let (found, warnings) = Queries::of_dashboard(&dashboard.to_string()).unwrap().selectors();
-            let expected = expected.map(|names| names.split(' ').map(mentions::of_name).collect());
-            assert_eq!(warnings.is_empty().then_some(found), expected, "{expr} with {list}");
+            assert!(of_text(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn queries_are_found_in_rules_and_their_templates() {
-        let rules = r#"groups: [{name: g, rules: [{alert: A, expr: a > 1, annotations: {x: '{{ query "b" }}', y: c}}, {record: d, expr: a}]}]"#;
-        let (found, _) = Queries::of_rules(rules).unwrap().selectors();
-        assert_eq!(found, ["a", "b", "d"].map(mentions::of_name).into());
-        assert!(Queries::of_rules("group: []").is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! Advice must not break what has not been read yet, or what exists already.
 
-use super::{advice, file_flag, get, query, report, row, write};
+use super::{advice, file_flag, get, query, report, row, section, tool, write};
 use crate::equivalence::deployment::{Deployment, client};
 use anyhow::{Result, ensure};
 use loadtest::harness::clock::now_ms;
@@ -98,4 +98,42 @@ fn a_new_metric_or_tenant_gets_no_advice() -> Result<()> {
         );
         Ok(())
     })
+}
+
+#[test]
+fn reads_of_an_unrelated_process_on_the_bucket_count() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let [node, other] = [deployment.process("", 0)?.start()?, deployment.process("", 1)?.start()?];
+    write(&node, "main", &["idle", "read"])?;
+    query(&other, "read")?;
+    eventually(|| {
+        let report = report(&node)?;
+        ensure!(advice(&report) == ["drop idle"], "{report}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_drop_rule_for_a_shared_sender_spares_its_other_tenants() -> Result<()> {
+    let deployment = Deployment::new()?;
+    let launch = |number| anyhow::Ok(deployment.process("", number)?.with("--tenant.series-label=team"));
+    let body = b"m{team=\"main\"} 1\nm{team=\"other\"} 1\n";
+    let node = launch(0)?.start()?;
+    client(&node, "main").post("/api/v1/import/prometheus", "", body)?;
+    query(&node, "m")?;
+    let output = tool(&node, &["--min-observed=0s", "--all-tenants"])?;
+    let rules = file_flag(
+        &deployment,
+        "--write.relabel-config-file",
+        section(&output, "write_relabel")?,
+    )?;
+    let node = launch(1)?.with(&rules).start()?;
+    client(&node, "main").post("/api/v1/import/prometheus", "", body)?;
+    for (tenant, expected) in [("main", json!(["m"])), ("other", json!([]))] {
+        ensure!(
+            get(&node, tenant, "label/__name__/values", &[])? == expected,
+            "{tenant}: {output}"
+        );
+    }
+    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use crate::bucket::{
     server::S3,
-    world::{SERIES, count_series, gateway, open, write_block},
+    world::{SERIES, count_series, env, gateway, open, write_block},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use loadtest::harness::s3::{self, Kind};
@@ -227,4 +227,21 @@ async fn seaweedfs_server_passes_the_conformance_suite() {
     let wrong_key = open(&bucket.document.replace("secret_key: ", "secret_key: x"));
     let error = list_blocks(&*wrong_key).await.unwrap_err().to_string();
     assert!(error.contains("SignatureDoesNotMatch"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long to install and run: make buckets"]
+async fn azurite_passes_the_conformance_suite() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = s3::azurite(dir.path()).unwrap().expect("Azurite is installed");
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let writer = objstore::open_described(&bucket.document, Some(dir.path()), &env());
+    run(bucket.name, writer.unwrap().store).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long: make buckets"]
+async fn gcs_client_passes_the_conformance_suite() {
+    let bucket = s3::gcs_on_moto().unwrap().expect("moto is installed");
+    run(bucket.name, open(&bucket.document)).await;
 }

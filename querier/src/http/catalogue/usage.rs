@@ -4,7 +4,7 @@ use super::{
     BodyKind, Call, Kind, ResponseKind,
     Verb::{Get, Post},
     parameters::{LIMIT, parameter, repeated},
-    shapes::{Shape, TEXTS, always},
+    shapes::{Shape, TEXTS, always, sometimes},
 };
 
 const TIME: Shape = Shape::OrNull(&Shape::Integer);
@@ -51,6 +51,8 @@ const ADVICE: Shape = Shape::Object(&[
     always("action", Shape::Words(&["drop", "aggregate"])),
     always("reason", Shape::Text),
     always("savedSeries", Shape::Integer),
+    always("savedActiveSeries", Shape::Integer),
+    sometimes("tenantLabel", Shape::Text),
     always("savedBytesPerDay", Shape::Integer),
     always("configuration", Shape::List(&CONFIGURATION)),
 ]);

@@ -2,6 +2,7 @@
 
 use super::{Builder, NAME_BYTES, Subject, entries, matchers_of, may_select};
 use crate::usage::{
+    DAY_MS,
     advice::{Advice, Aggregation},
     cost::Cost,
     reads::{is_pattern, narrows_names},
@@ -44,6 +45,11 @@ impl Builder<'_> {
         if self.options.min_observed_ms > 0 && !candidates.is_empty() {
             self.remove_new(subject, records[0], &mut candidates).await?;
         }
+        let label = records[0]
+            .tenant_label
+            .as_ref()
+            .filter(|(at, _)| self.now - at < DAY_MS)
+            .map(|(_, label)| &**label);
         let mut aggregated = Vec::new();
         for Candidate {
             name,
@@ -53,7 +59,7 @@ impl Builder<'_> {
         {
             match aggregation {
                 Some(aggregation) => aggregated.push((name, cost, aggregation)),
-                None => self.report.advice.push(Advice::drop(tenant, &name, cost)),
+                None => self.report.advice.push(Advice::drop(tenant, label, &name, cost)),
             }
         }
         if aggregated.is_empty() {

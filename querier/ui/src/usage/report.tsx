@@ -41,7 +41,7 @@ interface Advice {
   metric: string;
   action: string;
   reason: string;
-  savedSeries: number;
+  savedActiveSeries: number;
   savedBytesPerDay: number;
   configuration: { target: string; yaml: string }[];
 }
@@ -134,8 +134,8 @@ function Savings({ rows, withheld }: { rows: Advice[]; withheld: string[] }) {
         columns={[
           { title: "Metric", cell: ({ metric }) => metricLink(metric) },
           { title: "Action", cell: ({ action }) => <Badge tone="warn">{action}</Badge> },
-          { title: "Series saved", numeric: true, cell: (advice) => count(advice.savedSeries) },
-          { title: "Saved/day", numeric: true, cell: (advice) => bytes(advice.savedBytesPerDay) },
+          { title: "Active series saved", numeric: true, cell: (advice) => count(advice.savedActiveSeries) },
+          { title: "Storage saved/day", numeric: true, cell: (advice) => bytes(advice.savedBytesPerDay) },
         ]}
         detail={(advice) => (
           <details open={advice === rows[0]}>

@@ -1,0 +1,138 @@
+//! Copies the record through the bucket, for processes that read the same blocks but do not know each other.
+//!
+//! Each process that serves reads keeps its record in one object. It takes over the objects that are no longer updated.
+
+use super::{
+    DAY_MS,
+    file::{decode, encode},
+    tracker::Tracker,
+};
+use crate::guards::unless;
+use futures::TryStreamExt as _;
+use model::{
+    memory::{Consumer, Demand},
+    time::Timestamp,
+};
+use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+const DIR: &str = "narthex-usage";
+
+/// The longest and the shortest pause between two writes of a process that serves reads.
+const INTERVAL: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// Memory of a record that arrives as JSON, relative to its own.
+pub(super) const DECODING_FACTOR: usize = 4;
+
+impl Tracker {
+    /// Shares the record with the other processes that use `bucket`. Call it before [`Self::start`].
+    pub fn share_through(&self, bucket: Arc<dyn ObjectStore>) {
+        self.bucket.get_or_init(|| bucket);
+    }
+
+    /// Merges the records in the bucket, and returns whether there is a bucket.
+    pub(super) async fn collect(&self) -> anyhow::Result<bool> {
+        let Some(bucket) = self.bucket.get() else {
+            return Ok(false);
+        };
+        self.merge_objects(&**bucket, Timestamp::MAX).await.map(|_| true)
+    }
+
+    fn object(&self) -> Path {
+        format!("{DIR}/{:016x}.record", self.run).into()
+    }
+
+    /// Merges the objects that other processes last wrote `before`, and returns their paths.
+    async fn merge_objects(&self, bucket: &dyn ObjectStore, before: Timestamp) -> anyhow::Result<Vec<Path>> {
+        let (mut objects, mut merged) = (bucket.list(Some(&DIR.into())), Vec::new());
+        while let Some(object) = objects.try_next().await? {
+            let (path, written) = (object.location, object.last_modified.timestamp_millis());
+            if written >= before || path == self.object() || path.extension() != Some("record") {
+                continue;
+            }
+            let charge = self.env.memory().charge(Consumer::Reads);
+            charge.try_grow(Demand::LargeRead, DECODING_FACTOR * object.size as usize)?;
+            match decode(&bucket.get(&path).await?.bytes().await?) {
+                Some(record) => self.merge(&record),
+                None => self.current().add_gap(written, "an object of the record was damaged"),
+            }
+            merged.push(path);
+        }
+        Ok(merged)
+    }
+
+    /// Writes the record if it has new reads, and returns whether it did.
+    pub(super) async fn publish(&self) -> anyhow::Result<bool> {
+        let is_due = self.has_read.swap(false, Relaxed) || self.settings.is_off;
+        let Some(bucket) = self.bucket.get().filter(|_| is_due) else {
+            return Ok(false);
+        };
+        let mut unwritten = Unwritten(Some(self));
+        let mut record = self.current().clone();
+        // Others must not take this record's age for their own, or expect to hear from its processes.
+        (record.since, record.tenant_label) = (None, None);
+        record.runs.clear();
+        let charge = self.env.memory().charge(Consumer::Caches);
+        charge.set(record.bytes());
+        bucket.put(&self.object(), encode(record)?.into()).await?;
+        unwritten.0.take();
+        Ok(true)
+    }
+
+    async fn take_over(&self, bucket: &dyn ObjectStore) -> anyhow::Result<()> {
+        let before = self.env.clock.now() - DAY_MS;
+        let paths = self.merge_objects(bucket, before).await?;
+        self.has_read.fetch_or(!paths.is_empty(), Relaxed);
+        if !paths.is_empty() && self.publish().await? {
+            for path in paths {
+                // Its process may only have been idle.
+                if bucket.head(&path).await?.last_modified.timestamp_millis() < before {
+                    bucket.delete(&path).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn keep_publishing(&self) {
+        let Some(bucket) = self.bucket.get() else { return };
+        let (clock, mut has_failed, mut has_taken_over) = (&self.env.clock, false, false);
+        loop {
+            let published = self.publish().await;
+            match &published {
+                Ok(false) => {}
+                Ok(true) if has_taken_over => clock.sleep(PAUSE).await,
+                // Once for each process is enough, since each adds one object.
+                Ok(true) => {
+                    has_taken_over = true;
+                    if let Err(error) = self.take_over(&**bucket).await {
+                        tracing::debug!(%error, "cannot remove old records of metric usage");
+                    }
+                }
+                Err(error) => {
+                    if !has_failed {
+                        tracing::warn!(%error, "cannot write to {DIR}/ in the bucket; usage advice may miss these reads");
+                    }
+                    clock.sleep(PAUSE).await;
+                }
+            }
+            has_failed = published.is_err();
+            unless(self.unpublished.notified(), clock.sleep(INTERVAL)).await;
+        }
+    }
+}
+
+/// Makes the next write due, if this one fails or is cancelled.
+struct Unwritten<'a>(Option<&'a Tracker>);
+
+impl Drop for Unwritten<'_> {
+    fn drop(&mut self) {
+        if let Some(tracker) = self.0 {
+            tracker.has_read.store(true, Relaxed);
+        }
+    }
+}
