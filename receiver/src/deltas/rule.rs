@@ -7,7 +7,7 @@
 //! SDKs send nothing while idle. So a delta after a pause gets a *baseline*: the unchanged total just after the delta's
 //! start, without which no range would show the increase.
 
-use super::value::{Sample, Value};
+use super::value::Sample;
 use model::{time::Timestamp, verdict::Reason};
 
 /// A series that has had no samples for this long starts a new total. This is also the maximum time by which a delta

@@ -268,11 +268,17 @@ fn after_a_refused_write_later_requests_are_pushed_in_small_batches_and_stored_c
 
 #[test]
 fn text_without_samples_is_accepted_with_a_warning() {
-    let fixture = Fixture::default();
-    for (protocol, body) in [(TEXT, ""), (TEXT, "# EOF\n"), (INFLUX, "log text=\"a\"")] {
-        let ingested = send(&fixture, protocol, body);
-        assert_eq!(ingested.answer.status, 204);
-        assert!(ingested.warning.unwrap().contains("nothing was stored"));
+    for (protocol, body, warnings) in [
+        (TEXT, "", 1),
+        (TEXT, "# EOF\n", 1),
+        (INFLUX, "log text=\"a\"", 1),
+        (INFLUX, "", 0),
+    ] {
+        let (fixture, mut reasons) = (Fixture::default(), Vec::new());
+        assert_eq!(send(&fixture, protocol, body).answer.status, 204);
+        fixture.receiver.senders().for_each(NOW, |sender| {
+            reasons.extend(sender.rejections.iter().map(|one| one.reason.clone()))
+        });
+        assert_eq!(reasons, ["doubtful_body"].repeat(warnings), "{body}");
     }
-    assert_eq!(send(&fixture, INFLUX, "").warning, None);
 }

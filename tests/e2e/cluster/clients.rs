@@ -78,3 +78,19 @@ fn totals_pushed_by_python_clients_stay_exact_when_a_node_is_killed() -> Result<
     expect(node, r#"sum_over_time(v2_n{db="home"}[10m])"#, 120)?;
     expect(node, "deltas_total", 120)
 }
+
+#[test]
+#[ignore = "needs python-with-clients"]
+fn sparse_deltas_of_four_workers_raise_the_same_alerts_as_cumulative_points() -> Result<()> {
+    let cluster = Cluster::start_with(3, 3, &["--enable-feature=otlp-deltatocumulative"])?;
+    let output = Command::new("python-with-clients")
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/e2e/cluster/sparse_deltas.py"
+        ))
+        .args(cluster.nodes.iter().map(|node| node.http().to_string()))
+        .env("no_proxy", "127.0.0.1")
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
