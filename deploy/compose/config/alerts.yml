@@ -201,6 +201,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has quarantined damaged blocks", runbook: "docs/runbook.md#narthexblocksquarantined"}
+      - alert: NarthexBlockHealed
+        expr: increase(narthex_compact_blocks_healed_total[1h]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} found a damaged block and healed it", runbook: "docs/runbook.md#narthexblockhealed"}
+      - alert: NarthexStoredSamplesLost
+        expr: narthex_compact_blocks_with_lost_samples > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has blocks that lost samples in a repair", runbook: "docs/runbook.md#narthexstoredsampleslost"}
       - alert: NarthexCompactedBlockLost
         expr: >-
           sum by (job, instance) (increase(narthex_compact_blocks_restored_total{reason="successor"}[1h])) > 0
