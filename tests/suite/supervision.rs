@@ -26,6 +26,7 @@ const RULE_OUTPUT: &str = "rule-remote-write";
 const START_UP: &str = "ring-admission replay.work:ingest memory-budget.work:memory-budget capnproto.work:capnproto";
 const ROUTER: &str = "push-client";
 const QUERIER: &str = "endpoints cluster-follower ring-limits";
+const STORE: &str = "gateway-sync notice";
 const SIDECAR: &str = "reloader shipper";
 
 const GROUP: &str = "{name: g, interval: 1s, rules: [{record: r, expr: vector(1)}, {alert: A, expr: vector(1)}]}";
@@ -176,7 +177,7 @@ fn services_of_roles_without_samples_stop_the_process() -> Result<()> {
         ("receive --ring.file=DIR/ring.json", ROUTER),
         ("query --endpoint=UNUSED --cluster.join=UNUSED", QUERIER),
         ("query-frontend --query-frontend.downstream-url=http://UNUSED", "health"),
-        ("store --objstore.config-file=DIR/bucket.yml", "gateway-sync"),
+        ("store --objstore.config-file=DIR/bucket.yml", STORE),
         ("compact --wait --objstore.config-file=DIR/bucket.yml", "compactor"),
         (sidecar, SIDECAR),
     ] {
@@ -261,6 +262,7 @@ fn every_service_in_the_source_is_listed() -> Result<()> {
         START_UP,
         ROUTER,
         QUERIER,
+        STORE,
         SIDECAR,
     ];
     let listed = lists

@@ -142,6 +142,7 @@ fn a_separate_reader_applies_a_deletion_before_the_response_or_is_named_in_it() 
     upload_four_blocks(&node)?;
     let mut reader = Launch::narthex(&dir.path().join("site1"))?
         .with(&site.flag("objstore"))
+        .with("--tenant.default=main")
         .with("--store.sync-interval=1h");
     reader.arguments.insert(0, "query".to_owned());
     let reader = reader.start()?;
