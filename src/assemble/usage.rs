@@ -23,6 +23,7 @@ impl Build<'_> {
         };
         let mut settings = UsageSettings::default();
         settings.is_off = !flags.usage_tracking;
+        settings.is_read_only = !self.settings.store.store_manifest && !self.role.ingests();
         settings.file = name.map(|name| dir.join(name).with_extension("record"));
         settings.cost_label.clone_from(&flags.usage_cost_label);
         settings.added_labels = selector.iter().map(|(name, _)| name.to_owned()).collect();

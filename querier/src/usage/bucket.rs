@@ -68,7 +68,7 @@ impl Tracker {
     /// Writes the record if it has new reads, and returns whether it did.
     pub(super) async fn publish(&self) -> anyhow::Result<bool> {
         let is_due = self.has_read.swap(false, Relaxed) || self.settings.is_off;
-        let Some(bucket) = self.bucket.get().filter(|_| is_due) else {
+        let Some(bucket) = self.bucket.get().filter(|_| is_due && !self.settings.is_read_only) else {
             return Ok(false);
         };
         let mut unwritten = Unwritten(Some(self));

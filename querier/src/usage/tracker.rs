@@ -49,6 +49,8 @@ pub struct UsageSettings {
     pub retention: Retention,
     /// The label by which this process takes the tenant from a written series.
     pub tenant_label: Option<String>,
+    /// Whether this process must not write to its bucket.
+    pub is_read_only: bool,
 }
 
 /// Records which metrics are read through this process, and holds a copy of what the others have recorded.

@@ -95,8 +95,8 @@ impl HttpConfig {
             .no_zstd()
             .no_deflate();
         let connections = match self.max_conns_per_host {
-            0 => Semaphore::MAX_PERMITS,
-            limit => limit as usize,
+            limit @ 1.. if for_store => limit as usize,
+            _ => Semaphore::MAX_PERMITS,
         };
         Ok(HttpClient::new(Transport {
             client: client.build().context("set up the HTTP client")?,
