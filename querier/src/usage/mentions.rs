@@ -113,7 +113,10 @@ fn after_cardinality_scan<'a>(tokens: &'a [&'a str]) -> Option<&'a [&'a str]> {
     let ends = (1..=tokens.len().min(SCAN_TOKENS_MAX))
         .filter(|end| tokens[end - 1] == ")")
         .take(2);
-    let is_scan = |end: &usize| matches!(parse(&tokens[..*end].join(" "), ParserOptions::ALL), Ok(Expr::Aggregate(scan)) if is_cardinality_scan(&scan));
+    let is_scan = |end: &usize| match parse(&tokens[..*end].join(" "), ParserOptions::ALL) {
+        Ok(Expr::Aggregate(scan)) => is_cardinality_scan(&scan),
+        _ => false,
+    };
     ends.filter(is_scan).max().map(|end| &tokens[end..])
 }
 

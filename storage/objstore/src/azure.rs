@@ -110,6 +110,20 @@ pub(super) fn open(mut config: AzureConfig, writes: bool, variables: &Variables,
         .with_account(account)
         .with_container_name(&config.container)
         .with_retry(config.retry());
+    // `object_store` panics if these do not form a URL.
+    for key in [Key::AuthorityId, Key::AuthorityHost, Key::MsiEndpoint] {
+        let value = builder.get_config_value(&key).unwrap_or_default();
+        let url = if value.contains("://") {
+            value
+        } else {
+            format!("/{value}")
+        };
+        let name: &str = key.as_ref();
+        ensure!(
+            url.parse::<http::Uri>().is_ok(),
+            "{name} contains a space, a line break or another invalid character"
+        );
+    }
     let plain = builder
         .clone()
         .with_http_connector(Connector(clients.credentials))

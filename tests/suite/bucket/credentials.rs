@@ -240,6 +240,7 @@ async fn malformed_tokens_give_an_error_and_a_final_newline_does_not() {
     for (document, variables) in [
         (&s3, &container(&*bad)[..]),
         (&azure, &[("AZURE_STORAGE_TOKEN", "a\nb")]),
+        (&azure, &[("AZURE_STORAGE_TOKEN", "a"), ("AZURE_TENANT_ID", "a\n")]),
     ] {
         let error = bucket_ls(document, variables).await.unwrap_err();
         assert!(error.contains("line break") && !error.contains("panic"), "{error}");
