@@ -54,6 +54,10 @@ groups:
           unless last_over_time(narthex_writes_refused_total[1h] offset 5m)))
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has refused write requests: {{ $labels.reason }}", runbook: "docs/runbook.md#narthexwritesrefused"}
+      - alert: NarthexExemplarsDropped
+        expr: sum by (job, instance) (increase(narthex_ingest_exemplars_evicted_total[5m])) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} drops exemplars before they reach a block", runbook: "docs/runbook.md#narthexexemplarsdropped"}
       - alert: NarthexSeriesExplosion
         expr: max by (job, tenant, metric, label) (narthex_ingest_series_explosion_refusals) > 0
         for: 5m
