@@ -200,8 +200,9 @@ pub fn gcs_on_moto() -> anyhow::Result<Option<Bucket>> {
         "",
         policy.as_bytes(),
     )?;
+    let key = String::from_utf8(Command::new("openssl").args(["genrsa", "2048"]).output()?.stdout)?;
     let account = serde_json::json!({
-        "gcs_base_url": url, "disable_oauth": true, "client_email": "", "private_key": "", "private_key_id": "",
+        "gcs_base_url": url, "client_email": "", "private_key": key, "private_key_id": "",
     });
     bucket.document = format!("{{type: GCS, config: {{bucket: {BUCKET}, service_account: '{account}'}}}}");
     Ok(Some(bucket))

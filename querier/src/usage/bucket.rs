@@ -13,11 +13,11 @@ use model::{
     memory::{Consumer, Demand},
     time::Timestamp,
 };
-use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
+use storage::bucket::ObjectStore;
 
 const DIR: &str = "narthex-usage";
 
@@ -42,25 +42,25 @@ impl Tracker {
         self.merge_objects(&**bucket, Timestamp::MAX).await.map(|_| true)
     }
 
-    fn object(&self) -> Path {
-        format!("{DIR}/{:016x}.record", self.run).into()
+    fn object(&self) -> String {
+        format!("{DIR}/{:016x}.record", self.run)
     }
 
     /// Merges the objects that other processes last wrote `before`, and returns their paths.
-    async fn merge_objects(&self, bucket: &dyn ObjectStore, before: Timestamp) -> anyhow::Result<Vec<Path>> {
+    async fn merge_objects(&self, bucket: &dyn ObjectStore, before: Timestamp) -> anyhow::Result<Vec<String>> {
         let (mut objects, mut merged) = (bucket.list(Some(&DIR.into())), Vec::new());
         while let Some(object) = objects.try_next().await? {
             let (path, written) = (object.location, object.last_modified.timestamp_millis());
-            if written >= before || path == self.object() || path.extension() != Some("record") {
+            if written >= before || *path.as_ref() == *self.object() || path.extension() != Some("record") {
                 continue;
             }
             let charge = self.env.memory().charge(Consumer::Reads);
             charge.try_grow(Demand::LargeRead, DECODING_FACTOR * object.size as usize)?;
-            match decode(&bucket.get(&path).await?.bytes().await?) {
+            match decode(&bucket.get_opts(&path, Default::default()).await?.bytes().await?) {
                 Some(record) => self.merge(&record),
                 None => self.current().add_gap(written, "an object of the record was damaged"),
             }
-            merged.push(path);
+            merged.push(path.into());
         }
         Ok(merged)
     }
@@ -78,7 +78,9 @@ impl Tracker {
         record.runs.clear();
         let charge = self.env.memory().charge(Consumer::Caches);
         charge.set(record.bytes());
-        bucket.put(&self.object(), encode(record)?.into()).await?;
+        bucket
+            .put_opts(&self.object().into(), encode(record)?.into(), Default::default())
+            .await?;
         unwritten.0.take();
         Ok(true)
     }
@@ -90,8 +92,12 @@ impl Tracker {
         if !paths.is_empty() && self.publish().await? {
             for path in paths {
                 // Its process may only have been idle.
-                if bucket.head(&path).await?.last_modified.timestamp_millis() < before {
-                    bucket.delete(&path).await?;
+                let object = bucket.get_opts(&path.into(), Default::default()).await?.meta;
+                if object.last_modified.timestamp_millis() < before {
+                    bucket
+                        .delete_stream(Box::pin(futures::stream::iter([Ok(object.location)])))
+                        .try_next()
+                        .await?;
                 }
             }
         }

@@ -12,7 +12,6 @@ use model::{
     memory::{Charge, Consumer},
     tenant::Tenant,
 };
-use object_store::ObjectStore;
 use parking_lot::{Mutex, MutexGuard};
 use promql::{
     ast::Expr,
@@ -26,7 +25,7 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
-use storage::compact::Retention;
+use storage::{bucket::ObjectStore, compact::Retention};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -54,6 +54,8 @@ pub(super) struct Total {
     pub(super) tenure: Tenure,
     /// Every added delta with a later timestamp is in a run.
     known_after: Timestamp,
+    /// Up to this time, each delta is a run of its own, because workers with one resource have overlapped.
+    shared_until: Timestamp,
     latest: Run,
     /// The runs before `latest`. It is empty for a single source that sends in order without pauses.
     runs: Vec<Run>,
@@ -73,6 +75,7 @@ impl Total {
             sample,
             tenure,
             known_after,
+            shared_until: Timestamp::MIN,
             latest: Run::of(delta, fingerprint),
             runs: Vec::new(),
             earlier: Vec::new(),
@@ -119,7 +122,10 @@ impl Total {
         let run = Run::of(delta, fingerprint);
         let overlaps = self.latest.overlaps(&run) || self.runs.iter().any(|known| known.overlaps(&run));
         let before = std::mem::replace(&mut self.sample, sample);
-        if !overlaps
+        if overlaps {
+            self.shared_until = self.sample.at + RUN_AGE_MAX_MS;
+        }
+        if run.at > self.shared_until
             && extra.is_none()
             && self.latest.at == before.at
             && self.latest.fingerprint.has_resource_of(fingerprint)

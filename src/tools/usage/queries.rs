@@ -104,7 +104,7 @@ impl Queries {
             Value::Object(members) => members,
             _ => return,
         };
-        let is_other = self.has_other_source(value).unwrap_or(is_other);
+        let is_other = value["type"] == "datasource" || self.has_other_source(value).unwrap_or(is_other);
         if let Some(name) = value["libraryPanel"]["name"]
             .as_str()
             .filter(|_| value["targets"].is_null())

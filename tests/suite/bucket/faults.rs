@@ -71,7 +71,6 @@ fn thirds(fault: Fault) -> impl Fn(&Seen) -> Fault {
 #[tokio::test(flavor = "multi_thread")]
 async fn upload_survives_each_fault_on_every_third_request() {
     for fault in [
-        Fault::Refuse(400),
         Fault::Refuse(500),
         Fault::Refuse(503),
         Fault::Reset,
@@ -82,6 +81,12 @@ async fn upload_survives_each_fault_on_every_third_request() {
     ] {
         survive(&format!("{fault:?} on each third request"), thirds(fault)).await;
     }
+    // The response to HEAD has no body, so it cannot name this error.
+    survive("RequestTimeout", |seen| match seen.method {
+        Method::HEAD => Fault::None,
+        _ => thirds(Fault::Refuse(400))(seen),
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
