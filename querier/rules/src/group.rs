@@ -22,6 +22,7 @@ use crate::{
 use model::{
     admission::Gate,
     env::{Clock, Spawn},
+    error::compat::has_only_conflicts,
     label::Labels,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
@@ -262,7 +263,11 @@ impl Group {
                 _ => {}
             }
             let has_failed = outcome.is_err();
-            if !has_failed {
+            if outcome
+                .as_ref()
+                .err()
+                .is_none_or(|error| has_only_conflicts(&error.to_string()))
+            {
                 rule.report_lost(&ended, inputs);
             }
             ended.extend(std::mem::take(&mut rule.ended));

@@ -287,7 +287,7 @@ impl Rule {
         Ok(found)
     }
 
-    /// Logs the output that storage has ignored, because earlier rules have `ended` its series at the same timestamp.
+    /// Logs the output that storage rejects, because earlier rules have `ended` its series at the same timestamp.
     pub(super) fn report_lost(&self, ended: &HashSet<Labels>, inputs: &Inputs) {
         let mut lost = self.previous.intersection(ended);
         if let Some(series) = lost.next() {
