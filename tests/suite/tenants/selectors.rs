@@ -608,7 +608,10 @@ async fn rules_have_their_own_limits_which_a_reader_cannot_claim() {
         &[&web_flag(dir), &rules, &format!("--limits.file={limits}")],
     )
     .await;
-    until_async("the rule runs", || async { value(&server, "all", "r").await == "1" }).await;
+    until_async("the rule runs", || async {
+        value(&server, "all", "r or vector(0)").await == "1"
+    })
+    .await;
     for (token, header, expected) in [
         ("all", "x-other", 422),
         ("all", "x-narthex-rule", 200),
