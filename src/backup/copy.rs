@@ -25,6 +25,15 @@ pub(crate) struct Checksum {
     crc32c: u32,
 }
 
+impl Checksum {
+    pub(super) fn of(content: &[u8]) -> Self {
+        Self {
+            bytes: content.len() as u64,
+            crc32c: crc32c::crc32c(content),
+        }
+    }
+}
+
 /// The checksums of a block's files, by their path in the block.
 pub(crate) type Checksums = BTreeMap<String, Checksum>;
 
@@ -67,10 +76,7 @@ pub(crate) async fn copy_block(
     let expected = |name: &str| expected.and_then(|checksums| checksums.get(name)).copied();
     let path = block_object(id, META_FILE);
     let meta = get(source, &path).await?;
-    let checksum = Checksum {
-        bytes: meta.len() as u64,
-        crc32c: crc32c::crc32c(&meta),
-    };
+    let checksum = Checksum::of(&meta);
     check(&path, checksum, expected(META_FILE))?;
     if let Ok(meta) = storage::block::BlockMeta::from_json(&meta) {
         crate::settings::compact::warn_of_thanos_readers(meta.format());

@@ -1,7 +1,7 @@
 //! Makes a backup while the bucket keeps changing.
 
 use super::{
-    copy::{BLOCKS_IN_FLIGHT, block_files, copy_block, delete, get_optional, is_not_found, put},
+    copy::{BLOCKS_IN_FLIGHT, Checksum, block_files, copy_block, delete, get_optional, is_not_found, put},
     identity,
     inventory::{Block, Inventory},
     manifest::{self, Entry, MARKER, Manifest, is_unchanged},
@@ -16,7 +16,7 @@ use object_store::{ObjectStore, path::Path};
 use std::{collections::BTreeSet, sync::Arc};
 use storage::{
     block::{BlockMeta, META_FILE},
-    bucket::{BlockListing, NoCompactMark, list_blocks, removed_blocks, write_mark},
+    bucket::{BlockListing, NoCompactMark, block_object, list_blocks, removed_blocks, write_mark},
     compact::{CompactError, QUARANTINE_REASON, find_damage},
 };
 use ulid::Ulid;
@@ -220,6 +220,9 @@ impl<'a> Backup<'a> {
                 _ => false,
             };
             if !is_replaced {
+                if let (State::Intact, Ok(current)) = (&state, block.whole()) {
+                    self.update_deletions(meta, current).await?;
+                }
                 self.note(id, &state, stored).await?;
                 return Ok((entry(earlier, meta), false, state));
             }
@@ -241,6 +244,27 @@ impl<'a> Backup<'a> {
         copied.publish(target).await?;
         tracing::info!(block = %id, "copied a block");
         Ok((entry(block, meta), true, state))
+    }
+
+    /// Records in the `copy` of a block the deletions that have since been found not to affect it. Otherwise a purge would be
+    /// pending again after a restore, and an expiry would remove the block without the delete delay.
+    async fn update_deletions(&self, copy: &BlockMeta, current: &BlockMeta) -> Result<()> {
+        let (mut updated, id) = (copy.clone(), copy.ulid);
+        if let (Some(own), Some(current)) = (&mut updated.thanos, &current.thanos) {
+            own.unknown.clone_from(&current.unknown);
+        }
+        if updated == *copy {
+            return Ok(());
+        }
+        let (json, mut checksums) = (updated.to_json(), manifest::read_checksums(self.target, id).await?);
+        checksums.insert(META_FILE.to_owned(), Checksum::of(&json));
+        put(self.target, &block_object(id, META_FILE), json.into()).await?;
+        put(
+            self.target,
+            &manifest::checksums_path(id),
+            serde_json::to_vec(&checksums)?.into(),
+        )
+        .await
     }
 
     async fn state(

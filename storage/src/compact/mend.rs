@@ -12,6 +12,7 @@ use super::{
     manual::BlockEditor,
     plan::{Candidate, Job, Kind},
     replicas::ReplicaHistory,
+    revision::is_manual_revision,
 };
 use crate::{
     block::{BlockMeta, Loss, META_FILE},
@@ -195,6 +196,19 @@ impl Mend<'_> {
         for block in inputs.iter_mut().filter(|block| block.filter.only.is_some()) {
             let range = block.meta.range();
             add_loss(&mut block.meta, range, true);
+        }
+        // A restore may have added samples to a damaged block, so a copy from before that does not make up for it.
+        let damaged = self
+            .own
+            .iter()
+            .zip(&inputs)
+            .filter(|(_, local)| mending.dropped.contains_key(&local.dir));
+        let changes = damaged.flat_map(|(block, _)| block.candidate.sources.iter().copied());
+        let changes = Vec::from_iter(changes.filter(is_manual_revision));
+        for (fill, local) in self.fills.iter().zip(&mut inputs[self.own.len()..]) {
+            if !changes.iter().all(|id| fill.block.candidate.lists(id)) {
+                add_loss(&mut local.meta, fill.block.meta.range(), true);
+            }
         }
         let earlier = inherited_losses(inputs.iter().map(|block| &block.meta));
         if self.is_made_up_for(&inputs, mending, result) {

@@ -153,7 +153,7 @@ impl BlockEditor {
         }
     }
 
-    async fn can_be_downsampled_again(
+    pub(super) async fn can_be_downsampled_again(
         &self,
         live: &BTreeMap<Ulid, LiveBlock<'_>>,
         block: &LiveBlock<'_>,

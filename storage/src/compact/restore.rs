@@ -59,7 +59,7 @@ pub struct RestorePlan {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct MergedBack {
-    /// The new block; `None` if nothing was missing.
+    /// The new block, or the damaged one if that is made anew; `None` if nothing was missing.
     pub meta: Option<BlockMeta>,
     /// The number of samples or windows that were missing.
     pub samples: u64,
@@ -183,6 +183,16 @@ impl BlockEditor {
                 .all(|id| is_revision(id) || sources.contains(id))
         };
         if !is_damaged && copies.iter().all(is_rebuilt) {
+            return Ok(merged);
+        }
+        // Intact finer blocks are a better source than an older version of the windows.
+        if let [block] = Vec::from_iter(own.values().copied())[..]
+            && is_damaged
+            && !wanted.dry_run
+            && self.can_be_downsampled_again(&live, block).await?
+        {
+            Box::pin(self.heal(block.meta.ulid, None, OnLoss::Refuse)).await?;
+            (merged.meta, merged.samples) = (Some(block.meta.clone()), block.meta.stats.num_samples);
             return Ok(merged);
         }
         let mut fills = Vec::new();
