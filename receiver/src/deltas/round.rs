@@ -289,6 +289,7 @@ impl Round<'_> {
                 .map_or(Timestamp::MIN, |last| last.at);
             // If storage has a newer total, another coordinator has added deltas that the cache does not know.
             entry.total.take_if(|total| total.sample.at < newest);
+            let last = entry.total.as_ref().map_or(newest, |total| total.sample.at);
             let step = match (&history, &entry.total) {
                 _ if sample.value.is_stale() => Step::Repeat(None, sample.clone()),
                 (None, total) => {
@@ -329,7 +330,12 @@ impl Round<'_> {
                     continue;
                 }
             };
-            first.iter().for_each(|first| first.append_to(&mut part.batch));
+            if let Some(first) = &first {
+                first.append_to(&mut part.batch);
+                if last != Timestamp::MIN {
+                    rule::copies(first, last, &second).for_each(|copy| copy.append_to(&mut part.batch));
+                }
+            }
             second.append_to(&mut part.batch);
             if let Some(history) = history.filter(|_| !sample.value.is_stale()) {
                 first

@@ -18,6 +18,12 @@ pub(super) const LOOKBACK_MS: Timestamp = 3_600_000;
 /// for one delta.
 const ADJUSTMENTS_MAX: usize = 64;
 
+/// The assumed interval of a delta that starts at its own timestamp. It is the SDKs' default.
+const DEFAULT_INTERVAL_MS: Timestamp = 60_000;
+
+/// Copies of the baseline after a long pause. With three, `increase` extrapolates as from five regular samples.
+const COPIES: Timestamp = 3;
+
 #[derive(Debug)]
 pub(super) enum Step {
     /// The new total, and the baseline or marker that precedes it.
@@ -37,10 +43,11 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
         .unzip();
     let start = base.map_or(delta.start, |base| base.start);
     // The start itself is the timestamp of the preceding delta, which may still arrive.
-    let at = delta
-        .start
-        .saturating_add(1)
-        .clamp(delta.at - LOOKBACK_MS, delta.at - 2);
+    let at = delta.at
+        - match delta.at.saturating_sub(delta.start) {
+            ..=2 => DEFAULT_INTERVAL_MS - 1,
+            interval => (interval - 1).min(LOOKBACK_MS),
+        };
     let follows_pause = |last: &Sample| at - last.at > if base.is_some() { (delta.at - at) / 2 } else { 0 };
     let baseline = ((1..=delta.at).contains(&delta.start) && last.is_none_or(follows_pause)).then(|| Sample {
         at,
@@ -49,6 +56,18 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
     });
     let (at, value) = (delta.at, value.unwrap_or_else(|| delta.value.clone()));
     (baseline, Sample { at, start, value })
+}
+
+/// Returns copies of `baseline` if the sender has left out as many exports since the sample at `last`. `increase`
+/// extrapolates by the mean distance of samples, so from only two it would double the event.
+pub(super) fn copies(baseline: &Sample, last: Timestamp, total: &Sample) -> impl Iterator<Item = Sample> {
+    let interval = total.at - baseline.at;
+    let is_due = interval > 2 * COPIES && baseline.at - last > COPIES * interval;
+    // Samples that are one millisecond apart would look like adjustments.
+    (1..=if is_due { COPIES } else { 0 }).map(move |index| Sample {
+        at: baseline.at + 2 * index,
+        ..baseline.clone()
+    })
 }
 
 /// Decides how to apply `delta` to a series. `history` is in time order and contains at least the samples that

@@ -230,6 +230,9 @@ fn delta_after_a_pause_gets_a_baseline_and_only_overlaps_cause_a_warning() {
         (at(0), 5.0),
         (at(1), 10.0),
         (at(39) + 1, 10.0),
+        (at(39) + 3, 10.0),
+        (at(39) + 5, 10.0),
+        (at(39) + 7, 10.0),
         (at(40), 15.0),
     ];
     assert_eq!(fixture.floats(&[("__name__", "orders_total")]), expected);
@@ -237,6 +240,16 @@ fn delta_after_a_pause_gets_a_baseline_and_only_overlaps_cause_a_warning() {
     let (status, text) = post_json(&fixture, delta("a", 40, 2));
     assert!(status == 200 && text.contains("several workers"), "{text}");
     assert_eq!(totals(&fixture).last(), Some(&18.0));
+}
+
+#[test]
+fn regular_deltas_that_start_at_their_timestamp_get_only_a_first_baseline() {
+    let fixture = fixture();
+    for interval in 0..3 {
+        let body = delta("a", interval, 1).replace(&nanos(interval - 1).to_string(), &nanos(interval).to_string());
+        assert_eq!(send(&fixture.receiver, body), 204);
+    }
+    assert_eq!(totals(&fixture), [0.0, 1.0, 2.0, 3.0]);
 }
 
 #[test]
@@ -265,7 +278,7 @@ fn delta_running_total_resets_after_an_idle_hour_and_moves_to_another_node_only_
     for (interval, value) in [(-400, 10), (0, 3)] {
         assert_eq!(send(&node, delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&fixture), [0.0, 10.0, 0.0, 3.0]);
+    assert_eq!(totals(&fixture), [0.0, 10.0, 0.0, 0.0, 0.0, 0.0, 3.0]);
     let mut wanted = WriteBatch::default();
     wanted.finish_series(SeriesId::New(fixture.sink.all_labels(&Tenant::default()).remove(0)));
     assert_eq!(node.totals().hand_over(&wanted).unwrap().floats[0].value, 3.0);

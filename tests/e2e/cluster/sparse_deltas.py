@@ -50,6 +50,8 @@ for job in JOBS:
     expected = {minute + later for minute in EVENTS for later in range(4)}
     # In a shared series, one worker's export is a baseline for the next, so that event stays in range for longer.
     assert firing == expected | ({17} if job == "shared" else set()), (job, firing)
+    sizes = [float(size) for at, size in points if (at - begin) // 60 >= 33]
+    assert all(5 <= size < 7 for size in sizes), (job, sizes)
     total = get("query", query=f'sum(last_over_time(failures_total{{job="{job}"}}[1h]))')["result"][0]["value"][1]
     assert total == "40", (job, total)
 assert "overlapping_deltas" in str(get("senders"))
