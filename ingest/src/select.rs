@@ -231,22 +231,27 @@ impl TenantSelect {
         let tenant = self.core.head.index.read().tenant_id(&self.tenant);
         let Some(tenant) = tenant else { return Ok(Vec::new()) };
         let range = self.core.retained(&self.tenant, range);
-        let all = self.core.extras.lock().exemplars(tenant, range);
-        let mut by_series: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        let _all = quota::Hold::of(2 * size_of_val(&*all))?;
-        for stored in all {
-            by_series
-                .entry((stored.slot, stored.number))
-                .or_default()
-                .push(stored.exemplar);
-        }
-        let (mut found, mut pace) = (BTreeMap::<_, Vec<_>>::new(), Pace::default());
-        for ((slot, number), exemplars) in by_series {
+        let mut candidates = self.core.extras.lock().series(tenant);
+        let _candidates = quota::Hold::of(size_of_val(&*candidates))?;
+        candidates.sort_unstable();
+        let (mut slots, mut pace) = (roaring::RoaringBitmap::new(), Pace::default());
+        for (slot, number) in candidates {
             let labels = {
                 let index = self.core.head.index.read();
                 index.labels(slot).filter(|_| index.number(slot) == number)
             };
             let Some(labels) = labels else { continue };
+            if matches_any(selectors, &labels, &mut pace).await? {
+                slots.insert(slot);
+            }
+        }
+        let all = self.core.extras.lock().exemplars_where(tenant, |stored| {
+            range.contains(stored.exemplar.at) && slots.contains(stored.slot)
+        });
+        let _all = quota::Hold::of(2 * size_of_val(&*all))?;
+        let mut found = BTreeMap::<_, Vec<_>>::new();
+        for ExemplarSeries { labels, exemplars } in self.core.with_labels(&all) {
+            // Another series may have taken the slot in the meantime.
             if matches_any(selectors, &labels, &mut pace).await? {
                 let text: usize = exemplars.iter().map(|exemplar| exemplar.labels.text_len()).sum();
                 quota::hold(ITEM_BYTES * (1 + exemplars.len()) + labels.text_len() + text)?;

@@ -185,7 +185,7 @@ impl Step<'_> {
                     continue;
                 }
                 put_exemplar(&mut payload, number, exemplar);
-                let max = max.min(extras.exemplars_allowed(self.tenant, exemplar, admission.memory_share()));
+                extras.make_room(self.tenant, exemplar, admission.memory_share());
                 let exemplar = exemplar.clone();
                 extras.put_exemplar(self.tenant, StoredExemplar { slot, number, exemplar }, max);
             }

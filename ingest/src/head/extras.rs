@@ -38,13 +38,15 @@ struct TenantExtras {
     /// The keys of `exemplars`, used to detect duplicates. The value is true once the exemplar has been written to a
     /// block.
     keys: HashMap<ExemplarKey, bool>,
-    /// How many of `exemplars` each series has.
-    counts: HashMap<u64, usize>,
+    /// How many of `exemplars` each series has, and its slot.
+    counts: HashMap<u64, (usize, u32)>,
     /// Estimated bytes of memory used by the tenant's exemplars.
     bytes: usize,
     metadata_bytes: usize,
     /// When a loss of exemplars was last logged.
     logged_at: Timestamp,
+    /// Whether an exemplar was lost since then.
+    has_lost: bool,
 }
 
 /// The exemplars and metadata of all tenants, keyed by tenant id.
@@ -81,25 +83,51 @@ impl Extras {
         own + bytes <= share / 32 && self.bytes + bytes <= share / 8
     }
 
-    /// Returns how many exemplars the tenant may have once `exemplar` is stored, if series may use `share` bytes. Without
-    /// room, it replaces the oldest. Exemplars leave some room for metadata.
-    pub(crate) fn exemplars_allowed(&self, tenant: u32, exemplar: &Exemplar, share: usize) -> usize {
-        let (own, count) = self
-            .tenants
-            .get(&tenant)
-            .map_or((0, 0), |extras| (extras.bytes, extras.exemplars.len()));
-        let bytes = exemplar_bytes(exemplar);
-        match own + bytes <= share / 12 && self.bytes + bytes <= share / 9 {
-            true => usize::MAX,
-            false => count,
+    /// Evicts exemplars until the tenant has room for `exemplar`, if series may use `share` bytes. When all tenants
+    /// together have too many, the largest gives way. Exemplars leave some room for metadata.
+    pub(crate) fn make_room(&mut self, tenant: u32, exemplar: &Exemplar, share: usize) {
+        let (bytes, all_max) = (exemplar_bytes(exemplar), share / 9);
+        let own = self.tenants.entry(tenant).or_default().bytes + bytes;
+        // Metadata can exceed `all_max`, so more is not freed than the exemplar takes.
+        let excess = (self.bytes + bytes).saturating_sub(all_max).min(bytes);
+        if own > share / 12 || (excess > 0 && own > all_max / 2) {
+            self.evict(tenant, bytes);
+        } else if excess > 0
+            && let Some((most, largest)) = self.tenants.iter().map(|(id, extras)| (extras.bytes, *id)).max()
+        {
+            // Freeing several at once keeps this search rare.
+            self.evict(largest, excess.max((most / 64).min(64 * bytes)));
+        }
+    }
+
+    /// Evicts the tenant's oldest exemplars until `bytes` are freed or it has none.
+    fn evict(&mut self, tenant: u32, bytes: usize) {
+        let extras = self.tenants.entry(tenant).or_default();
+        let goal = extras.bytes.saturating_sub(bytes);
+        while extras.bytes > goal
+            && let Some(oldest) = extras.exemplars.pop_front()
+        {
+            let is_lost = extras.keys.remove(&key(oldest.number, &oldest.exemplar)) == Some(false);
+            self.lost += u64::from(is_lost);
+            extras.has_lost |= is_lost;
+            extras.bytes -= exemplar_bytes(&oldest.exemplar);
+            self.bytes -= exemplar_bytes(&oldest.exemplar);
+            if let Some((count, _)) = extras.counts.get_mut(&oldest.number) {
+                *count -= 1;
+                if *count == 0 {
+                    extras.counts.remove(&oldest.number);
+                }
+            }
         }
     }
 
     /// Returns whether a loss of the tenant's exemplars should be logged `now`.
     pub(crate) fn is_log_due(&mut self, tenant: u32, now: Timestamp) -> bool {
-        let logged_at = &mut self.tenants.entry(tenant).or_default().logged_at;
-        let is_due = now.abs_diff(*logged_at) >= 60_000;
-        *logged_at = if is_due { now } else { *logged_at };
+        let extras = self.tenants.entry(tenant).or_default();
+        let is_due = extras.has_lost && now.abs_diff(extras.logged_at) >= 60_000;
+        if is_due {
+            (extras.logged_at, extras.has_lost) = (now, false);
+        }
         is_due
     }
 
@@ -170,25 +198,14 @@ impl Extras {
 
     /// Stores an exemplar, evicting the oldest ones to stay within `max`.
     pub(crate) fn put_exemplar(&mut self, tenant: u32, stored: StoredExemplar, max: usize) {
-        let extras = self.tenants.entry(tenant).or_default();
-        while extras.exemplars.len() >= max.max(1) {
-            let Some(oldest) = extras.exemplars.pop_front() else {
-                break;
-            };
-            self.lost += u64::from(extras.keys.remove(&key(oldest.number, &oldest.exemplar)) == Some(false));
-            extras.bytes -= exemplar_bytes(&oldest.exemplar);
-            self.bytes -= exemplar_bytes(&oldest.exemplar);
-            if let Some(count) = extras.counts.get_mut(&oldest.number) {
-                *count -= 1;
-                if *count == 0 {
-                    extras.counts.remove(&oldest.number);
-                }
-            }
+        while self.tenants.entry(tenant).or_default().exemplars.len() >= max.max(1) {
+            self.evict(tenant, 1);
         }
+        let extras = self.tenants.entry(tenant).or_default();
         extras.bytes += exemplar_bytes(&stored.exemplar);
         self.bytes += exemplar_bytes(&stored.exemplar);
         extras.keys.insert(key(stored.number, &stored.exemplar), false);
-        *extras.counts.entry(stored.number).or_default() += 1;
+        extras.counts.entry(stored.number).or_insert((0, stored.slot)).0 += 1;
         extras.exemplars.push_back(stored);
     }
 
@@ -242,7 +259,7 @@ impl Extras {
                 extras.bytes -= exemplar_bytes(&stored.exemplar);
                 self.bytes -= exemplar_bytes(&stored.exemplar);
             } else {
-                *extras.counts.entry(stored.number).or_default() += 1;
+                extras.counts.entry(stored.number).or_insert((0, stored.slot)).0 += 1;
             }
             !is_deleted
         });
@@ -252,13 +269,28 @@ impl Extras {
 
     /// Returns a tenant's exemplars in `range`, in arrival order.
     pub(crate) fn exemplars(&self, tenant: u32, range: TimeRange) -> Vec<StoredExemplar> {
+        self.exemplars_where(tenant, |stored| range.contains(stored.exemplar.at))
+    }
+
+    /// Returns the slot and number of each of the tenant's series that has exemplars.
+    pub(crate) fn series(&self, tenant: u32) -> Vec<(u32, u64)> {
+        let counts = self.tenants.get(&tenant).into_iter().flat_map(|extras| &extras.counts);
+        counts.map(|(number, (_, slot))| (*slot, *number)).collect()
+    }
+
+    /// Returns the tenant's exemplars for which `is_wanted` holds, in arrival order.
+    pub(crate) fn exemplars_where(
+        &self,
+        tenant: u32,
+        is_wanted: impl Fn(&StoredExemplar) -> bool,
+    ) -> Vec<StoredExemplar> {
         let Some(extras) = self.tenants.get(&tenant) else {
             return Vec::new();
         };
         extras
             .exemplars
             .iter()
-            .filter(|stored| range.contains(stored.exemplar.at))
+            .filter(|stored| is_wanted(stored))
             .cloned()
             .collect()
     }
@@ -328,14 +360,30 @@ mod tests {
     fn three_hours_at_seven_a_second_fit_a_small_node_and_a_cut_frees_only_the_saved() {
         let (mut extras, count) = (Extras::default(), 7 * 3 * 3600);
         for at in 0..count {
-            let max = extras.exemplars_allowed(0, &exemplar(at, 1.0), 256 << 20);
-            extras.put_exemplar(0, stored(1, at), max);
+            extras.make_room(0, &exemplar(at, 1.0), 256 << 20);
+            extras.put_exemplar(0, stored(1, at), usize::MAX);
         }
         assert!(extras.take_lost() == 0 && extras.admits_metadata(0, &Metadata::default(), 256 << 20));
         extras.mark_saved(0, &extras.exemplars(0, TimeRange::new(5, count)));
         extras.release_saved(0);
         assert_eq!(extras.exemplars(0, TimeRange::new(0, 100)).len(), 5);
         assert_eq!(extras.bytes(), (5 + SAVED_MAX) * exemplar_bytes(&exemplar(0, 1.0)));
+    }
+
+    #[test]
+    fn busy_tenants_give_way_to_a_small_one_and_longer_exemplars_take_no_more_memory() {
+        let (mut extras, share) = (Extras::default(), 1 << 20);
+        for (tenant, count, length) in [(0, 1000, 1), (1, 1000, 1), (2, 50, 1), (0, 1000, 120)] {
+            for at in 0..count {
+                let mut stored = stored(1, at);
+                stored.exemplar.labels = Labels::new([("id", &*"x".repeat(length))]).unwrap();
+                extras.make_room(tenant, &stored.exemplar, share);
+                extras.put_exemplar(tenant, stored, usize::MAX);
+                assert!(extras.bytes() <= share / 9);
+            }
+        }
+        assert_eq!(extras.exemplars(2, TimeRange::ALL).len(), 50);
+        assert!(extras.is_log_due(0, 60_000) && !extras.is_log_due(2, 60_000));
     }
 
     #[test]

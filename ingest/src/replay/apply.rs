@@ -542,7 +542,7 @@ impl<'a> Rebuild<'a> {
         // dropped and recreated.
         let number = self.core.head.index.read().number(slot);
         if extras.judge(tenant, number, &exemplar) == Verdict::Written {
-            let max = max.min(extras.exemplars_allowed(tenant, &exemplar, self.core.series_admission.memory_share()));
+            extras.make_room(tenant, &exemplar, self.core.series_admission.memory_share());
             extras.put_exemplar(tenant, StoredExemplar { slot, number, exemplar }, max);
         }
     }
