@@ -116,9 +116,17 @@ fn of_object(object: &Node, found: &mut Vec<Queries>) -> anyhow::Result<()> {
                 of_object(item, found)?;
             }
         }
+        "Template" if !object.get("objects").is_blank() => {
+            for item in object.get("objects").items()? {
+                of_object(item, found)?;
+            }
+        }
         // These name metrics only to drop or rename them.
         "ServiceMonitor" | "PodMonitor" | "CustomResourceDefinition" => {}
-        _ => found.push(Queries::of_words(&spec.to_yaml())),
+        _ => {
+            found.extend(Queries::of_rules(&spec.get("groups")));
+            found.push(Queries::of_words(&spec.to_yaml()));
+        }
     }
     Ok(())
 }
@@ -127,6 +135,23 @@ fn of_object(object: &Node, found: &mut Vec<Queries>) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use querier::usage::mentions::of_name;
+
+    #[test]
+    fn queries_in_less_common_places_are_protected() {
+        let rules = "{kind: Rules, spec: {groups: [{rules: [{expr: a}]}]}}";
+        for (text, expected) in [
+            (&*format!("{{kind: Template, objects: [{rules}]}}"), "a"),
+            (r#"{kind: ScaledObject, spec: {query: "1 +\na_b"}}"#, "a_b"),
+            (r#"{kind: ScaledObject, spec: {query: '{__name__=~"a.*"}'}}"#, "a$any"),
+            (r#"{"panels": [{"datasource": {"type": "loki"}, "expr": "a"}]}"#, "a"),
+        ] {
+            let mut found = of_text(text).unwrap().into_iter();
+            assert!(
+                found.any(|queries| queries.selectors().0.contains(&of_name(expected))),
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn rules_and_dashboards_are_found_among_other_manifests() {

@@ -6,12 +6,15 @@ use querier::usage::{
     mentions::{self, ANY_TEXT, Variables},
     template_queries,
 };
+use regex::Regex;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 #[derive(Default)]
 pub(super) struct Queries {
     texts: BTreeSet<String>,
+    /// The queries of a data source without metrics. Copied panels can name the wrong source, so their names count.
+    other_texts: BTreeSet<String>,
     /// The metrics that are named outside queries.
     names: BTreeSet<String>,
     variables: Variables,
@@ -47,10 +50,20 @@ impl Queries {
         Ok(queries)
     }
 
-    /// Takes each word with an underscore for a metric, as the configuration of an autoscaler may name some.
+    /// Takes each word with an underscore and each matcher on the name for metrics, as an autoscaler may read them.
     pub(super) fn of_words(text: &str) -> Self {
+        static MATCHER: LazyLock<Regex> =
+            LazyLock::new(|| Regex::new(r#"__name__\s*=~?\s*(?:"[^"]+"|'[^']+')"#).expect("it is valid"));
+        // The text may hold quoted strings.
+        let text = text.replace("\\n", " ").replace("\\t", " ").replace("\\\"", "\"");
+        let matchers = MATCHER
+            .find_iter(&text)
+            .map(|matcher| format!("{{{}}}", matcher.as_str()));
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         Self {
+            texts: matchers
+                .flat_map(|matcher| [matcher.replace(r"\\\\", r"\\"), matcher])
+                .collect(),
             names: words.filter(|word| word.contains('_')).map(str::to_owned).collect(),
             ..Self::default()
         }
@@ -127,6 +140,7 @@ impl Queries {
                 ("expr" | "query" | "definition" | "__legacyStringValue", Some(text)) if !is_other => {
                     _ = self.texts.insert(text.to_owned())
                 }
+                ("expr", Some(text)) => _ = self.other_texts.insert(text.to_owned()),
                 // The panels of a row do not inherit its data source.
                 _ => self.visit(member, is_other && key != "panels"),
             }
@@ -145,6 +159,11 @@ impl Queries {
             }
             found.extend(selectors);
         }
+        let others = self
+            .other_texts
+            .iter()
+            .flat_map(|text| mentions::selectors(text, &self.variables));
+        found.extend(others.filter(|selector| selector.starts_with("{__name__=\"")));
         (found, self.warnings)
     }
 }
