@@ -27,12 +27,13 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
     // keeps its blocks for hours after uploading them.
     let is_downsampled = |id: &&String| {
         let source = source_hash(id);
-        let read = choices.iter().map(|choice| blocks[choice.index]);
-        let holders = read.filter(|block| source.is_some_and(|source| block.sources.binary_search(&source).is_ok()));
-        holders
-            .map(|block| block.resolution)
-            .min()
-            .is_some_and(|finest| finest > 0)
+        let read = choices.iter().map(|choice| (blocks[choice.index], &choice.skipped));
+        let holders =
+            read.filter(|(block, _)| source.is_some_and(|source| block.sources.binary_search(&source).is_ok()));
+        // A local block would bring back the times that are skipped in the raw block that it was merged into.
+        let replaces =
+            holders.map(|(block, skipped)| block.resolution > 0 || (!skipped.is_empty() && block.block.id != **id));
+        replaces.min() == Some(true)
     };
     let local = catalogs
         .iter()
@@ -54,4 +55,29 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
         catalog.bucket_blocks = blocks.filter(|block| chosen.contains_key(&block.id)).cloned().collect();
     }
     Some(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::select::CatalogBlock;
+
+    #[test]
+    fn local_block_is_left_out_if_its_merged_copy_is_read_only_in_part() {
+        const HOUR: i64 = 3_600_000;
+        const ID: &str = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+        let (range, local) = (TimeRange::new(0, 10 * HOUR - 1), source_hash(ID).unwrap());
+        let block = |id: &str| CatalogBlock {
+            id: id.to_owned(),
+            stream: 1,
+            range,
+        };
+        let mut windows = Lineage::new(block("windows"), HOUR, vec![1, local]);
+        windows.backfill = vec![(TimeRange::new(HOUR, 2 * HOUR - 1), vec![1])];
+        let mut catalog = Catalog::default();
+        catalog.local_blocks = vec![ID.to_owned()];
+        catalog.lineage = vec![Lineage::new(block("raw"), 0, vec![local]), windows];
+        let skipped = choose(&mut [&mut catalog], range, Resolution::RAW.with_fallback(HOUR)).unwrap();
+        assert_eq!((skipped["raw"].len(), skipped[LOCAL].len()), (1, 1));
+    }
 }

@@ -7,6 +7,7 @@ use super::{
     fill::Mending,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series},
+    revision::is_revision,
     series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
     settings::Deduplication,
 };
@@ -201,7 +202,7 @@ impl Attempt<'_> {
         }
         history.store(&mut meta);
         let metas = Vec::from_iter(self.inputs.iter().map(|block| &block.meta));
-        Backfill::record(&metas, &mut meta);
+        Backfill::record(&metas, &mut meta, is_revision);
         record_gaps(&metas, &mut meta);
         Ok((meta, bases))
     }

@@ -39,8 +39,18 @@ impl Backfill {
 
     /// Copies the backfill records of `inputs` to `result`, and adds a record for each pair of downsampled inputs that
     /// overlap in time but have no source block in common.
-    pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta) {
-        let mut all = BTreeSet::from_iter(inputs.iter().flat_map(|meta| Self::of(meta)));
+    pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta, is_revision: fn(&Ulid) -> bool) {
+        // Rewritten backfill has a revision among its sources, which would otherwise pass for the original data.
+        let with_revisions = |mut record: Self| {
+            for sources in inputs.iter().map(|meta| &meta.compaction.sources) {
+                let added = Vec::from_iter(sources.iter().copied().filter(|id| !record.sources.contains(id)));
+                if added.len() < sources.len() && added.iter().all(is_revision) {
+                    record.sources.extend(added);
+                }
+            }
+            record
+        };
+        let mut all = BTreeSet::from_iter(inputs.iter().flat_map(|meta| Self::of(meta)).map(with_revisions));
         let mut inputs = Vec::from_iter(inputs.iter().filter(|meta| meta.resolution() > 0));
         inputs.sort_by_key(|meta| (meta.max_time.saturating_sub(meta.min_time), meta.ulid));
         for (index, shorter) in inputs.iter().enumerate() {
