@@ -18,6 +18,7 @@ use std::{
 };
 use storage::{
     block::BlockMeta,
+    chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
     compact::{CompactorSettings, Periods},
 };
 use tokio_util::sync::CancellationToken;
@@ -134,6 +135,8 @@ pub(crate) async fn read<T: Notice>(store: &dyn ObjectStore, now: Timestamp) -> 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RetentionNotice {
     default_tenant: String,
+    #[serde(default)]
+    downsamples: bool,
     /// The periods of raw, 5m and 1h data.
     default: [Duration; 3],
     tenants: BTreeMap<String, [Duration; 3]>,
@@ -156,6 +159,7 @@ impl RetentionNotice {
             retention.default == Periods::default() && retention.tenants.is_empty() && retention.series.is_empty();
         (!keeps_all && settings.selector.is_empty()).then(|| Self {
             default_tenant: settings.default_tenant.to_string(),
+            downsamples: settings.downsample,
             default: list(&retention.default),
             tenants: retention
                 .tenants
@@ -176,6 +180,16 @@ impl RetentionNotice {
     }
 
     pub(crate) fn expires(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+        self.expires_at(meta.resolution(), meta, now)
+    }
+
+    /// Whether the samples of a block should still exist at a coarser resolution.
+    pub(crate) fn keeps_windows(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+        let is_kept = |step: i64| step > meta.resolution() && !self.expires_at(step, meta, now);
+        self.downsamples && (is_kept(RESOLUTION_5M) || is_kept(RESOLUTION_1H))
+    }
+
+    fn expires_at(&self, resolution: i64, meta: &BlockMeta, now: Timestamp) -> bool {
         let [raw, five_minutes, one_hour] = *self.tenants.get(self.tenant(meta)).unwrap_or(&self.default);
         has_passed(
             Periods {
@@ -183,7 +197,7 @@ impl RetentionNotice {
                 five_minutes,
                 one_hour,
             }
-            .of(meta.resolution()),
+            .of(resolution),
             meta,
             now,
         )

@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use storage::{
     block::{BlockMeta, META_FILE},
     bucket::{BlockListing, NoCompactMark, block_object, list_blocks, removed_blocks, write_mark},
-    compact::{CompactError, QUARANTINE_REASON, find_damage},
+    compact::{CompactError, QUARANTINE_REASON, find_damage, recover_metas},
 };
 use ulid::Ulid;
 
@@ -92,6 +92,14 @@ impl<'a> Backup<'a> {
     /// Copies the source bucket and records the backup. Fails if a block in `uploaded`, which the server has just
     /// uploaded, is not in the source.
     pub(crate) async fn run(&mut self, uploaded: &[Ulid], staged: &Undo) -> Result<()> {
+        // Readers go on serving a block that has lost its `meta.json`, but it would pass for an unfinished upload here.
+        let mut partial = list_blocks(self.source).await?;
+        partial.retain(|_, listing| !listing.is_complete() && !listing.is_marked_for_deletion());
+        if let Err(error) = recover_metas(self.source, &Vec::from_iter(partial.values())).await {
+            self.manifest
+                .problems
+                .push(format!("a block without {META_FILE} cannot be repaired: {error}"));
+        }
         let mut listing = Inventory::read(self.source, &Inventory::default()).await?;
         let removed = removed_blocks(self.source).await?;
         let is_missing = |id: &&Ulid| !listing.has_source(**id) && !removed.contains(id);

@@ -10,20 +10,23 @@ use crate::notices::{self, RetentionNotice};
 use anyhow::Result;
 use model::env::Env;
 use object_store::ObjectStore;
-use std::{collections::BTreeSet, num::NonZeroUsize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroUsize,
+};
 use storage::{
     block::BlockMeta,
     bucket::{delete_block, list_blocks},
-    compact::{given_up_sources, uploads, whole_uploads},
+    compact::{given_up_sources, losses_by_upload},
 };
 use ulid::Ulid;
 
 /// The age after which an unchanged, partly copied block is assumed to belong to no running backup.
 const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 
-/// The uploads that some blocks hold, each with whether none of its samples is lost, and the resolution.
+/// The uploads that some blocks hold, each with the resolution and the losses of every copy.
 #[derive(Default)]
-struct Holdings(BTreeSet<(Ulid, bool, i64)>);
+struct Holdings(BTreeMap<Ulid, Vec<(i64, BTreeSet<Ulid>)>>);
 
 impl Holdings {
     fn of(manifest: &Manifest, stored: &Inventory) -> Self {
@@ -36,19 +39,19 @@ impl Holdings {
     }
 
     fn add(&mut self, meta: &BlockMeta) {
-        let whole = whole_uploads(meta).into_iter().map(|id| (id, true, meta.resolution()));
-        self.0
-            .extend(whole.chain(uploads(meta).map(|id| (id, false, meta.resolution()))));
+        for (id, losses) in losses_by_upload(meta) {
+            self.0.entry(id).or_default().push((meta.resolution(), losses));
+        }
     }
 
-    /// The uploads of a block that are not held as completely, at its resolution or a finer one.
-    fn lacks(&self, meta: &BlockMeta) -> Vec<Ulid> {
-        let whole = whole_uploads(meta);
-        let is_lacking = |id: &Ulid| {
-            let at = |resolution| (*id, whole.contains(id), resolution);
-            self.0.range(at(i64::MIN)..=at(meta.resolution())).next().is_none()
-        };
-        uploads(meta).filter(is_lacking).collect()
+    /// The uploads of a block that are not held as completely, at `resolution` or a finer one.
+    fn lacks(&self, meta: &BlockMeta, resolution: i64) -> Vec<Ulid> {
+        let mut uploads = losses_by_upload(meta);
+        uploads.retain(|id, own| {
+            let mut copies = self.0.get(id).into_iter().flatten();
+            !copies.any(|(at, losses)| *at <= resolution && losses.is_subset(own))
+        });
+        uploads.into_keys().collect()
     }
 }
 
@@ -67,10 +70,14 @@ pub(super) async fn retired(
     let (held, given_up) = (Holdings::of(current, &stored), given_up_sources(source).await?);
     let policies = notices::read::<RetentionNotice>(source, now).await?;
     let is_retired = |meta: &&BlockMeta| {
-        let lacking = held.lacks(meta);
+        let lacking = held.lacks(meta, meta.resolution());
+        // The retention of one resolution does not explain why the samples are missing from the coarser ones too.
+        let explains = |policy: &RetentionNotice| {
+            policy.expires(meta, now) && (!policy.keeps_windows(meta, now) || held.lacks(meta, i64::MAX).is_empty())
+        };
         !lacking.is_empty()
             && (lacking.iter().all(|id| given_up.contains(&(meta.resolution(), *id)))
-                || policies.iter().any(|policy| policy.expires(meta, now))
+                || policies.iter().any(explains)
                 || last.is_some_and(|last| last.retired.contains(&meta.ulid)))
     };
     Ok(stored.metas().filter(is_retired).map(|meta| meta.ulid).collect())
@@ -154,7 +161,7 @@ async fn last_copies(
     let mut lost = None;
     for meta in stored.metas().filter(|meta| old.blocks.contains_key(&meta.ulid)) {
         let is_undo = old.undo.values().any(|undo| undo.blocks.contains(&meta.ulid));
-        if !is_undo && !current.retired.contains(&meta.ulid) && !held.lacks(meta).is_empty() {
+        if !is_undo && !current.retired.contains(&meta.ulid) && !held.lacks(meta, meta.resolution()).is_empty() {
             let block = &stored.blocks[&meta.ulid];
             lost = Some(meta.ulid);
             if old.verified.contains(&meta.ulid) && is_unchanged(env, target, &block.listing).await? {

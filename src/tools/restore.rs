@@ -144,6 +144,10 @@ impl Restore {
             self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
             if (self.if_empty && report.failures.is_empty()) || (!self.if_empty && unfinished.is_some()) {
                 delete(&*target, &UNFINISHED.into()).await?;
+            } else if self.if_empty {
+                report.warnings.push(format!(
+                    "--if-empty will try again; to start with what was restored, delete {UNFINISHED} from the bucket"
+                ));
             }
         }
         let mut limits = 0;

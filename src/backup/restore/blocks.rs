@@ -56,6 +56,7 @@ impl Restore<'_> {
                     report
                         .failures
                         .extend(damage.map(|reason| format!("block {id} was damaged when it was backed up: {reason}")));
+                    report.warnings.extend(meta.open_losses());
                     self.check_retention(meta, &BTreeSet::new(), &policies, report);
                     report.blocks.push(self.manifest.blocks[&id].clone());
                     arrived.insert(id);

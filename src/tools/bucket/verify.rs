@@ -116,7 +116,7 @@ impl Verify {
                 (editor, block.listing) = (open(store.clone()).await?, list_block(&*store, ulid).await?);
                 finding = self.repair(block, problem, &editor, copy.as_ref()).await;
             } else if finding.is_ok()
-                && let Some(losses) = self.losses(block, &editor).await?
+                && let Some(losses) = self.losses(block, &editor, copy.as_ref()).await?
             {
                 finding = losses;
             }
@@ -147,8 +147,13 @@ impl Verify {
         Ok(Ok(if released { "ok; quarantine lifted" } else { "ok" }.to_owned()))
     }
 
-    /// Reports or accepts what an intact block has lost in an earlier repair.
-    async fn losses(&self, block: &ListedBlock, editor: &BlockEditor) -> anyhow::Result<Option<Finding>> {
+    /// Reports, refills or accepts what an intact block has lost in an earlier repair.
+    async fn losses(
+        &self,
+        block: &ListedBlock,
+        editor: &BlockEditor,
+        copy: Option<&BlockEditor>,
+    ) -> anyhow::Result<Option<Finding>> {
         let losses = block
             .meta
             .as_ref()
@@ -158,8 +163,23 @@ impl Verify {
         if losses.is_empty() || block.listing.is_marked_for_deletion() {
             return Ok(None);
         }
+        let mut ulid = block.listing.ulid;
+        if let Some(copy) = copy {
+            match editor.refill(ulid, copy).await {
+                Ok(Some(new)) if new.open_losses().is_empty() => {
+                    return Ok(Some(Ok(format!(
+                        "{losses}; replaced by {}, which has them again",
+                        new.ulid
+                    ))));
+                }
+                Ok(new) => ulid = new.map_or(ulid, |new| new.ulid),
+                // The repair of another block has replaced this one.
+                Err(CompactError::Obsolete) => {}
+                Err(error) => return Ok(Some(Err(format!("{losses}; repair failed: {error}")))),
+            }
+        }
         if self.accept_loss {
-            editor.accept_losses(block.listing.ulid).await?;
+            editor.accept_losses(ulid).await?;
         }
         Ok(Some(Ok(format!("{losses}; {}", self.prospect()))))
     }

@@ -11,7 +11,7 @@ const KEY: &str = "narthex_lost";
 /// Samples that a repair had to drop, or that a restore left out. Blocks inherit it from their inputs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Loss {
-    /// The block that had the samples.
+    /// The damaged block that had the samples; nil if a restore left them out.
     pub(crate) block: Ulid,
     pub(crate) min_time: Timestamp,
     /// The last time that may be affected.

@@ -6,7 +6,7 @@ use crate::{
     chunk::{
         ChunkError,
         aggregate::{Aggregate, ENCODING_AGGREGATE},
-        decode, windows,
+        decode, sample_count, windows,
     },
 };
 use model::{
@@ -30,8 +30,10 @@ pub(super) struct Mending {
     pub(super) dropped: BTreeMap<PathBuf, TimeRange>,
     /// Whether a series was dropped, or a chunk whose first or last sample no other input has.
     pub(super) has_holes: bool,
-    /// The ends of the dropped chunks of the current series.
-    ends: Vec<Timestamp>,
+    /// The number of samples that are readable in the first input, or that others have in place of its dropped chunks.
+    pub(super) accounted: u64,
+    /// The dropped chunks of the current series.
+    gaps: Vec<TimeRange>,
 }
 
 impl Mending {
@@ -41,13 +43,16 @@ impl Mending {
         let span = self.dropped.entry(block.dir.clone()).or_insert(range);
         *span = TimeRange::new(span.min.min(range.min), span.max.max(range.max));
         self.has_holes |= chunk.is_none();
-        self.ends.extend(chunk.iter().flat_map(|chunk| [chunk.min, chunk.max]));
+        self.gaps.extend(chunk);
     }
 
     /// Reduces the filling parts of a series to the samples or windows that the others lack.
     pub(super) fn fill(&mut self, parts: &mut Vec<Part>, resolution: i64) -> Result<(), ChunkError> {
         let (own, mut fills): (Vec<_>, Vec<_>) = parts.iter_mut().partition(|part| part.input < self.first_fill);
-        if fills.is_empty() && self.ends.is_empty() {
+        for chunk in own.iter().filter(|part| part.input == 0).flat_map(|part| &part.chunks) {
+            self.accounted += sample_count(chunk.encoding, &chunk.data).map_or(0, u64::from);
+        }
+        if fills.is_empty() && self.gaps.is_empty() {
             return Ok(());
         }
         let slot = |at: &Timestamp| at.div_euclid(resolution.max(1));
@@ -56,7 +61,13 @@ impl Mending {
             held.extend(times(chunk)?.iter().map(slot));
         }
         let is_held = |at: &Timestamp| held.contains(&slot(at));
-        self.has_holes |= !std::mem::take(&mut self.ends).iter().all(is_held);
+        for gap in self.gaps.drain(..) {
+            let slots = slot(&gap.min)..=slot(&gap.max);
+            self.has_holes |= !(is_held(&gap.min) && is_held(&gap.max));
+            if !self.has_holes {
+                self.accounted += held.iter().filter(|at| slots.contains(*at)).count() as u64;
+            }
+        }
         for part in &mut fills {
             for chunk in std::mem::take(&mut part.chunks) {
                 let times = times(&chunk)?;

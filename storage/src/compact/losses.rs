@@ -3,26 +3,35 @@
 use super::{catalog::sources_of, revision::is_revision};
 use crate::block::{BlockMeta, Loss};
 use model::time::TimeRange;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use ulid::Ulid;
 
 /// The level-1 blocks whose samples a block holds.
-pub fn uploads(meta: &BlockMeta) -> impl Iterator<Item = Ulid> + use<> {
+pub(super) fn uploads(meta: &BlockMeta) -> impl Iterator<Item = Ulid> + use<> {
     sources_of(meta).into_iter().filter(|id| !is_revision(id))
 }
 
 /// The [`uploads`] of a block, except those of which it may have lost samples.
-pub fn whole_uploads(meta: &BlockMeta) -> BTreeSet<Ulid> {
+pub(super) fn whole_uploads(meta: &BlockMeta) -> BTreeSet<Ulid> {
     let losses = meta.losses();
     let is_whole = |id: &Ulid| losses.iter().all(|loss| !loss.uploads.contains(id));
     uploads(meta).filter(is_whole).collect()
 }
 
-/// Records that the block lacks samples in `range`.
-pub(super) fn add_loss(meta: &mut BlockMeta, range: TimeRange, accepted: bool) {
+/// The level-1 sources of a block, each with the IDs of the losses that may affect it.
+pub fn losses_by_upload(meta: &BlockMeta) -> BTreeMap<Ulid, BTreeSet<Ulid>> {
+    let losses = meta.losses();
+    let of = |id: Ulid| losses.iter().filter(move |loss| loss.uploads.contains(&id));
+    uploads(meta)
+        .map(|id| (id, of(id).map(|loss| loss.block).collect()))
+        .collect()
+}
+
+/// Records that `meta` lacks samples in `range`. For `block`, see [`Loss::block`].
+pub(super) fn add_loss(meta: &mut BlockMeta, block: Ulid, range: TimeRange, accepted: bool) {
     let mut losses = meta.losses();
     losses.push(Loss {
-        block: meta.ulid,
+        block,
         min_time: range.min,
         max_time: range.max,
         uploads: uploads(meta).collect(),
@@ -33,12 +42,28 @@ pub(super) fn add_loss(meta: &mut BlockMeta, range: TimeRange, accepted: bool) {
 
 /// The losses of `inputs` that no other input makes up for.
 pub(super) fn inherited_losses<'a>(inputs: impl Iterator<Item = &'a BlockMeta> + Clone) -> Vec<Loss> {
-    let mut losses = Vec::from_iter(inputs.clone().flat_map(BlockMeta::losses));
-    let whole = BTreeSet::from_iter(inputs.filter(|_| !losses.is_empty()).flat_map(whole_uploads));
-    losses.retain_mut(|loss| {
-        loss.uploads.retain(|id| !whole.contains(id));
-        !loss.uploads.is_empty()
-    });
+    let recorded = Vec::from_iter(inputs.clone().flat_map(BlockMeta::losses));
+    let held = Vec::from_iter(inputs.clone().filter(|_| !recorded.is_empty()).map(losses_by_upload));
+    let mut losses = Vec::new();
+    for (meta, own) in inputs.zip(&held) {
+        for mut loss in meta.losses() {
+            // A copy from before this loss makes up for it, also if both have earlier losses.
+            loss.uploads.retain(|id| {
+                !held.iter().filter_map(|other| other.get(id)).any(|other| {
+                    !other.contains(&loss.block)
+                        && !other.contains(&Ulid::nil())
+                        && own.get(id).is_none_or(|own| other.is_subset(own))
+                })
+            });
+            // A backup may be from before the loss was accepted.
+            loss.accepted = recorded
+                .iter()
+                .any(|same| same.accepted && (same.block, same.range()) == (loss.block, loss.range()));
+            if !loss.uploads.is_empty() {
+                losses.push(loss);
+            }
+        }
+    }
     losses.sort();
     losses.dedup();
     losses

@@ -15,7 +15,7 @@ use super::{
     revision::is_manual_revision,
 };
 use crate::{
-    block::{BlockMeta, Loss, META_FILE},
+    block::{BlockMeta, INDEX_FILE, Loss, META_FILE},
     bucket::{
         NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark,
         download_block, read_mark, write_mark,
@@ -195,7 +195,7 @@ impl Mend<'_> {
     ) -> Result<Vec<Loss>, CompactError> {
         for block in inputs.iter_mut().filter(|block| block.filter.only.is_some()) {
             let range = block.meta.range();
-            add_loss(&mut block.meta, range, true);
+            add_loss(&mut block.meta, Ulid::nil(), range, true);
         }
         // A restore may have added samples to a damaged block, so a copy from before that does not make up for it.
         let damaged = self
@@ -207,7 +207,7 @@ impl Mend<'_> {
         let changes = Vec::from_iter(changes.filter(is_manual_revision));
         for (fill, local) in self.fills.iter().zip(&mut inputs[self.own.len()..]) {
             if !changes.iter().all(|id| fill.block.candidate.lists(id)) {
-                add_loss(&mut local.meta, fill.block.meta.range(), true);
+                add_loss(&mut local.meta, Ulid::nil(), fill.block.meta.range(), true);
             }
         }
         let earlier = inherited_losses(inputs.iter().map(|block| &block.meta));
@@ -216,7 +216,8 @@ impl Mend<'_> {
         }
         for block in &mut inputs {
             if let Some(range) = mending.dropped.get(&block.dir) {
-                add_loss(&mut block.meta, *range, self.on_loss == OnLoss::Accept);
+                let id = block.meta.ulid;
+                add_loss(&mut block.meta, id, *range, self.on_loss == OnLoss::Accept);
             }
         }
         let losses = inherited_losses(inputs.iter().map(|block| &block.meta));
@@ -233,10 +234,14 @@ impl Mend<'_> {
             return false;
         };
         if self.has_peers {
+            // Equal counts alone prove nothing, because members hold different series.
+            let index = |meta: &BlockMeta| meta.data_files().find(|file| file.rel_path == INDEX_FILE)?.checksum();
             let is_twin = |peer: &&LiveBlock<'_>| {
-                (peer.meta.range(), &peer.meta.stats) == (first.meta.range(), &first.meta.stats)
+                peer.meta.stats == first.meta.stats
+                    && index(first.meta).is_some_and(|own| index(peer.meta) == Some(own))
             };
-            return mending.dropped.keys().eq([&inputs[0].dir]) && (!mending.has_holes || others.iter().any(is_twin));
+            let is_filled = !mending.has_holes && mending.accounted >= first.meta.stats.num_samples;
+            return mending.dropped.keys().eq([&inputs[0].dir]) && (is_filled || others.iter().any(is_twin));
         }
         // Copies with no sample that the block did not have are enough if they restore its number of samples.
         let is_subset = |fill: &Fill<'_>| {
@@ -268,7 +273,12 @@ impl Mend<'_> {
                  `verify --repair --accept-loss` agrees to that",
             );
         }
-        Ok(keeps_windows)
+        // The downsampled blocks may be yet to come from the backup.
+        let kept = self.fills.iter().filter(|fill| fill.block.candidate.keeps_windows);
+        let mut kept = kept
+            .flat_map(|fill| fill.block.meta.losses())
+            .filter(|loss| !loss.block.is_nil());
+        Ok(keeps_windows || kept.any(|kept| losses.iter().any(|loss| loss.block == kept.block)))
     }
 
     /// Gives the new block the operator's marks of the blocks that it replaces.

@@ -50,7 +50,7 @@ pub use error::CompactError;
 pub use impact::Impact;
 pub use integrity::{find_damage, recover_metas, verify_local};
 pub use job::Outcome;
-pub use losses::{uploads, whole_uploads};
+pub use losses::losses_by_upload;
 pub use manual::{BlockEditor, Conversion, Rewrite, Semantics};
 pub use overview::{BlockOverview, Overview, Timeline};
 pub use pass::{Progress, Report};

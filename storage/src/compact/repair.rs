@@ -55,6 +55,26 @@ impl BlockEditor {
         Box::pin(self.heal(ulid, backup, on_loss)).await
     }
 
+    /// Takes the samples that an earlier repair of the block has dropped from `backup`. Returns the new block, if any.
+    pub async fn refill(&self, ulid: Ulid, backup: &Self) -> Result<Option<BlockMeta>, CompactError> {
+        let (live, copies) = (
+            self.catalog.live_blocks(&self.settings),
+            backup.catalog.live_blocks(&self.settings),
+        );
+        let block = find(&live, ulid)?;
+        let mend = Mend {
+            editor: self,
+            live: &live,
+            own: vec![block],
+            is_damaged: false,
+            has_peers: false,
+            fills: self.fills(&live, block, backup, &copies).await?,
+            on_loss: OnLoss::Refuse,
+            dry_run: false,
+        };
+        Ok(Box::pin(mend.run()).await?.meta)
+    }
+
     /// Ends the warnings about the samples that a block has lost.
     pub async fn accept_losses(&self, ulid: Ulid) -> Result<(), CompactError> {
         let mut meta = crate::bucket::read_meta(&*self.store, ulid).await?;
@@ -225,13 +245,17 @@ impl BlockEditor {
         let own = &block.candidate;
         let (mut missing, mut fills) = (BTreeSet::from_iter(own.uploads().copied()), Vec::new());
         for (id, copy) in copies.iter().rev() {
+            // The repair that lost samples of this very copy is a manual revision too, and the only one to undo.
+            let is_salvaged = block.meta.losses().iter().any(|loss| loss.block == *id);
+            let edits = own
+                .sources
+                .iter()
+                .filter(|id| is_manual_revision(id) && !copy.candidate.lists(id))
+                .count();
             let is_usable = copy.candidate.resolution == own.resolution
                 && copy.candidate.is_within(own)
                 && are_comparable(block, copy)
-                && own
-                    .sources
-                    .iter()
-                    .all(|id| !is_manual_revision(id) || copy.candidate.lists(id))
+                && edits <= usize::from(is_salvaged)
                 && copy.candidate.uploads().any(|id| missing.contains(id));
             if is_usable && backup.damage(*id).await?.is_none() {
                 missing = &missing - &whole_uploads(copy.meta);

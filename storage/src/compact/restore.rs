@@ -80,6 +80,17 @@ fn relatives<'a>(live: &'a Live<'a>, block: &LiveBlock<'_>) -> Vec<&'a LiveBlock
         .collect()
 }
 
+/// Whether `copy` has samples that downsampled blocks have lost. It must then return as a new revision, because only
+/// that makes the compactor rebuild them.
+fn completes_windows(live: &Live<'_>, copy: &LiveBlock<'_>) -> bool {
+    let coarser = relatives(live, copy)
+        .into_iter()
+        .filter(|block| block.meta.resolution() > copy.meta.resolution());
+    coarser
+        .flat_map(|block| block.meta.losses())
+        .any(|loss| !loss.uploads.is_disjoint(&whole_uploads(copy.meta)))
+}
+
 fn is_older(block: &LiveBlock<'_>, request: &DeletionRequest) -> bool {
     block
         .candidate
@@ -128,6 +139,7 @@ impl BlockEditor {
             let is_listed = |source: &Ulid| intact.iter().any(|block| block.candidate.lists(source));
             let is_held = copy.candidate.sources.iter().all(is_listed);
             let may_copy = wanted.selectors.is_empty()
+                && !completes_windows(&live, copy)
                 && (own.is_empty() || !copy.candidate.quarantined)
                 && BlockDeletions::new(&self.later_deletions(&live, copy, wanted), copy.meta)?.is_empty();
             if own.iter().any(has_changed) || self.undone(&live, copy, wanted).is_some() || !(is_held || may_copy) {
@@ -173,9 +185,9 @@ impl BlockEditor {
             is_damaged |= !damaged.is_empty();
         }
         let is_rebuilt = |copy: &&LiveBlock<'_>| {
-            let finer = earlier
-                .iter()
-                .filter(|meta| meta.resolution() < copy.meta.resolution() && meta.open_losses().is_empty());
+            let finer = earlier.iter().filter(|meta| {
+                meta.resolution() < copy.meta.resolution() && meta.losses().iter().all(|loss| loss.block.is_nil())
+            });
             let sources = BTreeSet::from_iter(finer.flat_map(|meta| &meta.compaction.sources));
             copy.candidate
                 .sources

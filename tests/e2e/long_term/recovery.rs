@@ -221,3 +221,28 @@ fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_
     assert_eq!(String::from_utf8(headers.stdout)?, "");
     Ok(())
 }
+
+#[test]
+fn neither_an_earlier_loss_nor_the_raw_retention_lets_pruning_take_the_last_copy() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    let back_up = || site.run("tools backup --bucket-only --keep=1", &[&to]);
+    history(2, 1).write(&site.bucket)?;
+    damage(&site.live_blocks()?[0].0)?;
+    site.run("tools bucket verify --repair --accept-loss", &[])?;
+    let first = format!("--backup={}", &back_up()?["backup ".len()..][..26]);
+    damage(&site.live_blocks()?[0].0)?;
+    site.run("tools bucket verify --repair", &[])?;
+    assert_fails(back_up(), "holds samples that vanished");
+
+    let flags = ["--compact.enable", "--retention.resolution-raw=1d"];
+    let node = flags.into_iter().fold(site.launch()?, Launch::with).start()?;
+    await_file_in(&site.bucket.join("narthex-compactor/retention"))?;
+    assert_fails(back_up(), "holds samples that vanished");
+    node.kill()?;
+    std::fs::remove_dir_all(site.bucket.join("narthex-compactor/retention"))?;
+
+    site.run("tools restore", &[&to, &first])?;
+    back_up().map(drop)
+}

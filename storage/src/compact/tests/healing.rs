@@ -207,3 +207,47 @@ fn replaced_blocks_go_early_only_if_they_can_undo_nothing() {
         assert_eq!(world.query("t"), before);
     }
 }
+
+#[test]
+fn a_member_with_other_series_or_with_a_gap_does_not_hide_a_loss() {
+    for (series, missed) in [(["m=c", "m=d"], -1), (["m=a", "m=b"], 50)] {
+        let world = World::new();
+        let own = world.upload_copy(0, 12);
+        let minutes = (0..120).step_by(10).filter(|minute| *minute != missed);
+        world.upload(0, "receive tenant_id=t replica=1", &series, minutes, |minute| {
+            minute as f64
+        });
+        world.damage(own);
+        block_on(editor(&world).repair(own)).unwrap();
+        assert!(world.query_with_warnings("t").1[0].contains("were lost"));
+    }
+}
+
+#[test]
+fn a_replica_refills_a_salvaged_block_unless_that_undoes_a_rewrite() {
+    let world = compacted(Thanos);
+    let (replica, raw) = (world.fork(), world.ids(0)[0]);
+    world.damage(raw);
+    block_on(editor(&world).repair(raw)).unwrap();
+    let refill = |world: &World| block_on(editor(world).refill(world.ids(0)[0], &editor(&replica))).unwrap();
+    let rewritten = world.fork();
+    rewritten.rewrite_without(world.ids(0)[0], "a", TimeRange::new(0, HOUR));
+    assert_eq!(refill(&rewritten), None);
+    assert!(refill(&world).is_some());
+    assert_eq!(world.query("t"), replica.query("t"));
+}
+
+#[test]
+fn restored_raw_samples_complete_salvaged_windows() {
+    let world = World::new();
+    world.upload_copy(0, 12);
+    let backup = world.fork();
+    world.compact();
+    block_on(delete_block(&*world.bucket, world.ids(0)[0])).unwrap();
+    let windows = world.ids(RESOLUTION_5M)[0];
+    world.damage(windows);
+    block_on(editor(&world).repair(windows)).unwrap();
+    assert_eq!(merge_back(&world, &backup, &Wanted::default()), 24);
+    world.compact();
+    world.assert_derived_from(&backup.query("t"));
+}
