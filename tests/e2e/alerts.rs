@@ -60,6 +60,7 @@ scenarios! {
     bucket::unusable_indexes: "NarthexHeaderCacheOverflowing NarthexBlocksUnreadable",
     bucket::damaged_blocks: "NarthexCompactedBlockLost NarthexBlocksQuarantined NarthexCompactionBlocked
         ThanosCompactHalted ThanosCompactHighCompactionFailures",
+    bucket::scrubbed_blocks: "NarthexBlockHealed NarthexStoredSamplesLost",
     bucket::compactor_without_bucket: "NarthexCompactionFailing NarthexCompactorStalled ThanosCompactHasNotRun
         ThanosCompactBucketHighOperationFailures ThanosCompactMultipleRunning",
     bucket::failing_replication: "ThanosBucketReplicateErrorRate",

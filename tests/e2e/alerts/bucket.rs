@@ -156,6 +156,40 @@ pub(super) fn compactor_without_bucket(rig: &Rig) -> Result<()> {
     .map(drop)
 }
 
+pub(super) fn scrubbed_blocks(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::with_blocks(rig, 10)?;
+    let inputs = bucket.blocks()?;
+    let launch = compactor(rig, &bucket)?.with("--compact.scrub-interval=10s");
+    let _compactor = rig.watch(launch.start()?)?;
+    eventually(|| {
+        ensure!(inputs[3].join("deletion-mark.json").exists(), "nothing is compacted");
+        Ok(())
+    })?;
+    let flip_bit = |block: &Path| {
+        let file = block.join("chunks/000001");
+        let mut bytes = fs::read(&file)?;
+        bytes[20] ^= 1;
+        anyhow::Ok(fs::write(file, bytes)?)
+    };
+    rig.fires("NarthexBlockHealed", || {
+        let mut outputs = bucket.blocks()?.into_iter().filter(|block| !inputs.contains(block));
+        outputs.try_for_each(|block| flip_bit(&block))
+    })?;
+    // A block that arrives damaged has no copy.
+    rig.fires("NarthexStoredSamplesLost", || {
+        let (source, start) = (Bucket::new(rig)?, history(16).end());
+        History { start, ..history(2) }.write(&source.dir)?;
+        let block = &source.blocks()?[0];
+        flip_bit(block)?;
+        fs::rename(block, bucket.dir.join(block.file_name().unwrap()))?;
+        let mut repair = std::process::Command::new(&launch.binary);
+        repair
+            .args(["tools", "bucket", "verify", "--repair", &bucket.flag])
+            .current_dir(&launch.data);
+        Ok(repair.output().map(drop)?)
+    })
+}
+
 pub(super) fn failing_replication(rig: &Rig) -> Result<()> {
     let (from, to) = (Bucket::with_blocks(rig, 2)?, Bucket::new(rig)?);
     let mut launch = rig.launch("bucket-replicate", &[])?;
