@@ -89,7 +89,8 @@ impl Bucket {
             };
             eventually(compare).with_context(|| format!("{} at {resolution} after {after}", node.launch.name))?;
         }
-        Ok(())
+        // A deletion warns about a reader that was killed, since it cannot be told from an unreachable one.
+        narthex.stop()
     }
 }
 
