@@ -130,7 +130,7 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 differential: ## thousands of generated queries to Narthex and to two versions of Prometheus (NARTHEX_PEERS names a folder with prometheus-3.14)
 	$(CARGO) test --release --test e2e differential::thousands -- --ignored --nocapture --test-threads 1
 
-interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/thanos.md)
+interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/reference/thanos.md)
 	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing

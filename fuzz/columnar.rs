@@ -1,4 +1,5 @@
-//! The bodies of the fuzz targets for columnar blocks, with valid inputs written from docs/columnar-format.md.
+//! The bodies of the fuzz targets for columnar blocks, with valid inputs written from
+//! docs/internals/columnar-format.md.
 //! `storage/tests/suite/any_bytes.rs` runs them too.
 #![allow(dead_code, reason = "each fuzz target uses a part")]
 

@@ -1,4 +1,4 @@
-//! Backups of a bucket in another bucket. docs/backup.md describes the layout.
+//! Backups of a bucket in another bucket. docs/reference/backup.md describes the layout.
 
 pub(crate) mod copy;
 pub(crate) mod inventory;

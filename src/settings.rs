@@ -1,5 +1,5 @@
 //! The settings of a server. Each is a flag `--a.b`, a variable `NARTHEX_A_B` and a key `a: {b: …}` in `--config.file`.
-//! All have defaults; docs/configuration.md gives the precedence.
+//! All have defaults; docs/reference/configuration.md gives the precedence.
 
 mod file;
 mod store;

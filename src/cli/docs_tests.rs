@@ -1,4 +1,4 @@
-//! Generates docs/flags.md, and checks the flags, links and source paths that the docs mention.
+//! Generates docs/reference/flags.md, and checks the flags, links and source paths that the docs mention.
 #![expect(clippy::disallowed_methods, reason = "these tests read the repository")]
 
 use super::{CommandLine, arguments};
@@ -46,6 +46,15 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).to_owned()
 }
 
+fn markdown_files(path: &Path) -> Vec<PathBuf> {
+    if path.is_dir() {
+        let entries = std::fs::read_dir(path).unwrap();
+        return Vec::from_iter(entries.flat_map(|entry| markdown_files(&entry.unwrap().path())));
+    }
+    let is_markdown = path.extension().is_some_and(|extension| extension == "md");
+    Vec::from_iter(is_markdown.then(|| path.to_owned()))
+}
+
 fn pages() -> Vec<(PathBuf, String)> {
     let fixed = [
         "README.md",
@@ -55,10 +64,7 @@ fn pages() -> Vec<(PathBuf, String)> {
         "loadtest/README.md",
         "fuzz/README.md",
     ];
-    let manual = std::fs::read_dir(root().join("docs"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let paths = manual.filter(|path| path.extension().is_some_and(|extension| extension == "md"));
+    let paths = markdown_files(&root().join("docs")).into_iter();
     let paths = paths.chain(fixed.map(|name| root().join(name)));
     paths
         .map(|path| (path.clone(), std::fs::read_to_string(path).unwrap()))
@@ -163,13 +169,13 @@ fn reference() -> String {
 
 #[test]
 fn the_flag_reference_is_current() {
-    let path = root().join("docs/flags.md");
+    let path = root().join("docs/reference/flags.md");
     if std::env::var_os("NARTHEX_RECORD").is_some() {
         std::fs::write(&path, reference()).unwrap();
     }
     assert!(
         std::fs::read_to_string(path).unwrap() == reference(),
-        "docs/flags.md is out of date: run `make docs`"
+        "docs/reference/flags.md is out of date: run `make docs`"
     );
 }
 
@@ -229,8 +235,7 @@ fn documented_flags_exist() {
     assert_eq!(mentioned_flags("`--a.b=1`, `curl --c`, --d.\n|---|"), ["--a.b", "--d"]);
     let mut unknown = Vec::new();
     for (path, text) in pages().iter().filter(|(path, _)| !path.ends_with("loadtest/README.md")) {
-        let is_translated =
-            |flag: &str| path.ends_with("migrating-from-thanos.md") && super::thanos::tests::is_in_table(flag);
+        let is_translated = |flag: &str| path.ends_with("thanos-flags.md") && super::thanos::tests::is_in_table(flag);
         let flags = mentioned_flags(text)
             .into_iter()
             .filter(|flag| !exists(flag) && !is_translated(flag));
@@ -293,7 +298,7 @@ fn links_and_source_paths_in_the_docs_point_to_existing_targets() {
 
 #[test]
 fn the_readme_links_every_page() {
-    let index = ["README.md", "ARCHITECTURE.md", "docs/benchmarks.md"]
+    let index = ["README.md", "ARCHITECTURE.md", "docs/reference/benchmarks.md"]
         .map(|name| std::fs::read_to_string(root().join(name)).unwrap())
         .concat();
     let names = pages()

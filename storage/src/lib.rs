@@ -1,7 +1,7 @@
 //! Sample storage in files and buckets: chunk codecs, the index, blocks, the store gateway and the compactor.
 //!
 //! Blocks of the default format are byte-compatible with Prometheus, and the bucket layout with Thanos; see
-//! docs/block-format.md. Modules are listed in reading order, and each imports only from those above it.
+//! docs/internals/block-format.md. Modules are listed in reading order, and each imports only from those above it.
 
 pub mod disk;
 pub mod file;

@@ -94,7 +94,7 @@ fn every_shipped_alert_has_a_scenario() {
 
 #[test]
 fn every_working_alert_of_the_mixin_has_a_scenario() {
-    let rows = include_str!("../../docs/thanos-alerts.md").lines();
+    let rows = include_str!("../../docs/reference/thanos-alerts.md").lines();
     let working = rows.filter_map(|row| Some(row.strip_prefix("| ")?.split_once(" | Works |")?.0));
     assert_eq!(BTreeSet::from_iter(working), covered("Thanos"));
 }

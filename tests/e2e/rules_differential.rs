@@ -4,7 +4,7 @@
 //! Time is divided into slots of one evaluation interval. Samples lie at the start of a slot, so servers agree on each
 //! slot whenever in it they evaluate. All servers reload their rules. Then each Narthex ruler is killed, and the
 //! samples of one sender arrive only after its restart. Prometheus keeps running, because the outage must cause no
-//! differences except those in `docs/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
+//! differences except those in `docs/reference/rules.md`. `NARTHEX_SEEDS` sets the number of runs.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::differential::chance::Rng;

@@ -3,7 +3,7 @@
 //! In a steady scrape, series numbers are consecutive, timestamps are equal and values change little. Numbers and
 //! timestamps are therefore run-length encoded, and each value is encoded against its series' previous value in the
 //! segment. The commit feeds the encoder sample by sample; replay decodes with the previous values that it has rebuilt.
-//! See `docs/wal-format.md` for the layout.
+//! See `docs/internals/wal-format.md` for the layout.
 
 mod read;
 

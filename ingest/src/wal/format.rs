@@ -1,4 +1,5 @@
-//! The framing of segments and records, shared by the writer and the reader. See `docs/wal-format.md` for the layout.
+//! The framing of segments and records, shared by the writer and the reader.
+//! See `docs/internals/wal-format.md` for the layout.
 
 use crate::codec::{Cursor, Damage};
 use xxhash_rust::xxh3::xxh3_64;

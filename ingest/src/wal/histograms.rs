@@ -1,5 +1,5 @@
-//! Histogram records. Each histogram is encoded in full, since they are few and large. See `docs/wal-format.md` for the
-//! layout.
+//! Histogram records. Each histogram is encoded in full, since they are few and large.
+//! See `docs/internals/wal-format.md` for the layout.
 
 use crate::codec::{Cursor, Damage, put_uvarint, put_varint};
 use model::{

@@ -2,7 +2,7 @@
 //!
 //! Commits encode records in memory through [`Wal::log`] and [submit](Wal::submit) them. One background task writes
 //! everything pending with one fsync and wakes the callers of [`Wal::wait`] (group commit). The format is Narthex's
-//! own; see `docs/wal-format.md`.
+//! own; see `docs/internals/wal-format.md`.
 
 pub(crate) mod floats;
 pub(crate) mod format;

@@ -1,4 +1,5 @@
-//! Out-of-order records: samples older than the newest sample of their series. See `docs/wal-format.md` for the layout.
+//! Out-of-order records: samples older than the newest sample of their series.
+//! See `docs/internals/wal-format.md` for the layout.
 //!
 //! Values are encoded in full rather than against previous ones, so damage to other sample records never affects them.
 

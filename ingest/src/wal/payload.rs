@@ -1,4 +1,4 @@
-//! The payloads of series, metadata and exemplar records. See `docs/wal-format.md` for the layout.
+//! The payloads of series, metadata and exemplar records. See `docs/internals/wal-format.md` for the layout.
 //!
 //! Series and metadata records name their tenant, so they do not depend on other records. Decoders trust nothing:
 //! lengths are checked before allocating, and strings before they become labels.

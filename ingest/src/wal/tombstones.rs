@@ -1,4 +1,4 @@
-//! Tombstone records, which log deletions. See `docs/wal-format.md` for the layout.
+//! Tombstone records, which log deletions. See `docs/internals/wal-format.md` for the layout.
 //!
 //! A record identifies series by selectors rather than by number. It therefore also covers series that had left the
 //! head at the time of the deletion but that replay restores.

@@ -1,7 +1,7 @@
 //! Go templates in the labels and annotations of alerts.
 //!
 //! Tenants write these templates, so this implementation limits their execution steps and memory; see
-//! `docs/templates.md`. Each module declared here imports only from the modules declared before it.
+//! `docs/reference/templates.md`. Each module declared here imports only from the modules declared before it.
 
 mod meter;
 mod literal;

@@ -28,7 +28,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot write its WAL and refuses writes",
         runbook: "The disk is full or failing, and the node answers writes with 503. Free space or grow the volume,\n\
-            but do not delete WAL files. For a broken disk, see [Replace a disk](cluster.md#replace-a-disk).",
+            but do not delete WAL files. For a broken disk, see [Replace a disk](reference/ring.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexDiskHanging",
@@ -39,7 +39,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} waits for its disk and takes no writes",
         runbook: "A write of the WAL has not returned for 5 s or more. The other members stand in, and this one\n\
             recovers when its disk does. Check the volume and the kernel log, or [replace the\n\
-            disk](cluster.md#replace-a-disk).",
+            disk](reference/ring.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexWritesFailing",
@@ -57,7 +57,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} fails more than 5% of writes",
         runbook: "The sender's log has the response body, which names the cause: no quorum, overload, a full disk or a\n\
-            [rate limit](tenants.md#limits). Prometheus retries for about two hours and then loses samples.",
+            [rate limit](reference/tenants.md#limits). Prometheus retries for about two hours and then loses samples.",
     },
     Condition {
         name: "NarthexWritesSlow",
@@ -82,7 +82,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has rejected samples: {{ $labels.reason }}",
         runbook: "These samples are lost, because senders do not retry them. The Senders page and the log name the\n\
-            sender, an example and the fix. The reasons are listed under [Writes](troubleshooting.md#writes).",
+            sender, an example and the fix. The reasons are listed under [Writes](operate/troubleshooting.md#writes).",
     },
     Condition {
         name: "NarthexWritesRefused",
@@ -100,7 +100,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             \n\
             Anyone who can reach the listener can cause `unauthenticated` and `wrong_url` by posting to a write\n\
             path. If the sender is not yours, restrict access to the port. See [Lost\n\
-            writes](troubleshooting.md#lost-writes).",
+            writes](operate/troubleshooting.md#lost-writes).",
     },
     Condition {
         name: "NarthexExemplarsDropped",
@@ -110,7 +110,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} drops exemplars before they reach a block",
         runbook: "A tenant sends more exemplars in three hours than the head may hold, and the oldest are lost. The log\n\
-            names the tenant. Raise its [`exemplars_max`](tenants.md#limits) or the memory limit, or send fewer.",
+            names the tenant. Raise its [`exemplars_max`](reference/tenants.md#limits) or the memory limit, or send fewer.",
     },
     Condition {
         name: "NarthexSeriesExplosion",
@@ -121,9 +121,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label \
             {{ $labels.label }}",
         runbook: "A label has a new value in almost every series, such as a user or request id, and the tenant or the\n\
-            node is at its limit. New series of that metric are [refused](tenants.md#series-explosions); other\n\
+            node is at its limit. New series of that metric are [refused](reference/tenants.md#series-explosions); other\n\
             metrics and existing series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
-            source, or drop the metric by [relabelling](tenants.md#relabelling). If the growth is intended,\n\
+            source, or drop the metric by [relabelling](reference/tenants.md#relabelling). If the growth is intended,\n\
             raise the limit.",
     },
     Condition {
@@ -136,7 +136,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} keeps refusing work for lack of memory",
         runbook: "The process refuses ordinary work: new series, small reads such as rules, or writes, as the label\n\
             `demand` says. `narthex_memory_charged_bytes` shows what holds the memory. Raise the [memory\n\
-            limit](sizing.md), add nodes, or [limit](tenants.md#limits) the largest tenant.",
+            limit](reference/memory.md), add nodes, or [limit](reference/tenants.md#limits) the largest tenant.",
     },
     Condition {
         name: "NarthexMemoryPressure",
@@ -146,7 +146,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} uses more than 80% of its memory limit",
         runbook: "Large queries are refused first, and new series from 84%. `narthex_memory_charged_bytes` shows what\n\
-            holds the memory. Raise the [memory limit](sizing.md) or add nodes.",
+            holds the memory. Raise the [memory limit](reference/memory.md) or add nodes.",
     },
     Condition {
         name: "NarthexNoWriteQuorum",
@@ -155,7 +155,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Critical,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot reach a write quorum",
-        runbook: "The node is [not ready](cluster.md#readiness) and refuses writes. If the alert fires for one node or\n\
+        runbook: "The node is [not ready](reference/ring.md#readiness) and refuses writes. If the alert fires for one node or\n\
             zone, check its network. If it fires for all, start the missing members; senders retry meanwhile.",
     },
     Condition {
@@ -176,7 +176,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} finds another process at the address of a ring member",
         runbook: "That member counts as down. `/api/v1/stores` shows what responds in its place. Start the member on\n\
-            its data directory, at [any address](cluster.md#change-addresses), or remove it if its disk is lost.",
+            its data directory, at [any address](reference/ring.md#change-addresses), or remove it if its disk is lost.",
     },
     Condition {
         name: "NarthexDuplicateMember",
@@ -185,7 +185,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} runs on a copy of a data directory and serves nothing",
-        runbook: "The process was [refused](cluster.md#copied-data-directories). Its log says whether it still has\n\
+        runbook: "The process was [refused](reference/ring.md#copied-data-directories). Its log says whether it still has\n\
             samples to upload. Stop it afterwards, and start new nodes on empty directories.",
     },
     Condition {
@@ -195,7 +195,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} has another bucket than other members",
-        runbook: "Repair and draining need [one bucket](cluster.md#bucket-checks). `narthex tools ring show` names the\n\
+        runbook: "Repair and draining need [one bucket](reference/ring.md#bucket-checks). `narthex tools ring show` names the\n\
             members. Give all the same `--objstore.config`, and copy the blocks of the other buckets there.",
     },
     Condition {
@@ -215,7 +215,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} knows of samples with too few copies",
-        runbook: "A member missed writes or lost its disk, and the [repair](guarantees.md#repair) has not finished. Do\n\
+        runbook: "A member missed writes or lost its disk, and the [repair](reference/consistency.md#repair) has not finished. Do\n\
             not take another node out. `narthex tools ring show` names the members that have not uploaded: start\n\
             them, or fix their access to the bucket. `narthex tools ring wait` then repairs at once.",
     },
@@ -228,7 +228,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} knows no consensus leader",
         runbook: "The ring cannot be changed until a majority of its voters is back. Restart them, or free space if\n\
             their disks are full; consensus then resumes by itself. If their disks are gone,\n\
-            [recover](cluster.md#recover-from-a-lost-quorum).",
+            [recover](reference/ring.md#recover-from-a-lost-quorum).",
     },
     Condition {
         name: "NarthexConsensusStopped",
@@ -238,7 +238,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot write its consensus state",
         runbook: "This member does not vote and does not learn of changes to the ring. Free space on its data disk; it\n\
-            then resumes by itself. For a broken disk, see [Replace a disk](cluster.md#replace-a-disk).",
+            then resumes by itself. For a broken disk, see [Replace a disk](reference/ring.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexBlocksNotUploaded",
@@ -281,7 +281,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} cannot sync its Pushgateway groups",
         runbook: "The node reaches no majority of the members or cannot store a group; its log has the cause. Other\n\
-            members write the samples if they have a [majority](pushgateway.md#in-a-ring). Otherwise pushes fail,\n\
+            members write the samples if they have a [majority](reference/pushgateway.md#in-a-ring). Otherwise pushes fail,\n\
             and pushed series disappear from queries after five minutes.",
     },
     Condition {
@@ -292,7 +292,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} keeps failing to write the samples of Pushgateway groups",
         runbook: "Some pushed series are missing from queries. `/api/v1/senders` shows the tenant and the cause under the\n\
-            sender `narthex-pushgateway`. Raise the [limit](tenants.md#limits) that it names, or delete groups.",
+            sender `narthex-pushgateway`. Raise the [limit](reference/tenants.md#limits) that it names, or delete groups.",
     },
     Condition {
         name: "NarthexPushgatewayFilesDamaged",
@@ -365,7 +365,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} keeps failing to compact the bucket",
         runbook: "No data is lost, but queries slow down and retention may lag. The log names the blocks and the\n\
             cause. Check the free space in the data directory, then run `narthex tools bucket verify`. See\n\
-            [Compaction](compaction.md).",
+            [Compaction](reference/compaction.md).",
     },
     Condition {
         name: "NarthexCompactorStalled",
@@ -388,7 +388,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Never,
         summary: "The bucket has blocks, but no compactor runs",
         runbook: "Queries slow down and retention is not applied. Run `narthex compact --wait`, or give one receiver\n\
-            `--compact.enable`; see [Compaction](compaction.md). Thanos's compactor counts too if the same\n\
+            `--compact.enable`; see [Compaction](reference/compaction.md). Thanos's compactor counts too if the same\n\
             Prometheus scrapes it. Remove this alert if the compactor runs as a periodic job.",
     },
     Condition {
@@ -399,7 +399,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot merge, downsample or expire some blocks",
         runbook: "No data is lost, but the bucket grows. `obstacles` in `/api/v1/blocks` names each block and [the\n\
-            reason](compaction.md#work-that-does-not-start): repair a quarantined block, or give the compactor\n\
+            reason](reference/compaction.md#work-that-does-not-start): repair a quarantined block, or give the compactor\n\
             more disk space.",
     },
     Condition {
@@ -410,7 +410,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has quarantined damaged blocks",
         runbook: "These blocks are not compacted, and some of their samples may be unreadable. The Blocks page has the\n\
-            reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](backup.md).",
+            reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](reference/backup.md).",
     },
     Condition {
         name: "NarthexBlockHealed",
@@ -420,7 +420,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} found a damaged block and healed it",
         runbook: "No sample is lost, but the disk or the bucket has changed stored data. The log names the block.\n\
-            Check the storage, and run `narthex tools bucket verify --deep`; see [Damaged blocks](damage.md).",
+            Check the storage, and run `narthex tools bucket verify --deep`; see [Damaged blocks](reference/damage.md).",
     },
     Condition {
         name: "NarthexStoredSamplesLost",
@@ -429,8 +429,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} has blocks that lost samples in a repair",
-        runbook: "Queries over those times warn, and the Blocks page names them. [Restore](backup.md#restore) a backup\n\
-            from before the damage, or [accept the loss](damage.md#lost-samples).",
+        runbook: "Queries over those times warn, and the Blocks page names them. [Restore](reference/backup.md#restore) a backup\n\
+            from before the damage, or [accept the loss](reference/damage.md#lost-samples).",
     },
     Condition {
         name: "NarthexCompactedBlockLost",
@@ -444,7 +444,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} found a compacted block missing or damaged",
         runbook: "The compactor has restored that block's inputs and repeats the work. Find what removed or damaged\n\
             it, such as a lifecycle rule of the bucket, and run `narthex tools bucket verify`. Older blocks have\n\
-            no inputs left and need a [backup](backup.md).",
+            no inputs left and need a [backup](reference/backup.md).",
     },
     Condition {
         name: "NarthexDeletionFailing",
@@ -465,7 +465,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} fails more than 5% of queries",
         runbook: "If `narthex_querier_refused_total` rises, the queue is full: add queriers or raise the\n\
-            [limits](querying.md#limits). If `narthex_querier_source_failures_total` rises, its label `source`\n\
+            [limits](reference/querying.md#limits). If `narthex_querier_source_failures_total` rises, its label `source`\n\
             names the failing process.",
     },
     Condition {
@@ -477,7 +477,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} takes more than 10 s for 10% of queries",
-        runbook: "`/api/v1/status/queries` lists the [slow queries](cluster-views.md#running-and-slow-queries), and\n\
+        runbook: "`/api/v1/status/queries` lists the [slow queries](reference/cluster-views.md#running-and-slow-queries), and\n\
             the Query page shows the time per source. If `narthex_querier_waiting` is above 0, add queriers or\n\
             raise `--query.concurrency`.",
     },
@@ -538,7 +538,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} fails to evaluate rules",
         runbook: "A failing rule raises no new alerts. `/api/v1/rules` shows `lastError` for each rule. If a source is\n\
-            missing, restore it; recordings are then [caught up](rules.md#missing-data-and-outages).",
+            missing, restore it; recordings are then [caught up](reference/rules.md#missing-data-and-outages).",
     },
     Condition {
         name: "NarthexRuleEvaluationsMissed",
@@ -549,7 +549,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} keeps missing rule evaluations",
         runbook: "Alerts come late, and recorded series can have gaps. A group takes longer than its interval, or its\n\
-            recordings could not be [caught up](rules.md#missing-data-and-outages). `evaluationTime` in\n\
+            recordings could not be [caught up](reference/rules.md#missing-data-and-outages). `evaluationTime` in\n\
             `/api/v1/rules` shows the slow groups; make them cheaper or less frequent.",
     },
     Condition {
@@ -570,7 +570,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} skips stored rule groups that are invalid",
         runbook: "The log names the group and its error. Replace or delete it through the [rules\n\
-            API](rules.md#tenants-and-the-rules-api).",
+            API](reference/rules.md#tenants-and-the-rules-api).",
     },
     Condition {
         name: "NarthexTemplatesFailing",
@@ -579,7 +579,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} sends alerts with an error in place of a label or annotation",
-        runbook: "The log names the rule. Its [template](templates.md) is wrong for the data, or exceeds a limit.",
+        runbook: "The log names the rule. Its [template](reference/templates.md) is wrong for the data, or exceeds a limit.",
     },
     Condition {
         name: "NarthexRuleOutputNotSent",
@@ -589,7 +589,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot send the output of its rules",
         runbook: "The log names the destination and its error. Output waits in a [queue on\n\
-            disk](rules.md#remote-write); `narthex_rule_remote_write_dropped_total` counts what did not fit.",
+            disk](reference/rules.md#remote-write); `narthex_rule_remote_write_dropped_total` counts what did not fit.",
     },
     Condition {
         name: "NarthexRulerSilent",
@@ -601,7 +601,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "No ruler of {{ $labels.job }} can evaluate rules on fresh data",
         runbook: "The watchdog rule has stopped firing: the ruler cannot store its heartbeat, cannot read it back\n\
             completely, or does not run. Other alerts are then probably not raised either. `/api/v1/rules` shows\n\
-            the error of the groups `watchdog` and `watchdog-heartbeat`; [Outages](guarantees.md#outages) says\n\
+            the error of the groups `watchdog` and `watchdog-heartbeat`; [Outages](reference/consistency.md#outages) says\n\
             what each failure stops.\n\
             \n\
             This alert needs those two groups from [rules.yml](../deploy/compose/config/rules.yml) in Narthex's\n\
@@ -632,7 +632,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has dropped alerts",
         runbook: "An Alertmanager rejected them as invalid, or their queue was full. The log has the response. Correct\n\
-            the labels of the rule, restore the Alertmanager, or raise the [memory limit](sizing.md).",
+            the labels of the rule, restore the Alertmanager, or raise the [memory limit](reference/memory.md).",
     },
     Condition {
         name: "NarthexReloadFailed",
@@ -653,6 +653,6 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot use its Prometheus",
         runbook: "Queries lack this server's recent samples and carry a warning. The sidecar's log says whether\n\
-            Prometheus is unreachable or has an [unsafe set-up](sidecar.md#requirements).",
+            Prometheus is unreachable or has an [unsafe set-up](reference/sidecar.md#requirements).",
     },
 ];

@@ -1,7 +1,7 @@
 //! Opens S3, GCS, Azure and file system buckets from Thanos's objstore YAML: `type`, `config`, `prefix`.
 //!
 //! `object_store` speaks the protocols. What Thanos's keys need beyond it is added in layers below it (HTTP services)
-//! and above it (`layout`). Opening a bucket sends no request. docs/object-storage.md lists every key.
+//! and above it (`layout`). Opening a bucket sends no request. docs/reference/object-storage.md lists every key.
 #![warn(missing_docs)]
 
 mod variables;

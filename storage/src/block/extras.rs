@@ -1,7 +1,7 @@
 //! The files of a block that hold exemplars and metric metadata. Prometheus and Thanos ignore them.
 //!
 //! Both are sequences of pages with a directory at the end, by which a reader skips the pages that a query cannot
-//! match. docs/block-format.md describes the bytes.
+//! match. docs/internals/block-format.md describes the bytes.
 
 mod pages;
 mod records;

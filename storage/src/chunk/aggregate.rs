@@ -1,7 +1,7 @@
 //! Aggregate chunks: the chunks of downsampled blocks, in Thanos's format.
 //!
 //! One aggregate chunk wraps up to five ordinary chunks, each with one sample per downsampling window.
-//! docs/block-format.md has the layout.
+//! docs/internals/block-format.md has the layout.
 
 use super::{ChunkError, XorReader, put_uvarint};
 use crate::cursor::Cursor;

@@ -1,4 +1,4 @@
-//! Columns: the chunk encodings of columnar blocks. docs/columnar-format.md has the layout.
+//! Columns: the chunk encodings of columnar blocks. docs/internals/columnar-format.md has the layout.
 //!
 //! A column starts with its timestamps, which series share in a block. It records the chunks that it was made from, so
 //! [`expand`] restores them, and results that depend on chunk boundaries stay the same. Columns never leave the process.

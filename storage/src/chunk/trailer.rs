@@ -1,7 +1,7 @@
 //! Stores start timestamps in a trailer after the last sample of an XOR or histogram chunk.
 //!
 //! Decoders stop after the number of samples in the header, so Thanos and Prometheus read the same samples, and the
-//! trailer is copied along with the chunk. docs/block-format.md describes it.
+//! trailer is copied along with the chunk. docs/internals/block-format.md describes it.
 
 use super::ChunkError;
 use crate::cursor::{Cursor, put_uvarint, put_varint};

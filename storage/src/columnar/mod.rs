@@ -1,4 +1,4 @@
-//! The files of columnar blocks. docs/columnar-format.md has the layout.
+//! The files of columnar blocks. docs/internals/columnar-format.md has the layout.
 //!
 //! A block's series are divided, in label order, into shards. Each shard has a `series` file with the labels and a
 //! `columns` file with the samples. Readers see the same model as in a Thanos block: labels with chunk references.

@@ -107,14 +107,14 @@ pub(super) fn ingesters_behind_a_router(rig: &Rig) -> Result<()> {
 
 #[test]
 fn the_dashboard_reads_only_metrics_that_exist() -> Result<()> {
-    // These labelled metrics are missing from `docs/metrics.md`, because they have no series in the processes from
+    // These labelled metrics are missing from `docs/reference/metrics.md`, because they have no series in the processes from
     // which it is generated.
     let late = [
         "narthex_bucket_operation_failures",
         "narthex_compact_jobs",
         "narthex_grpc_request",
     ];
-    let reference = include_str!("../../../docs/metrics.md");
+    let reference = include_str!("../../../docs/reference/metrics.md");
     for (title, query) in queries()? {
         let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for metric in words.filter(|word| word.starts_with("narthex_")) {

@@ -151,7 +151,7 @@ fn replacing_killed_unreplicated_thanos_receivers_recovers_their_wal() -> Result
 #[test]
 #[ignore = "needs Thanos: make interop"]
 fn every_flag_of_thanos_is_native_or_translated() -> Result<()> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/migrating-from-thanos.md"))?;
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/thanos-flags.md"))?;
     let servers = "receive query store compact rule sidecar query-frontend"
         .split(' ')
         .map(|name| vec![name]);

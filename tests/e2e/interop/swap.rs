@@ -26,7 +26,7 @@ use tempfile::TempDir;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// The components, in the order in which `docs/migrating-from-thanos.md` replaces them.
+/// The components, in the order in which `docs/migrate/thanos.md` replaces them.
 const GUIDE: [&str; 10] = [
     "compactor",
     "store",

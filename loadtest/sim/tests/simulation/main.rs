@@ -1,4 +1,4 @@
-//! Deterministic simulation of a whole cluster on turmoil; see `docs/simulation.md`.
+//! Deterministic simulation of a whole cluster on turmoil; see `docs/internals/simulation.md`.
 //!
 //! Each seed runs in a process of its own, because hash keys and tokio's random numbers are process-wide.
 #![cfg(target_os = "linux")]

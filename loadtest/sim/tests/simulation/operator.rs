@@ -1,4 +1,4 @@
-//! Changes of the ring, one at a time, by the procedures of `docs/guarantees.md`.
+//! Changes of the ring, one at a time, by the procedures of `docs/reference/consistency.md`.
 
 use crate::{
     cluster::{Cluster, TENANTS},

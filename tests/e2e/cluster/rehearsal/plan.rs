@@ -18,10 +18,10 @@ pub(super) const COPIES: usize = 3;
 
 pub(super) const REPLICAS: [&str; 2] = ["a", "b"];
 
-/// The smallest memory limit of `docs/sizing.md`.
+/// The smallest memory limit of `docs/deploy/sizing.md`.
 pub(super) const MEMORY_MIB: usize = 256;
 
-/// The series for which `docs/sizing.md` plans six such members, at 2 GiB per million on each.
+/// The series for which `docs/deploy/sizing.md` plans six such members, at 2 GiB per million on each.
 const PLANNED_SERIES: usize = 1_000_000 * MEMORY_MIB / 2048 * 6 / COPIES;
 
 pub(super) struct Plan {

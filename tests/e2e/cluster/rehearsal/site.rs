@@ -1,4 +1,4 @@
-//! The deployment, set up as in `docs/cluster.md`: members in three zones with TLS, tokens, limits and rules, a
+//! The deployment, set up as in `docs/deploy/ring.md`: members in three zones with TLS, tokens, limits and rules, a
 //! compactor and the proxy.
 
 use crate::cluster::{
