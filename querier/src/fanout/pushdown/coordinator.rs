@@ -180,6 +180,9 @@ impl TenantFanout {
             bucket_votes: assignment.bucket_votes,
             labels_only: request.labels_only,
             range: request.range,
+            depends_on_chunks: replicas
+                .as_ref()
+                .is_some_and(|how| how.algorithm == Dedup::Penalty.name()),
             replicas: replicas.map(|how| Replicas::new(how.labels, how.join, request, inseparable_label(work))),
             aggregation: aggregation(work).cloned(),
             failures,
@@ -267,6 +270,8 @@ struct PushDownSet {
     /// Whether only labels are read, in which case any one copy of a series is enough.
     labels_only: bool,
     range: TimeRange,
+    /// Whether a copy that adds no sample can change the result. The penalty algorithm treats it as another replica.
+    depends_on_chunks: bool,
     replicas: Option<Replicas>,
     aggregation: Option<Arc<dyn Aggregation>>,
     failures: Failures,
@@ -331,7 +336,9 @@ impl PushDownSet {
                 self.request(&mut copies, &mut window);
             } else if let Some(own) = copies.chunk_by(|a, b| a.holder == b.holder).find(is_complete) {
                 self.offer(own, &mut window);
-            } else if let Some(candidate) = Candidate::new(&copies, &self.holders) {
+            } else if !self.depends_on_chunks
+                && let Some(candidate) = Candidate::new(&copies, &self.holders)
+            {
                 window.candidate_bytes += copies.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
                 candidate_series += copies.len();
                 window.candidates.push(candidate);
