@@ -2,7 +2,8 @@
 //!
 //! Series are compared a page at a time by the digests of their chunks, and peers return the chunks that differ. A
 //! sample is inserted only if a write quorum of the peers have it with the same value. It is then durable without this
-//! replica, and inserting it cannot change which value has the majority. No series is created.
+//! replica, and inserting it cannot change which value has the majority. If those peers are a majority,
+//! their value also replaces a different one, which the quorum has refused. No series is created.
 
 pub(crate) mod messages;
 
@@ -11,7 +12,7 @@ use crate::{
     commit::append_missed,
     head::{
         out_of_order::Plain,
-        shard::{Sample, decode_samples, is_same_histogram, row_of},
+        shard::{Sample, decode_samples, is_same_value, row_of},
     },
     state::Core,
 };
@@ -28,6 +29,7 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp, block_start},
 };
+use roaring::RoaringBitmap;
 use std::{collections::BTreeMap, mem::discriminant};
 use storage::chunk::{Chunks, is_histogram, sample_count};
 
@@ -47,6 +49,12 @@ pub trait Replicas: Send + Sync {
     /// Returns how many replicas make a write quorum, or `None` if fewer peers than that are left.
     fn quorum(&self) -> Option<usize>;
 
+    /// Returns the time from which this ingester's samples were stored under the present owners. An older value is never
+    /// replaced, since it may have been acknowledged together with a former owner.
+    fn owners_since(&self) -> Timestamp {
+        Timestamp::MAX
+    }
+
     /// For each series, the available peers that own it; none if this ingester does not own it.
     fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>>;
 
@@ -54,10 +62,23 @@ pub trait Replicas: Send + Sync {
     fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>>;
 }
 
+/// Series that refused a second value for a timestamp, and so may hold another value than their replicas.
+#[derive(Debug, Default)]
+pub struct Conflicts(pub(crate) BTreeMap<Tenant, RoaringBitmap>);
+
+impl Conflicts {
+    /// Returns whether there are no such series.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 /// A group of series whose chunks are compared with those of the peers, in one request per peer.
 pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
+    /// The time from which the value of the peers replaces another.
+    replaces_from: Timestamp,
     series: Vec<Compared>,
     /// How many of the series slots passed to `Page::new`, counted from the first, belong to this page.
     slots: usize,
@@ -157,6 +178,12 @@ impl Page {
         Ok(Self {
             tenant,
             quorum,
+            // With a write quorum of one, this replica's own value was acknowledged too.
+            replaces_from: if quorum > 1 {
+                replicas.owners_since()
+            } else {
+                Timestamp::MAX
+            },
             series: compared,
             slots: covered,
             requests: requests.collect(),
@@ -220,7 +247,7 @@ impl Page {
             let deleted = Vec::from_iter(deleted.map(|(_, range)| *range));
             let mut missed = agreed(copies, self.quorum);
             missed.retain(|(at, _)| *at >= from && !deleted.iter().any(|range| range.contains(*at)));
-            filler.insert(series, missed, newest);
+            filler.insert(series, missed, newest, self.replaces_from);
             Ok(())
         });
         let samples = filler.finish();
@@ -281,10 +308,7 @@ fn agreed(copies: &[Vec<ChunkData<'_>>], quorum: usize) -> Vec<Sample> {
         }
     }
     all.sort_by_key(|(at, _)| *at);
-    let is_same = |pair: &[Sample]| match (pair[0].1.plain(), pair[1].1.plain()) {
-        (Plain::Histogram(one), Plain::Histogram(other)) => is_same_histogram(one, other),
-        (one, other) => one == other,
-    };
+    let is_same = |pair: &[Sample]| is_same_value(&pair[0].1, &pair[1].1);
     let votes = all.chunk_by(|(one, _), (other, _)| one == other);
     let agreed = votes.filter(|votes| votes.len() >= quorum && votes.windows(2).all(is_same));
     // Prefer a sample with a start timestamp, because some replicas may not store them.
@@ -328,10 +352,12 @@ impl<'a> Filler<'a> {
         }
     }
 
-    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp) {
+    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp, replaces_from: Timestamp) {
         let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
         if let Some(shard) = self.core.head.shard(series.slot) {
-            shard.lock_fair().splice(row_of(series.slot), &mut missed);
+            shard
+                .lock_fair()
+                .splice(row_of(series.slot), &mut missed, replaces_from);
         }
         self.samples += missed.len() as u64;
         for (at, _) in missed {

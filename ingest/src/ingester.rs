@@ -181,6 +181,7 @@ impl Ingester {
             salt: env.rng.next_u64() as u32,
             extras: Mutex::new(Extras::default()),
             committer: Mutex::default(),
+            conflicts: Mutex::default(),
             wal: OnceLock::new(),
             replay: ReplayState::default(),
             closing: watch::Sender::new(false),
@@ -404,7 +405,7 @@ impl Ingester {
                 "some samples that are old or out of order were not stored: {reason}; the other samples are stored"
             )));
         }
-        self.count(&committed);
+        self.count(batch, &committed);
         Ok(committed.outcome)
     }
 
@@ -545,7 +546,7 @@ impl Ingester {
         }
     }
 
-    fn count(&self, committed: &Committed) {
+    fn count(&self, batch: &WriteBatch, committed: &Committed) {
         let metrics = &self.core.metrics;
         metrics.pushes.inc();
         metrics.samples_written.inc_by(committed.written);
@@ -556,7 +557,12 @@ impl Ingester {
         for run in committed.outcome.exceptions.chunk_by(|a, b| a.verdict == b.verdict) {
             match run[0].verdict {
                 Verdict::Duplicate => _ = metrics.samples_duplicate.inc_by(run.len() as u64),
-                Verdict::Rejected(reason) => metrics.count_rejected(reason, run.len() as u64),
+                Verdict::Rejected(reason) => {
+                    metrics.count_rejected(reason, run.len() as u64);
+                    if reason == Reason::DuplicateTimestamp && self.core.is_replica {
+                        self.note_conflicts(batch, run);
+                    }
+                }
                 Verdict::Written => {}
             }
         }

@@ -34,7 +34,7 @@ mod any_bytes;
 mod bench;
 
 pub use head::HeadMemory;
-pub use holes::Replicas;
+pub use holes::{Conflicts, Replicas};
 pub use ingester::{Ingester, IngesterParts, OpenError, ReplayProgress};
 pub use labelled::Labelled;
 pub use maintenance::CutError;

@@ -37,6 +37,7 @@ use model::{
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, SECONDS, TimeRange, Timestamp, block_start},
 };
+use roaring::RoaringBitmap;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -94,6 +95,8 @@ pub(crate) struct Core {
     pub(crate) salt: u32,
     /// Whether other nodes hold replicas of this ingester's series.
     pub(crate) is_replica: bool,
+    /// The slots of the series that refused a second value for a timestamp, until they are compared with their replicas.
+    pub(crate) conflicts: Mutex<BTreeMap<Tenant, RoaringBitmap>>,
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
     /// The Thanos component that this ingester replaces, if any.

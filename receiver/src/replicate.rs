@@ -8,6 +8,7 @@ mod ballot;
 mod catalog;
 mod identities;
 mod lone_refusals;
+mod missed;
 mod part;
 pub mod quorum;
 mod reachability;
@@ -41,6 +42,7 @@ use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize},
@@ -86,7 +88,7 @@ impl Replicator {
             batch_pool: BatchPool::default(),
             local_samples: AtomicUsize::new(0),
             process,
-            has_missed: AtomicBool::new(false),
+            missed: missed::Missed::default(),
             logged_duplicate_process: AtomicBool::new(false),
         };
         Arc::new(Self {
@@ -141,7 +143,18 @@ impl Replicator {
 
     /// Whether a write may have reached fewer nodes than the replication factor since the last call.
     pub fn take_missed_copies(&self) -> bool {
-        self.shared.has_missed.swap(false, std::sync::atomic::Ordering::Relaxed)
+        !self.take_missed_tenants().is_empty()
+    }
+
+    /// Like [`Self::take_missed_copies`], but returns the tenants of those writes. Many are reported as [`Tenant::all`].
+    pub fn take_missed_tenants(&self) -> BTreeSet<Tenant> {
+        self.shared.missed.take()
+    }
+
+    /// Returns whether every copy that this node has sent was stored or counted as missed.
+    pub fn is_idle(&self) -> bool {
+        let metrics = &self.shared.metrics;
+        metrics.successes.get() + metrics.failures.get() == metrics.pushes.get()
     }
 
     /// The fraction of a tenant's series that this node owns. It is 0 if the node is outside the tenant's shard or the

@@ -41,7 +41,7 @@ const WORDS_UNCHECKED: usize = BYTES_MAX / 8 - 1;
 
 /// The slot holds no series.
 pub(crate) const FLAG_FREE: u8 = 1;
-/// The series' newest sample is not the float in `last_bits`: it is a histogram or was deleted.
+/// The series' newest sample is not the float in `last_bits`: it is a histogram, or was deleted or replaced.
 pub(crate) const FLAG_HISTOGRAM: u8 = 2;
 /// The series' open chunk holds histograms and is stored separately in its shard.
 pub(crate) const FLAG_OPEN_HISTOGRAMS: u8 = 4;

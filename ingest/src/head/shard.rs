@@ -13,7 +13,7 @@ mod starts;
 mod window;
 
 pub(crate) use known::{Lookup, is_same_histogram};
-pub(crate) use splice::{Sample, decode_samples};
+pub(crate) use splice::{Sample, decode_samples, is_same_value};
 
 use super::{
     chunk::{Blocks, FLAG_FREE, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, FLAG_STARTS, Hashed, Hot, NEVER, Paused},

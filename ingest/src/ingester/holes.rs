@@ -3,24 +3,65 @@
 
 use super::Ingester;
 use crate::holes::{
-    Page, Replicas,
+    Conflicts, Page, Replicas,
     messages::{RESPONSE_BYTES_MAX, respond},
 };
 use bytes::Bytes;
 use futures::future::join_all;
 use model::{
     memory::{Consumer, Demand},
+    push::{Exception, SeriesId, WriteBatch},
     tenant::Tenant,
 };
+use roaring::RoaringBitmap;
 use std::{collections::BTreeMap, sync::Arc};
 
 impl Ingester {
     /// Compares the head's series with their other replicas, and inserts the samples that a write quorum of those hold.
     /// Returns the number inserted. A tenant that fails does not stop the others.
     pub async fn fill_holes(&self, replicas: Arc<dyn Replicas>) -> Result<u64, String> {
+        let tenants = self.series_by_tenant().into_iter().filter(|(_, series)| *series > 0);
+        let tenants = Vec::from_iter(tenants.map(|(tenant, _)| (tenant, None)));
+        self.fill_tenants(tenants, replicas).await
+    }
+
+    /// Like [`Self::fill_holes`], but only for the series in `conflicts`.
+    pub async fn repair_conflicts(&self, conflicts: &Conflicts, replicas: Arc<dyn Replicas>) -> Result<u64, String> {
+        let tenants = Vec::from_iter(conflicts.0.iter().map(|(tenant, slots)| (tenant.clone(), Some(slots))));
+        self.fill_tenants(tenants, replicas).await
+    }
+
+    /// Adds the series that have refused a second value for a timestamp since the last call to `conflicts`.
+    pub fn take_conflicts(&self, conflicts: &mut Conflicts) {
+        let noted = std::mem::take(&mut *self.core.conflicts.lock());
+        for (tenant, slots) in noted {
+            *conflicts.0.entry(tenant).or_default() |= slots;
+        }
+    }
+
+    #[cold]
+    pub(super) fn note_conflicts(&self, batch: &WriteBatch, refused: &[Exception]) {
+        let slot = |run: &[Exception]| match &batch.series.get(run[0].series as usize)?.id {
+            SeriesId::Known(known) => Some(self.core.decode_ref(*known).0),
+            SeriesId::New(labels) => {
+                let index = self.core.head.index.read();
+                index.find(index.tenant_id(&batch.tenant)?, labels)
+            }
+        };
+        let slots = Vec::from_iter(refused.chunk_by(|a, b| a.series == b.series).filter_map(slot));
+        let mut conflicts = self.core.conflicts.lock();
+        conflicts.entry(batch.tenant.clone()).or_default().extend(slots);
+    }
+
+    /// Compares the given slots of each tenant, or all its series if there are none.
+    async fn fill_tenants(
+        &self,
+        tenants: Vec<(Tenant, Option<&RoaringBitmap>)>,
+        replicas: Arc<dyn Replicas>,
+    ) -> Result<u64, String> {
         let (mut samples, mut failure) = (0, None);
-        for (tenant, _) in self.series_by_tenant().into_iter().filter(|(_, series)| *series > 0) {
-            match self.fill_tenant(&tenant, &replicas).await {
+        for (tenant, only) in tenants {
+            match self.fill_tenant(&tenant, only, &replicas).await {
                 Ok(filled) => samples += filled,
                 Err(reason) => failure = Some(format!("tenant {tenant}: {reason}")),
             }
@@ -28,14 +69,24 @@ impl Ingester {
         failure.map_or(Ok(samples), Err)
     }
 
-    async fn fill_tenant(&self, tenant: &Tenant, replicas: &Arc<dyn Replicas>) -> Result<u64, String> {
+    async fn fill_tenant(
+        &self,
+        tenant: &Tenant,
+        only: Option<&RoaringBitmap>,
+        replicas: &Arc<dyn Replicas>,
+    ) -> Result<u64, String> {
         let quorum = || replicas.quorum().ok_or("too few replicas respond");
         quorum()?;
-        let (selection, charge) = (self.core.head.find(tenant, &[]), self.core.env.memory());
-        let charge = charge.charge(Consumer::Backfill);
-        let grown = charge.try_grow(Demand::Backfill, selection.len() * size_of::<u32>());
-        grown.map_err(|error| error.to_string())?;
-        let (slots, mut done, mut samples) = (Arc::new(selection.candidates()), 0, 0);
+        let charge = self.core.env.memory().charge(Consumer::Backfill);
+        let grow = |slots: usize| charge.try_grow(Demand::Backfill, slots * size_of::<u32>());
+        let slots = match only {
+            Some(slots) => grow(slots.len() as usize).map(|()| Vec::from_iter(slots)),
+            None => {
+                let selection = self.core.head.find(tenant, &[]);
+                grow(selection.len()).map(|()| selection.candidates())
+            }
+        };
+        let (slots, mut done, mut samples) = (Arc::new(slots.map_err(|error| error.to_string())?), 0, 0);
         while done < slots.len() {
             let (quorum, inputs) = (quorum()?, (tenant.clone(), Arc::clone(&slots), Arc::clone(replicas)));
             let page = self.maintenance.blocking(move |core| {

@@ -6,7 +6,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use ingest::{Ingester, Replicas};
+use ingest::{Conflicts, Ingester, Replicas};
 use model::{
     admin::Administer as _,
     env::memory::MemoryFs,
@@ -30,6 +30,10 @@ struct Peers([Option<Arc<Ingester>>; 2]);
 impl Replicas for Peers {
     fn quorum(&self) -> Option<usize> {
         Some(2)
+    }
+
+    fn owners_since(&self) -> Timestamp {
+        at(5)
     }
 
     fn peers_of(&self, _: &Tenant, all: &[Labels]) -> Vec<Vec<usize>> {
@@ -150,13 +154,55 @@ async fn missed_samples_are_copied_only_if_a_quorum_agrees_and_this_node_owns_th
     push(&c, &of(0, &[(0, 1.0), (2, 2.0), (3, 1.0), (4, 1.0)])).await;
     write(&[&a, &b, &c], TENANT, 99..100, 0..1).await;
     write(&[&b, &c], TENANT, 98..100, 1..5).await;
-    let before = content(&a, TENANT).await;
+    let mut expected = content(&a, TENANT).await;
     let without_c = Arc::new(Peers([Some(b.clone()), None]));
     assert_eq!(a.fill_holes(without_c).await, Ok(0));
+    // The differing value of scrape 4 stays, because it was stored under other owners.
     assert_eq!(fill(&a, [&b, &c]).await, 1);
-    let mut after = content(&a, TENANT).await;
-    let filled = after.get_mut(&series(0).to_string()).unwrap().remove(&at(3));
-    assert_eq!((filled, after), (Some(1f64.to_bits()), before));
+    let agreed = [3].map(|scrape| (at(scrape), 1f64.to_bits()));
+    expected.get_mut(&series(0).to_string()).unwrap().extend(agreed);
+    assert_eq!(content(&a, TENANT).await, expected);
+}
+
+#[tokio::test]
+async fn value_that_the_quorum_refused_is_replaced_and_later_writes_survive_a_restart() {
+    let (fs, b, c) = (MemoryFs::new(), replica().await, replica().await);
+    let mut world = World::in_memory(&fs);
+    let a = open(&world).await;
+    let of = |tenant, value| batch_of(tenant, &[(series(1), &[(at(5), value), (at(6), value)][..])]);
+    for tenant in [TENANT, "second"] {
+        write(&[&a, &b, &c], tenant, 0..2, 0..5).await;
+        for (ingester, first, second) in [(&a, 9.5, 1.5), (&b, 1.5, 9.5), (&c, 1.5, 9.5)] {
+            push(ingester, &of(tenant, first)).await;
+            push(ingester, &of(tenant, second)).await;
+        }
+    }
+    for (ingester, others, replaced) in [(&b, [&a, &c], 0), (&a, [&b, &c], 4)] {
+        let (mut conflicts, peers) = (Conflicts::default(), Peers(others.map(|other| Some(other.clone()))));
+        ingester.take_conflicts(&mut conflicts);
+        assert!(!conflicts.is_empty());
+        assert_eq!(
+            ingester.repair_conflicts(&conflicts, Arc::new(peers)).await,
+            Ok(replaced)
+        );
+    }
+    assert_eq!(content(&a, "second").await, content(&b, "second").await);
+    for repeated in [of(TENANT, 1.5), of(TENANT, 9.5)] {
+        assert_eq!(
+            push(&a, &repeated).await.exceptions,
+            push(&b, &repeated).await.exceptions
+        );
+    }
+    write(&[&a, &b, &c], TENANT, 0..2, 7..12).await;
+    assert_eq!(content(&a, TENANT).await, content(&b, TENANT).await);
+    a.shutdown().await;
+    world.next_process(&fs);
+    let a = open(&world).await;
+    fill(&a, [&b, &c]).await;
+    a.cut_now().await.unwrap();
+    for tenant in [TENANT, "second"] {
+        assert_eq!(content(&a, tenant).await, content(&b, tenant).await);
+    }
 }
 
 #[tokio::test]

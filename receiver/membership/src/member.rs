@@ -507,6 +507,7 @@ impl Membership {
 
     /// Tells some peers the current state of this data directory, then stops Raft. Writes and reads are not affected.
     pub async fn shutdown(&self) {
+        self.record_shutdown().await;
         self.report_lineage().await;
         if let Some(group) = &self.group {
             group.shutdown().await;

@@ -231,7 +231,7 @@ impl<'a> Round<'a> {
                 copies_min = copies_min.min(copies);
             });
         if copies_min < self.view.rule.copies() {
-            self.shared.has_missed.store(true, Ordering::Relaxed);
+            self.shared.missed.note(&self.batch.tenant);
         }
         parts
     }
@@ -258,7 +258,7 @@ impl<'a> Round<'a> {
         // Read the replica's process id both before and after the push, since it is known only while a session is open,
         // and one may open or close during the push.
         let before = process(&shared);
-        let pushed = self.push(&part);
+        let (pushed, tenant) = (self.push(&part), self.batch.tenant.clone());
         let side = match &self.view.replicas[part.node as usize] {
             Replica::Local => Side::Local,
             Replica::Remote(_) => Side::Remote,
@@ -268,6 +268,9 @@ impl<'a> Round<'a> {
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
+            if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
+                shared.missed.note(&tenant);
+            }
             // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;
             if result.is_ok() {
@@ -278,9 +281,6 @@ impl<'a> Round<'a> {
             .inc();
             if let Ok(outcome) = &result {
                 identities.remember(&shared.catalog, side, &part, outcome);
-            }
-            if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
-                shared.has_missed.store(true, Ordering::Relaxed);
             }
             PartResponse { part, process, result }
         }));

@@ -1,6 +1,6 @@
 //! The state shared by all replication rounds: the local ingester and the catalog of references.
 
-use super::{catalog::Catalog, lone_refusals::LoneRefusals};
+use super::{catalog::Catalog, lone_refusals::LoneRefusals, missed::Missed};
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
@@ -35,8 +35,7 @@ pub(super) struct Shared {
     pub(super) lone_refusals: LoneRefusals,
     /// This process's random id.
     pub(super) process: u64,
-    /// Whether a write went to fewer nodes than the replication factor, since this was last cleared.
-    pub(super) has_missed: AtomicBool,
+    pub(super) missed: Missed,
     /// Whether it has been logged that two ring nodes are the same process.
     pub(super) logged_duplicate_process: AtomicBool,
 }

@@ -1,14 +1,14 @@
 //! Inserts missed samples among the in-order samples of a series. The chunks are encoded again, as if the samples had
 //! arrived in time, so they equal those of a replica that missed nothing.
 
-use super::Shard;
+use super::{Shard, known::is_same_histogram};
 use crate::head::{
-    chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS},
+    chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, FLAG_OPEN_HISTOGRAMS, Hot},
     out_of_order::{OooValue, Plain},
 };
 use model::{
     histogram::{Histogram, ResetHint},
-    sample::SampleBuffer,
+    sample::{STALE_NAN_BITS, SampleBuffer},
     time::{TimeRange, Timestamp},
 };
 use storage::chunk::{self, ChunkError, HistogramChunk};
@@ -27,11 +27,19 @@ pub(crate) fn decode_samples(encoding: u8, data: &[u8], out: &mut Vec<Sample>) -
     Ok(())
 }
 
+/// Returns whether two samples have the same value, whatever their start timestamps.
+pub(crate) fn is_same_value(one: &OooValue, other: &OooValue) -> bool {
+    match (one.plain(), other.plain()) {
+        (Plain::Histogram(one), Plain::Histogram(other)) => is_same_histogram(one, other),
+        (one, other) => one == other,
+    }
+}
+
 impl Shard {
     /// Inserts the ascending samples in `missed` into the series, and leaves only the inserted ones in `missed`. Skips
     /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
-    /// that was written to a block.
-    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>) {
+    /// that was written to a block. From `replaces_from` on, a sample takes the place of an in-order one with another value.
+    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>, replaces_from: Timestamp) {
         let Some(open) = self.open_chunk(row).filter(|_| self.hot[row].flags & FLAG_CLOSED == 0) else {
             return missed.clear();
         };
@@ -42,7 +50,7 @@ impl Shard {
             .map_or(0, |cut| cut + 1);
         let cut_until = uncut.checked_sub(1).map(|cut| sealed[cut].max_time());
         missed.retain(|(at, _)| {
-            Some(*at) > cut_until && *at < open.max_time && self.ooo.lookup(row, *at, &self.sealed).is_none()
+            Some(*at) > cut_until && *at <= open.max_time && self.ooo.lookup(row, *at, &self.sealed).is_none()
         });
         let Some(&(oldest, _)) = missed.first() else { return };
         // Re-encode the last chunk that starts before the oldest missed sample, and all later chunks. Chunks that were
@@ -60,11 +68,15 @@ impl Shard {
                 return missed.clear();
             }
         }
-        missed.retain(|(at, _)| samples.binary_search_by_key(at, |(at, _)| *at).is_err());
+        missed.retain(|(at, value)| match samples.binary_search_by_key(at, |(at, _)| *at) {
+            Ok(own) => *at >= replaces_from && !is_same_value(&samples[own].1, value),
+            Err(_) => true,
+        });
         if missed.is_empty() {
             return;
         }
         let header = header.filter(|_| samples.first().is_some_and(|(at, _)| *at < missed[0].0));
+        samples.retain(|(at, _)| missed.binary_search_by_key(at, |(at, _)| *at).is_err());
         samples.extend_from_slice(missed);
         samples.sort_by_key(|(at, _)| *at);
         self.encode_again(row, first, &samples, header);
@@ -92,6 +104,16 @@ impl Shard {
                 self.histograms.insert(row, chunk);
             }
         }
+        let Hot {
+            flags,
+            last_bits: newest,
+            ..
+        } = self.hot[row];
+        // The open chunk also continues from `last_bits`, so it must end if the newest float was replaced.
+        if flags & FLAG_HISTOGRAM == 0 && newest != last_bits {
+            self.seal(row);
+            self.hot[row].leave_floats(newest == STALE_NAN_BITS);
+        }
         self.hot[row].last_bits = last_bits;
     }
 }
@@ -115,8 +137,7 @@ fn begin_with_header(at: Timestamp, histogram: &Histogram, header: u8) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::head::chunk::Hot;
-    use model::{histogram::Span, sample::STALE_NAN_BITS};
+    use model::histogram::Span;
     use proptest::prelude::*;
     use std::sync::Arc;
 
@@ -178,12 +199,39 @@ mod tests {
             let mut shard = shard_of(of(false).map(|(_, sample)| sample));
             shard.contents(0, TimeRange::ALL, 7);
             let mut offered = before.to_vec();
-            shard.splice(0, &mut offered);
+            shard.splice(0, &mut offered, Timestamp::MIN);
             prop_assert_eq!(offered.len(), of(true).count());
             append(&mut shard, after);
             let mut whole = shard_of(&all);
             prop_assert_eq!(shard.all_chunks(0), whole.all_chunks(0));
             prop_assert_eq!(shard.contents(0, TimeRange::ALL, 7), whole.contents(0, TimeRange::ALL, 7));
+        }
+
+        #[test]
+        fn replaced_values_of_either_type_read_back_and_the_series_continues(
+            runs in proptest::collection::vec((any::<bool>(), 4usize..200), 1..4),
+            refused in proptest::collection::btree_map(prop_oneof![0usize..2, 0usize..300], any::<bool>(), 1..4),
+            (jitter, later) in (0i64..3, 0usize..100),
+        ) {
+            let all = series(&runs, jitter);
+            let (before, after) = all.split_at(all.len() - later % (all.len() / 2));
+            let mut kept = before.to_vec();
+            for (age, is_histogram) in refused {
+                kept[before.len() - 1 - age % before.len()].1 = series(&[(is_histogram, 9)], 0)[7].1.clone();
+            }
+            let mut shard = shard_of(&kept);
+            let logged = shard.hot[0].last_bits;
+            shard.splice(0, &mut before.to_vec(), Timestamp::MIN);
+            prop_assert_eq!(shard.hot[0].last_bits, logged);
+            append(&mut shard, after);
+            let mut read = Vec::new();
+            for chunk in shard.all_chunks(0) {
+                decode_samples(chunk.encoding, &chunk.data, &mut read).unwrap();
+            }
+            prop_assert_eq!(read.len(), all.len());
+            for (read, expected) in read.iter().zip(&all) {
+                prop_assert!(read.0 == expected.0 && is_same_value(&read.1, &expected.1), "{read:?} {expected:?}");
+            }
         }
     }
 
@@ -195,7 +243,7 @@ mod tests {
         append(&mut shard, &[float(50, 1), float(80, 1)]);
         shard.insert_ooo(0, 60, OooValue::Float(1));
         let mut offered = Vec::from_iter((1..10).map(|step| float(step * 10, 2)));
-        shard.splice(0, &mut offered);
+        shard.splice(0, &mut offered, Timestamp::MAX);
         assert_eq!(offered, [float(40, 2), float(70, 2)]);
         let read = crate::head::out_of_order::merged(&mut shard.all_chunks(0)).unwrap();
         assert_eq!(read.timestamps, [10, 30, 40, 50, 60, 70, 80]);

@@ -6,13 +6,13 @@
 
 use super::disk_history::History;
 use cluster::document::{Document, UnderReplication};
-use model::time::{TimeRange, Timestamp};
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    hash::Hash as _,
+use model::{
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
 };
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of disk records. Records of drained and repaired disks are evicted first, then those of disks whose
 /// loss an operator accepted, then the oldest ones.
@@ -59,6 +59,32 @@ pub(crate) struct Disk {
     pub(crate) promise: Option<Promise>,
 }
 
+impl Disk {
+    /// Identifies the disk's loss, or else its latest report of missed copies.
+    pub(crate) fn report(&self) -> Option<i64> {
+        self.missing_since.map(|_| self.version).or(self.repair.missed_at)
+    }
+
+    /// Returns a hash that is equal for two records of the disk `id` if a merge would change neither.
+    pub(crate) fn digest(&self, id: u64) -> u64 {
+        let flags = [
+            self.accepted,
+            self.repaired,
+            self.history.is_some(),
+            self.grouping.is_some(),
+            self.promise.is_some(),
+        ];
+        let flags = flags.into_iter().fold(0, |bits, flag| bits << 1 | i64::from(flag));
+        let words = [
+            id as i64,
+            self.version,
+            self.missing_since.unwrap_or(Timestamp::MIN),
+            flags,
+        ];
+        xxh3_64(words.map(i64::to_le_bytes).as_flattened())
+    }
+}
+
 /// Since when, and by which labels, a ring places HA pairs and classic histograms together. The least value applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Grouping {
@@ -81,6 +107,9 @@ pub(crate) struct Promise {
 pub(crate) struct Progress {
     /// When the member last noticed that some replica may have missed a write.
     pub(crate) missed_at: Option<Timestamp>,
+    /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) scope: Option<MissedScope>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
@@ -89,6 +118,29 @@ pub(crate) struct Progress {
     pub(crate) uploaded: Uploaded,
     /// Whether the member's last upload attempt failed.
     pub(crate) has_failed: bool,
+}
+
+/// The writes that may lack a copy, as far as one member knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MissedScope {
+    /// The [keys](Self::key) of the tenants whose writes it could not deliver to every owner.
+    pub(crate) tenants: BTreeSet<u32>,
+    /// The ring's epoch when it shut down. It then missed the writes of its shards, which routers do not report.
+    pub(crate) stopped_at_epoch: Option<u64>,
+}
+
+impl MissedScope {
+    const TENANTS_MAX: usize = 64;
+
+    pub(crate) fn key(tenant: &Tenant) -> u32 {
+        xxh3_64(tenant.as_str().as_bytes()) as u32
+    }
+
+    /// Adds `tenants`. Returns `None` if there are too many to list.
+    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
+        self.tenants.extend(tenants.iter().map(Self::key));
+        (self.tenants.len() <= Self::TENANTS_MAX && !tenants.iter().any(Tenant::is_all)).then_some(self)
+    }
 }
 
 /// The reports of missed writes and lost disks that a member knew when it began to upload all its samples. That upload
@@ -187,12 +239,10 @@ impl Disks {
 
     /// Returns a hash that is equal on two nodes if a merge would change neither.
     pub(crate) fn digest(&self) -> u64 {
-        let mut hasher = Xxh3::new();
-        for (id, disk) in &self.records {
-            (id, disk.version, disk.missing_since, disk.accepted, disk.repaired).hash(&mut hasher);
-            (disk.history.is_some(), disk.grouping.is_some(), disk.promise.is_some()).hash(&mut hasher);
-        }
-        hasher.digest()
+        self.records
+            .iter()
+            .map(|(id, disk)| disk.digest(*id))
+            .fold(0, u64::wrapping_add)
     }
 
     /// Merges the records of the node whose disk is `sender`.
@@ -282,10 +332,8 @@ impl Disks {
 
     /// A hash of all reports of missed copies and lost disks, which changes with each new one; 0 if there is none.
     pub(crate) fn damage(&self) -> u64 {
-        let report = |(id, disk): (&u64, &Disk)| {
-            let at = disk.missing_since.map(|_| disk.version).or(disk.repair.missed_at)?;
-            Some(xxh3_64(&[id.to_le_bytes(), at.to_le_bytes()].concat()))
-        };
+        let report =
+            |(id, disk): (&u64, &Disk)| Some(xxh3_64([id.to_le_bytes(), disk.report()?.to_le_bytes()].as_flattened()));
         self.records.iter().filter_map(report).fold(0, u64::wrapping_add)
     }
 

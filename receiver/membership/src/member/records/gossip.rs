@@ -1,7 +1,7 @@
 //! Shares the [disk records](super::disks) among the nodes of a ring and keeps them across restarts.
 //!
 //! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
-//! and have no record. Nodes compare digests first, so the records travel only after a change.
+//! and have no record. Nodes compare digests first, so only the records that differ travel.
 
 use super::{
     disks::{Disk, Disks, Records, is_under_replication_repaired},
@@ -17,7 +17,7 @@ use proto::peer::{Client, Method, Topic};
 use querier::fanout::Zone;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::{Path, PathBuf},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -38,10 +38,23 @@ pub(crate) struct Report {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<FileIdentity>,
     disks: Records,
-    /// The [digest](Disks::digest) of the sender's records, which `disks` may then omit. A request without one gets all
-    /// records, and makes the responder publish its own anew. Releases up to 0.3.0 send none.
+    /// The [digest](Disks::digest) of the sender's records, which `disks` may then omit. A member's request without
+    /// one makes the responder publish its own record anew. Releases up to 0.3.0 send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     digest: Option<u64>,
+    /// The [digest](Disk::digest) of each of the sender's records, so that it is sent only the others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    known: Option<BTreeSet<u64>>,
+}
+
+/// What a [`Report`] says about the records.
+enum Detail {
+    Digest,
+    /// The digest of each record.
+    List,
+    /// That list, and the records that are not in this one.
+    Except(BTreeSet<u64>),
+    All,
 }
 
 impl Topic for Report {
@@ -155,13 +168,19 @@ impl Gossip {
         }
     }
 
-    pub(crate) fn respond(&self, report: Report, founder: Option<MemberId>) -> Report {
-        let theirs = report.digest;
-        if theirs.is_none() && !report.disks.is_empty() {
+    pub(crate) fn respond(&self, mut report: Report, founder: Option<MemberId>) -> Report {
+        let (theirs, known) = (report.digest, report.known.take());
+        if theirs.is_none() && (known.is_some() || !report.disks.is_empty()) {
             self.needs_version.store(true, Ordering::Relaxed);
         }
         self.merge(report, founder);
-        self.report(founder, |own| theirs != Some(own))
+        let detail = match (theirs, known) {
+            (Some(digest), _) if digest == self.disks.read().digest() => Detail::Digest,
+            (_, Some(known)) => Detail::Except(known),
+            (Some(_), None) => Detail::List,
+            (None, None) => Detail::All,
+        };
+        self.report(founder, detail)
     }
 
     /// Exchanges disk records with the nodes at `addresses`. If one of the addresses turns out to lead to this node
@@ -172,7 +191,7 @@ impl Gossip {
         founder: Option<MemberId>,
         renews: bool,
     ) -> Option<String> {
-        let mut request = self.report(founder, |_| renews);
+        let mut request = self.report(founder, if renews { Detail::List } else { Detail::Digest });
         request.digest.take_if(|_| renews);
         self.needs_version.fetch_or(renews, Ordering::Relaxed);
         let exchanges = addresses
@@ -182,12 +201,16 @@ impl Gossip {
     }
 
     async fn exchange_with(&self, address: String, request: &Report, founder: Option<MemberId>) -> Option<String> {
-        let report = self.client.call(&address, request).await.ok()?;
-        let (is_self, theirs) = (report.disk == self.id(), report.digest);
+        let mut report = self.client.call(&address, request).await.ok()?;
+        let (is_self, theirs, known) = (report.disk == self.id(), report.digest, report.known.take());
         self.merge(report, founder);
-        if request.digest.is_some() && theirs != Some(self.disks.read().digest()) {
+        // Equal digests end the exchange, even if this node has learned something from another peer meanwhile.
+        if theirs.is_none() || (known.is_some() && theirs != Some(self.disks.read().digest())) {
+            let request = self.report(founder, known.map_or(Detail::All, Detail::Except));
             // If this fails, a later round repeats it.
-            let _ = self.client.call(&address, &self.report(founder, |_| true)).await;
+            if let Ok(report) = self.client.call(&address, &request).await {
+                self.merge(report, founder);
+            }
         }
         is_self.then_some(address)
     }
@@ -209,20 +232,25 @@ impl Gossip {
         claimed.is_some_and(|name| is_foreign(&disks, is_member, name, report.disk, report.file.as_ref()))
     }
 
-    /// Returns a report that has the records if `with_records` is true for their digest.
-    fn report(&self, founder: Option<MemberId>, with_records: impl FnOnce(u64) -> bool) -> Report {
+    fn report(&self, founder: Option<MemberId>, detail: Detail) -> Report {
         let (file, disks) = (self.file_identity(), self.disks.read());
-        let digest = disks.digest();
+        // The receiver judges the other records by the sender's own.
+        let is_sent = |(id, disk): &(&u64, &Disk)| match &detail {
+            Detail::Digest => false,
+            Detail::List => **id == self.id(),
+            Detail::Except(known) => **id == self.id() || !known.contains(&disk.digest(**id)),
+            Detail::All => true,
+        };
+        let list = || disks.records.iter().map(|(id, disk)| disk.digest(*id)).collect();
         Report {
             file,
             disk: self.id(),
             founder,
-            disks: if with_records(digest) {
-                disks.records.clone()
-            } else {
-                Records::new()
-            },
-            digest: Some(digest),
+            disks: (disks.records.iter().filter(is_sent))
+                .map(|(id, disk)| (*id, disk.clone()))
+                .collect(),
+            digest: Some(disks.digest()),
+            known: matches!(detail, Detail::List | Detail::Except(_)).then(list),
         }
     }
 
@@ -233,7 +261,7 @@ impl Gossip {
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&self.report(None, |_| true))?;
+        let bytes = serde_json::to_vec(&self.report(None, Detail::All))?;
         crate::member::replace_file("ring-disks", &self.path, bytes, &self.env)
             .await
             .with_context(|| format!("write {}", self.path.display()))?;

@@ -1,16 +1,18 @@
 //! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
 //! [`Ingester::fill_holes`] does the filling.
 //!
-//! The [disk records](crate::member::records::disks) show that some member missed a write, but not which. Every member therefore
-//! compares its head with its peers after it starts, and whenever those reports have stopped changing.
+//! A member compares its head with its peers after it starts, and whenever the reports of missed writes that
+//! [concern it](super::concern) have stopped changing. In between, it
+//! compares only the series for which it received conflicting values.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
+use super::concern::Handled;
 use crate::member::Membership;
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use ingest::Replicas;
-use model::{backoff::Backoff, label::Labels, tenant::Tenant};
+use futures::future::{BoxFuture, join};
+use ingest::{Conflicts, Replicas};
+use model::{backoff::Backoff, label::Labels, tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use proto::peer::{Client, Method};
@@ -40,6 +42,9 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Delays before retrying a failed hole-filling pass.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
+
+/// The delay before series with conflicting values are compared, which grows while that fails.
+const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 
 /// Maximum number of extra passes after a pass that fetched missed writes. They are needed because a router may still
 /// be skipping this member without reporting it.
@@ -105,6 +110,7 @@ impl Schedule {
 struct Owners {
     placement: Arc<Placement>,
     own: NodeIndex,
+    settled_after: Option<Timestamp>,
     client: Client,
     state: Mutex<Responders>,
 }
@@ -135,6 +141,11 @@ impl Replicas for Owners {
     fn quorum(&self) -> Option<usize> {
         let quorum = usize::from(Rule::new(self.placement.replication_factor()).accept_at());
         (self.state.lock().available.len() >= quorum).then_some(quorum)
+    }
+
+    fn owners_since(&self) -> Timestamp {
+        self.settled_after
+            .map_or(Timestamp::MAX, |after| after.saturating_add(1))
     }
 
     fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>> {
@@ -176,26 +187,64 @@ impl Membership {
         registry.register("narthex_ring_fill_failures", help, failures.clone());
         let node = Arc::clone(self);
         let task = async move {
-            stop.run_until_cancelled(node.fill_when_due(&passes, &failures)).await;
+            // Responses are large, so they get connections of their own and do not delay other requests.
+            let peers = receiver::replicate::transport::GrpcPeers::verified(node.security.clone(), node.verifier());
+            let client = cluster::peers::client(Arc::new(peers), node.env.clock.clone());
+            let work = join(
+                node.fill_when_due(&client, &passes, &failures),
+                node.repair_conflicts(&client),
+            );
+            stop.run_until_cancelled(work).await;
         };
         self.env.spawn.service("ring-holes", Box::pin(task));
     }
 
-    async fn fill_when_due(&self, passes: &Counter, failures: &Counter) {
-        // Responses are large, so they get connections of their own and do not delay other requests.
-        let peers = receiver::replicate::transport::GrpcPeers::verified(self.security.clone(), self.verifier());
-        let client = cluster::peers::client(Arc::new(peers), self.env.clock.clone());
-        let mut schedule = Schedule::default();
+    /// Compares the series with conflicting values. A member that kept a value which the quorum refused has itself
+    /// refused the acknowledged one, unless it missed that write.
+    async fn repair_conflicts(&self, client: &Client) {
+        let (mut conflicts, mut failures) = (Conflicts::default(), 0);
+        loop {
+            self.ingester.take_conflicts(&mut conflicts);
+            // The other owners may still be committing these writes.
+            self.env.clock.sleep(CONFLICT_BACKOFF.delay(failures)).await;
+            if conflicts.is_empty() || !self.is_storing() {
+                continue;
+            }
+            let Some(owners) = self.owners(client) else { continue };
+            let began = self.monotonic();
+            let repaired = self.ingester.repair_conflicts(&conflicts, owners.clone()).await;
+            let repaired = owners.state.lock().failure.take().map_or(repaired, Err);
+            match repaired {
+                Ok(_) => (conflicts, failures) = (Conflicts::default(), 0),
+                Err(reason) => {
+                    if failures == 0 {
+                        tracing::info!(reason, "cannot check all series with conflicting values; retrying");
+                    }
+                    failures += 1;
+                }
+            }
+            self.env.clock.sleep((self.monotonic() - began) * PAUSE_FACTOR).await;
+        }
+    }
+
+    async fn fill_when_due(&self, client: &Client, passes: &Counter, failures: &Counter) {
+        let (mut schedule, mut handled) = (Schedule::default(), Handled::new());
+        let (mut last_damage, mut own_damage) = (0, 0);
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (began, damage) = (self.monotonic(), self.gossip.disks.read().damage());
-            if !schedule.is_due(began, (damage, self.unreachable_count()))
+            if std::mem::replace(&mut last_damage, damage) != damage {
+                let is_concerned;
+                (handled, is_concerned) = self.new_reports(&handled);
+                own_damage = if is_concerned { damage } else { own_damage };
+            }
+            if !schedule.is_due(began, (own_damage, self.unreachable_partners()))
                 || !self.is_storing()
                 || !self.ingester.is_ready()
             {
                 continue;
             }
-            let Some(owners) = self.owners(&client).filter(|owners| owners.quorum().is_some()) else {
+            let Some(owners) = self.owners(client).filter(|owners| owners.quorum().is_some()) else {
                 continue;
             };
             let filled = self.ingester.fill_holes(owners.clone()).await;
@@ -228,6 +277,7 @@ impl Membership {
         });
         (placement.replication_factor() > 1).then(|| {
             Arc::new(Owners {
+                settled_after: self.settled_after(&placement),
                 placement,
                 own,
                 client: client.clone(),
@@ -281,6 +331,7 @@ mod tests {
         let owners = Owners {
             placement: Arc::new(Placement::File(rings.unwrap())),
             own: 0,
+            settled_after: None,
             client: client(Arc::new(OneProcess), TestClock::new(0)),
             state: Mutex::new(Responders {
                 available: [1, 2, 3].into(),

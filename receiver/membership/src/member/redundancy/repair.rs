@@ -1,19 +1,23 @@
-//! Restores redundancy after copies were missed or a disk was lost: every member uploads its head early.
+//! Restores redundancy after copies were missed or a disk was lost: the members concerned upload their heads early.
 //!
 //! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
 //! further copies. Progress travels in the [disk records](crate::member::records::disks), so it needs no consensus.
 
+use super::{
+    concern::Handled,
+    settled::{PROPAGATION, Settled},
+};
 use crate::member::{
     Membership,
     buckets::bucket::Shared,
-    records::disks::{Progress, is_under_replication_repaired},
+    records::disks::{MissedScope, Progress, is_under_replication_repaired},
 };
 use crate::settings::RingSettings;
 use cluster::{
     document::{Document, UnderReplication},
     member::State,
 };
-use model::time::TimeRange;
+use model::{env::within, time::TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{sync::Arc, time::Duration};
@@ -30,8 +34,9 @@ const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
 /// Pause before retrying a failed repair upload.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Time within which every writer is assumed to have learned of a ring change.
-const PROPAGATION: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for the copies in flight, and how often it looks.
+const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
+const SHUTDOWN_PAUSE: Duration = Duration::from_millis(10);
 
 /// Time within which every live member is expected to publish its disk record again.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
@@ -42,6 +47,7 @@ pub(crate) struct Repair {
     /// The ring's record of under-replicated samples when this node's last repair upload began; see
     /// [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
     pub(crate) uploaded_thin: Mutex<Option<UnderReplication>>,
+    pub(super) settled: Settled,
     under_replicated: Gauge,
 }
 
@@ -53,6 +59,7 @@ impl Repair {
         Self {
             progress: Mutex::default(),
             uploaded_thin: Mutex::default(),
+            settled: Settled::default(),
             under_replicated,
         }
     }
@@ -63,27 +70,75 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     // Report missed copies after a restart: this member missed writes while it was down, and copies that it was still
     // sending to others may not have arrived.
+    let stopped = {
+        let mut state = node.heartbeats.state.lock();
+        state.is_dirty |= state.saved.stopped.is_some();
+        state.saved.stopped.take()
+    };
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        node.note_missed_copies();
+        node.note_missed_copies(stopped);
     }
     let task = async move {
-        let work = async { tokio::join!(node.watch_copies(), node.repair_when_due(sync_interval)) };
+        let work = async {
+            tokio::join!(
+                node.watch_copies(),
+                node.watch_placement(),
+                node.repair_when_due(sync_interval)
+            )
+        };
         stop.run_until_cancelled(work).await;
     };
     membership.env.spawn.service("ring-repair", Box::pin(task));
 }
 
 impl Membership {
-    fn note_missed_copies(&self) {
-        let missed_at = &mut self.repair.progress.lock().missed_at;
+    fn note_missed_copies(&self, scope: Option<MissedScope>) {
+        let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
-        *missed_at = Some(self.env.clock.now().max(missed_at.map_or(0, |at| at + 1)));
+        progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
+        progress.scope = scope;
+    }
+
+    /// Returns what this member has reported and not all members have repaired yet.
+    fn open_scope(&self) -> Option<MissedScope> {
+        let progress = self.repair.progress.lock().clone();
+        let is_published = self
+            .gossip
+            .own()
+            .is_some_and(|own| own.repair.missed_at == progress.missed_at);
+        match progress.missed_at.is_none() || (is_published && self.gossip.disks.read().unrepaired().is_empty()) {
+            true => Some(MissedScope::default()),
+            false => progress.scope,
+        }
+    }
+
+    /// Saves which writes may lack a copy. Without that record, the next start has to assume that any may.
+    pub(crate) async fn record_shutdown(&self) {
+        let record = async {
+            let epoch = self
+                .replicator
+                .placement()
+                .filter(|_| self.group.is_some() && self.is_storing())?
+                .epoch();
+            while !self.replicator.is_idle() {
+                self.env.clock.sleep(SHUTDOWN_PAUSE).await;
+            }
+            let mut scope = self.open_scope()?.with(&self.replicator.take_missed_tenants())?;
+            scope.stopped_at_epoch.get_or_insert(epoch);
+            {
+                let mut state = self.heartbeats.state.lock();
+                (state.saved.stopped, state.is_dirty) = (Some(scope), true);
+            }
+            self.heartbeats.save().await.ok()
+        };
+        within(&*self.env.clock, SHUTDOWN_WAIT, record).await;
     }
 
     async fn watch_copies(&self) {
         loop {
-            if self.replicator.take_missed_copies() && self.copies_and_nodes().0 > 1 {
-                self.note_missed_copies();
+            let tenants = self.replicator.take_missed_tenants();
+            if !tenants.is_empty() && self.copies_and_nodes().0 > 1 {
+                self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&tenants)));
             }
             let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
             self.repair.under_replicated.set(is_under_replicated.into());
@@ -94,6 +149,7 @@ impl Membership {
     async fn repair_when_due(&self, sync_interval: Duration) {
         let (mut damage_seen, mut lost_seen) = ((0, self.monotonic()), (Vec::new(), self.monotonic()));
         let (mut last_repair, mut seen_under_replication) = (None::<Duration>, (None, self.monotonic()));
+        let mut handled = Handled::new();
         loop {
             self.env.clock.sleep(INTERVAL).await;
             let (known, is_requested) = {
@@ -120,12 +176,20 @@ impl Membership {
             if known.damage == done.damage || !self.is_storing() || !(is_requested || is_lost || is_quiet) {
                 continue;
             }
-            let result = self.upload_early(sync_interval).await;
+            let (reports, is_concerned) = self.new_reports(&handled);
+            let uploads =
+                is_concerned || (thin.is_some() && self.gossip.own().and_then(|own| own.uploaded_thin) != thin);
+            let result = if uploads {
+                self.upload_early(sync_interval).await
+            } else {
+                Ok(())
+            };
             let had_failed = std::mem::replace(&mut self.repair.progress.lock().has_failed, result.is_err());
             match result {
                 Ok(()) => {
                     *self.repair.uploaded_thin.lock() = thin;
-                    (self.repair.progress.lock().uploaded, last_repair) = (known, Some(now));
+                    (self.repair.progress.lock().uploaded, handled) = (known, reports);
+                    last_repair = uploads.then_some(now).or(last_repair);
                 }
                 Err(reason) => {
                     if !had_failed {

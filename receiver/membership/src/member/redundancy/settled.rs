@@ -1,0 +1,54 @@
+//! Tracks which of this member's samples were stored under the current placement.
+//!
+//! Only for those does the agreement of the other owners show that the ring refused this member's value. An older one
+//! may have been acknowledged together with a former owner.
+
+use crate::member::Membership;
+use model::time::Timestamp;
+use parking_lot::Mutex;
+use receiver::ring::Placement;
+use std::{sync::Arc, time::Duration};
+
+/// Time within which every writer is assumed to have learned of a ring change.
+pub(super) const PROPAGATION: Duration = Duration::from_secs(2);
+
+/// A placement, and a time after which all samples on this member were stored under it.
+pub(super) type Settled = Mutex<Option<(Arc<Placement>, Timestamp)>>;
+
+impl Membership {
+    pub(super) async fn watch_placement(&self) {
+        let mut changes = self.changes();
+        self.newest_sample().await;
+        loop {
+            changes.mark_unchanged();
+            if let Some(placement) = self
+                .replicator
+                .placement()
+                .filter(|new| self.settled_after(new).is_none())
+            {
+                // A ring file has no epoch, so it may have changed during a restart.
+                let layout = (!self.from_file).then(|| (placement.epoch(), self.grouping().0));
+                let saved = self.heartbeats.state.lock().saved.settled;
+                let after = match saved.filter(|(saved, _)| Some(*saved) == layout) {
+                    Some((_, after)) => after,
+                    None => {
+                        self.env.clock.sleep(PROPAGATION).await;
+                        self.ingester.newest().unwrap_or(Timestamp::MIN)
+                    }
+                };
+                *self.repair.settled.lock() = Some((placement, after));
+                let mut state = self.heartbeats.state.lock();
+                state.saved.settled = layout.zip(Some(after));
+                state.is_dirty |= state.saved.settled != saved;
+            }
+            model::env::within(&*self.env.clock, PROPAGATION, changes.changed()).await;
+        }
+    }
+
+    /// Returns the time after which all samples on this member were stored under `placement`, once that is known.
+    pub(super) fn settled_after(&self, placement: &Arc<Placement>) -> Option<Timestamp> {
+        let settled = self.repair.settled.lock();
+        let (of, after) = settled.as_ref()?;
+        Arc::ptr_eq(of, placement).then_some(*after)
+    }
+}
