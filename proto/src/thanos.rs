@@ -19,7 +19,7 @@ mod reflect;
 #[cfg(test)]
 mod conformance;
 
-pub use client::{ClientTls, EndpointInfo, SeriesStream, SessionStream, StoreClient};
+pub use client::{CallSession, ClientTls, EndpointInfo, ReadCall, SeriesStream, SessionStream, StoreClient};
 pub use convert::selectors_to_query;
 pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
@@ -40,6 +40,9 @@ pub const ROSTER_KEY: &str = "narthex-roster";
 /// The header that marks a StoreAPI response as coming from Narthex.
 const SERVER_KEY: &str = "narthex-store";
 
+/// The value of [`SERVER_KEY`]. Releases that serve one read session per call send `1`.
+const SERVER_VALUE: &str = "2";
+
 /// The method of read sessions between Narthex processes. Their payloads are in [`session`].
 const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 
@@ -48,7 +51,27 @@ const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 struct SessionFrame {
     #[prost(bytes = "bytes", tag = "1")]
     payload: bytes::Bytes,
+    /// The session's number within the call; 0 if it has the call to itself, and a failure ends the call.
+    #[prost(uint32, tag = "2")]
+    session: u32,
+    #[prost(enumeration = "FrameKind", tag = "3")]
+    kind: i32,
+    /// The gRPC status code of a response. After a failure, `payload` is the message and the session is closed.
+    #[prost(int32, tag = "4")]
+    code: i32,
 }
+
+/// What a request frame asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
+enum FrameKind {
+    Read = 0,
+    Versions = 1,
+    /// Cancels the session's requests and frees its state. It has no response.
+    Close = 2,
+}
+
+/// The most sessions of one call.
+const SESSIONS_MAX: usize = 64;
 
 /// The label that the Info API announces in place of an empty label set. Thanos discards empty sets, and would then
 /// skip a store whose other sets do not match a query, although the unlabelled data may match.

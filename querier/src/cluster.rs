@@ -22,7 +22,10 @@ use futures::{
 };
 use model::{env::Env, matcher::Matcher, tenant::Tenant, time::TimeRange};
 use parking_lot::RwLock;
-use proto::grpc::inspect::{self, InspectError};
+use proto::grpc::{
+    inspect::{self, InspectError},
+    unary::UnaryHandler,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{
@@ -84,6 +87,16 @@ struct Envelope {
     timeout: Duration,
 }
 
+/// The ring members that get a request. Other endpoints always do.
+#[derive(Clone, Copy)]
+pub(crate) enum Members<'a> {
+    All,
+    /// Those that a query of these tenants reads.
+    ReadBy(&'a [Tenant]),
+    /// A few, which stay the same while they are healthy.
+    Neighbours,
+}
+
 type Handler = Arc<dyn Fn(Value) -> BoxFuture<'static, Result<Value, String>> + Send + Sync>;
 
 /// This process and those that it reads from.
@@ -127,18 +140,23 @@ impl Cluster {
 
     /// The gRPC route for other processes. With `relay` their requests also reach the processes behind this one.
     pub fn routes(self: Arc<Self>, relay: bool) -> axum::Router {
-        inspect::routes(Arc::new(move |payload| {
+        inspect::routes(self.handler(relay))
+    }
+
+    /// The handler behind [`Self::routes`].
+    pub fn handler(self: Arc<Self>, relay: bool) -> UnaryHandler {
+        Arc::new(move |payload| {
             let cluster = Arc::clone(&self);
             Box::pin(async move {
                 let envelope: Envelope = serde_json::from_slice(&payload).map_err(text)?;
                 let reports = match relay {
                     true if envelope.hops >= HOPS_MAX => return Err("queriers are nested too deeply".to_owned()),
-                    true => cluster.everywhere(&[], &envelope).await,
+                    true => cluster.everywhere(Members::All, &envelope).await,
                     false => vec![cluster.here(&envelope).await],
                 };
                 serde_json::to_vec(&reports).map(Bytes::from).map_err(text)
             })
-        }))
+        })
     }
 
     /// The gRPC address of this process.
@@ -196,13 +214,13 @@ impl Cluster {
 
     /// Sends `request` to every process. The first report is that of this one.
     pub async fn gather<T: Topic>(&self, request: &T, timeout: Duration) -> Vec<Report<T::Reply>> {
-        self.gather_for(&[], request, timeout).await
+        self.gather_for(Members::All, request, timeout).await
     }
 
-    /// Like [`Self::gather`], but may leave out the members that have nothing of `tenants`, unless that list is empty.
+    /// Like [`Self::gather`], but of the ring it asks only `members`.
     pub(crate) async fn gather_for<T: Topic>(
         &self,
-        tenants: &[Tenant],
+        members: Members<'_>,
         request: &T,
         timeout: Duration,
     ) -> Vec<Report<T::Reply>> {
@@ -235,7 +253,7 @@ impl Cluster {
                 epoch,
             }
         };
-        self.everywhere(tenants, &envelope)
+        self.everywhere(members, &envelope)
             .await
             .into_iter()
             .map(typed)
@@ -256,17 +274,26 @@ impl Cluster {
         (replies, warnings)
     }
 
-    async fn everywhere(&self, tenants: &[Tenant], envelope: &Envelope) -> Vec<Report<Value>> {
-        let involved = || Vec::from_iter(self.sets.iter().flat_map(|set| set.endpoints_of(tenants)));
+    async fn everywhere(&self, members: Members<'_>, envelope: &Envelope) -> Vec<Report<Value>> {
+        let chosen = |set: &Arc<EndpointSet>| match members {
+            Members::All => set.endpoints(),
+            Members::ReadBy(tenants) => set.endpoints_of(tenants),
+            Members::Neighbours => set.neighbours(self.process),
+        };
+        let tenant = match members {
+            Members::ReadBy(tenants) => tenants.first(),
+            Members::All | Members::Neighbours => None,
+        };
+        let involved = || Vec::from_iter(self.sets.iter().flat_map(chosen));
         let endpoints = involved();
-        let remote = join_all(endpoints.iter().map(|endpoint| self.there(endpoint, envelope)));
+        let remote = join_all(endpoints.iter().map(|endpoint| self.there(endpoint, tenant, envelope)));
         let (local, mut remote) = join(self.here(envelope), remote).await;
-        if !tenants.is_empty() {
+        if tenant.is_some() {
             // The responses may have shown a newer ring, in which more members are involved.
             let asked: HashSet<_> = endpoints.iter().map(Endpoint::address).collect();
             let mut more = involved();
             more.retain(|endpoint| !asked.contains(endpoint.address()));
-            remote.extend(join_all(more.iter().map(|endpoint| self.there(endpoint, envelope))).await);
+            remote.extend(join_all(more.iter().map(|endpoint| self.there(endpoint, tenant, envelope))).await);
         }
         let mut seen = HashSet::new();
         let all = [local].into_iter().chain(remote.into_iter().flatten());
@@ -290,10 +317,8 @@ impl Cluster {
         }
     }
 
-    async fn there(&self, endpoint: &Endpoint, envelope: &Envelope) -> Vec<Report<Value>> {
+    async fn there(&self, endpoint: &Endpoint, tenant: Option<&Tenant>, envelope: &Envelope) -> Vec<Report<Value>> {
         let call = async {
-            let client = endpoint.native_client().await;
-            let client = client.map_err(|error| InspectError::Failed(error.to_string()))?;
             let passed = Envelope {
                 topic: envelope.topic.clone(),
                 body: envelope.body.clone(),
@@ -303,7 +328,7 @@ impl Cluster {
                 timeout: envelope.timeout.min(VIEW_TIMEOUT) * 3 / 4,
             };
             let payload = serde_json::to_vec(&passed).expect("an envelope is plain data");
-            let response = client.ok_or(InspectError::Unsupported)?.inspect(payload.into()).await?;
+            let response = endpoint.inspect(tenant, payload.into()).await?;
             serde_json::from_slice::<Vec<Report<Value>>>(&response).map_err(|error| InspectError::Failed(text(error)))
         };
         let node = endpoint.address().to_owned();

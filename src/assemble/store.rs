@@ -85,6 +85,7 @@ impl Build<'_> {
         let scans = reading.scans.clone();
         StoreService::new(shared, describe, querier::endpoint::selectors_of)
             .with_sessions(move |data, tenant| scans.session(data, tenant))
+            .with_versions(reading.cluster.clone().handler(self.role == Role::Query))
             .with_quota(reading.quota.clone(), self.env.clone())
             .with_thanos_view(reading.usage.clone().recording(Arc::new(view), sees_all))
             .with_thanos_tenancy(is_thanos)

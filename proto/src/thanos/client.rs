@@ -3,9 +3,11 @@
 //! The querier builds the source for each endpoint on it. It buffers no more than the HTTP/2 window, so a slow reader
 //! applies backpressure to the server. Dropping a stream cancels the call.
 
+mod call;
 mod inventory;
 mod session;
 
+pub use call::{CallSession, ReadCall};
 pub use session::SessionStream;
 
 use super::{
@@ -32,6 +34,7 @@ use model::{
 };
 use parking_lot::Mutex;
 use prost::Message;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{
     sync::Arc,
     task::{Context, Poll},
@@ -119,6 +122,7 @@ pub struct StoreClient {
     channel: Verified,
     roster: Arc<Mutex<Option<Bytes>>>,
     program: Arc<Mutex<Program>>,
+    shares_calls: Arc<AtomicBool>,
 }
 
 impl StoreClient {
@@ -140,6 +144,7 @@ impl StoreClient {
             channel: Verified::new(endpoint.connect_lazy()),
             roster: Arc::default(),
             program: Arc::default(),
+            shares_calls: Arc::default(),
         })
     }
 
@@ -149,6 +154,7 @@ impl StoreClient {
             channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
             roster: Arc::default(),
             program: Arc::default(),
+            shares_calls: Arc::default(),
         })
     }
 
@@ -173,8 +179,15 @@ impl StoreClient {
 
     /// Stores the ring member list from the response's metadata, and returns the message.
     fn received<A>(&self, response: Response<A>) -> A {
-        self.note_roster(&response);
+        self.note_server(&response);
         response.into_inner()
+    }
+
+    fn note_server<A>(&self, response: &Response<A>) {
+        let version = response.metadata().get(SERVER_KEY);
+        self.shares_calls
+            .store(version.is_some_and(|version| version != "1"), Relaxed);
+        self.note_roster(response);
     }
 
     fn note_roster<A>(&self, response: &Response<A>) {
@@ -192,7 +205,7 @@ impl StoreClient {
             INFO_PATH => {}
             _ => check_program(expected, &response).map_err(|status| convert::error_of(&status))?,
         }
-        self.note_roster(&response);
+        self.note_server(&response);
         Ok(response)
     }
 

@@ -72,6 +72,7 @@ pub struct StoreService {
     /// Whether callers other than Narthex read the data of all tenants; see [`Self::with_thanos_tenancy`].
     is_thanos: bool,
     sessions: Option<session::OpenSession>,
+    versions: Option<crate::grpc::unary::UnaryHandler>,
     inventory: Option<Arc<dyn super::inventory::RulesAndTargets>>,
     memory: Option<(Arc<Quota>, Env)>,
 }
@@ -94,6 +95,7 @@ impl StoreService {
             shows_all_tenants: false,
             is_thanos: false,
             sessions: None,
+            versions: None,
             inventory: None,
             memory: None,
         }
@@ -185,7 +187,7 @@ pub fn routes(service: StoreService) -> Router {
     let router = unary(router, "/thanos.info.Info/Info", &service, info);
     let router = router.route("/thanos.Query/{method}", post(refuse_query));
     router.route_layer(middleware::map_response(async |mut response: http::Response<Body>| {
-        let mark = http::HeaderValue::from_static("1");
+        let mark = http::HeaderValue::from_static(super::SERVER_VALUE);
         response.headers_mut().insert(super::SERVER_KEY, mark);
         response
     }))

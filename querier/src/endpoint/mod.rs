@@ -5,6 +5,7 @@
 //! hold. An unresponsive one is never skipped silently: it fails at once, and the fan-out decides what that means for
 //! the result.
 
+mod calls;
 mod health;
 mod metrics;
 mod scope;
@@ -13,6 +14,7 @@ mod set;
 mod inventory;
 pub mod discovery;
 
+pub(crate) use calls::sharing_calls;
 pub use health::EndpointStatus;
 pub use inventory::FleetInventory;
 pub use remote::Endpoint;

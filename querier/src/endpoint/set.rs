@@ -193,6 +193,18 @@ impl EndpointSet {
         endpoints
     }
 
+    /// Returns a few replicas that `seed` chooses, healthy ones first, or all endpoints if they are not replicas.
+    pub(crate) fn neighbours(&self, seed: u64) -> Vec<Endpoint> {
+        const COUNT: usize = 5;
+        let mut endpoints = self.endpoints();
+        if self.replicated {
+            let rank = |of: &Endpoint| xxhash_rust::xxh3::xxh3_64_with_seed(of.address().as_bytes(), seed);
+            endpoints.sort_by_cached_key(|endpoint| (endpoint.status().error.is_some(), rank(endpoint)));
+            endpoints.truncate(COUNT);
+        }
+        endpoints
+    }
+
     /// Returns whether a replica that a read went without after the monotonic time `since` responds again.
     pub(crate) async fn has_returned(&self, since: Duration) -> bool {
         let replicas = if self.replicated { self.endpoints() } else { Vec::new() };

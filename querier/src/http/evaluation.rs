@@ -8,7 +8,7 @@ use super::{
     result::{write_float, write_histogram_point},
 };
 use crate::{
-    cluster::{Outcome, topics::DataVersions},
+    cluster::{Members, Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
     frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
     service::{
@@ -289,7 +289,11 @@ impl Local<'_> {
         // Combine the versions by adding them, which is independent of order, so that all ring members compute the same
         // values and can share a cache.
         let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
-        for report in querier.cluster().gather_for(&tenants, &request, VERSIONS_TIMEOUT).await {
+        for report in querier
+            .cluster()
+            .gather_for(Members::ReadBy(&tenants), &request, VERSIONS_TIMEOUT)
+            .await
+        {
             *continuity = continuity.wrapping_add(report.continuity());
             let versions = match report.outcome {
                 Outcome::Reply(Some(versions)) if versions.len() == steps.len() => versions,

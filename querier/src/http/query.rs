@@ -13,6 +13,7 @@ use super::{
     time::NANOSECONDS,
 };
 use crate::{
+    endpoint::sharing_calls,
     fanout::observed::{Depth, ReadReport, observe},
     frontend::{Backend as _, CELLS_MAX, CELLS_PARAMETER, Served, VERSIONS_MEMBER, Versions},
     service::{
@@ -167,9 +168,13 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
             && !cells.is_empty()
             && let Some((_, local)) = evaluation.splittable(start, end)
         {
-            let before = Box::pin(local.versions(&cells)).await;
+            let evaluate = async {
+                local
+                    .evaluate_cells(None, &cells, local.versions(&cells).await.texts())
+                    .await
+            };
             let response;
-            (response, read) = Box::pin(local.evaluate_cells(None, &cells, before.texts())).await;
+            (response, read) = sharing_calls(Box::pin(evaluate)).await;
             return Some(Served::Whole(response));
         }
         if let Times::Range { start, end, .. } = times
@@ -178,7 +183,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
             && !is_no_store(&request.headers)
             && let Some((query, local)) = evaluation.splittable(start, end)
         {
-            let served = Box::pin(frontend.serve(&query, &local));
+            let served = sharing_calls(Box::pin(frontend.serve(&query, &local)));
             return querier
                 .within(evaluation.timeout.saturating_add(TIMEOUT_MARGIN), served)
                 .await;

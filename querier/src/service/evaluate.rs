@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     dedup::ReadOptions,
+    endpoint::sharing_calls,
     guards::{CancelOnDrop, ClaimAccount},
     limits::{Exceeded, Limits},
     settings::QuerierSettings,
@@ -246,7 +247,7 @@ impl Evaluator {
         let runner = Runner::new(cancel.clone(), move |work| {
             spawn.blocking("query", Box::new(quota::inherit_blocking(work)))
         });
-        let loaded = self.until(deadline, prepared.load_on(source, &runner));
+        let loaded = self.until(deadline, sharing_calls(prepared.load_on(source, &runner)));
         let loaded = loaded.instrument(trace_span!(target: "spans", "select")).await;
         let loaded = loaded.ok_or_else(|| timed_out("expression evaluation"))??;
         let loaded_at = self.env.clock.monotonic();

@@ -1,11 +1,12 @@
 //! Copies the record between processes.
 //!
 //! A process does not know the queriers that read from it, so each sends its reads to the processes that it reads from.
-//! They keep them after the querier is gone, and notice when it falls silent without having shut down.
+//! They keep them after the querier is gone, and notice when it falls silent without having shut down. Of a ring,
+//! a few members are enough, since a report merges the records of all.
 
 use super::{bucket::DECODING_FACTOR, record::Record, retention::ListPeriods, tracker::Tracker};
 use crate::{
-    cluster::{Cluster, Outcome, Report, Topic, VIEW_TIMEOUT},
+    cluster::{Cluster, Members, Outcome, Report, Topic, VIEW_TIMEOUT},
     guards::unless,
 };
 use futures::future::join;
@@ -192,7 +193,7 @@ impl Tracker {
                 informed,
             };
             reached.clear();
-            for report in cluster.gather(&update, timeout).await {
+            for report in cluster.gather_for(Members::Neighbours, &update, timeout).await {
                 match report.outcome {
                     Outcome::Reply(run) if run != self.run => _ = reached.insert(run),
                     Outcome::NotServed => self.add_gap("a process ran a release that does not record reads"),

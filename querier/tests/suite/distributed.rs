@@ -1,6 +1,7 @@
 //! Tests push-down and reads whose blocks are divided among processes, using real servers on loopback with injected
 //! faults.
 
+mod calls;
 mod cluster;
 
 use cluster::{Cluster, Data, Fault, Node};
@@ -433,6 +434,29 @@ fn holdings() -> impl Strategy<Value = Data> {
         };
         all.into_iter().enumerate().filter_map(make).collect()
     })
+}
+
+#[tokio::test]
+async fn partial_copy_counts_as_a_replica_of_the_penalty_algorithm_in_every_plan() {
+    let copy = |replica, steps: &[i64]| {
+        let labels = [("__name__", "m"), ("replica", replica)];
+        series(&labels, steps.iter().map(|step| (*step, *step as f64)))
+    };
+    let whole = vec![
+        copy("0", &[0, 1, 2, 3, 5, 6, 7, 8, 10]),
+        copy("1", &[0, 1, 2, 4, 5, 6, 7, 9, 10]),
+    ];
+    let cluster = Cluster::start(vec![
+        Node::member(whole),
+        Node::member(vec![copy("1", &[0, 1, 2, 4, 5, 6])]),
+    ])
+    .await;
+    let reading = ReadOptions {
+        replica_labels: ["replica".to_owned()].into(),
+        dedup: Dedup::Penalty,
+        ..plain()
+    };
+    check(&cluster, "sum(m)", &reading).await;
 }
 
 proptest! {

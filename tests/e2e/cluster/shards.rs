@@ -100,3 +100,86 @@ fn histograms_of_an_ha_pair_are_evaluated_in_place() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn restart_makes_only_members_upload_that_may_share_series_with_it() -> Result<()> {
+    let mut cluster = Cluster::start(4, 3)?;
+    set_shard(&cluster.nodes[0], 3)?;
+    write(&cluster.nodes[0], "first", "")?;
+    let outsider = eventually(|| {
+        let series = cluster
+            .nodes
+            .chunks(1)
+            .map(|node| total(node, "narthex_ingest_series_created_total"));
+        let series = series.collect::<Result<Vec<_>>>()?;
+        write(&cluster.nodes[0], "first", "")?;
+        ensure!(series.iter().sum::<f64>() == 300.0, "{series:?}");
+        Ok(series.iter().position(|count| *count == 0.0).unwrap())
+    })?;
+    let (owner, witness) = ((outsider + 1) % 4, (outsider + 2) % 4);
+    let uploads_after_repair = |cluster: &Cluster| {
+        cluster.nodes[witness].tools_ring(&["wait"])?;
+        total(&cluster.nodes[witness..=witness], "narthex_ingest_blocks_shipped_total")
+    };
+    // A member that crashes may have been forwarding the writes of any tenant.
+    for (round, (member, crashes, uploads)) in [(outsider, true, true), (outsider, false, false), (owner, false, true)]
+        .into_iter()
+        .enumerate()
+    {
+        uploads_after_repair(&cluster)?;
+        write(&cluster.nodes[witness], &format!("round{round}"), "")?;
+        let before = total(&cluster.nodes[witness..=witness], "narthex_ingest_blocks_shipped_total")?;
+        match crashes {
+            true => cluster.kill(member)?,
+            false => ensure!(
+                cluster.nodes[member]
+                    .server
+                    .take()
+                    .unwrap()
+                    .terminate(TIMEOUT)?
+                    .success()
+            ),
+        }
+        cluster.restart(member)?;
+        assert_eq!(uploads_after_repair(&cluster)? > before, uploads, "round {round}");
+    }
+    Ok(())
+}
+
+#[test]
+fn query_makes_one_call_to_each_member_for_all_selectors_and_versions() -> Result<()> {
+    let cluster = Cluster::start_with(2, 1, &["--usage.tracking=false"])?;
+    let (node, other) = (&cluster.nodes[0], &cluster.nodes[1..]);
+    write(node, "m", "")?;
+    wait_for_sources(node, "m", 1)?;
+    let calls = || -> Result<f64> {
+        let page = Client::new(&other[0].launch.url, &[], TIMEOUT).get("/metrics")?.text();
+        let lines = page
+            .lines()
+            .filter(|line| line.starts_with("narthex_grpc_requests_total"));
+        let reads = lines.filter(|line| ["Session", "Series", "Call"].iter().any(|method| line.contains(method)));
+        reads
+            .map(|line| Ok(line.rsplit(' ').next().unwrap().parse::<f64>()?))
+            .sum()
+    };
+    let (now, mut round) = (loadtest::harness::clock::now_ms() / 1000 + 1, 0);
+    for times in [
+        format!("?time={now}"),
+        format!("_range?start={}&end={now}&step=60", now - 6 * 3600),
+    ] {
+        // Background requests are counted too, so a round may have to be repeated.
+        eventually(|| {
+            round += 1;
+            let query = format!("sum(m{{pod!=%22x{round}%22}})*count(m{{pod=%221%22}})*max(m{{pod=%222%22}})");
+            let before = calls()?;
+            let response = Client::new(&node.launch.url, &headers("a"), TIMEOUT)
+                .get(&format!("/api/v1/query{times}&query={query}"))?;
+            assert!(response.text().contains("\"100\""), "{}", response.text());
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            let made = calls()? - before;
+            ensure!(made == 1.0, "{made} calls");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}

@@ -1,4 +1,4 @@
-//! The client's side of a read session.
+//! The client's side of a read session that has a gRPC call to itself.
 
 use super::{
     super::{SESSION_PATH, SessionFrame, convert},
@@ -20,28 +20,25 @@ pub struct SessionStream {
 impl StoreClient {
     /// Opens a session with its first request; `None` if the endpoint serves no sessions.
     pub async fn session(&self, tenant: &Tenant, first: Bytes) -> Result<Option<SessionStream>, SelectError> {
-        self.pipelined_session(tenant, first, None).await
+        let (requests, queued) = mpsc::unbounded();
+        // Cannot fail: the receiving half is still in scope.
+        let _ = requests.unbounded_send(SessionFrame {
+            payload: first,
+            ..SessionFrame::default()
+        });
+        let responses = self.open_frames(tenant, queued).await?;
+        Ok(responses.map(|responses| SessionStream { requests, responses }))
     }
 
-    /// Like [`Self::session`], and sends `second` without waiting for the first response.
-    pub async fn pipelined_session(
+    pub(super) async fn open_frames(
         &self,
         tenant: &Tenant,
-        first: Bytes,
-        second: Option<Bytes>,
-    ) -> Result<Option<SessionStream>, SelectError> {
-        let (requests, queued) = mpsc::unbounded();
-        for payload in [first].into_iter().chain(second) {
-            // Cannot fail: the receiving half is still in scope.
-            let _ = requests.unbounded_send(SessionFrame { payload });
-        }
+        queued: mpsc::UnboundedReceiver<SessionFrame>,
+    ) -> Result<Option<Streaming<SessionFrame>>, SelectError> {
         let (path, codec) = (PathAndQuery::from_static(SESSION_PATH), ProstCodec::default());
         let mut grpc = self.ready().await?;
         match grpc.streaming(tenant_request(queued, tenant)?, path, codec).await {
-            Ok(responses) => Ok(Some(SessionStream {
-                requests,
-                responses: self.received(responses),
-            })),
+            Ok(responses) => Ok(Some(self.received(responses))),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(convert::error_of(&status)),
         }
@@ -52,7 +49,10 @@ impl SessionStream {
     /// Sends the next request.
     pub fn send(&self, payload: Bytes) {
         // Ignore a send error: it means that the call has ended, and `receive` then returns the reason.
-        let _ = self.requests.unbounded_send(SessionFrame { payload });
+        let _ = self.requests.unbounded_send(SessionFrame {
+            payload,
+            ..SessionFrame::default()
+        });
     }
 
     /// Waits for the next response.

@@ -9,7 +9,7 @@ use model::{
     time::TimeRange,
 };
 use proto::thanos::{
-    SessionStream,
+    CallSession,
     session::{CatalogResponse, Command, Read, count_usage, decode},
 };
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -19,6 +19,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Shared {
+    pub(super) fn session(&self, tenant: &Tenant) -> CallSession {
+        crate::endpoint::calls::session(&self.origin, tenant, || self.client.read_call(tenant, &self.env))
+    }
+
     /// Awaits a call, failing early if the endpoint stops answering pings; a call that is merely slow is not affected.
     /// Later calls then fail at once until the endpoint is back. Applies if `is_watched` is set, or the endpoint is a
     /// ring member or another Narthex process.
@@ -121,7 +125,7 @@ pub(super) struct RemoteSession {
     endpoint: Arc<Shared>,
     tenant: Tenant,
     /// The session's stream; `None` before the first request, during a request and after an error.
-    stream: Option<SessionStream>,
+    stream: Option<CallSession>,
     /// A request that was sent ahead, and whose response has not been read.
     ahead: Option<Bytes>,
 }
@@ -142,22 +146,17 @@ impl RemoteSession {
         if self.ahead.as_ref().is_some_and(|ahead| *ahead != request) {
             *self = Self::new(self.endpoint.clone(), self.tenant.clone());
         }
-        let is_sent = std::mem::replace(&mut self.ahead, next.clone()).is_some();
-        let stream = match self.stream.take() {
-            Some(stream) if is_sent => Some(stream),
-            Some(stream) => {
-                stream.send(request);
-                Some(stream)
-            }
-            None => {
-                self.endpoint
-                    .client
-                    .pipelined_session(&self.tenant, request, next)
-                    .await?
-            }
+        let is_sent = std::mem::replace(&mut self.ahead, next.clone()).is_some() && self.stream.is_some();
+        let mut stream = self
+            .stream
+            .take()
+            .unwrap_or_else(|| self.endpoint.session(&self.tenant));
+        for request in (!is_sent).then_some(request).into_iter().chain(next) {
+            stream.send(request);
+        }
+        let Some(response) = stream.receive().await? else {
+            return Ok(None);
         };
-        let Some(mut stream) = stream else { return Ok(None) };
-        let response = stream.receive().await?;
         self.stream = Some(stream);
         count_usage(&response);
         Ok(Some(response))
@@ -172,15 +171,5 @@ impl Session for RemoteSession {
             let response = endpoint.call(endpoint.watch_if(true, exchange)).await?;
             response.ok_or_else(|| SelectError::Unavailable("it serves no read sessions".to_owned()))
         })
-    }
-}
-
-impl Drop for RemoteSession {
-    fn drop(&mut self) {
-        if let Some(stream) = self.stream.take() {
-            let timeout = self.endpoint.env.clock.sleep(PING_TIMEOUT);
-            let close = async { drop(select(pin!(stream.close()), timeout).await) };
-            self.endpoint.env.spawn.question("close read session", Box::pin(close));
-        }
     }
 }

@@ -2,8 +2,10 @@
 //! their last `Info` response, so a change in that response must invalidate cached results too.
 
 use super::Endpoint;
+use bytes::Bytes;
 use futures::future::{Either, select};
-use model::time::TimeRange;
+use model::{tenant::Tenant, time::TimeRange};
+use proto::grpc::inspect::InspectError;
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
     pin::pin,
@@ -14,6 +16,27 @@ use std::{
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Endpoint {
+    /// Sends a request of a cluster-wide topic. One that belongs to a query of `tenant` travels on that query's call to
+    /// a ring member.
+    pub(crate) async fn inspect(&self, tenant: Option<&Tenant>, payload: Bytes) -> Result<Bytes, InspectError> {
+        let failed = |error: model::select::SelectError| InspectError::Failed(error.to_string());
+        let client = self
+            .native_client()
+            .await
+            .map_err(failed)?
+            .ok_or(InspectError::Unsupported)?;
+        let Some(tenant) = tenant.filter(|_| self.shared.is_member && client.shares_calls()) else {
+            return client.inspect(payload).await;
+        };
+        let mut session = self.shared.session(tenant);
+        session.request_versions(payload);
+        session
+            .receive()
+            .await
+            .map_err(failed)?
+            .ok_or(InspectError::Unsupported)
+    }
+
     /// Returns, for each range, a hash of the announced labels and times that decide whether a read of that range skips
     /// this endpoint.
     pub(crate) fn scope_versions(&self, ranges: &[TimeRange]) -> Vec<u64> {

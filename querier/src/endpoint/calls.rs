@@ -1,0 +1,33 @@
+//! Lets all requests of a query to one process share a gRPC call: those for data versions, and the sessions of all
+//! selectors and parts.
+
+use model::tenant::Tenant;
+use parking_lot::Mutex;
+use proto::thanos::{CallSession, ReadCall};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The open calls by endpoint and tenant. An endpoint is keyed by the address of its name, which the entry keeps alive,
+/// because two endpoints at one network address may verify their peer differently.
+type Calls = Mutex<BTreeMap<(usize, Tenant), (Arc<str>, Arc<ReadCall>)>>;
+
+tokio::task_local! {
+    static CALLS: Arc<Calls>;
+}
+
+/// Runs `work` with shared calls, which end with it. Within another such scope, it uses the calls of that one.
+pub(crate) fn sharing_calls<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLS.scope(CALLS.try_with(Arc::clone).unwrap_or_default(), work)
+}
+
+/// Opens a session on the current query's call to `endpoint`, or else with `start`.
+pub(super) fn session(endpoint: &Arc<str>, tenant: &Tenant, start: impl Fn() -> CallSession) -> CallSession {
+    let join = |calls: &Arc<Calls>| {
+        let (mut calls, key) = (calls.lock(), (endpoint.as_ptr().addr(), tenant.clone()));
+        calls.get(&key).and_then(|(_, call)| call.session()).unwrap_or_else(|| {
+            let session = start();
+            calls.extend(session.shared_call().map(|call| (key, (endpoint.clone(), call))));
+            session
+        })
+    };
+    CALLS.try_with(join).unwrap_or_else(|_| start())
+}
