@@ -227,7 +227,11 @@ impl Maintenance {
     async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
         let mut blocks = self.core.blocks.of(tenant, holding_exemplars(range));
         blocks.retain(|local| local.block.has_tombstones() && local.state().shipped.is_some());
-        let ids = BTreeSet::from_iter(blocks.iter().map(|local| local.bucket_id()));
+        self.confirmed(blocks.iter().map(|local| local.bucket_id()).collect())
+            .await
+    }
+
+    async fn confirmed(&self, ids: BTreeSet<Ulid>) -> BTreeSet<Ulid> {
         match self.within(LOOKUP_TIMEOUT, missing_blocks(&*self.bucket, &ids)).await {
             Some(Ok(missing)) => &ids - &missing,
             _ => BTreeSet::new(),
@@ -262,7 +266,7 @@ impl Maintenance {
         let (core, id) = (&self.core, record.request.id());
         let staging = undo_staging(&self.bucket, record.request.tenant(), id);
         for &(ulid, _) in &record.undo {
-            if !undo::is_in_bucket(&undo::open(core, id, ulid)??) {
+            if undo::upload_of(&undo::open(core, id, ulid)??).is_none() {
                 let dir = core.deletions.undo_dir(id).join(ulid.to_string());
                 let uploaded = upload_block(&staging, &*core.env.fs, &dir, core.env.clock.now()).await;
                 uploaded.map_err(|error| error.to_string())?;
@@ -319,7 +323,8 @@ impl Maintenance {
         corrections: Corrections,
     ) -> Result<Vec<String>, AdminError> {
         let tenant = Tenant::new(request.tenant()).map_err(failed("invalid tenant"))?;
-        let restore = move |core: &Core| {
+        let id = request.id();
+        let restore = move |core: &Core, in_bucket: BTreeSet<Ulid>| {
             let known = core.deletions.get(request.id());
             let mut record = known.unwrap_or_else(|| DeletionRecord::new(&request, DeletionState::Undecided));
             let (save, mut warnings) = (|record| core.deletions.save(record), Vec::new());
@@ -336,13 +341,18 @@ impl Maintenance {
                 save(record.clone()).map_err(failed("record the cancellation"))?;
             }
             if record.has_undo() {
-                warnings.extend(undo::restore(core, &tenant, &record).map_err(failed("restore the samples"))?);
+                warnings
+                    .extend(undo::restore(core, &tenant, &record, &in_bucket).map_err(failed("restore the samples"))?);
                 (record.undo, record.corrections) = Default::default();
                 save(record).map_err(failed("record the cancellation"))?;
             }
             Ok(warnings)
         };
-        let restored = self.run_exclusive(async move |this| this.with_core(restore).await);
+        let restored = self.run_exclusive(async move |this| {
+            let uploads = this.with_core(move |core| Ok(undo::uploads(core, id))).await?;
+            let in_bucket = this.confirmed(uploads).await;
+            this.with_core(move |core| restore(core, in_bucket)).await
+        });
         restored.await.map_err(AdminError::Unavailable)?
     }
 

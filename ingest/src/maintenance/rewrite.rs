@@ -2,13 +2,25 @@
 //!
 //! The new block names the old one as its parent. If a crash leaves both, start-up removes the old one.
 
-use crate::state::{Core, local_blocks::LocalBlock, new_ulid};
+use crate::{
+    head::out_of_order::merged,
+    state::{
+        Core,
+        local_blocks::{LocalBlock, UPLOADED_AS_HINT},
+        new_ulid,
+    },
+};
 use futures::executor::block_on;
-use model::time::{TimeRange, Timestamp};
+use model::{
+    select::{Select as _, SelectRequest, SeriesSet as _},
+    time::{TimeRange, Timestamp},
+};
 use std::{collections::BTreeSet, error::Error, sync::Arc};
 use storage::{
     block::{Block, BlockMeta, BlockParent, BlockWriter, extras::MetadataSet},
+    chunk::encode_samples,
     index::{ChunkRef, Scan},
+    merge::{FailAlways, MergedSet},
 };
 use ulid::Ulid;
 
@@ -29,7 +41,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     meta.compaction.hints.extend(hint);
     let ulid = meta.ulid;
     let mut lost = None;
-    let written = match write(core, &old, meta.clone()) {
+    let written = match write(core, &[&old], meta.clone()) {
         Err(_) if local.state().is_only_copy() && local.block.is_damaged() => {
             let (summary, spans) = report_lost(local, &old).map_err(failed)?;
             // Record the loss before writing the new block, so that a crash cannot hide it.
@@ -38,7 +50,7 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
                 marked.map_err(|error| failed(format!("cannot record its lost samples: {error}")))?;
             }
             lost = Some(summary);
-            write(core, &old.tolerating_damage(), meta).map_err(|error| failed(error.to_string()))?
+            write(core, &[&old.tolerating_damage()], meta).map_err(|error| failed(error.to_string()))?
         }
         written => written.map_err(|error| failed(error.to_string()))?,
     };
@@ -48,6 +60,35 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     };
     let replaced = core.blocks.replace(local, block, lost.as_deref());
     replaced.map_err(|error| format!("replace block {}: {error}", local.ulid))
+}
+
+/// Replaces `local` with a block that also has the `deleted` samples again. The new block stands in for its upload.
+/// Returns `false`, and changes nothing, if `local` is damaged.
+pub(super) fn refill(core: &Core, local: &LocalBlock, deleted: &Block) -> Result<bool, String> {
+    let ulid = new_ulid(core);
+    let replace = || -> Result<bool, Box<dyn Error>> {
+        if local.verify()?.is_err() {
+            return Ok(false);
+        }
+        let old = local.block.open()?;
+        let mut meta = successor(old.meta(), ulid);
+        meta.compaction
+            .hints
+            .push(format!("{UPLOADED_AS_HINT}{}", local.bucket_id()));
+        write(core, &[&old, deleted], meta)?;
+        let replaced = core.blocks.replace(local, Some(core.blocks.open_block(ulid)?.0), None);
+        for new in core
+            .blocks
+            .of(&local.tenant, local.range())
+            .iter()
+            .filter(|new| new.ulid == ulid)
+        {
+            new.change(|state| state.stands_in = true);
+        }
+        replaced.and(core.blocks.save_shipped())?;
+        Ok(true)
+    };
+    replace().map_err(|error| format!("block {}: {error}", local.ulid))
 }
 
 /// Returns the metadata for block `ulid`, which replaces `old`.
@@ -62,29 +103,39 @@ fn successor(old: &BlockMeta, ulid: Ulid) -> BlockMeta {
     meta
 }
 
-/// Writes the samples of `old` that are not deleted. Returns whether there were any.
-fn write(core: &Core, old: &Block, meta: BlockMeta) -> Result<bool, Box<dyn Error>> {
-    let symbols = old.symbols_in_use()?;
-    let fs = Arc::clone(&core.env.fs);
-    let mut writer = BlockWriter::create(fs, core.blocks.folder(), meta, symbols)?;
-    let (mut found, mut metadata) = (
-        block_on(old.find_exemplars(&[Vec::new()], TimeRange::ALL))?,
-        MetadataSet::default(),
-    );
-    found.warnings.extend(old.find_metadata(None, &mut metadata)?);
-    found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
+/// Writes the samples of `blocks` that are not deleted. Returns whether there were any.
+fn write(core: &Core, blocks: &[&Block], meta: BlockMeta) -> Result<bool, Box<dyn Error>> {
+    let (mut symbols, mut exemplars, mut metadata) = (BTreeSet::new(), Vec::new(), MetadataSet::default());
+    let mut sets = Vec::new();
+    for block in blocks {
+        symbols.append(&mut block.symbols_in_use()?);
+        sets.push(Some(block_on(
+            block.select(SelectRequest::new(Vec::new(), TimeRange::ALL)),
+        )?));
+        let mut found = block_on(block.find_exemplars(&[Vec::new()], TimeRange::ALL))?;
+        exemplars.append(&mut found.items);
+        found.warnings.extend(block.find_metadata(None, &mut metadata)?);
+        found.warnings.iter().for_each(|warning| tracing::error!("{warning}"));
+    }
+    let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), core.blocks.folder(), meta, symbols)?;
     // Drop the exemplars of series that are left without chunks. Such series are not in the new index, and tombstones
     // refer to series in the index, so a later deletion would miss their exemplars.
-    let mut orphans = BTreeSet::from_iter(found.items.iter().map(|series| series.labels.clone()));
-    old.each_series::<Box<dyn Error>>(false, |series| {
-        let chunks = series.samples.chunks()?;
-        if !chunks.is_empty() {
-            orphans.remove(&series.labels);
+    let mut orphans = BTreeSet::from_iter(exemplars.iter().map(|series| series.labels.clone()));
+    let mut set = MergedSet::new(sets, 0, FailAlways);
+    while let Some(batch) = block_on(set.next()) {
+        for series in batch? {
+            let mut chunks = series.samples.chunks()?;
+            if !chunks.is_sorted_by(|a, b| a.max_time < b.min_time) {
+                chunks = encode_samples(&merged(&mut chunks)?);
+            }
+            if !chunks.is_empty() {
+                orphans.remove(&series.labels);
+            }
+            writer.add_series(&series.labels, &chunks)?;
         }
-        Ok(writer.add_series(&series.labels, &chunks)?)
-    })?;
-    found.items.retain(|series| !orphans.contains(&series.labels));
-    writer.add_exemplars(found.items)?;
+    }
+    exemplars.retain(|series| !orphans.contains(&series.labels));
+    writer.add_exemplars(exemplars)?;
     writer.add_metadata(&metadata.into_entries())?;
     Ok(writer.finish()?.is_some())
 }

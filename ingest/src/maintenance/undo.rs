@@ -2,13 +2,17 @@
 //!
 //! Cancelling the deletion turns its undo blocks into local blocks, which are uploaded like any other. Samples that a
 //! later deletion also covers move to the undo blocks of that later deletion instead, or are dropped if it is final.
+//!
+//! Samples of an uploaded block only return to its local copy. A second upload would have no link to the downsampled data
+//! made from the first, and would count twice.
 
+use super::rewrite::refill;
 use crate::{
     head::out_of_order::merged,
     state::{
         BlockRanges, Core,
         deletions::DeletionRecord,
-        local_blocks::{RESTORED_HINT, is_process_error},
+        local_blocks::{RESTORED_HINT, Summary, UPLOADED_AS_HINT, is_process_error},
         new_ulid,
     },
     wal::tombstones::Deletion,
@@ -64,26 +68,23 @@ struct Copier<'a> {
 /// The destination of a copy.
 #[derive(Clone, Copy)]
 enum Target {
-    /// The undo blocks of the deletion with this id.
-    Undo(Ulid),
-    /// The undo blocks of the deletion with this id, for samples that the bucket has too.
-    UndoOfUploaded(Ulid),
+    /// The undo blocks of the deletion with this id, and the [`upload_of`] the samples.
+    Undo(Ulid, Option<Ulid>),
     /// The local blocks.
     Local,
 }
 
-impl Target {
-    fn undo(id: Ulid, is_uploaded: bool) -> Self {
-        match is_uploaded {
-            true => Self::UndoOfUploaded(id),
-            false => Self::Undo(id),
-        }
-    }
+/// The uploaded block that has the samples of an undo block too. It is nil if an earlier release wrote the undo block.
+pub(super) fn upload_of(block: &Block) -> Option<Ulid> {
+    let is_in_bucket = block.meta().compaction.hints.iter().any(|hint| hint == IN_BUCKET_HINT);
+    is_in_bucket.then(|| Summary::of(block.meta()).uploaded_as.map_or(Ulid::nil(), |id| *id))
 }
 
-/// Whether the bucket has the samples of an undo block too.
-pub(super) fn is_in_bucket(block: &Block) -> bool {
-    block.meta().compaction.hints.iter().any(|hint| hint == IN_BUCKET_HINT)
+/// The known uploaded blocks that have samples of the deletion's undo blocks.
+pub(super) fn uploads(core: &Core, id: Ulid) -> BTreeSet<Ulid> {
+    let undo = core.deletions.get(id).into_iter().flat_map(|record| record.undo);
+    let uploads = undo.filter_map(|(ulid, _)| upload_of(&open(core, id, ulid).ok()?.ok()?));
+    uploads.filter(|upload| !upload.is_nil()).collect()
 }
 
 impl<'a> Copier<'a> {
@@ -142,11 +143,12 @@ impl<'a> Copier<'a> {
         let meta = BlockMeta::new(new_ulid(core), span.min, span.max.saturating_add(1));
         let mut meta = meta.with_thanos(core.external_labels(self.tenant), "receive");
         meta.compaction.hints.push(RESTORED_HINT.to_owned());
-        if matches!(target, Target::UndoOfUploaded(_)) {
+        if let Target::Undo(_, Some(upload)) = target {
+            meta.compaction.hints.push(format!("{UPLOADED_AS_HINT}{upload}"));
             meta.compaction.hints.push(IN_BUCKET_HINT.to_owned());
         }
         let folder: PathBuf = match target {
-            Target::Undo(id) | Target::UndoOfUploaded(id) => core.deletions.create_undo_dir(id).map_err(text)?,
+            Target::Undo(id, _) => core.deletions.create_undo_dir(id).map_err(text)?,
             Target::Local => core.blocks.folder().to_owned(),
         };
         let mut writer = BlockWriter::create(Arc::clone(&core.env.fs), &folder, meta, symbols).map_err(text)?;
@@ -205,7 +207,7 @@ pub(super) fn copy_blocks(core: &Core, deletion: &Deletion, id: Ulid) -> Result<
         let copy = || {
             let block = local.block.open().map_err(text)?;
             let found = copier.find(&block, &deletion.selectors, deletion.range)?;
-            let target = Target::undo(id, local.state().shipped.is_some());
+            let target = Target::Undo(id, local.state().shipped.map(|_| local.bucket_id()));
             copier.copy((&block, &found), deletion.range, target, |_, _| Vec::new())
         };
         written.extend(copy().map_err(|reason| format!("block {}: {reason}", local.ulid))?);
@@ -263,7 +265,7 @@ pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Ve
     for span in spans.into_values() {
         let chunks_of = |position: usize| Ok(encode_samples(&read(series[position].1, span)?));
         written.extend(copier.write(
-            Target::Undo(id),
+            Target::Undo(id, None),
             span,
             (&labels, core.with_labels(&exemplars)),
             chunks_of,
@@ -309,7 +311,7 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
             let omitted = |labels: &Labels, _: &SampleBuffer| {
                 Vec::from_iter(matches_any(&deletion.selectors, labels).then_some(deletion.range))
             };
-            let target = Target::undo(id, is_in_bucket(&block));
+            let target = Target::Undo(id, upload_of(&block));
             let rest = copier.copy((&block, &all), TimeRange::ALL, target, omitted)?;
             undo.extend(rest.map(|ulid| (ulid, sequence)));
         }
@@ -329,8 +331,13 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
 }
 
 /// Turns the undo blocks of a cancelled deletion into local blocks and returns warnings. Repeating the call after a
-/// failure is safe: it can only create duplicate samples.
-pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) -> Result<Vec<String>, String> {
+/// failure is safe: it can only create duplicate samples. `in_bucket` are the [`uploads`] that the bucket has confirmed.
+pub(super) fn restore(
+    core: &Core,
+    tenant: &Tenant,
+    cancelled: &DeletionRecord,
+    in_bucket: &BTreeSet<Ulid>,
+) -> Result<Vec<String>, String> {
     let (copier, id, mut warnings) = (Copier::new(core, tenant), cancelled.request.id(), Vec::new());
     let (mut others, visible) = (Vec::new(), cancelled.visible());
     for record in core.deletions.all() {
@@ -369,7 +376,7 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
             };
             if heir.state == DeletionState::Undecided {
                 let found = copier.find(&block, selectors, heir.range())?;
-                let target = Target::undo(heir.request.id(), is_in_bucket(&block));
+                let target = Target::Undo(heir.request.id(), upload_of(&block));
                 let omitted = |labels: &Labels, samples: &SampleBuffer| omitted(position, labels, samples);
                 if let Some(ulid) = copier.copy((&block, &found), heir.range(), target, omitted)? {
                     heir.undo.push((ulid, heir.sequence));
@@ -379,7 +386,17 @@ pub(super) fn restore(core: &Core, tenant: &Tenant, cancelled: &DeletionRecord) 
         }
         let all = copier.find(&block, &[Vec::new()], TimeRange::ALL)?;
         let omitted = |labels: &Labels, samples: &SampleBuffer| omitted(later.len(), labels, samples);
-        if let Some(ulid) = copier.copy((&block, &all), TimeRange::ALL, Target::Local, omitted)? {
+        let copy = |target| copier.copy((&block, &all), TimeRange::ALL, target, omitted);
+        let (upload, locals) = (upload_of(&block), core.blocks.of(tenant, block.meta().range()));
+        let is_restored = match locals.iter().find(|local| Some(local.bucket_id()) == upload) {
+            // No record lists this copy, so it is removed together with the undo blocks.
+            Some(local) => match copy(Target::Undo(id, None))? {
+                Some(rest) => refill(core, local, &open(core, id, rest)??)?,
+                None => true,
+            },
+            None => upload.is_some_and(|upload| in_bucket.contains(&upload)),
+        };
+        if !is_restored && let Some(ulid) = copy(Target::Local)? {
             let opened = core.blocks.open_block(ulid);
             let (block, tenant) = opened.inspect_err(|error| core.blocks.quarantine_block(ulid, &error.to_string()))?;
             let local = core.blocks.add_marked(core.blocks.next_mark(), block, tenant);
