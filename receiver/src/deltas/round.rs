@@ -332,9 +332,7 @@ impl Round<'_> {
             };
             if let Some(first) = &first {
                 first.append_to(&mut part.batch);
-                if last != Timestamp::MIN {
-                    rule::copies(first, last, &second).for_each(|copy| copy.append_to(&mut part.batch));
-                }
+                rule::copies(first, last, &second).for_each(|copy| copy.append_to(&mut part.batch));
             }
             second.append_to(&mut part.batch);
             if let Some(history) = history.filter(|_| !sample.value.is_stale()) {

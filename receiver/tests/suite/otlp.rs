@@ -227,6 +227,9 @@ fn delta_after_a_pause_gets_a_baseline_and_only_overlaps_cause_a_warning() {
     let at = |interval| nanos(interval) / 1_000_000;
     let expected = [
         (at(-1) + 1, 0.0),
+        (at(-1) + 3, 0.0),
+        (at(-1) + 5, 0.0),
+        (at(-1) + 7, 0.0),
         (at(0), 5.0),
         (at(1), 10.0),
         (at(39) + 1, 10.0),
@@ -249,7 +252,7 @@ fn regular_deltas_that_start_at_their_timestamp_get_only_a_first_baseline() {
         let body = delta("a", interval, 1).replace(&nanos(interval - 1).to_string(), &nanos(interval).to_string());
         assert_eq!(send(&fixture.receiver, body), 204);
     }
-    assert_eq!(totals(&fixture), [0.0, 1.0, 2.0, 3.0]);
+    assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 1.0, 2.0, 3.0]);
 }
 
 #[test]
@@ -268,7 +271,7 @@ fn late_delta_at_the_timestamp_of_the_initial_zero_sample_is_added_once() {
     for (interval, value) in [(0, 0), (1, 10), (0, 7), (0, 7)] {
         assert_eq!(send(&member(&fixture), delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&fixture), [0.0, 0.0, 10.0, 17.0]);
+    assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 0.0, 10.0, 17.0]);
 }
 
 #[test]
@@ -278,7 +281,7 @@ fn delta_running_total_resets_after_an_idle_hour_and_moves_to_another_node_only_
     for (interval, value) in [(-400, 10), (0, 3)] {
         assert_eq!(send(&node, delta("a", interval, value)), 204);
     }
-    assert_eq!(totals(&fixture), [0.0, 10.0, 0.0, 0.0, 0.0, 0.0, 3.0]);
+    assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 10.0, 0.0, 0.0, 0.0, 0.0, 3.0]);
     let mut wanted = WriteBatch::default();
     wanted.finish_series(SeriesId::New(fixture.sink.all_labels(&Tenant::default()).remove(0)));
     assert_eq!(node.totals().hand_over(&wanted).unwrap().floats[0].value, 3.0);
@@ -290,7 +293,7 @@ fn metrics_in_the_deprecated_instrumentation_library_field_are_stored() {
     let fixture = fixture();
     let body = delta("a", 0, 4).replace("scopeMetrics", "instrumentationLibraryMetrics");
     assert_eq!(send(&fixture.receiver, body), 204);
-    assert_eq!(totals(&fixture), [0.0, 4.0]);
+    assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 4.0]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ from opentelemetry.sdk.metrics.export import AggregationTemporality, PeriodicExp
 from opentelemetry.sdk.resources import Resource
 
 nodes = [f"http://{address}" for address in sys.argv[1:]]
-JOBS = ["cumulative", "delta", "shared"]
+JOBS = ["cumulative", "delta", "uninitialized", "shared"]
 # The workers that have an event in each minute.
 EVENTS = {3: [0], 13: [0, 1, 2, 3], 23: [2], 24: [1], 33: [3]}
 
@@ -25,7 +25,8 @@ def start(job, worker):
     reader = PeriodicExportingMetricReader(exporter, export_interval_millis=float("inf"))
     provider = MeterProvider([reader], resource, shutdown_on_exit=False)
     counter = provider.get_meter("test").create_counter("failures")
-    counter.add(0)
+    if job != "uninitialized":
+        counter.add(0)
     return provider, counter
 
 
@@ -43,7 +44,20 @@ for minute in range(1, 41):
                 counter.add(5)
             provider.force_flush(60_000)
 
+
+def minutes(query):
+    result = get("query_range", query=query, start=begin + 30, end=now, step=60)["result"]
+    return {(at - begin) // 60: float(value) for series in result for at, value in series["values"]}
+
+
 for job in JOBS:
+    # Without extrapolation the values are equal, and so are the alerts at any threshold.
+    exact = 'sum(increase(failures_total{job="%s"}[5m] anchored)) > 0'
+    assert minutes(exact % job) == minutes(exact % "cumulative"), (job, minutes(exact % job))
+    # With it, the thresholds lie between one, two and four events.
+    for threshold in [8, 16] if job != "shared" else []:
+        large = f'sum(increase(failures_total{{job="%s"}}[5m])) > {threshold}'
+        assert minutes(large % job).keys() == minutes(large % "cumulative").keys(), (job, minutes(large % job))
     alert = f'sum(increase(failures_total{{job="{job}"}}[5m])) > 0'
     points = get("query_range", query=alert, start=begin + 30, end=now, step=60)["result"][0]["values"]
     firing = {(at - begin) // 60 for at, _ in points}
