@@ -91,10 +91,11 @@ pub(super) fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result
     let tls = tls
         .load(false, true, env)
         .context("--query-frontend.downstream-tls-file")?;
-    let client = objstore::http_client(Some(tls), Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .no_proxy()
-        .build()?;
+    let client = objstore::http_client(Some(tls), Policy::none()).connect_timeout(CONNECT_TIMEOUT);
+    let client = match flags.proxy_from_environment.unwrap_or(settings.is_thanos()) {
+        true => client.build()?,
+        false => client.no_proxy().build()?,
+    };
     let shown = url.as_str().trim_end_matches('/').to_owned();
     let transport: Transport = Arc::new(move |request| {
         let (parts, body) = request.into_parts();

@@ -61,6 +61,10 @@ pub struct FrontendFlags {
     )]
     pub downstream_tls_file: Option<PathBuf>,
 
+    /// Reach the downstream through the proxy of the environment variables; default: only on a Thanos command line
+    #[arg(long = "query-frontend.proxy-from-environment", env = "NARTHEX_QUERY_FRONTEND_PROXY_FROM_ENVIRONMENT", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) proxy_from_environment: Option<bool>,
+
     /// A request header to pass downstream besides Authorization and the tenant (repeatable); part of the cache key
     #[arg(
         long = "query-frontend.forward-header",

@@ -80,6 +80,10 @@ pub(super) struct Credentials {
     /// PEM file with the client certificate's private key
     #[arg(long = "tls.key", global = true, env = "NARTHEX_TLS_KEY", value_name = "FILE")]
     key: Option<PathBuf>,
+
+    /// Reach the server through the proxy of the environment variables
+    #[arg(long, global = true)]
+    proxy_from_environment: bool,
 }
 
 impl Credentials {
@@ -108,9 +112,11 @@ impl Credentials {
 
     fn builder(&self, timeout: Duration) -> anyhow::Result<ClientBuilder> {
         let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-        let mut builder = objstore::http_client(None, reqwest::redirect::Policy::default())
-            .no_proxy()
-            .timeout(timeout);
+        let mut builder = objstore::http_client(None, reqwest::redirect::Policy::default()).timeout(timeout);
+        // A proxy that is set for the bucket often cannot reach the server, and would see the token.
+        if !self.proxy_from_environment {
+            builder = builder.no_proxy();
+        }
         let token = match (&self.token, &self.token_file) {
             (Some(_), Some(_)) => bail!("give either --token or --token-file"),
             (None, Some(path)) => Some(read(path)?.into()),

@@ -396,3 +396,29 @@ fn ruler_external_labels_override_alert_labels() -> Result<()> {
     assert_eq!(alerts[0]["generatorURL"], "http://ui/x?q=vector%281%29");
     Ok(())
 }
+
+#[test]
+fn frontend_and_tools_use_the_proxy_of_the_environment() -> Result<()> {
+    // A server takes requests for absolute URLs, so it can be the proxy in front of itself.
+    let server = Node::narthex(None)?.start(&["--web.enable-admin-api"])?;
+    let variables = [("HTTP_PROXY", &*server.launch.url.authority), ("NO_PROXY", "localhost")];
+    let url = "http://server.invalid";
+    for flag in ["--log.format=logfmt", "--query-frontend.proxy-from-environment"] {
+        let mut node = Node::narthex(Some("query-frontend"))?;
+        node.launch
+            .arguments
+            .retain(|flag| flag == "query-frontend" || flag.starts_with("--http."));
+        node.launch
+            .environment
+            .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let node = node.start(&[flag, &format!("--query-frontend.downstream-url={url}")])?;
+        expect(&node, &[], &[("query", "vector(1)")], json!([[{}, "1"]]))?;
+    }
+    let arguments = ["tools", "cut", "--proxy-from-environment", "--server", url];
+    let output = Command::new(narthex_binary()?)
+        .args(arguments)
+        .envs(variables)
+        .output()?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
