@@ -191,7 +191,7 @@ pub async fn assemble_on_bucket(
     build.import_thanos_data(thanos_data, &local).await?;
     let sync_route = build.announce_reader(&local);
     let reading = build.open_read_path(&local)?;
-    let membership = build.open_membership(&local).await?;
+    let membership = build.open_membership(&local, &reading.endpoints).await?;
     if let Some(membership) = &membership {
         reading.members.verify_members(membership.verifier());
     }

@@ -1,6 +1,7 @@
 //! Makes deletions and cancellations take effect on the processes that read the bucket without being in the ring.
 //!
 //! Each of them posts a notice with its address. The receiver that handles a request asks them all to list the bucket.
+//! It also asks those that its settings name, since read-only processes, earlier releases and Thanos post no notice.
 
 use super::{Build, local::Local};
 use crate::notices::{self, Notice, Posted};
@@ -17,10 +18,16 @@ use model::{
 };
 use object_store::ObjectStore;
 use proto::grpc::{inspect, security::Security, unary::UnaryClient};
+use querier::EndpointSet;
 use serde::{Deserialize, Serialize};
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-/// The method that makes a reader list its bucket. The request is the reader's name.
+/// The method that makes a reader list its bucket. The request is the reader's name, or empty for any reader.
 const SYNC_PATH: &str = "/narthex.v1.Inspect/SyncBucket";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,7 +41,7 @@ struct Reader {
 impl Notice for Reader {
     const DIR: &'static str = "narthex-readers";
     const UNPOSTED: &'static str =
-        "deletions reach this process only within --store.sync-interval, and their responses do not say so";
+        "deletions reach this process only within --store.sync-interval, unless receivers name it in --store.reader";
 }
 
 impl Build<'_> {
@@ -44,13 +51,6 @@ impl Build<'_> {
             return Router::new();
         };
         let (settings, listening) = (self.settings, self.addresses.grpc);
-        if !settings.store.store_manifest {
-            tracing::info!(
-                "--store.manifest=false keeps this process from writing to the bucket, so {}",
-                Reader::UNPOSTED
-            );
-            return Router::new();
-        }
         let name = notices::process_name(&self.env, (&settings.data_dir, listening));
         let (own, advertised, host, sync_interval) = (
             name.clone(),
@@ -69,12 +69,19 @@ impl Build<'_> {
                 sync_interval,
             })
         };
-        self.notices
-            .push(Posted::keep(&self.env, store, &name, notice, &self.stop));
+        match settings.store.store_manifest {
+            true => self
+                .notices
+                .push(Posted::keep(&self.env, store, &name, notice, &self.stop)),
+            false => tracing::info!(
+                "--store.manifest=false keeps this process from writing to the bucket, so {}",
+                Reader::UNPOSTED
+            ),
+        }
         inspect::route(
             SYNC_PATH,
             Arc::new(move |meant| {
-                let (gateway, is_meant) = (gateway.clone(), meant == name);
+                let (gateway, is_meant) = (gateway.clone(), meant.is_empty() || meant == name);
                 Box::pin(async move {
                     if !is_meant {
                         return Err("another process has its address".to_owned());
@@ -91,10 +98,13 @@ impl Build<'_> {
         &self,
         inner: Arc<dyn Administer>,
         store: Arc<dyn ObjectStore>,
+        endpoints: &Arc<EndpointSet>,
     ) -> Arc<dyn Administer> {
         Arc::new(Everywhere {
             inner,
             store,
+            named: self.settings.store_readers.clone(),
+            endpoints: Arc::downgrade(endpoints),
             env: self.env.clone(),
             security: self.security.clone(),
         })
@@ -116,11 +126,33 @@ async fn reachable(listening: SocketAddr, host: Option<String>) -> String {
 struct Everywhere {
     inner: Arc<dyn Administer>,
     store: Arc<dyn ObjectStore>,
+    /// The values of `--store.reader`.
+    named: Vec<String>,
+    endpoints: Weak<EndpointSet>,
     env: Env,
     security: Security,
 }
 
 impl Everywhere {
+    /// The addresses of the named readers, and of the store gateways among the endpoints.
+    async fn configured(&self) -> BTreeSet<String> {
+        let mut statuses = self.endpoints.upgrade().map(|set| set.statuses()).unwrap_or_default();
+        statuses.retain(|status| status.component == "store");
+        let mut addresses = BTreeSet::from_iter(statuses.into_iter().map(|status| status.address));
+        for name in &self.named {
+            let Some(name) = name.strip_prefix("dns+") else {
+                addresses.insert(name.clone());
+                continue;
+            };
+            match within(&*self.env.clock, TIMEOUT, tokio::net::lookup_host(name.to_owned())).await {
+                Some(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
+                // The call reports the failure.
+                _ => addresses.extend([name.to_owned()]),
+            }
+        }
+        addresses
+    }
+
     /// Returns a warning for each reader that did not confirm a new listing.
     async fn sync_readers(&self) -> Vec<String> {
         let clock = &*self.env.clock;
@@ -131,20 +163,28 @@ impl Everywhere {
             ];
         };
         let client = &UnaryClient::new(1 << 10, self.security.clone());
-        let sync = |Reader {
-                        name,
-                        address,
-                        sync_interval,
-                    }| async move {
+        let mut unannounced = self.configured().await;
+        unannounced.retain(|address| readers.iter().all(|reader| reader.address != *address));
+        let unannounced = unannounced.into_iter().map(|address| (String::new(), address, None));
+        let announced = readers
+            .into_iter()
+            .map(|reader| (reader.name, reader.address, Some(reader.sync_interval)));
+        let sync = |(name, address, interval): (String, String, Option<Duration>)| async move {
             let reason = match within(clock, TIMEOUT, client.call(&address, SYNC_PATH, name.into())).await {
                 Some(called) => called.err()?.to_string(),
                 None => "it did not respond in time".to_owned(),
             };
-            Some(format!(
-                "store gateway {address} may take {sync_interval:?} to apply the request: {reason}"
-            ))
+            Some(match interval {
+                Some(interval) => {
+                    format!("store gateway {address} may take {interval:?} to apply the request: {reason}")
+                }
+                None => format!(
+                    "store gateway {address} did not confirm the request. Narthex applies it within \
+                     --store.sync-interval, and Thanos once the blocks are rewritten: {reason}"
+                ),
+            })
         };
-        join_all(readers.into_iter().map(sync))
+        join_all(announced.chain(unannounced).map(sync))
             .await
             .into_iter()
             .flatten()

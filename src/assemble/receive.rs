@@ -104,7 +104,11 @@ impl Build<'_> {
     }
 
     /// Opens the ring membership of a process that ingests samples.
-    pub(super) async fn open_membership(&mut self, local: &Local) -> anyhow::Result<Option<Arc<Membership>>> {
+    pub(super) async fn open_membership(
+        &mut self,
+        local: &Local,
+        endpoints: &Arc<querier::EndpointSet>,
+    ) -> anyhow::Result<Option<Arc<Membership>>> {
         let Some(ingester) = &local.ingester else {
             return Ok(None);
         };
@@ -130,7 +134,9 @@ impl Build<'_> {
                 &mut self.registry,
             );
             if is_enabled && let Some(store) = local.bucket.clone() {
-                local.admin.get_or_init(|| self.reaching_readers(deletions, store));
+                local
+                    .admin
+                    .get_or_init(|| self.reaching_readers(deletions, store, endpoints));
             }
         }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);

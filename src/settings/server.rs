@@ -46,6 +46,17 @@ pub struct ServerSettings {
     #[arg(long = "cluster.fill-holes", env = "NARTHEX_CLUSTER_FILL_HOLES", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Cluster")]
     pub cluster_fill_holes: bool,
 
+    /// gRPC address of a store gateway that cannot announce itself in the bucket, such as a read-only one. It must confirm
+    /// each deletion, or the response warns. `dns+HOST:PORT` stands for all addresses of a name (repeatable)
+    #[arg(
+        long = "store.reader",
+        env = "NARTHEX_STORE_READER",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        help_heading = "Bucket"
+    )]
+    pub store_readers: Vec<String>,
+
     /// Data directory of a stopped Thanos receiver or ruler. At start-up, its WAL and the blocks that it has not uploaded
     /// are imported into the bucket; default: --data.dir
     #[arg(
