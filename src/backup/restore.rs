@@ -65,6 +65,8 @@ pub(crate) struct Report {
     pub(crate) tenants: BTreeSet<String>,
     pub(crate) warnings: Vec<String>,
     pub(crate) failures: Vec<String>,
+    /// What the backup has lacked from the start, so that no further attempt can restore it.
+    pub(crate) shortfalls: Vec<String>,
 }
 
 /// The buckets and options of one restore run.

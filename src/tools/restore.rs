@@ -168,7 +168,13 @@ impl Restore {
             .iter()
             .map(|tenant| format!("the backup has nothing selected of tenant {tenant:?}"));
         let lacks = (manifest.problems.iter()).map(|problem| format!("the backup is incomplete: {problem}"));
-        report.failures.extend(unknown.chain(lacks));
+        report.failures.extend(unknown);
+        report.shortfalls.extend(lacks);
+        // An init container that fails is repeated, and the node would never start.
+        match self.if_empty {
+            true => report.warnings.append(&mut report.shortfalls),
+            false => report.failures.append(&mut report.shortfalls),
+        }
         self.conclude(id, &selection, &report, limits)
     }
 

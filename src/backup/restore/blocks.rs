@@ -54,7 +54,7 @@ impl Restore<'_> {
             match copied {
                 Ok((meta, damage)) => {
                     report
-                        .failures
+                        .shortfalls
                         .extend(damage.map(|reason| format!("block {id} was damaged when it was backed up: {reason}")));
                     report.warnings.extend(meta.open_losses());
                     self.check_retention(meta, &BTreeSet::new(), &policies, report);
@@ -78,7 +78,13 @@ impl Restore<'_> {
                         .damaged
                         .iter()
                         .map(|id| format!("the backup of block {id} is damaged; try an older backup too"));
-                    report.failures.extend(damaged);
+                    let losses = merged.meta.iter().flat_map(BlockMeta::open_losses);
+                    let problems = damaged.chain(losses.map(|loss| format!("{loss}, and the backup may lack some")));
+                    let was_damaged = |id| stored.blocks.get(id).is_some_and(|block| block.quarantine.is_some());
+                    match merged.damaged.iter().all(was_damaged) {
+                        true => report.shortfalls.extend(problems),
+                        false => report.failures.extend(problems),
+                    }
                     arrived.extend(&blocks);
                     let Some(meta) = merged.meta else {
                         report.present += blocks.len();
@@ -90,11 +96,6 @@ impl Restore<'_> {
                             .warnings
                             .push(format!("block {} returns whole, because {why}", blocks[0]));
                     }
-                    report.failures.extend(
-                        meta.open_losses()
-                            .iter()
-                            .map(|loss| format!("{loss}, and the backup may lack some")),
-                    );
                     self.check_retention(&meta, &merged.rules, &policies, report);
                     report.blocks.push(Entry {
                         samples: merged.samples,

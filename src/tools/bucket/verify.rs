@@ -1,6 +1,6 @@
 //! `narthex tools bucket verify`: checks blocks, and repairs them.
 
-use super::{ListedBlock, Options, TempDir, find, open_given, print};
+use super::{ListedBlock, Options, TempDir, find, open_given, print, shown};
 use anyhow::{Context, ensure};
 use clap::Args;
 use config::Secret;
@@ -55,9 +55,17 @@ type Finding = Result<String, String>;
 impl Verify {
     pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (store, mut blocks) = find(&self.options, env).await?;
+        let dir = TempDir::new(env);
+        let open = |store| BlockEditor::open(env.clone(), store, &dir.path);
         for id in &self.id {
             ensure!(
-                blocks.iter().any(|block| block.listing.ulid == *id),
+                blocks.iter().any(|block| block.listing.ulid == *id)
+                    || open(store.clone())
+                        .await?
+                        .vanished()
+                        .await?
+                        .iter()
+                        .any(|meta| meta.ulid == *id),
                 "block {id} is not in the bucket"
             );
         }
@@ -94,8 +102,7 @@ impl Verify {
         blocks.retain(is_chosen);
         // Repair finer blocks first, because coarser ones can be made from them.
         blocks.sort_by_key(|block| block.meta.as_ref().map_or(0, BlockMeta::resolution));
-        let (orphans, dir) = (missing_successors(&*store).await?, TempDir::new(env));
-        let open = |store| BlockEditor::open(env.clone(), store, &dir.path);
+        let orphans = missing_successors(&*store).await?;
         let copy = match open_given(env, &self.copy, &self.copy_file)? {
             Some(copy) => Some(open(copy).await?),
             None => None,
@@ -121,6 +128,11 @@ impl Verify {
                 finding = losses;
             }
             findings.insert(ulid, finding);
+        }
+        for meta in editor.vanished().await? {
+            if self.id.is_empty() || self.id.contains(&meta.ulid) {
+                findings.insert(meta.ulid, self.vanished(&meta, &editor).await?);
+            }
         }
         let rows = findings
             .iter()
@@ -184,6 +196,16 @@ impl Verify {
         Ok(Some(Ok(format!("{losses}; {}", self.prospect()))))
     }
 
+    async fn vanished(&self, meta: &BlockMeta, editor: &BlockEditor) -> anyhow::Result<Finding> {
+        let (from, to) = (shown(meta.min_time), shown(meta.max_time));
+        let text = format!("vanished with samples from {from} to {to}; {}", self.prospect());
+        if !self.accept_loss {
+            return Ok(Err(text));
+        }
+        editor.accept_vanished(meta).await?;
+        Ok(Ok(text))
+    }
+
     fn prospect(&self) -> &'static str {
         match self.accept_loss {
             true => "the loss is accepted",
@@ -225,7 +247,9 @@ impl Verify {
             Ok(Repair::Restored(1)) => {
                 "restored from its parent, so repeat any `rewrite` or `restore` of that".to_owned()
             }
-            Ok(Repair::Restored(parents)) => format!("restored from its {parents} parents"),
+            Ok(Repair::Restored(parents)) => {
+                format!("restored from its {parents} parents, so repeat any `restore` that merged them")
+            }
             Ok(Repair::Salvaged(Outcome::Written(new))) => {
                 let (before, after) = (old.stats.num_samples, new.stats.num_samples);
                 format!(

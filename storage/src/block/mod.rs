@@ -15,6 +15,7 @@
 mod checksum;
 mod meta;
 mod loss;
+pub(crate) mod revision;
 mod segment;
 mod format;
 mod tombstones;

@@ -2,8 +2,8 @@
 //!
 //! A gateway with an empty disk reads it and can serve immediately. It then lists the bucket as usual, corrects its
 //! view, and rewrites the manifest if it was missing, corrupt or stale. The gateway's local cache uses the same format.
-//! The manifest is only an optimization: a bucket without one, or with other writers, works the same. The first line
-//! holds a checksum of the rest:
+//! A bucket without a manifest, or with other writers, works the same, but a block that vanishes goes unnoticed. The
+//! first line holds a checksum of the rest:
 //!
 //! ```text
 //! narthex-manifest 1 <crc32c of what follows, in hex>
@@ -31,7 +31,7 @@ const MANIFEST_BYTES_MAX: u64 = 256 << 20;
 pub struct Manifest {
     /// The time the manifest was written.
     pub written: Timestamp,
-    /// Complete blocks, including marked ones, sorted by ULID.
+    /// Complete blocks, including marked ones, sorted by ULID. A block that has vanished has no files.
     #[serde(with = "shared")]
     pub blocks: Vec<Arc<ManifestBlock>>,
 }

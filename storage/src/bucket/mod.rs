@@ -33,6 +33,7 @@ mod upload;
 mod download;
 mod removed;
 mod presence;
+mod vanished;
 
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
@@ -69,6 +70,7 @@ pub use upload::{
     upload_open_block_as,
 };
 pub(crate) use upload::{publish_meta, upload_data};
+pub(crate) use vanished::Vanished;
 
 /// Re-exported so that crates that only pass a bucket along need no dependency on `object_store`.
 pub use object_store::ObjectStore;

@@ -4,12 +4,13 @@
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
 //!
 //! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given up,
-//! rather than lost with a damaged block. Backups use it to tell retention from a loss.
+//! rather than lost with a damaged block. Backups and readers use it to tell retention from a loss.
 
 use super::{BucketError, object};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
+use serde::Deserialize;
 use std::collections::BTreeSet;
 use ulid::Ulid;
 
@@ -19,7 +20,9 @@ const RETIRED_DIR: &str = "narthex-compactor/retired";
 
 /// How long a removal record is kept. A node that was down for longer may upload an expired block, which then expires
 /// again.
-const KEPT_MS: i64 = 30 * 86_400_000;
+pub(crate) const KEPT_MS: i64 = 30 * 86_400_000;
+
+const READS_IN_FLIGHT: usize = 32;
 
 /// Size limit for reading a removal record. Larger records are ignored.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
@@ -37,14 +40,9 @@ pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Resul
 
 /// Returns the IDs of the level-1 blocks whose raw samples were recently deleted on purpose, such as by retention.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
-    let mut blocks = BTreeSet::new();
-    for record in list(store, REMOVED_DIR).await? {
-        match object::read_json::<Vec<Ulid>>(store, &record.location, RECORD_BYTES_MAX).await {
-            Err(BucketError::Invalid { .. }) => {}
-            sources => blocks.extend(sources?.unwrap_or_default()),
-        }
-    }
-    Ok(blocks)
+    let mut records = Removals::default();
+    records.read_dir(store, REMOVED_DIR).await?;
+    Ok(records.sources.into_iter().map(|(_, source)| source).collect())
 }
 
 fn retirement_path(ulid: Ulid) -> Path {
@@ -68,16 +66,59 @@ pub async fn forget_retirement(store: &dyn ObjectStore, ulid: Ulid) -> Result<()
 
 /// The resolutions and sources of the blocks whose samples were recently given up.
 pub(crate) async fn retired_sources(store: &dyn ObjectStore) -> Result<BTreeSet<(i64, Ulid)>, BucketError> {
-    let mut retired = BTreeSet::new();
-    for record in list(store, RETIRED_DIR).await? {
-        let (resolution, sources): (i64, Vec<Ulid>) =
-            match object::read_json(store, &record.location, RECORD_BYTES_MAX).await {
-                Err(BucketError::Invalid { .. }) => continue,
-                read => read?.unwrap_or_default(),
-            };
-        retired.extend(sources.into_iter().map(|source| (resolution, source)));
+    let mut records = Removals::default();
+    records.read_dir(store, RETIRED_DIR).await?;
+    Ok(records.sources)
+}
+
+/// The records of both kinds that have been read so far.
+#[derive(Default)]
+pub(crate) struct Removals {
+    paths: BTreeSet<Path>,
+    /// The resolutions and sources that the records name.
+    pub(crate) sources: BTreeSet<(i64, Ulid)>,
+}
+
+impl Removals {
+    /// Reads the records that are new.
+    pub(crate) async fn refresh(&mut self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        self.read_dir(store, RETIRED_DIR).await?;
+        self.read_dir(store, REMOVED_DIR).await
     }
-    Ok(retired)
+
+    pub(crate) fn is_retired(&self, block: Ulid) -> bool {
+        self.paths.contains(&retirement_path(block))
+    }
+
+    async fn read_dir(&mut self, store: &dyn ObjectStore, dir: &str) -> Result<(), BucketError> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Record {
+            Removed(Vec<Ulid>),
+            Retired(i64, Vec<Ulid>),
+        }
+        let mut records = list(store, dir).await?;
+        records.retain(|record| !self.paths.contains(&record.location));
+        let read = |record: ObjectMeta| async move {
+            (
+                object::read_json(store, &record.location, RECORD_BYTES_MAX).await,
+                record.location,
+            )
+        };
+        let mut reads = futures::stream::iter(Vec::from_iter(records.into_iter().map(read))).buffered(READS_IN_FLIGHT);
+        while let Some((record, path)) = reads.next().await {
+            let (resolution, sources) = match record {
+                Ok(Some(Record::Removed(sources))) => (0, sources),
+                Ok(Some(Record::Retired(resolution, sources))) => (resolution, sources),
+                Ok(None) | Err(BucketError::Invalid { .. }) => continue,
+                Err(error) => return Err(error),
+            };
+            self.sources
+                .extend(sources.into_iter().map(|source| (resolution, source)));
+            self.paths.insert(path);
+        }
+        Ok(())
+    }
 }
 
 /// Deletes the removal records that are older than `KEPT_MS`.

@@ -7,7 +7,7 @@ use super::{
     fill::Mending,
     input::{Input, LocalBlock, View},
     replicas::{ReplicaHistory, are_distinct_series},
-    revision::is_revision,
+    revision::{is_manual_revision, is_revision},
     series::{Merged, Part, Relations, check_chunk, merge_aggregates, merge_raw, treats_counters},
     settings::Deduplication,
 };
@@ -246,6 +246,7 @@ impl Attempt<'_> {
         let relations = Relations {
             may_repeat: self.relabel.is_some() || self.deduplication.is_some() || self.inputs_overlap(),
             related: self.related_inputs(),
+            containing: self.containing_inputs(),
             has_backfill: self.overlaps_backfill(),
         };
         let mut inexact = Inexact::default();
@@ -374,6 +375,17 @@ impl Attempt<'_> {
             pairs.extend(others.map(|b| (a, b)));
         }
         pairs
+    }
+
+    /// Returns the pairs of inputs of which the first has all uploads and manual changes of the second.
+    fn containing_inputs(&self) -> Vec<(usize, usize)> {
+        let contains = |&(whole, part): &(usize, usize)| {
+            let (whole, part) = (&self.inputs[whole].meta, &self.inputs[part].meta);
+            let is_held = |id| whole.compaction.sources.contains(id) || (is_revision(id) && !is_manual_revision(id));
+            whole.losses().is_empty() && part.compaction.sources.iter().all(is_held)
+        };
+        let pairs = self.related_inputs().into_iter().flat_map(|(a, b)| [(a, b), (b, a)]);
+        pairs.filter(contains).collect()
     }
 
     /// Adds the label names and values that `input` contributes to `symbols`, and returns its series IDs sorted by the

@@ -27,6 +27,8 @@ use model::{external::TENANT_LABEL, label::Labels, time::Timestamp};
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
+pub(super) use crate::block::revision::{own_sources, sources_of};
+
 /// The `reason` of the no-compact mark of a damaged block. Its `details` say what is wrong.
 pub const QUARANTINE_REASON: &str = "quarantine";
 
@@ -316,30 +318,6 @@ pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
         problems.push("the chunks are missing".to_owned());
     }
     problems
-}
-
-/// Returns the block's `compaction.sources`, or its own ULID if there are none. A block that replaces it inherits them.
-pub(super) fn own_sources(meta: &BlockMeta) -> Vec<Ulid> {
-    let mut sources = meta.compaction.sources.clone();
-    sources.extend(sources.is_empty().then_some(meta.ulid));
-    sources
-}
-
-/// Returns all source IDs of a block, sorted, including those that Thanos's `rewrite` moved to `thanos.rewrites`.
-pub(super) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
-    let rewrites = meta
-        .thanos
-        .as_ref()
-        .and_then(|thanos| thanos.unknown.get("rewrites")?.as_array());
-    let earlier = rewrites
-        .into_iter()
-        .flatten()
-        .filter_map(|rewrite| rewrite.get("sources")?.as_array());
-    let mut sources = own_sources(meta);
-    sources.extend(earlier.flatten().filter_map(|id| Ulid::from_string(id.as_str()?).ok()));
-    sources.sort_unstable();
-    sources.dedup();
-    sources
 }
 
 /// Returns the tenant and labels of a block whose tenant ID is valid in Thanos but not in Narthex. Such a block keeps

@@ -11,7 +11,6 @@ mod background;
 mod retention;
 mod settings;
 mod metrics;
-mod revision;
 mod reason;
 mod stream;
 mod deletions;
@@ -61,7 +60,7 @@ pub use restore::{MergedBack, RestorePlan, Wanted};
 pub use retention::{Periods, Retention, SeriesRule};
 pub use settings::{CompactorSettings, Deduplication, ReplicaMerge, Scope};
 
-use crate::{bucket::ObjectStore, file::if_exists};
+use crate::{block::revision, bucket::ObjectStore, file::if_exists};
 use catalog::Catalog;
 use lease::Leases;
 use metrics::CompactorMetrics;

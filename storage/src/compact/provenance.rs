@@ -59,6 +59,13 @@ impl Provenance {
             && !meta.compaction.sources.iter().any(is_revision)
     }
 
+    /// Whether an operator's rewrite, repair or restore made the block, so that its parents have other samples.
+    pub(super) fn is_edit(meta: &BlockMeta) -> bool {
+        meta.unknown.contains_key(KEY)
+            && matches!(Self::of(meta), Self { compactor, converted: false, .. } if compactor.is_empty())
+            && meta.compaction.sources.iter().any(is_manual_revision)
+    }
+
     pub(super) fn store(&self, meta: &mut BlockMeta) {
         meta.unknown.insert(KEY.to_owned(), serde_json::json!(self));
     }

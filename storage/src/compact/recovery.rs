@@ -109,7 +109,7 @@ pub(super) struct Orphans {
     /// The blocks to restore: the fewest that together have all the samples.
     pub(super) needed: Vec<Ulid>,
     /// The blocks that also lack a replacement but need not be restored, because their samples are in the `needed`
-    /// blocks.
+    /// blocks, or must not be, because that would undo an operator's change.
     pub(super) redundant: HashSet<Ulid>,
 }
 
@@ -138,6 +138,13 @@ impl Orphans {
         let (mut safe, mut restored) = (Holdings::live(catalog), Holdings::default());
         let given_up = catalog.described().filter(|(stored, _)| is_given_up(stored));
         given_up.for_each(|(_, meta)| safe.add(meta));
+        // Only an operator may undo an operator's change. What a damaged edit has replaced is kept for that.
+        for (stored, meta) in catalog.described() {
+            if stored.marked_at.is_none() && stored.is_damaged() && Provenance::is_edit(meta) {
+                safe.add(meta);
+                restored.add(meta);
+            }
+        }
         for (stored, meta) in replaced {
             if !safe.cover(stored, meta) {
                 orphans.needed.push(meta.ulid);

@@ -9,7 +9,7 @@ use super::{
     manual::{BlockEditor, find, lineage},
     mend::{Fill, Mend, OnLoss, are_comparable},
     plan::{Job, Kind},
-    provenance::is_of_thanos,
+    provenance::{Provenance, is_of_thanos},
     reason::{PARENTS_RESTORED, SUPERSEDED},
     recovery::unmark,
     restore::Wanted,
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     block::BlockMeta,
-    bucket::{mark_for_deletion, publish_meta},
+    bucket::{BucketError, Vanished, mark_for_deletion, publish_meta, read_manifest, record_retirement},
     chunk::aggregate::RESOLUTION_5M,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,6 +84,39 @@ impl BlockEditor {
         Ok(publish_meta(&*self.store, &meta).await?)
     }
 
+    /// Lists the blocks of the bucket's manifest that are gone, with no successor, retention or deletion to explain it.
+    pub async fn vanished(&self) -> Result<Vec<BlockMeta>, CompactError> {
+        let (manifest, _) = match read_manifest(&*self.store).await {
+            Err(BucketError::Invalid { .. }) => return Ok(Vec::new()),
+            read => read?.unwrap_or_default(),
+        };
+        // A scan from before the manifest would lack its newest blocks.
+        let (mut catalog, mut vanished) = (self.catalog.foresee(&self.settings), Vanished::default());
+        catalog.scan(&*self.store, self.env.clock.now()).await?;
+        if let Some(error) = catalog.errors.pop().filter(|_| catalog.unread > 0) {
+            return Err(error.into());
+        }
+        for block in &manifest.blocks {
+            let stored = catalog.blocks.get(&block.meta.ulid);
+            if stored.is_none_or(|stored| stored.meta.is_none() && !block.describes(&stored.listing)) {
+                vanished.suspect(block, manifest.written, catalog.scanned_at);
+            }
+        }
+        let present = Vec::from_iter(
+            catalog
+                .described()
+                .map(|(stored, meta)| (meta, stored.marked_at.is_some())),
+        );
+        vanished.review(&*self.store, &present).await?;
+        Ok(vanished.blocks.values().map(|block| block.meta.clone()).collect())
+    }
+
+    /// Ends the warnings about a block that has vanished.
+    pub async fn accept_vanished(&self, meta: &BlockMeta) -> Result<(), CompactError> {
+        // The record names no sources, so that pruning goes on sparing a backup that has them.
+        Ok(record_retirement(&*self.store, meta.ulid, meta.resolution(), &[]).await?)
+    }
+
     pub(super) async fn heal(
         &self,
         ulid: Ulid,
@@ -127,6 +160,7 @@ impl BlockEditor {
         };
         // The parents are from before any rewrite or restore that made the block, so its own copy is better.
         if fills.iter().all(|fill| fill.block.meta.ulid != ulid)
+            && (on_loss != OnLoss::Refuse || !Provenance::is_edit(block.meta))
             && let Some(parents) = self.intact_parents(block.meta).await?
         {
             // Quarantine the block first. It then supersedes nothing, so a running compactor does not mark the restored

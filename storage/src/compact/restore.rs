@@ -3,9 +3,10 @@
 use super::{
     catalog::LiveBlock,
     error::CompactError,
+    impact::Edit,
     input::Filter,
     losses::whole_uploads,
-    manual::{BlockEditor, find},
+    manual::{BlockEditor, find, measure},
     mend::{Fill, Mend, OnLoss},
     provenance::Provenance,
     revision::{is_manual_revision, is_revision},
@@ -47,7 +48,7 @@ pub struct Wanted {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct RestorePlan {
-    /// The blocks whose samples the bucket has, intact.
+    /// The blocks whose samples the bucket has, intact, or has all deleted.
     pub present: Vec<Ulid>,
     /// The blocks to copy as they are.
     pub copies: Vec<Ulid>,
@@ -150,7 +151,7 @@ impl BlockEditor {
                     members.extend(more);
                 }
                 groups.push((replaced, members));
-            } else if is_held {
+            } else if is_held || (own.is_empty() && self.is_deleted(backup, copy, wanted).await?) {
                 plan.present.push(id);
             } else {
                 plan.copies.push(id);
@@ -159,6 +160,24 @@ impl BlockEditor {
         plan.merges = groups.into_iter().map(|(_, members)| members).collect();
         plan.merges.sort_by_key(|members| copies[&members[0]].meta.resolution());
         Ok(plan)
+    }
+
+    /// Whether final deletions since the backup remove every sample of `copy`.
+    async fn is_deleted(&self, backup: &Self, copy: &LiveBlock<'_>, wanted: &Wanted) -> Result<bool, CompactError> {
+        let mut requests = self.catalog.deletions.clone().unwrap_or_default();
+        requests.retain(|request| request.created() > wanted.taken_at);
+        let mut edit = Edit::default();
+        edit.before.deletions = BlockDeletions::new(&requests, copy.meta)?;
+        if edit.before.deletions.is_empty() {
+            return Ok(false);
+        }
+        let (listing, dir) = (&backup.catalog.blocks[&copy.meta.ulid].listing, &self.settings.work_dir);
+        let impact = Box::pin(measure(&self.env, &*backup.store, dir, listing, copy.meta, edit)).await;
+        // Copying reports damage, and needs no disk space.
+        let stats = &copy.meta.stats;
+        Ok(impact.is_ok_and(|impact| {
+            impact.samples > 0 && (impact.series, impact.samples) == (stats.num_series, stats.num_samples)
+        }))
     }
 
     /// Merges the samples that this bucket lacks of the `blocks` of `backup` into the blocks that should have them.

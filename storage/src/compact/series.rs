@@ -57,6 +57,8 @@ pub(super) struct Relations {
     pub(super) may_repeat: bool,
     /// The pairs of inputs that have a source block in common.
     pub(super) related: Vec<(usize, usize)>,
+    /// The pairs of inputs of which the first has every sample of the second.
+    pub(super) containing: Vec<(usize, usize)>,
     /// Whether one input overlaps the backfill that was added to another.
     pub(super) has_backfill: bool,
 }
@@ -157,6 +159,7 @@ pub(super) fn merge_aggregates(parts: &[Part], resolution: i64, relations: &Rela
     }
     let merge = || {
         let mut windows = Overlapping::default();
+        windows.set_containing(&relations.containing);
         windows.set_backfill(relations.has_backfill);
         relations.related.iter().for_each(|(a, b)| windows.relate(*a, *b));
         for (part, replica) in parts.iter().zip(rank_replicas(parts, false)) {

@@ -36,6 +36,8 @@ pub struct Overlapping {
     raw: Vec<Vec<Window>>,
     /// Pairs of input blocks, by index, that are known to share samples.
     related: Vec<(usize, usize)>,
+    /// Pairs of input blocks of which the first has every sample of the second.
+    containing: Vec<(usize, usize)>,
     has_backfill: bool,
 }
 
@@ -66,6 +68,21 @@ impl Overlapping {
     /// Records that the blocks `a` and `b` have a source block in common.
     pub(crate) fn relate(&mut self, a: usize, b: usize) {
         self.related.extend([(a, b), (b, a)]);
+    }
+
+    /// Records the pairs of blocks of which the first has every sample of the second.
+    pub(crate) fn set_containing(&mut self, pairs: &[(usize, usize)]) {
+        self.containing = pairs.to_vec();
+    }
+
+    /// Whether the samples of `copy` are known to be in one of the `chosen` windows.
+    fn is_contained(&self, copy: &Cell, chosen: &[Cell]) -> bool {
+        let origin = |cell: &Cell| Some(self.chunks[cell.chunk?].origin);
+        let own = chosen.get(chosen.partition_point(|own| own.window.span.max < copy.window.span.min));
+        let own = own.filter(|own| own.window.span.overlaps(copy.window.span));
+        own.and_then(origin)
+            .zip(origin(copy))
+            .is_some_and(|pair| self.containing.contains(&pair))
     }
 
     /// Records that some windows already include backfill, so that other chunks may be another copy of that backfill.
@@ -259,7 +276,8 @@ impl Overlapping {
         }
         candidates.retain(|family| !family.is_empty());
         let best = |family| {
-            let (mut chosen, others) = schedule(family);
+            let (mut chosen, mut others) = schedule(family);
+            others.retain(|copy| !self.is_contained(copy, &chosen));
             let coarsest = chosen.iter().chain(&others).map(|cell| self.resolution(cell)).max();
             if let Some(resolution) = coarsest.filter(|coarsest| *coarsest > 0 && !others.is_empty()) {
                 let [chosen, others] = [&chosen, &others].map(|cells| windows_of(cells));

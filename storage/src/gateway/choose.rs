@@ -1,10 +1,13 @@
 //! Chooses the blocks that a query reads, so that it sees the data of each uploaded block once, at the best resolution.
 
 use super::{
-    remote::{RemoteBlock, is_revision},
+    remote::RemoteBlock,
     resolutions::{candidates, choose_resolutions},
 };
-use crate::chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours};
+use crate::{
+    block::revision::is_revision,
+    chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
+};
 use model::{select::Resolution, time::TimeRange};
 use std::{
     collections::{HashMap, HashSet},

@@ -18,7 +18,15 @@ impl Failure {
     pub(super) const LOCAL: &'static str = "local";
 
     /// All values of [`Self::kind`].
-    pub(super) const KINDS: [&'static str; 6] = ["unreadable", "description", "labels", "index", "chunks", Self::LOCAL];
+    pub(super) const KINDS: [&'static str; 7] = [
+        "unreadable",
+        "description",
+        "labels",
+        "index",
+        "chunks",
+        "vanished",
+        Self::LOCAL,
+    ];
 
     /// Creates a failure that persists until the block changes.
     pub(super) fn permanent(kind: &'static str, reason: impl Into<String>) -> Self {

@@ -7,7 +7,7 @@ use super::{
     header::{Header, shards_of},
 };
 use crate::{
-    block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, select_error},
+    block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, revision::is_revision, select_error},
     bucket::{BlockDeletions, ManifestBlock, block_object, chunks_object},
     chunk::windows::with_neighbours,
     columnar::Shard,
@@ -46,11 +46,6 @@ const DELETION_BATCH_SERIES: usize = 4096;
 
 /// The marker of [`BlockVanished`].
 pub const BLOCK_VANISHED: &str = BlockVanished.marker();
-
-/// Whether a source ID records a change to a block rather than an uploaded block; see `compact/revision.rs`.
-pub(super) fn is_revision(source: &Ulid) -> bool {
-    source.random() >> 40 == 0xff_4e58_5256
-}
 
 /// A block that is served.
 pub(super) struct RemoteBlock {

@@ -33,7 +33,7 @@ pub struct UnreadableBlock {
     /// Whether the block's tenant ID is valid only in Thanos. No request can name such a tenant, so only reads of all
     /// tenants warn about the block.
     pub(super) foreign: bool,
-    /// The block's visible labels and sources, if the only failure was that its index could not be fetched.
+    /// The block's visible labels and sources, if it has vanished or only its index could not be fetched.
     pub(super) content: Option<(Labels, Vec<Ulid>)>,
 }
 

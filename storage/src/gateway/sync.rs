@@ -18,10 +18,10 @@ use super::{
     streams::Streams,
 };
 use crate::{
-    block::{CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
+    block::{BlockMeta, CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionMark, DeletionRequest, MANIFEST_FILE, Manifest,
-        ManifestBlock, list_blocks, list_deletion_ids, manifest_tag, read_deletion, read_manifest, read_mark,
+        ManifestBlock, Vanished, list_blocks, list_deletion_ids, manifest_tag, read_deletion, read_manifest, read_mark,
         read_meta, write_manifest,
     },
 };
@@ -73,6 +73,9 @@ pub(super) struct Ledger {
     emptied: Option<Timestamp>,
     /// Complete blocks whose `meta.json` has been read.
     pub(super) known: BTreeMap<Ulid, Arc<ManifestBlock>>,
+    /// When `known` was last known to be right.
+    known_at: Timestamp,
+    vanished: Vanished,
     /// Deletion requests, ascending by id.
     pub(super) deletions: Vec<Arc<DeletionRequest>>,
     /// Deletion requests that cannot be read.
@@ -160,6 +163,7 @@ impl Shared {
         }
         ledger.emptied = None;
         let failures = self.refresh_metadata(&mut ledger, complete).await;
+        self.review_vanished(&mut ledger).await;
         let state = self.build_state(&ledger, &failures);
         let unloaded = self
             .state()
@@ -237,7 +241,9 @@ impl Shared {
         match read_manifest(&*self.bucket).await {
             Ok(None) => false,
             Ok(Some((manifest, tag))) => {
-                let blocks = manifest.blocks.iter().cloned();
+                ledger.known_at = manifest.written;
+                ledger.vanished.adopt(&manifest);
+                let blocks = manifest.blocks.iter().filter(|block| !block.has_vanished()).cloned();
                 ledger.known = blocks.map(|block| (block.meta.ulid, block)).collect();
                 ledger.manifest = Some((manifest.blocks, tag));
                 true
@@ -255,6 +261,11 @@ impl Shared {
         ledger: &mut Ledger,
         complete: BTreeMap<Ulid, BlockListing>,
     ) -> BTreeMap<Ulid, (BlockListing, Failure)> {
+        let now = self.env.clock.now();
+        let seen = std::mem::replace(&mut ledger.known_at, now);
+        for (_, block) in ledger.known.iter().filter(|(ulid, _)| !complete.contains_key(ulid)) {
+            ledger.vanished.suspect(block, seen, now);
+        }
         ledger.known.retain(|ulid, _| complete.contains_key(ulid));
         let reads = complete.into_values().map(|listing| {
             let known = ledger.known.get(&listing.ulid).cloned();
@@ -273,6 +284,18 @@ impl Shared {
             }
         }
         failures
+    }
+
+    async fn review_vanished(&self, ledger: &mut Ledger) {
+        let present = Vec::from_iter(
+            ledger
+                .known
+                .values()
+                .map(|block| (&block.meta, block.deletion_time.is_some())),
+        );
+        if let Err(error) = ledger.vanished.review(&*self.bucket, &present).await {
+            tracing::warn!(%error, "cannot tell whether missing blocks were removed on purpose");
+        }
     }
 
     async fn refresh_block(
@@ -353,6 +376,17 @@ impl Shared {
                 Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
                 Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
                 Verdict::Unreadable(unreadable) => drop(state.unreadable.insert(*ulid, unreadable)),
+            }
+        }
+        for (ulid, block) in &ledger.vanished.blocks {
+            if self.exclusion(&block.meta, now).is_none()
+                && let Ok((tenant, visible)) = streams.owner(&block.meta)
+            {
+                let reason = "it has vanished from the bucket; `narthex tools bucket verify` names the remedies";
+                let (failure, owner) = (Failure::transient("vanished", reason), (tenant, block.meta.range()));
+                let mut unreadable = UnreadableBlock::new(failure, block.listing(), Some(owner));
+                unreadable.content = Some((visible, block.meta.compaction.sources.clone()));
+                state.unreadable.insert(*ulid, unreadable);
             }
         }
         for (ulid, (listing, failure)) in failures {
@@ -446,6 +480,12 @@ impl Shared {
         if !is_compacted && consistency_delay > 0 && now.saturating_sub(made) < consistency_delay {
             return Some(Hidden::Fresh);
         }
+        self.exclusion(meta, now)
+    }
+
+    /// Returns why the settings leave a block to other gateways, if they do.
+    fn exclusion(&self, meta: &BlockMeta, now: Timestamp) -> Option<Hidden> {
+        let settings = &self.settings;
         let min = settings.min_time.map_or(i64::MIN, |bound| bound.at(now));
         let max = settings.max_time.map_or(i64::MAX, |bound| bound.at(now));
         if !meta.range().overlaps(TimeRange::new(min, max)) {
@@ -562,7 +602,8 @@ impl Shared {
     /// Rewrites the manifest if it differs from the known blocks. Every gateway writes the same content, whichever
     /// shard it serves.
     async fn renew_manifest(&self, ledger: &mut Ledger) {
-        let blocks: Vec<Arc<ManifestBlock>> = ledger.known.values().cloned().collect();
+        let mut blocks = Vec::from_iter(ledger.known.values().chain(ledger.vanished.blocks.values()).cloned());
+        blocks.sort_by_key(|block| block.meta.ulid);
         let tag = manifest_tag(&*self.bucket).await.ok().flatten();
         let seen_tag = ledger.manifest.as_ref().map(|(_, tag)| tag);
         if tag.is_none() {

@@ -81,8 +81,12 @@ fn purged_samples_do_not_return_from_a_backup_or_a_replica() -> Result<()> {
     );
     site.run("tools backup", &[&to, "--bucket-only"])?;
     standby.run("tools restore", &[&to])?;
-    let report = site.run("tools restore", &[&to, &older])?;
-    assert!(report.contains("applies to the restored blocks too"), "{report}");
+    let blocks = site.live_blocks()?;
+    assert_fails(
+        site.run("tools restore", &[&to, &older]),
+        "applies to the restored blocks too",
+    );
+    assert_eq!(site.live_blocks()?, blocks);
     for site in [&site, &copy, &standby] {
         let node = site.launch()?.start()?;
         expect_count(&node, "acme", Some("1"))?;

@@ -336,7 +336,9 @@ impl World {
             "lose and restore {} {}",
             meta["ulid"], meta["thanos"]["downsample"]
         ));
+        self.await_manifest()?;
         self.storage.remove(&self.site, block)?;
+        self.check_or_warning()?;
         self.restore(&[])
     }
 

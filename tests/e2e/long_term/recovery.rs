@@ -246,3 +246,102 @@ fn neither_an_earlier_loss_nor_the_raw_retention_lets_pruning_take_the_last_copy
     site.run("tools restore", &[&to, &first])?;
     back_up().map(drop)
 }
+
+#[test]
+fn a_vanished_block_warns_until_it_is_restored_or_given_up_and_an_expired_one_does_not() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    upload_four_blocks(&site.launch()?.start()?)?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    // Each query has a new node, which knows only what the bucket says.
+    let count = || {
+        std::fs::remove_dir_all(site.bucket.with_file_name("data"))?;
+        let node = site.launch()?.start()?;
+        // Listing the deletions starts with a sync.
+        get(&node, "main", "admin/tsdb/deletions")?;
+        anyhow::Ok(get(&node, "main", "query?query=count_over_time(m[9d])")?["result"][0]["value"][1].to_string())
+    };
+    assert_eq!(count()?, r#""4""#);
+    let remedies = [
+        ("tools restore", &*to, r#""4""#),
+        ("tools bucket verify --repair", "--accept-loss", r#""3""#),
+    ];
+    for (command, flag, expected) in remedies {
+        std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
+        for _ in 0..2 {
+            assert_fails(site.run("tools bucket verify", &[]), "vanished with samples");
+            assert_fails(count(), "has vanished from the bucket");
+        }
+        site.run(command, &[flag])?;
+        assert_eq!(count()?, expected);
+    }
+    site.run("compact --retention.resolution-raw=1h", &NO_DELAYS)?;
+    site.run("tools bucket verify", &[])?;
+    assert_eq!(count()?, r#""3""#);
+    Ok(())
+}
+
+#[test]
+fn restore_if_empty_succeeds_with_a_backup_that_was_always_incomplete() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, first, second] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    history(4, 1).write(&site.bucket)?;
+    damage(&site.live_blocks()?[0].0)?;
+    assert_fails(site.run("tools backup --bucket-only", &[&to]), "incomplete");
+    assert_fails(first.run("tools restore", &[&to]), "was damaged when");
+    for expected in ["was damaged when", "is not empty"] {
+        assert!(second.run("tools restore --if-empty", &[&to])?.contains(expected));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_cancellation_does_not_upload_samples_again() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site] = sites(dir.path());
+    let node = site.launch()?.start()?;
+    upload_four_blocks(&node)?;
+    let blocks = site.live_blocks()?;
+    cancel(&node, &delete(&node, "")?)?;
+    let (first, second) = (delete(&node, "")?, delete(&node, "&start=1")?);
+    cancel(&node, &first)?;
+    expect_count(&node, "main", None)?;
+    cancel(&node, &second)?;
+    node.kill()?;
+    let node = site.launch()?.start()?;
+    crate::equivalence::deployment::cut(&node)?;
+    assert_eq!(site.live_blocks()?, blocks);
+    expect_count(&node, "main", Some("4"))
+}
+
+#[test]
+fn a_read_only_reader_that_is_named_confirms_a_deletion_or_causes_a_warning() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, _] = sites(dir.path());
+    upload_four_blocks(&site.launch()?.start()?)?;
+    let flags = [
+        &*site.flag("objstore"),
+        "--tenant.default=main",
+        "--store.sync-interval=1h",
+        "--store.manifest=false",
+    ];
+    let mut reader = flags
+        .into_iter()
+        .fold(Launch::narthex(&dir.path().join("site1"))?, Launch::with);
+    reader.arguments.insert(0, "query".to_owned());
+    let address = reader
+        .arguments
+        .iter()
+        .find_map(|flag| flag.strip_prefix("--grpc.address="))
+        .unwrap();
+    let node = site.launch()?.with(&format!("--store.reader=dns+{address}")).start()?;
+    let reader = reader.start()?;
+    expect_count(&reader, "main", Some("4"))?;
+    delete(&node, "")?;
+    assert!(get(&reader, "main", "query?query=count_over_time(m[9d])")?["result"][0].is_null());
+    reader.kill()?;
+    assert_fails(delete(&node, ""), "did not confirm the request");
+    Ok(())
+}

@@ -149,7 +149,14 @@ impl Job {
         }
         let mut sections = inputs[0].known_sections();
         sections.retain(|section| !self.cuts.iter().any(|(min, max)| section.overlaps(*min, *max)));
-        sections.extend(inputs[1..].iter().flat_map(|block| block.known_sections()));
+        let is_new =
+            |block: &&&Candidate| self.cuts.contains(&(block.min_time, block.max_time)) || !block.is_within(inputs[0]);
+        sections.extend(
+            inputs[1..]
+                .iter()
+                .filter(is_new)
+                .flat_map(|block| block.known_sections()),
+        );
         sections
     }
 }

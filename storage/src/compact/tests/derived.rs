@@ -47,6 +47,9 @@ impl World {
             for id in input.series_ids().unwrap() {
                 let (labels, chunks) = view.series(id).unwrap();
                 for chunk in chunks.iter().map(|chunk| view.chunk(id, chunk).unwrap()) {
+                    let mut stored = crate::downsample::Overlapping::default();
+                    stored.add_chunks(0, std::slice::from_ref(&chunk));
+                    assert_eq!(stored.resolve(TimeRange::ALL).unwrap().uncertain(), []);
                     for (column, aggregate) in [Aggregate::Count, Aggregate::Sum].into_iter().enumerate() {
                         let (encoding, data) = aggregate::find(&chunk.data, aggregate).unwrap().unwrap();
                         let mut samples = SampleBuffer::default();
@@ -261,6 +264,32 @@ fn rewrite_of_a_restored_raw_block_updates_its_part_of_a_longer_downsampled_bloc
     raw.get_mut(r#"{m="a"}"#).unwrap().retain(|(at, _)| *at != 48 * HOUR);
     world.compact();
     assert_eq!((world.ids(0).len(), world.ids(RESOLUTION_5M).len()), (0, 1));
+    world.assert_derived_from(&raw);
+}
+
+#[test]
+fn deletion_leaves_windows_with_backfill_certain() {
+    let mut world = World::new();
+    world.upload(
+        0,
+        RING,
+        &["m=a", "m=b"],
+        [0, 1, 2, 3, 11, 50, 51, 52, 53].into_iter(),
+        |minute| minute as f64,
+    );
+    let mut raw = world.query("t");
+    world.settings.retention.default.raw = days(1);
+    world.compact();
+    world.upload(0, RING, &["m=a"], 12..13, |_| -1.0);
+    raw.get_mut(r#"{m="a"}"#).unwrap().push((12 * MINUTE, -1.0));
+    world.settings.delete_delay = days(2);
+    world.compact();
+    world.settings.retention.default.raw = days(0);
+    world.compact();
+    assert_eq!((world.ids(0).len(), world.ids(RESOLUTION_5M).len()), (1, 1));
+    world.delete("b", TimeRange::ALL);
+    raw.remove(r#"{m="b"}"#);
+    world.compact();
     world.assert_derived_from(&raw);
 }
 

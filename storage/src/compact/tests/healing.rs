@@ -251,3 +251,21 @@ fn restored_raw_samples_complete_salvaged_windows() {
     world.compact();
     world.assert_derived_from(&backup.query("t"));
 }
+
+#[test]
+fn damage_to_a_rewritten_block_undoes_the_rewrite_only_on_request() {
+    let world = compacted(Thanos);
+    let before = world.query("t");
+    world.rewrite_without(world.ids(0)[0], "a", TimeRange::ALL);
+    let rewritten = world.ids(0);
+    world.damage(rewritten[0]);
+    for _ in 0..2 {
+        scrub(&world);
+        assert_eq!(world.ids(0), rewritten);
+    }
+    assert_eq!(
+        block_on(editor(&world).repair(rewritten[0])).unwrap(),
+        Repair::Restored(1)
+    );
+    assert_eq!(world.query("t"), before);
+}

@@ -22,7 +22,7 @@ impl World {
         self.check()
     }
 
-    /// Flips a bit in an object of a live block, or removes the object, in the bucket or in its backup.
+    /// Flips a bit in an object of a live block, or removes the object or the whole block, in the bucket or in its backup.
     fn damage(&mut self, in_backup: bool) -> Result<()> {
         let blocks = self.storage.live_blocks(&self.site)?;
         let (id, meta) = &blocks[self.rng.below(blocks.len())];
@@ -32,6 +32,11 @@ impl World {
             .context("no path")?;
         // The `meta.json` of Thanos's format has no checksum, since operators edit it.
         let is_lost = self.rng.percent(30) || (name == "meta.json" && meta["version"] == 1 && !in_backup);
+        let name = if is_lost && self.log.len().is_multiple_of(2) {
+            ""
+        } else {
+            name
+        };
         let (site, path) = (
             if in_backup { &self.backups } else { &self.site },
             format!("{id}/{name}"),
@@ -75,12 +80,12 @@ impl World {
     }
 
     /// Waits until the node has listed the present blocks.
-    fn await_manifest(&self) -> Result<()> {
+    pub(super) fn await_manifest(&self) -> Result<()> {
         // Listing the deletions starts with a sync.
         self.deletion_ids(TENANTS[0]).map(drop)
     }
 
-    fn check_or_warning(&self) -> Result<()> {
+    pub(super) fn check_or_warning(&self) -> Result<()> {
         self.await_manifest()?;
         eventually(|| {
             TENANTS

@@ -4,6 +4,7 @@
 //! block whose samples changed therefore keeps its sources and gains one. A revision is recognisable by its ID, because
 //! Thanos's compactor keeps nothing else of `meta.json`.
 
+use super::BlockMeta;
 use crate::chunk::aggregate::RESOLUTION_5M;
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
@@ -16,7 +17,7 @@ const MANUAL: u128 = 1 << (HASH_BITS + 2);
 
 /// Adds a revision, an artificial source ID that records a change to a block, to the block's sorted `sources`. The same
 /// `seed` gives the same revision, so that two compactors that run the same job write interchangeable blocks.
-pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: bool, seed: &[Ulid]) {
+pub(crate) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: bool, seed: &[Ulid]) {
     let mut hasher = Xxh3::new();
     seed.iter()
         .chain(&*sources)
@@ -31,17 +32,17 @@ pub(super) fn add_revision(sources: &mut Vec<Ulid>, resolution: i64, is_manual: 
     sources.dedup();
 }
 
-pub(super) fn is_revision(id: &Ulid) -> bool {
+pub(crate) fn is_revision(id: &Ulid) -> bool {
     id.random() >> (HASH_BITS + 3) == TAG
 }
 
 /// Whether `id` is a revision made by a manual `rewrite` or repair, which no compactor could repeat.
-pub(super) fn is_manual_revision(id: &Ulid) -> bool {
+pub(crate) fn is_manual_revision(id: &Ulid) -> bool {
     is_revision(id) && id.random() & MANUAL != 0
 }
 
 /// Whether `id` is a revision of a block at `resolution` or a finer one.
-pub(super) fn is_revision_up_to(id: &Ulid, resolution: i64) -> bool {
+pub(crate) fn is_revision_up_to(id: &Ulid, resolution: i64) -> bool {
     is_revision(id) && (id.random() >> HASH_BITS) & 3 <= level(resolution)
 }
 
@@ -51,4 +52,28 @@ fn level(resolution: i64) -> u128 {
         RESOLUTION_5M => 1,
         _ => 2,
     }
+}
+
+/// Returns the block's `compaction.sources`, or its own ULID if there are none. A block that replaces it inherits them.
+pub(crate) fn own_sources(meta: &BlockMeta) -> Vec<Ulid> {
+    let mut sources = meta.compaction.sources.clone();
+    sources.extend(sources.is_empty().then_some(meta.ulid));
+    sources
+}
+
+/// Returns all source IDs of a block, sorted, including those that Thanos's `rewrite` moved to `thanos.rewrites`.
+pub(crate) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
+    let rewrites = meta
+        .thanos
+        .as_ref()
+        .and_then(|thanos| thanos.unknown.get("rewrites")?.as_array());
+    let earlier = rewrites
+        .into_iter()
+        .flatten()
+        .filter_map(|rewrite| rewrite.get("sources")?.as_array());
+    let mut sources = own_sources(meta);
+    sources.extend(earlier.flatten().filter_map(|id| Ulid::from_string(id.as_str()?).ok()));
+    sources.sort_unstable();
+    sources.dedup();
+    sources
 }
