@@ -43,6 +43,27 @@ fn bytes_of<'f>(found: impl IntoIterator<Item = &'f Found>) -> usize {
     found.into_iter().map(bytes).sum()
 }
 
+/// Removes the series that ended before `start`, which is much cheaper than resolving their labels first.
+fn drop_ended(core: &Core, slots: &mut Vec<u32>, start: Timestamp) {
+    /// How many series are checked while their shard is locked.
+    const STEP: usize = 1024;
+    let (mut kept, mut next) = (0, 0);
+    while let Some(&first) = slots.get(next) {
+        let step = &slots[next..slots.len().min(next + STEP)];
+        let end = next + step.partition_point(|slot| shard_of(*slot) == shard_of(first));
+        yield_if_due();
+        if let Some(shard) = core.head.shard(first) {
+            let shard = shard.lock_fair();
+            for index in next..end {
+                slots[kept] = slots[index];
+                kept += usize::from(!shard.ends_before(row_of(slots[index]), start));
+            }
+        }
+        next = end;
+    }
+    slots.truncate(kept);
+}
+
 /// The matching series of the head, resolved incrementally so that the index is never locked for long.
 struct HeadScan {
     core: Arc<Core>,
@@ -182,11 +203,15 @@ impl HeadSeries {
             selection.keep_active(&core.head);
         }
         let hold = Hold::of(selection.len() * size_of::<u32>())?;
+        let mut candidates = selection.candidates();
+        if !request.is_active_only() {
+            drop_ended(core, &mut candidates, request.range.min);
+        }
         Ok(Self {
             core: Arc::clone(core),
             scan: HeadScan {
                 core: Arc::clone(core),
-                candidates: selection.candidates().into_iter(),
+                candidates: candidates.into_iter(),
                 selection,
                 projection,
                 hold,

@@ -124,6 +124,12 @@ impl Shard {
             || self.ooo.has_samples(row, range)
     }
 
+    /// Returns whether the series certainly has no sample at `at` or later.
+    #[inline]
+    pub(crate) fn ends_before(&self, row: usize, at: Timestamp) -> bool {
+        self.hot.get(row).is_some_and(|hot| hot.last_at < at) && !self.ooo.has_any(row)
+    }
+
     /// Appends the series' chunks that overlap `range`: the in-order ones ascending, then the out-of-order ones. `open`
     /// is the output of [`Self::copy_open_in`].
     pub(crate) fn copy_chunks(&self, row: usize, range: TimeRange, open: Bytes, out: &mut Chunks) {
