@@ -401,6 +401,16 @@ pub struct Fetch {
     pub aggregate: Vec<u32>,
 }
 
+/// The part of an aggregation that holds the small sides of its joins. It is appended to the first [`Fetch`] for which
+/// that is worthwhile.
+#[derive(Message)]
+#[non_exhaustive]
+pub struct JoinSides {
+    /// The sides, as the query engine encodes them.
+    #[prost(bytes = "bytes", tag = "1006")]
+    pub encoded: Bytes,
+}
+
 /// The response to a [`Fetch`].
 #[derive(Message)]
 pub struct Fetched {

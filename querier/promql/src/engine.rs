@@ -5,6 +5,7 @@
 //! on a thread that may block.
 
 mod task;
+mod joins;
 mod load;
 
 pub use crate::query::{
@@ -21,11 +22,13 @@ use crate::{
         budget::{Budget, Charge},
         counts::Counts,
         partial::Partial,
+        side::Side,
     },
     parse::parse,
-    plan::{Grid, Plan, PlanOptions, Reduction},
+    plan::{Grid, Plan, PlanOptions, Reduction, Selection},
 };
 use futures::future::{BoxFuture, try_join_all};
+use joins::Sides;
 use load::Loader;
 use model::{select::Select, time::Timestamp};
 use std::sync::Arc;
@@ -62,6 +65,9 @@ pub struct Loaded {
     selected: Vec<Selected>,
     /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
     partials: Vec<Option<Partial>>,
+    /// The number of series in those partial results.
+    aggregated: usize,
+    sides: Vec<Arc<Side>>,
     /// The memory charged for the selected series.
     charge: Charge,
     /// Warnings from the sources that a selection may be incomplete.
@@ -173,38 +179,36 @@ impl Prepared {
     /// Loads all selections of the query concurrently. Large aggregations start on `runner` while their series arrive.
     pub async fn load_on(self, source: &dyn Select, runner: &Runner) -> Result<Loaded, QueryError> {
         let budget = Budget::new(self.samples_max, self.options.bytes_max, self.pools.clone());
-        let prepared = Arc::new(self);
-        let loader = |(index, reduction)| Loader {
-            prepared: &prepared,
-            index,
-            reduction,
-            source,
-            budget: &budget,
-            runner,
+        let unloaded = |of: &Selection| Selected {
+            series: Vec::new(),
+            range: of.range,
+            stats_only: of.stats_only,
         };
-        let loaders = prepared.reductions().into_iter().enumerate().map(loader);
-        let loads: Vec<_> = loaders.map(Loader::load).collect();
-        let parts = try_join_all(loads)
-            .await
-            .map_err(|error| budget.underlying_error(error))?;
-        let (mut selected, mut partials) = (Vec::new(), Vec::new());
-        let (mut warnings, mut charge) = (Vec::new(), budget.empty_charge());
-        for part in parts {
-            selected.push(part.selected);
-            partials.push(part.partial);
-            warnings.extend(part.warnings);
-            charge.join(part.charge);
-        }
-        warnings.sort_unstable();
-        warnings.dedup();
-        Ok(Loaded {
-            prepared,
+        let mut loaded = Loaded {
+            selected: self.plan.selections.iter().map(unloaded).collect(),
+            partials: self.plan.selections.iter().map(|_| None).collect(),
+            aggregated: 0,
+            sides: Vec::new(),
+            charge: budget.empty_charge(),
+            warnings: Vec::new(),
+            prepared: Arc::new(self),
             budget,
-            selected,
-            partials,
-            charge,
-            warnings,
-        })
+        };
+        let reductions = loaded.prepared.reductions().into_iter().enumerate();
+        let first = reductions.filter(|(_, reduction)| !reduction.as_ref().is_some_and(Reduction::has_joins));
+        let first = Vec::from_iter(first.map(|(index, _)| (index, Sides::none())));
+        let has_joins = first.len() < loaded.selected.len();
+        loaded.load(first, source, runner).await?;
+        if has_joins {
+            let second;
+            (second, loaded) = runner
+                .run(move |cancel| Ok((loaded.evaluate_sides(cancel)?, loaded)))
+                .await?;
+            loaded.load(second, source, runner).await?;
+        }
+        loaded.warnings.sort_unstable();
+        loaded.warnings.dedup();
+        Ok(loaded)
     }
 
     /// Returns, for each selection, the aggregation that can run while its series load, if any. All entries are `None`
@@ -230,12 +234,54 @@ impl Runner {
         let blocking = Box::new(blocking);
         Self { cancel, blocking }
     }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Cancel) -> Result<T, QueryError> + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let ((sender, receiver), cancel) = (futures::channel::oneshot::channel(), self.cancel.clone());
+        // The receiver is gone if the query was canceled.
+        (self.blocking)(Box::new(move || drop(sender.send(work(&cancel))))).await;
+        receiver
+            .await
+            .map_err(|_| QueryError::Internal("the evaluation panicked".into()))?
+    }
 }
 
 /// Per-step statistics are omitted for queries with more steps than this.
 const STEPS_COUNTED_MAX: usize = 100_000;
 
 impl Loaded {
+    async fn load(
+        &mut self,
+        selections: Vec<(usize, Sides)>,
+        source: &dyn Select,
+        runner: &Runner,
+    ) -> Result<(), QueryError> {
+        let mut reductions = self.prepared.reductions();
+        let indices = Vec::from_iter(selections.iter().map(|(index, _)| *index));
+        let loader = |(index, sides): (usize, Sides)| Loader {
+            prepared: &self.prepared,
+            index,
+            reduction: reductions[index].take().filter(|_| sides.are_small()),
+            sides,
+            source,
+            budget: &self.budget,
+            runner,
+        };
+        let loads: Vec<_> = selections.into_iter().map(loader).map(Loader::load).collect();
+        let parts = try_join_all(loads)
+            .await
+            .map_err(|error| self.budget.underlying_error(error))?;
+        for (index, part) in indices.into_iter().zip(parts) {
+            self.aggregated += part.partial.as_ref().map_or(0, |partial| partial.series);
+            (self.selected[index], self.partials[index]) = (part.selected, part.partial);
+            self.warnings.extend(part.warnings);
+            self.charge.join(part.charge);
+        }
+        Ok(())
+    }
+
     /// Evaluates the query.
     pub fn evaluate(self, cancel: &Cancel) -> Result<QueryResult, QueryError> {
         let Prepared {
@@ -246,7 +292,6 @@ impl Loaded {
             stats_by_step,
             ..
         } = *self.prepared;
-        let aggregated: usize = self.partials.iter().flatten().map(|partial| partial.series).sum();
         let budget = self.budget;
         let shared = Shared {
             settings,
@@ -264,13 +309,14 @@ impl Loaded {
             notes: Annotations::default(),
             partials: self.partials,
             relabeled: None,
+            sides: &self.sides,
         };
         let value = operator::value(&mut evaluator, plan, instant)?;
-        drop(self.charge);
+        let (notes, counts) = (evaluator.notes, evaluator.shared.counts);
+        drop((self.charge, self.sides));
         let peak_samples = budget.peak();
         let held = operator::held(&budget, &value)?;
-        let (notes, infos) = evaluator.notes.into_texts(text);
-        let counts = &evaluator.shared.counts;
+        let (notes, infos) = notes.into_texts(text);
         let step = |(index, [queryable_samples, samples_read]): (usize, [u64; 2])| StepStats {
             at: plan.grid.at(index),
             queryable_samples,
@@ -282,7 +328,7 @@ impl Loaded {
             samples_read: counts.read(),
             by_step: by_step.collect(),
             peak_samples,
-            series: aggregated
+            series: self.aggregated
                 + self
                     .selected
                     .iter()

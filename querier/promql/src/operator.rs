@@ -28,6 +28,7 @@ mod range;
 mod rank;
 mod scalar;
 mod set;
+pub(crate) mod side;
 mod sort;
 mod sweep;
 mod windowed;
@@ -110,9 +111,11 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) notes: Annotations,
     /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
     pub(crate) partials: Vec<Option<partial::Partial>>,
-    /// Hashes of the label sets that label functions produced, used to detect collisions between batches. `Some` only
+    /// Hashes of the label sets that label functions and joins produced, used to detect collisions between batches. `Some` only
     /// while a batch of series is evaluated.
     pub(crate) relabeled: Option<Vec<u64>>,
+    /// The operands of joins that were evaluated during loading.
+    pub(crate) sides: &'a [Arc<side::Side>],
 }
 
 /// Per-thread working state, reused from one series to the next.
@@ -144,6 +147,9 @@ const PARALLEL_SERIES_PER_ROUND: usize = 4096;
 
 /// Minimum number of series per parallel task.
 const PARALLEL_SERIES_CHUNK: usize = 32;
+
+/// The same for a task that only rewrites labels.
+const PARALLEL_LABELS_CHUNK: usize = 512;
 
 /// Target number of tasks for each group of series submitted to the thread pool: enough for work stealing to balance
 /// the load.
@@ -305,9 +311,10 @@ impl Evaluator<'_> {
         // sets equal.
         let one_metric = column::same_metadata(&columns);
         let copies = self.charge_labels(&columns)?;
-        columns
-            .iter_mut()
-            .for_each(|column| column.labels = column::without_metadata(&column.labels));
+        for round in columns.chunks_mut(PARALLEL_SERIES_PER_ROUND) {
+            let round = round.par_iter_mut().with_min_len(PARALLEL_LABELS_CHUNK);
+            round.for_each(|column| column.labels = column::without_metadata(&column.labels));
+        }
         drop(copies);
         self.matrix(if one_metric {
             columns

@@ -9,7 +9,7 @@ mod build;
 mod reduction;
 
 pub(crate) use needed::is_range_function;
-pub(crate) use reduction::Reduction;
+pub(crate) use reduction::{Join, Reduction};
 pub(crate) use time::{Grid, Shift, Span as TimeSpan, subquery_grid};
 
 use crate::{

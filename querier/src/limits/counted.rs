@@ -5,13 +5,13 @@ use hashbrown::HashMap;
 use model::{
     matcher::Matcher,
     select::{
-        ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectError, SelectRequest,
-        SelectResult, Series, SeriesSet, map_batches,
+        Aggregation, ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectError,
+        SelectRequest, SelectResult, Series, SeriesSet, map_batches,
     },
     time::TimeRange,
 };
 use parking_lot::Mutex;
-use promql::engine::SAMPLE_BYTES;
+use promql::engine::{PartialAggregation, SAMPLE_BYTES};
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
@@ -80,19 +80,18 @@ impl Counted {
         })
     }
 
-    fn set(&self, inner: Box<dyn SeriesSet>, request: &SelectRequest) -> Box<dyn SeriesSet> {
+    fn counter(&self, request: &SelectRequest) -> Arc<Counter> {
         let repeat = (self.tally.limits.counts_repeats).then(|| self.selections.fetch_add(1, Relaxed));
-        let mut counter = Counter {
+        Arc::new(Counter {
             tally: self.tally.clone(),
             selection: key_of((&request.matchers, request.range, repeat)),
-            count: 0,
+            count: AtomicU64::new(0),
             // The request's limit includes one extra series that only detects truncation. Do not count it.
             count_max: match self.tally.measure {
                 Measure::Series => (request.limit as u64).wrapping_sub(1),
                 Measure::Bytes => u64::MAX,
             },
-        };
-        map_batches(inner, move |batch| counter.add(&batch).map(|()| batch))
+        })
     }
 }
 
@@ -104,17 +103,27 @@ impl Layer for Counted {
     }
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
-        Ok(self.set(self.inner.select(request.clone()).await?, &request))
+        Ok(self.counter(&request).watch(self.inner.select(request).await?))
     }
 
-    /// Reads without pushing down deduplication or aggregation, because series that are combined in other processes
-    /// would not be counted.
+    /// Pushes an aggregation down under a limit on series, which partial results report. They do not report bytes.
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
         if work.deduplication.is_some() {
             return Ok(None);
         }
-        let set = self.inner.select_distributed(request, &PushDown::default()).await?;
-        Ok(set.map(|set| self.set(set, request)))
+        let (counter, mut counted) = (self.counter(request), PushDown::default());
+        if let Some(inner) = work
+            .aggregation
+            .clone()
+            .filter(|_| self.tally.measure == Measure::Series)
+        {
+            counted.aggregation = Some(Arc::new(CountedAggregation(inner, counter.clone())));
+        }
+        Ok(self
+            .inner
+            .select_distributed(request, &counted)
+            .await?
+            .map(|set| counter.watch(set)))
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
@@ -147,21 +156,47 @@ impl Layer for Counted {
 struct Counter {
     tally: Arc<Tally>,
     selection: u128,
-    count: u64,
+    count: AtomicU64,
     count_max: u64,
 }
 
 impl Counter {
-    fn add(&mut self, batch: &[Series]) -> Result<(), SelectError> {
-        match self.tally.measure {
-            Measure::Series => self.count += batch.len() as u64,
-            Measure::Bytes => {
-                for series in batch {
-                    self.count += series.labels.text_len() as u64;
-                    (series.samples).for_each_stored_chunk(&mut |chunk| self.count += chunk.data.len() as u64)?;
-                }
-            }
+    fn add(&self, more: u64) -> Result<(), SelectError> {
+        let count = self.count.fetch_add(more, Relaxed).saturating_add(more);
+        self.tally.record(self.selection, count.min(self.count_max))
+    }
+
+    fn watch(self: Arc<Self>, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
+        map_batches(set, move |batch| self.add(self.measure(&batch)?).map(|()| batch))
+    }
+
+    fn measure(&self, batch: &[Series]) -> Result<u64, SelectError> {
+        if self.tally.measure == Measure::Series {
+            return Ok(batch.len() as u64);
         }
-        self.tally.record(self.selection, self.count.min(self.count_max))
+        let mut bytes = 0;
+        for series in batch {
+            bytes += series.labels.text_len();
+            (series.samples).for_each_stored_chunk(&mut |chunk| bytes += chunk.data.len())?;
+        }
+        Ok(bytes as u64)
+    }
+}
+
+/// Counts the series that other processes have aggregated.
+struct CountedAggregation(Arc<dyn Aggregation>, Arc<Counter>);
+
+impl Aggregation for CountedAggregation {
+    fn task(&self) -> Option<&[u8]> {
+        self.0.task()
+    }
+
+    fn inseparable_label(&self) -> Option<&str> {
+        self.0.inseparable_label()
+    }
+
+    fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError> {
+        self.1.add(PartialAggregation::series_in(partial))?;
+        self.0.add_partial(partial)
     }
 }

@@ -3,6 +3,7 @@
 
 mod calls;
 mod cluster;
+mod joins;
 
 use cluster::{Cluster, Data, Fault, Node};
 use model::{

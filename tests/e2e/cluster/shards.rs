@@ -71,6 +71,25 @@ fn query_needs_only_the_members_that_hold_its_tenant() -> Result<()> {
 }
 
 #[test]
+fn series_that_members_aggregate_count_against_the_query_limit() -> Result<()> {
+    let cluster = Cluster::start(2, 1)?;
+    let node = &cluster.nodes[0];
+    write(node, "m", "")?;
+    let limits = json!({"tenant": "a", "limits": {"query_series_max": 99}}).to_string();
+    eventually(|| {
+        post(node, "/api/v1/cluster/ring/limits", "application/json", &limits)?;
+        ensure!(
+            value(&node.launch, "a", "sum(m)").is_err_and(|error| error.to_string().contains("more than 99 series"))
+        );
+        Ok(())
+    })?;
+    let before = total(&cluster.nodes, AGGREGATED)?;
+    assert_eq!(value(&node.launch, "a", "sum(m{pod!='0'})")?, 99.0);
+    assert!(total(&cluster.nodes, AGGREGATED)? > before);
+    Ok(())
+}
+
+#[test]
 fn histograms_of_an_ha_pair_are_evaluated_in_place() -> Result<()> {
     let cluster = Cluster::start_with(5, 2, &["--query.replica-label=replica"])?;
     let home = tempfile::tempdir()?;

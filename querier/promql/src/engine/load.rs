@@ -1,7 +1,7 @@
 //! Loads the selections of a query. The series of a [`Reduction`] are aggregated as they arrive, either locally or by
 //! the processes that store them.
 
-use super::{Prepared, Runner, task};
+use super::{Prepared, Runner, joins::Sides, task};
 use crate::{
     operator::{
         self, Selected,
@@ -11,7 +11,6 @@ use crate::{
     plan::Reduction,
     query::QueryError,
 };
-use futures::channel::oneshot;
 use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -43,6 +42,7 @@ pub(super) struct Loader<'a> {
     pub(super) prepared: &'a Arc<Prepared>,
     pub(super) index: usize,
     pub(super) reduction: Option<Reduction<'a>>,
+    pub(super) sides: Sides,
     pub(super) source: &'a dyn Select,
     pub(super) budget: &'a Arc<Budget>,
     pub(super) runner: &'a Runner,
@@ -128,7 +128,7 @@ impl Loader<'_> {
     fn start(&self) -> Result<Option<Arc<Running>>, QueryError> {
         let start = |reduction: &Reduction<'_>| {
             Ok(Arc::new(Running {
-                task: task::describe(self.prepared, reduction),
+                task: (self.sides.encoded.as_ref()).and_then(|sides| task::describe(self.prepared, reduction, sides)),
                 joins_buckets: reduction.operand.joins_buckets,
                 partial: Mutex::new(Some(Partial::new(reduction, self.budget)?)),
             }))
@@ -226,18 +226,14 @@ impl Loader<'_> {
     /// Adds `series` to the running aggregation. The work runs on the runner's blocking thread.
     async fn aggregate(&self, running: &Arc<Running>, series: Vec<Series>) -> Result<(), QueryError> {
         let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
-        let (budget, cancel) = (self.budget.clone(), self.runner.cancel.clone());
-        let (sender, receiver) = oneshot::channel();
-        let work = move || {
-            let reduction = prepared.reductions().swap_remove(index);
-            if let Some((partial, reduction)) = running.partial().as_mut().zip(reduction) {
-                let what = (&reduction, &prepared.plan.selections[index]);
-                // The receiver is gone if the query was canceled.
-                let _ = sender.send(partial.add_series(what, series, (prepared.settings, &budget, &cancel)));
-            }
+        let (budget, sides) = (self.budget.clone(), self.sides.all.clone());
+        let work = move |cancel: &_| {
+            let (mut partial, reduction) = (running.partial(), prepared.reductions().swap_remove(index));
+            let ended = || QueryError::Internal("the aggregation has ended".into());
+            let (partial, reduction) = partial.as_mut().zip(reduction).ok_or_else(ended)?;
+            let what = (&reduction, &prepared.plan.selections[index], &sides[..]);
+            partial.add_series(what, series, (prepared.settings, &budget, cancel))
         };
-        (self.runner.blocking)(Box::new(work)).await;
-        let panicked = |_| QueryError::Internal("the evaluation panicked".into());
-        receiver.await.map_err(panicked)?
+        self.runner.run(work).await
     }
 }

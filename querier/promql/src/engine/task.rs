@@ -1,17 +1,18 @@
 //! Serialises an aggregation as a task for another process, which computes it over a subset of the series.
 //!
 //! A task holds the whole query, the querier's language options and the position of the aggregation. Warnings and infos
-//! therefore refer to the user's query text, and the two processes need not be configured alike.
+//! therefore refer to the user's query text, and the two processes need not be configured alike. The sides of
+//! its joins follow after a zero byte.
 
 use super::{Engine, Prepared};
 use crate::{
-    operator::{BUCKET_LABEL, budget::Budget, partial::Partial},
+    operator::{BUCKET_LABEL, budget::Budget, partial::Partial, side::Side},
     plan::Reduction,
     query::{Cancel, EngineOptions, Pool, Query, QueryError, Times},
 };
 use model::{label::Labels, select::Series};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
@@ -20,9 +21,12 @@ const VERSION: i64 = 2;
 /// the text again for every selector.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
+/// Maximum size of the encoded sides of joins.
+pub(super) const SIDES_BYTES_MAX: usize = 1 << 20;
+
 /// Serialises `reduction`, an aggregation in `prepared`, as a task for another process. Returns `None` if the query is
 /// too long to send.
-pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option<Vec<u8>> {
+pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>, sides: &[u8]) -> Option<Vec<u8>> {
     let (options, grid) = (&prepared.options, prepared.plan.grid);
     (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
         let task = json!({
@@ -39,7 +43,10 @@ pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>) -> Option
             "type_and_unit_labels": options.type_and_unit_labels,
             "position": [reduction.span.start, reduction.span.end],
         });
-        task.to_string().into_bytes()
+        let mut task = task.to_string().into_bytes();
+        task.extend(reduction.has_joins().then_some(0));
+        task.extend_from_slice(sides);
+        task
     })
 }
 
@@ -48,6 +55,7 @@ pub struct PartialAggregation {
     prepared: Prepared,
     /// Index in the plan of the selection whose series are aggregated.
     index: usize,
+    sides: OnceLock<Vec<u8>>,
 }
 
 // `PartialAggregation` is unwind safe in the released API, and callers may rely on that.
@@ -58,6 +66,7 @@ impl PartialAggregation {
     /// Reads a task from [`model::select::Aggregation::task`]. Evaluations are charged to `pool`.
     pub fn new(task: &[u8], pool: Arc<Pool>) -> Result<Self, QueryError> {
         let unknown = || QueryError::Parse("the aggregation task has an unknown format".into());
+        let (task, sides) = Self::split(task);
         let task: Value = serde_json::from_slice(task).map_err(|_| unknown())?;
         let (query, options) = read(&task).ok_or_else(unknown)?;
         let prepared = Engine::new(options).prepare(&query)?.within(pool);
@@ -65,7 +74,31 @@ impl PartialAggregation {
             |reduction: &Reduction<'_>| task["position"] == json!([reduction.span.start, reduction.span.end]);
         let reduction = prepared.reductions().into_iter().flatten().find(is_requested);
         let index = reduction.ok_or_else(unknown)?.operand.selection;
-        Ok(Self { prepared, index })
+        let aggregation = Self {
+            prepared,
+            index,
+            sides: OnceLock::new(),
+        };
+        aggregation.add_sides(sides);
+        Ok(aggregation)
+    }
+
+    /// Splits a task into its description and the sides of its joins, which may be large and can follow later.
+    pub fn split(task: &[u8]) -> (&[u8], &[u8]) {
+        let mut parts = task.splitn(2, |byte| *byte == 0);
+        (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
+    }
+
+    /// Supplies the second part of a [split](Self::split) task, unless it is empty.
+    pub fn add_sides(&self, sides: &[u8]) {
+        if (1..=SIDES_BYTES_MAX).contains(&sides.len()) {
+            self.sides.get_or_init(|| sides.to_vec());
+        }
+    }
+
+    /// Returns the number of series that went into a partial result.
+    pub fn series_in(partial: &[u8]) -> u64 {
+        partial.first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
     fn reduction(&self) -> Reduction<'_> {
@@ -74,9 +107,10 @@ impl PartialAggregation {
     }
 
     /// Returns whether aggregating here is better than sending the series with these `labels`. That is the case if the
-    /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks.
+    /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the task is whole.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
-        Partial::pays_off(&self.reduction(), labels, chunk_bytes)
+        let reduction = self.reduction();
+        reduction.has_joins() == self.sides.get().is_some() && Partial::pays_off(&reduction, labels, chunk_bytes)
     }
 
     /// See [`model::select::Aggregation::inseparable_label`].
@@ -94,7 +128,9 @@ impl PartialAggregation {
         if !partial.admits(series.iter().map(|series| &series.labels)) {
             return Err(unfit());
         }
-        let what = (&reduction, &prepared.plan.selections[self.index]);
+        let sides = self.sides.get().map_or(&[][..], Vec::as_slice);
+        let sides = Side::decode(sides, &reduction.operand.joins, reduction.grid, &budget)?;
+        let what = (&reduction, &prepared.plan.selections[self.index], &sides[..]);
         partial.add_series(what, series, (prepared.settings, &budget, cancel))?;
         partial.encode().ok_or_else(unfit)
     }

@@ -96,12 +96,17 @@ impl Evaluator<'_> {
         drop(before);
         let mut matrix = self.matrix(join_same_labels(columns)?)?;
         matrix.charge.join(charge);
+        self.note_relabeled(&matrix, operand);
+        Ok(matrix)
+    }
+
+    /// Records the label sets that an operation on `operand` has produced for a batch.
+    pub(super) fn note_relabeled(&mut self, matrix: &Matrix, operand: Span) {
         if let Some(hashes) = &mut self.relabeled {
             let call = u64::from(operand.start) << 32 | u64::from(operand.end);
             let hash = |column: &Column| xxh3_64_with_seed(column.labels.raw().0.as_bytes(), call);
             hashes.extend(matrix.columns.iter().map(hash));
         }
-        Ok(matrix)
     }
 }
 

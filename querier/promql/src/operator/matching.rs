@@ -7,10 +7,10 @@ use crate::{
     annotation::Note,
     ast::{Cardinality, Matching, Span},
     operator::{
-        Evaluator, Shared,
+        Evaluator, PARALLEL_SERIES_CHUNK, Shared,
         binary::{drops_name, element},
         budget::Charge,
-        column::{Cell, Cells, Column, Matrix, join_same_labels, without_metadata},
+        column::{Cell, Cells, Column, Matrix, join_same_labels, same_metadata, without_metadata},
         scalar::arithmetic,
     },
     plan::{Binary, Grid},
@@ -69,7 +69,7 @@ pub(super) fn signatures(
 }
 
 /// Returns whether the label `name` takes part in matching.
-fn is_matched(matching: &Matching, name: &str) -> bool {
+pub(super) fn is_matched(matching: &Matching, name: &str) -> bool {
     let named = matching.labels.iter().any(|label| label == name);
     if matching.on {
         named
@@ -142,8 +142,8 @@ struct Ambiguity {
 
 impl Evaluator<'_> {
     pub(super) fn match_vectors(&mut self, binary: &Binary, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
-        let left = self.vector(&binary.left, grid)?;
-        let right = self.vector(&binary.right, grid)?;
+        let left = self.operand(&binary.left, grid)?;
+        let right = self.operand(&binary.right, grid)?;
         let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
         let mut sides = Sides::new(binary, &left, &right, signatures, grid);
         sides.drops_names_now = binary.return_bool && !self.shared.settings.delayed_name_removal;
@@ -156,10 +156,24 @@ impl Evaluator<'_> {
         if let Some(ambiguity) = sides.ambiguous_matches(&self.shared)? {
             return Err(QueryError::Execution(ambiguity.text));
         }
+        let many = Vec::from_iter(sides.many.iter().zip(&sides.many_groups));
+        let parts = self.par_map_chunks(&many, PARALLEL_SERIES_CHUNK, |shared, many, scratch| {
+            let mut working = shared.budget.empty_charge();
+            let columns = sides.results((many, &[]), (shared.cancel, &mut working), &mut |note| {
+                scratch.notes.add(note, span)
+            })?;
+            Ok((columns, working))
+        })?;
         let (notes, mut working) = (&mut self.notes, self.shared.budget.empty_charge());
-        let columns = sides.results((self.shared.cancel, &mut working), &mut |note| notes.add(note, span))?;
-        let columns: Vec<Column> = columns
-            .into_iter()
+        let filled = sides.results((&[], sides.one), (self.shared.cancel, &mut working), &mut |note| {
+            notes.add(note, span)
+        })?;
+        let matched = parts.into_iter().flat_map(|(columns, charge)| {
+            working.join(charge);
+            columns
+        });
+        let columns: Vec<Column> = matched
+            .chain(filled)
             .map(|mut column| {
                 column.drop_name |= binary.return_bool && !sides.drops_names_now;
                 column
@@ -167,7 +181,19 @@ impl Evaluator<'_> {
             .collect();
         let columns = join_same_labels(columns)?;
         drop((left, right, working));
-        self.matrix(columns)
+        let (matrix, is_swapped) = (
+            self.matrix(columns)?,
+            binary.matching.cardinality == Cardinality::OneToMany,
+        );
+        self.note_relabeled(
+            &matrix,
+            if is_swapped {
+                binary.right.span
+            } else {
+                binary.left.span
+            },
+        );
+        Ok(matrix)
     }
 }
 
@@ -250,6 +276,14 @@ impl<'a> Sides<'a> {
     /// A pair counts as a match even if a comparison filters it out, but not if its operands have incompatible types.
     fn ambiguous_matches(&self, shared: &Shared<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
+        // The series of one metric keep distinct labels unless the join overwrites some.
+        let is_kept = |column: &Column| {
+            let mut copied = self.binary.matching.include.iter();
+            column.drop_name == self.many[0].drop_name && copied.all(|name| column.labels.get(name).is_none())
+        };
+        if explicit && same_metadata(self.many) && self.many.iter().all(is_kept) {
+            return Ok(None);
+        }
         let mut first: Option<usize> = None;
         for group in self.groups.iter().filter(|group| group.many.len() > 1) {
             let matched = self.matched_steps(group);
@@ -324,10 +358,11 @@ impl<'a> Sides<'a> {
         Ok(same.into_iter())
     }
 
-    /// Computes the results of all matched pairs, in the order of the series on the "many" side. Pairs that use a fill
-    /// value for that side come last.
+    /// Computes the results of the series `many`, which are given with their match groups, and then those of the series `one` with a
+    /// fill value for the "many" side.
     fn results(
         &self,
+        (many, one): (&[(&Column, &u32)], &[Column]),
         (cancel, working): (&Cancel, &mut Charge),
         note: &mut dyn FnMut(Note<'_>),
     ) -> Result<Vec<Column>, QueryError> {
@@ -337,7 +372,7 @@ impl<'a> Sides<'a> {
             working.grow_working(new.iter().map(Column::bytes).sum())?;
             cancel.check()
         };
-        for (many, &group) in self.many.iter().zip(&self.many_groups) {
+        for &(many, &group) in many {
             check(&columns)?;
             let partners = &self.groups[group as usize].one;
             for (index, &partner) in partners.iter().enumerate() {
@@ -378,8 +413,9 @@ impl<'a> Sides<'a> {
                 ));
             }
         }
+        check(&columns)?;
         let Some(fill) = self.fill_many else { return Ok(columns) };
-        for (one, &group) in self.one.iter().zip(&self.one_groups) {
+        for (one, &group) in one.iter().zip(&self.one_groups) {
             check(&columns)?;
             let partners = &self.groups[group as usize].many;
             // If the matching series on the "many" side has an incompatible sample type, treat it as missing, so that

@@ -15,6 +15,7 @@ use crate::{
         counts::Counts,
         encoding::{Reader, Writer, malformed},
         grouping::GroupFinder,
+        side::Side,
     },
     plan::{Aggregate, Grid, Reduction, Selection},
     query::{Cancel, QueryError},
@@ -136,7 +137,7 @@ impl Partial {
     /// Evaluates a batch of series that passed [`Self::admits`], and adds them to their groups.
     pub(crate) fn add_series(
         &mut self,
-        (reduction, selection): (&Reduction<'_>, &Selection),
+        (reduction, selection, sides): (&Reduction<'_>, &Selection, &[Arc<Side>]),
         series: Vec<Series>,
         (settings, budget, cancel): (Settings, &Arc<Budget>, &Cancel),
     ) -> Result<(), QueryError> {
@@ -160,6 +161,7 @@ impl Partial {
             notes: std::mem::take(&mut self.notes),
             partials: Vec::new(),
             relabeled: Some(Vec::new()),
+            sides,
         };
         match &mut self.state {
             State::Totals(groups) => {

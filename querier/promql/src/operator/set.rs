@@ -10,11 +10,21 @@ use crate::{
     plan::{Binary, Grid},
     query::QueryError,
 };
+use model::label::METRIC_NAME;
 
 impl Evaluator<'_> {
     pub(super) fn set_operator(&mut self, binary: &Binary, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
-        let right = self.vector(&binary.right, grid)?;
+        if let (BinaryOp::Or, Some(hashes)) = (binary.op, &mut self.relabeled) {
+            // The default of `or vector(…)` is added after all batches. A series without labels would displace it, which
+            // counts as a collision.
+            let is_bare = |column: &Column| column.labels.iter().all(|(name, _)| name == METRIC_NAME);
+            if left.columns.iter().any(is_bare) {
+                hashes.extend([0, 0]);
+            }
+            return Ok(left);
+        }
+        let right = self.operand(&binary.right, grid)?;
         let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
         let (marked, sides): (_, &[&Matrix]) = match binary.op {
             BinaryOp::Or => (left.columns.len(), &[&left, &right]),

@@ -1,13 +1,14 @@
 //! Finds reductions: aggregations that can consume their series in batches instead of holding them all.
 //!
-//! That is possible if the operand is computed series by series from one selection that nothing else uses.
+//! That is possible if the operand is computed series by series from one selection that nothing else uses. Each
+//! series may be joined with other expressions, which are then evaluated first.
 
 use super::{
-    Aggregate, Grid, Kind, Node, Plan,
+    Aggregate, Binary, Grid, Kind, Node, Plan,
     needed::{self, is_range_function},
     subquery_grid,
 };
-use crate::ast::{AggregateOp, Function, Span, ValueType};
+use crate::ast::{AggregateOp, BinaryOp, Cardinality, Function, Matching, Span, ValueType};
 use model::{label::METRIC_NAME, matcher::MatchOp};
 
 /// An aggregation that can consume the series of its one selection in batches, as they load.
@@ -17,21 +18,34 @@ pub(crate) struct Reduction<'a> {
     pub(crate) span: Span,
     /// The steps at which the aggregation is evaluated.
     pub(crate) grid: Grid,
-    pub(crate) operand: Operand,
+    pub(crate) operand: Operand<'a>,
+}
+
+impl Reduction<'_> {
+    pub(crate) fn has_joins(&self) -> bool {
+        !self.operand.joins.is_empty()
+    }
+}
+
+/// A binary operator that treats each series of one operand separately.
+pub(crate) struct Join<'a> {
+    /// The other operand.
+    pub(crate) side: &'a Node,
+    pub(crate) matching: &'a Matching,
 }
 
 /// An aggregated expression that can be evaluated for each series of its selection separately.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Operand {
+pub(crate) struct Operand<'a> {
     /// Index in [`Plan::selections`].
     pub(crate) selection: usize,
     /// Whether the aggregated expression drops metric names. Series of different metrics may then get the same labels,
     /// which cannot be detected within a single batch.
     pub(crate) drops_name: bool,
-    /// Whether the aggregated expression rewrites labels, which can give different series the same label set.
+    /// Whether the aggregated expression rewrites or matches labels, so that series of different batches may collide.
     pub(crate) relabels: bool,
     /// Whether the operand combines the buckets of classic histograms, which must then be evaluated together.
     pub(crate) joins_buckets: bool,
+    pub(crate) joins: Vec<Join<'a>>,
 }
 
 impl Plan {
@@ -59,7 +73,8 @@ impl Plan {
                 Kind::Aggregate(aggregate) => {
                     if let Some(mut operand) = aggregate.operand().filter(|_| grid.count > 0) {
                         operand.drops_name &= !delayed_name_removal;
-                        found[operand.selection] = Some(Reduction {
+                        let selection = operand.selection;
+                        found[selection] = Some(Reduction {
                             aggregate,
                             span: node.span,
                             grid,
@@ -79,6 +94,13 @@ impl Plan {
             // evaluated in batches.
             reduction.take_if(|reduction| reduction.operand.joins_buckets && delayed_name_removal);
             reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !selection.is_one_name()));
+        }
+        // Loading has two phases, so a join within the side of another is evaluated whole.
+        let joins = found.iter().flatten().flat_map(|reduction| &reduction.operand.joins);
+        let sides = Vec::from_iter(joins.map(|join| join.side.span));
+        let is_in_side = |span: Span| sides.iter().any(|side| (side.start..side.end).contains(&span.start));
+        for reduction in &mut found {
+            reduction.take_if(|reduction| reduction.has_joins() && is_in_side(reduction.span));
         }
         found
     }
@@ -120,7 +142,7 @@ impl Aggregate {
 
     /// Returns the operand, if the aggregation keeps a running total or ranking and the operand is computed series by
     /// series.
-    pub(crate) fn operand(&self) -> Option<Operand> {
+    pub(crate) fn operand(&self) -> Option<Operand<'_>> {
         use AggregateOp as Op;
         let keeps_total = matches!(
             self.op,
@@ -128,6 +150,12 @@ impl Aggregate {
         );
         let mut node = Some(&self.inner).filter(|_| keeps_total || self.ranked().is_some())?;
         let (mut drops_name, mut relabels, mut joins_buckets) = (false, false, false);
+        let (mut joins, mut is_in_subquery) = (Vec::new(), false);
+        if let Kind::Binary(binary) = &node.kind
+            && binary.is_default()
+        {
+            (node, relabels) = (&binary.left, true);
+        }
         loop {
             let (inner, drops) = match &node.kind {
                 Kind::Instant(super::Instant { selection, .. }) | Kind::Window(super::Window { selection, .. }) => {
@@ -137,7 +165,12 @@ impl Aggregate {
                         drops_name: drops_name || is_time,
                         relabels,
                         joins_buckets,
+                        joins,
                     });
+                }
+                Kind::Subquery(subquery) => {
+                    is_in_subquery = true;
+                    (&subquery.inner, false)
                 }
                 Kind::Plus(inner) => (&**inner, false),
                 Kind::Negate(inner) => (&**inner, true),
@@ -146,6 +179,12 @@ impl Aggregate {
                     match binary.types {
                         (ValueType::Vector, ValueType::Scalar) if is_constant(&binary.right) => (&binary.left, drops),
                         (ValueType::Scalar, ValueType::Vector) if is_constant(&binary.left) => (&binary.right, drops),
+                        (ValueType::Vector, ValueType::Vector) if !joins_buckets && !is_in_subquery => {
+                            let ((inner, side), matching) = (binary.as_join()?, &binary.matching);
+                            joins.push(Join { side, matching });
+                            relabels = true;
+                            (inner, false)
+                        }
                         _ => return None,
                     }
                 }
@@ -175,6 +214,36 @@ impl Aggregate {
                 _ => return None,
             };
             (node, drops_name) = (inner, drops_name || drops);
+        }
+    }
+}
+
+impl Binary {
+    /// Returns whether this is `… or vector(NUMBER)`.
+    fn is_default(&self) -> bool {
+        let right = match &self.right.kind {
+            Kind::Invariant(inner) => &inner.kind,
+            kind => kind,
+        };
+        let is_vector =
+            matches!(right, Kind::Call(call) if call.function == Function::Vector && call.args.iter().all(is_constant));
+        self.op == BinaryOp::Or && !self.matching.on && self.matching.labels.is_empty() && is_vector
+    }
+
+    /// Returns the operand whose series are treated separately, and the other. A comparison has none, because a pair
+    /// that it filters out can still be ambiguous.
+    fn as_join(&self) -> Option<(&Node, &Node)> {
+        use BinaryOp as Op;
+        let matching = &self.matching;
+        let is_plain = matches!(self.op, Op::Add | Op::Sub | Op::Mul | Op::Div)
+            && matching.fill_left.or(matching.fill_right).is_none()
+            && !matching.include.iter().any(|name| name.starts_with("__"));
+        match matching.cardinality {
+            // Without `on`, the other operand is usually as large.
+            _ if matches!(self.op, Op::And | Op::Unless) && matching.on => Some((&self.left, &self.right)),
+            Cardinality::ManyToOne if is_plain => Some((&self.left, &self.right)),
+            Cardinality::OneToMany if is_plain => Some((&self.right, &self.left)),
+            _ => None,
         }
     }
 }
@@ -248,7 +317,13 @@ mod tests {
             ("sum(a * scalar(b))", 0),
             ("sum(a) / sum(a)", 0),
             ("sum(rate({job=\"x\"}[5m]))", 0),
-            ("sum(rate(a[5m:]))", 0),
+            ("sum(rate(a[5m:]))", 1),
+            ("sum(a or vector(0))", 1),
+            ("sum(a or on () vector(0))", 0),
+            ("sum(a * on (x) group_left max by (x) (b))", 2),
+            ("sum(a * on (x) group_left max by (x) (b * on (y) group_left c))", 1),
+            ("sum(a > on (x) group_left b)", 0),
+            ("sum(a and on (x) a)", 0),
             ("sum(label_replace(a, \"x\", \"\", \"y\", \"\"))", 1),
             ("sum(absent_over_time(a[5m]))", 0),
         ] {

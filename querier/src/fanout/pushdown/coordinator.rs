@@ -29,6 +29,7 @@ use model::{
     select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
     time::TimeRange,
 };
+use promql::engine::PartialAggregation;
 use proto::thanos::session::{Command, HashSpans, Open, Page, Read, decode, malformed};
 use std::sync::Arc;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
@@ -126,7 +127,7 @@ impl TenantFanout {
             key: scans.key,
             replica_labels: grouped_labels(work),
             deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
-            task: task.unwrap_or_default().to_vec(),
+            task: PartialAggregation::split(task.unwrap_or_default()).0.to_vec(),
         };
         Command::Open(open).into_bytes()
     }
@@ -180,6 +181,7 @@ impl TenantFanout {
             bucket_votes: assignment.bucket_votes,
             labels_only: request.labels_only,
             range: request.range,
+            is_refused: false,
             depends_on_chunks: replicas
                 .as_ref()
                 .is_some_and(|how| how.algorithm == Dedup::Penalty.name()),
@@ -272,6 +274,8 @@ struct PushDownSet {
     range: TimeRange,
     /// Whether a copy that adds no sample can change the result. The penalty algorithm treats it as another replica.
     depends_on_chunks: bool,
+    /// Whether the query has exceeded a limit of its tenant, as it would with any plan.
+    is_refused: bool,
     replicas: Option<Replicas>,
     aggregation: Option<Arc<dyn Aggregation>>,
     failures: Failures,
@@ -370,7 +374,9 @@ impl PushDownSet {
         (self.holders[holder].wanted.aggregate).extend(own.iter().map(|copy| copy.position));
         window.offered[holder].push(own.len() as u32);
         window.series += own.len();
-        window.bytes += own.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
+        let bytes = own.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
+        window.bytes += bytes;
+        self.holders[holder].offered_bytes += bytes;
     }
 
     /// Requests one copy of each distinct version of a series. `copies` must be sorted by source (`holder`).
@@ -424,7 +430,10 @@ impl PushDownSet {
             return Ok(None);
         }
         let _receiving = Hold::of(window.sent_bytes)?;
-        let mut deliveries = try_join_all(self.holders.iter_mut().map(Holder::fetch)).await?;
+        let task = self.aggregation.as_ref().and_then(|aggregation| aggregation.task());
+        let (_, sides) = PartialAggregation::split(task.unwrap_or_default());
+        let fetches = Vec::from_iter(self.holders.iter_mut().map(|holder| holder.fetch(sides)));
+        let mut deliveries = try_join_all(fetches).await?;
         let (mut out, mut members) = (Vec::new(), Vec::new());
         let mut end_group = |members: &mut Vec<Series>| {
             match &mut self.replicas {
@@ -457,7 +466,9 @@ impl PushDownSet {
         }
         for (mut delivery, groups) in deliveries.into_iter().zip(window.offered) {
             if let Some(partial) = delivery.partial {
-                self.aggregation.as_ref().ok_or_else(malformed)?.add_partial(&partial)?;
+                let added = self.aggregation.as_ref().ok_or_else(malformed)?.add_partial(&partial);
+                self.is_refused = matches!(added, Err(SelectError::Limit(_)));
+                added?;
                 continue;
             }
             for size in groups {
@@ -516,6 +527,7 @@ impl SeriesSet for PushDownSet {
                     Ok(Some(series)) if series.is_empty() => {}
                     Ok(Some(series)) => return Some(Ok(series)),
                     Ok(None) => break None,
+                    Err(error) if self.is_refused => break Some(Err(error)),
                     Err(error) => {
                         tracing::debug!(%error, "a push-down failed");
                         self.scans.fallbacks.inc();

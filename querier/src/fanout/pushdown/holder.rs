@@ -6,13 +6,19 @@ use super::worker::{
 };
 use crate::fanout::observed::Probe;
 use bytes::{Buf as _, Bytes};
-use model::select::{SelectError, Series, Session};
-use proto::thanos::session::{Command, Fetch, Fetched, HashSpans, Page, Span, decode, encode, malformed};
+use model::{
+    quota::Hold,
+    select::{SelectError, Series, Session},
+};
+use proto::thanos::session::{Command, Fetch, Fetched, HashSpans, JoinSides, Page, Span, decode, encode, malformed};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The next page of series summaries is requested when fewer than this many remain, so that the querier always has a
 /// large batch to merge.
 const REFILL_ENTRIES: usize = 1 << 12;
+
+/// The sides of joins are sent if they take less than this, or less than the series that they save.
+const SMALL_SIDES_BYTES: usize = 8 << 10;
 
 /// A copy of a series.
 #[derive(Clone, Copy)]
@@ -55,6 +61,9 @@ pub(super) struct Holder {
     position: u32,
     /// The series that the next fetch requests.
     pub(super) wanted: Fetch,
+    /// The size of all series that the source was asked to aggregate.
+    pub(super) offered_bytes: usize,
+    has_sides: bool,
 }
 
 /// The response to one fetch of a push-down: the series that the source sent, and its partial result for those that it
@@ -76,6 +85,8 @@ impl Holder {
             is_listed: false,
             position: 0,
             wanted: Fetch::default(),
+            offered_bytes: 0,
+            has_sides: false,
         };
         holder.add(first).map(|()| holder)
     }
@@ -142,17 +153,22 @@ impl Holder {
     }
 
     /// Fetches from the source the series and the partial aggregation that [`wanted`](Self::wanted) asks for.
-    pub(super) async fn fetch(&mut self) -> Result<Delivery, SelectError> {
+    pub(super) async fn fetch(&mut self, sides: &[u8]) -> Result<Delivery, SelectError> {
         self.first_needed = self.position;
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
         let (series, partial) = match &mut self.scan {
             Scan::Remote(session, name) if sent + aggregated > 0 => {
-                let fetched: Fetched = decode(
-                    self.probe
-                        .run(session.exchange(Command::Fetch(wanted).into_bytes()))
-                        .await?,
-                )?;
+                let mut request = Command::Fetch(wanted).into_bytes();
+                let is_worthwhile =
+                    aggregated > 0 && (1..SMALL_SIDES_BYTES.max(self.offered_bytes)).contains(&sides.len());
+                let mut sending = Hold::current();
+                if is_worthwhile && !self.has_sides && sending.grow(2 * sides.len()).is_ok() {
+                    let mut appended = JoinSides::default();
+                    appended.encoded = Bytes::copy_from_slice(sides);
+                    (request, self.has_sides) = ([request, encode(&appended)].concat().into(), true);
+                }
+                let fetched: Fetched = decode(self.probe.run(session.exchange(request)).await?)?;
                 let series = read_series(&fetched.series, name).ok_or_else(malformed)?;
                 (series, fetched.partial)
             }

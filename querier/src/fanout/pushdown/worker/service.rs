@@ -18,8 +18,8 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, HashSpans, Open, Page, Read, Request, decode, encode, malformed,
-    with_usage,
+    CatalogResponse, Command, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Read, Request, decode, encode,
+    malformed, with_usage,
 };
 use std::sync::Arc;
 
@@ -104,6 +104,8 @@ struct OpenScan {
     /// The aggregation to evaluate here. `None` if none was requested or its version is unknown; the series are then
     /// sent.
     aggregation: Option<Arc<PartialAggregation>>,
+    /// The memory charge for the sides of its joins.
+    sides: Hold,
 }
 
 impl Session for Served {
@@ -141,7 +143,12 @@ impl Served {
                 page.into()
             }
             (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
-            (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, &self.scans).await?),
+            (Command::Fetch(fetch), Some(scan)) => {
+                let sides = decode::<JoinSides>(request)?.encoded;
+                scan.sides.grow(sides.len())?;
+                scan.aggregation.iter().for_each(|task| task.add_sides(&sides));
+                encode(&scan.fetch(&fetch, &self.scans).await?)
+            }
             _ => return Err(malformed()),
         })
     }
@@ -173,6 +180,7 @@ impl Served {
             held,
             replicas,
             aggregation,
+            sides: Hold::current(),
         });
         Ok(page)
     }

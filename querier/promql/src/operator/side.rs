@@ -1,0 +1,128 @@
+//! The small side of a join, which is evaluated once and then matched with each batch of the large side.
+//!
+//! It travels to other processes with only the labels that the join reads, and with runs of equal values as one.
+
+use crate::{
+    annotation::Annotations,
+    ast::Span,
+    operator::{
+        Evaluator,
+        budget::Budget,
+        column::{Cells, Column, Matrix},
+        counts::Counts,
+        encoding::{Reader, Writer, malformed},
+        matching::is_matched,
+    },
+    plan::{Grid, Join, Node},
+    query::QueryError,
+};
+use std::sync::{Arc, Mutex};
+
+/// An operand of a join that is already evaluated.
+pub(crate) struct Side {
+    span: Span,
+    matrix: Arc<Matrix>,
+    /// What its evaluation adds to the query's notes and statistics, until the final evaluation takes that.
+    effects: Mutex<Option<(Annotations, Counts)>>,
+}
+
+impl Evaluator<'_> {
+    /// Evaluates an operand of a binary operator, unless it is among [`Self::sides`].
+    pub(super) fn operand(&mut self, node: &Node, grid: Grid) -> Result<Arc<Matrix>, QueryError> {
+        let Some(side) = self.sides.iter().find(|side| side.span == node.span) else {
+            return self.vector(node, grid).map(Arc::new);
+        };
+        if self.relabeled.is_none()
+            && let Some((notes, counts)) = side.effects.lock().ok().and_then(|mut effects| effects.take())
+        {
+            self.notes.merge(notes);
+            self.shared.counts.add(counts.queryable(), counts.read());
+        }
+        Ok(side.matrix.clone())
+    }
+
+    pub(crate) fn side(&mut self, join: &Join<'_>, grid: Grid) -> Result<Side, QueryError> {
+        Ok(Side {
+            span: join.side.span,
+            matrix: Arc::new(self.vector(join.side, grid)?),
+            effects: Mutex::new(Some((
+                std::mem::take(&mut self.notes),
+                std::mem::take(&mut self.shared.counts),
+            ))),
+        })
+    }
+}
+
+impl Side {
+    pub(crate) fn series(&self) -> usize {
+        self.matrix.columns.len()
+    }
+
+    /// Encodes the `sides` of `joins`. Returns `None` if they have histograms or take more than `bytes_max`.
+    pub(crate) fn encode(sides: &[Arc<Self>], joins: &[Join<'_>], bytes_max: usize) -> Option<Vec<u8>> {
+        let mut out = Writer::default();
+        for (side, Join { matching, .. }) in sides.iter().zip(joins) {
+            out.number(side.series() as u64);
+            for column in &side.matrix.columns {
+                let is_read = |name: &str| is_matched(matching, name) || matching.include.iter().any(|own| own == name);
+                out.labels(&column.labels.filtered(is_read));
+                let mut floats = column.cells.floats().peekable();
+                while let Some((first, value)) = floats.next() {
+                    let mut end = first + 1;
+                    while floats
+                        .next_if(|(step, next)| *step == end && next.to_bits() == value.to_bits())
+                        .is_some()
+                    {
+                        end += 1;
+                    }
+                    out.flag(true);
+                    out.number(first as u64);
+                    out.number(end as u64 - 1);
+                    out.float(value);
+                }
+                out.flag(false);
+                if column.cells.has_histograms() || out.0.len() > bytes_max {
+                    return None;
+                }
+            }
+        }
+        Some(out.0)
+    }
+
+    pub(crate) fn decode(
+        bytes: &[u8],
+        joins: &[Join<'_>],
+        grid: Grid,
+        budget: &Arc<Budget>,
+    ) -> Result<Vec<Arc<Self>>, QueryError> {
+        let mut input = Reader(bytes);
+        let read = |join: &Join<'_>| {
+            let (mut columns, mut charge) = (Vec::new(), budget.empty_charge());
+            for _ in 0..input.number().ok_or_else(malformed)? {
+                let column = read_column(&mut input, grid).ok_or_else(malformed)?;
+                charge.grow_working(column.bytes())?;
+                columns.push(column);
+            }
+            Ok(Arc::new(Self {
+                span: join.side.span,
+                matrix: Arc::new(Matrix { columns, charge }),
+                effects: Mutex::default(),
+            }))
+        };
+        joins.iter().map(read).collect()
+    }
+}
+
+fn read_column(input: &mut Reader<'_>, grid: Grid) -> Option<Column> {
+    let (labels, mut cells) = (input.labels()?, Cells::default());
+    while input.flag()? {
+        let first = input.step(grid.count).filter(|step| *step >= cells.steps().end)?;
+        let (last, value) = (input.step(grid.count)?, input.float()?);
+        (first..=last).for_each(|step| cells.push_float(step, value));
+    }
+    Some(Column {
+        labels,
+        drop_name: false,
+        cells,
+    })
+}
