@@ -44,7 +44,7 @@ use observed::Trace;
 use parking_lot::RwLock;
 use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
-use pushdown::Outcome;
+use pushdown::{Outcome, aggregation};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -399,8 +399,13 @@ impl TenantFanout {
         let (read, mut failures) = (self.read_of(request, work.is_some()), self.failures(request.range)?);
         let (catalogs, sessions) = match self.needs_catalogs(read) {
             true => Some(
-                self.fetch_catalogs(request, self.likely_scan(read, work), &mut failures)
-                    .await?,
+                self.fetch_catalogs(
+                    request,
+                    self.likely_scan(read, work),
+                    work.and_then(aggregation).is_some(),
+                    &mut failures,
+                )
+                .await?,
             )
             .unzip(),
             false => (None, None),

@@ -17,6 +17,7 @@ impl TenantFanout {
         &self,
         request: &SelectRequest,
         next: Option<Bytes>,
+        aggregates: bool,
         failures: &mut Failures,
     ) -> Result<(Catalogs, Sessions), SelectError> {
         let offer = |source: usize| {
@@ -34,12 +35,14 @@ impl TenantFanout {
         let (mut listed, mut sessions) = (Vec::new(), Vec::new());
         for offered in self.call_all(failures, offer).await? {
             let (catalog, session) = offered.unzip();
-            sessions.push(session.flatten());
+            let session = session.flatten();
             listed.push(match catalog {
                 Some(Some(catalog)) => Listed::Catalog(Box::new(catalog)),
+                Some(None) if aggregates && session.is_some() => Listed::Site,
                 Some(None) => Listed::Unknown,
                 None => Listed::Failed,
             });
+            sessions.push(session);
         }
         let mut catalogs = Catalogs {
             listed,
@@ -62,7 +65,7 @@ impl TenantFanout {
 fn narrow(catalogs: &mut Catalogs, failures: &mut Failures) {
     let bucket = |listed: &Listed| match listed {
         Listed::Catalog(catalog) => catalog.bucket.clone().map(Bucket::new),
-        Listed::Failed | Listed::Unknown => None,
+        Listed::Failed | Listed::Unknown | Listed::Site => None,
     };
     failures.buckets = catalogs.listed.iter().map(bucket).collect();
     let held = failures.blocks_held_by_members();

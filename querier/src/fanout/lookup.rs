@@ -43,7 +43,7 @@ impl TenantFanout {
         };
         if !list.warnings.is_empty() && self.needs_catalogs(self.read_of(&request, false)) {
             let mut planned = self.failures(query.range)?;
-            if self.fetch_catalogs(&request, None, &mut planned).await.is_ok() {
+            if self.fetch_catalogs(&request, None, false, &mut planned).await.is_ok() {
                 let replaced = planned.replaced_warnings(&failures);
                 list.warnings.retain(|warning| !replaced.contains(warning));
             }

@@ -41,6 +41,8 @@ pub(super) enum Listed {
     Failed,
     /// The source cannot list its blocks, as is the case for a Thanos component.
     Unknown,
+    /// The source cannot list its blocks, but can aggregate what it reads, as the querier of another site can.
+    Site,
     Catalog(Box<Catalog>),
 }
 
@@ -55,7 +57,7 @@ impl Catalogs {
     pub(super) fn known(&mut self) -> Vec<&mut Catalog> {
         Vec::from_iter(self.listed.iter_mut().filter_map(|listed| match listed {
             Listed::Catalog(catalog) => Some(&mut **catalog),
-            Listed::Failed | Listed::Unknown => None,
+            Listed::Failed | Listed::Unknown | Listed::Site => None,
         }))
     }
 }
@@ -120,7 +122,7 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     for (source, listed) in catalogs.listed.iter().enumerate() {
         match listed {
             Listed::Catalog(catalog) => offers.push(Offer { source, catalog }),
-            Listed::Unknown => unknown.push(source),
+            Listed::Unknown | Listed::Site => unknown.push(source),
             Listed::Failed => {}
         }
     }
@@ -130,7 +132,8 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
         return Ok(skipped.map(without).map(ReadPlan::SortedMerge));
     }
     let assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref())?;
-    let has_scans = assignment.inputs.len() > unknown.len();
+    let has_site = read.resolution.preferred_ms() == 0 && catalogs.listed.iter().any(|of| matches!(of, Listed::Site));
+    let has_scans = has_site || assignment.inputs.len() > unknown.len();
     // Avoid push-down for downsampled data: a plain StoreAPI read sends only the aggregates that the function needs.
     let reads_windows = read.resolution.preferred_ms() > 0 && assignment.inputs.iter().any(|input| input.is_share);
     if (read.allows_push_down || read.is_large_lookup()) && has_scans && !reads_windows {

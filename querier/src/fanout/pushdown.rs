@@ -5,5 +5,5 @@ mod holder;
 mod coverage;
 mod coordinator;
 
-pub(super) use coordinator::Outcome;
+pub(super) use coordinator::{Outcome, aggregation};
 pub use worker::Scans;

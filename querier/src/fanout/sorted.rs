@@ -64,7 +64,7 @@ impl TenantFanout {
         // received.
         let request = &sorted(request);
         let mut failures = self.failures(request.range)?;
-        if let Ok((catalogs, _)) = self.fetch_catalogs(request, None, &mut failures).await
+        if let Ok((catalogs, _)) = self.fetch_catalogs(request, None, false, &mut failures).await
             && failures.left_out().next().is_some()
             && let Ok(ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) =
                 plan(self.read_of(request, false), Some(catalogs))

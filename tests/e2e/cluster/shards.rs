@@ -90,6 +90,44 @@ fn series_that_members_aggregate_count_against_the_query_limit() -> Result<()> {
 }
 
 #[test]
+fn site_queriers_aggregate_what_no_other_site_has() -> Result<()> {
+    let (home, mut sites) = (tempfile::tempdir()?, [Cluster::start(1, 1)?, Cluster::start(1, 1)?]);
+    let querier = |name: &str, endpoints: &[&str]| -> Result<Node> {
+        std::fs::create_dir(home.path().join(name))?;
+        let mut launch = Launch::narthex(&home.path().join(name))?.with("--query.replica-label=replica");
+        launch.arguments.insert(0, "query".to_owned());
+        launch
+            .arguments
+            .extend(endpoints.iter().map(|address| format!("--endpoint={address}")));
+        Ok(Node {
+            grpc: launch.grpc_address().to_owned(),
+            server: Some(launch.start()?),
+            launch,
+        })
+    };
+    let mut queriers = Vec::new();
+    for (site, name) in sites.iter().zip(["east", "west"]) {
+        // One HA pair is within the site, and one has a replica in each.
+        for (job, replica) in [(name, "a"), (name, "b"), ("both", name)] {
+            write(&site.nodes[0], "m", &format!("job=\"{job}\",replica=\"{replica}\","))?;
+        }
+        queriers.push(querier(name, &[&site.nodes[0].grpc])?);
+    }
+    let global = querier("global", &[&queriers[0].grpc, &queriers[1].grpc])?;
+    eventually(|| {
+        let before = total(&queriers, AGGREGATED)?;
+        assert_eq!(value(&global.launch, "a", "sum(m)")?, 300.0);
+        ensure!(total(&queriers, AGGREGATED)? - before == 400.0);
+        Ok(())
+    })?;
+    assert_eq!(value(&global.launch, "b", "sum(m or vector(0))")?, 0.0);
+    sites[0].kill(0)?;
+    let warning = value(&global.launch, "a", "sum(m)").unwrap_err().to_string();
+    assert!(warning.contains(&sites[0].nodes[0].grpc), "{warning}");
+    Ok(())
+}
+
+#[test]
 fn histograms_of_an_ha_pair_are_evaluated_in_place() -> Result<()> {
     let cluster = Cluster::start_with(5, 2, &["--query.replica-label=replica"])?;
     let home = tempfile::tempdir()?;

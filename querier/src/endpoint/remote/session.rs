@@ -85,7 +85,7 @@ impl Shared {
                 *warning = self.with_origin(warning);
             }
         }
-        Ok((catalog, Some(Box::new(session))))
+        Ok((catalog, session.stream.is_some().then(|| Box::new(session) as _)))
     }
 
     /// Asks a store gateway, before any query needs it, which part of the bucket it serves. If the gateway fails later,

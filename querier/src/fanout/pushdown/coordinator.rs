@@ -192,8 +192,8 @@ impl TenantFanout {
         }))
     }
 
-    /// Starts the push-down on the source of `input`. If that source cannot list its blocks, this process reads its
-    /// series and holds them in memory instead.
+    /// Starts the push-down on the source of `input`. If that source can neither list its blocks nor aggregate, this
+    /// process reads its series and holds them in memory instead.
     async fn open_scan(
         &self,
         input: &Input,
@@ -203,7 +203,11 @@ impl TenantFanout {
         scans: &Scans,
     ) -> Result<Opened, SelectError> {
         let (select, mut hashes_spans) = (&self.selects[input.source], true);
-        let opened = match session.or_else(|| select.session()).filter(|_| !input.is_whole()) {
+        let session = match input.is_whole() {
+            true => session.filter(|_| aggregation(work).is_some()),
+            false => session.or_else(|| select.session()),
+        };
+        let opened = match session {
             Some(mut session) => {
                 let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
                 let page = session
@@ -248,7 +252,7 @@ impl TenantFanout {
 }
 
 /// Returns the aggregation of `work` if it can be evaluated in parts by the processes that hold the series.
-fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggregation>> {
+pub(in crate::fanout) fn aggregation(work: &PushDown) -> Option<&Arc<dyn Aggregation>> {
     let is_replica_label =
         |name: &str| (work.deduplication.iter().flat_map(|how| &*how.labels)).any(|label| label == name);
     let aggregation = work.aggregation.as_ref();
