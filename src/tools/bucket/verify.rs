@@ -131,7 +131,7 @@ impl Verify {
         }
         for meta in editor.vanished().await? {
             if self.id.is_empty() || self.id.contains(&meta.ulid) {
-                findings.insert(meta.ulid, self.vanished(&meta, &editor).await?);
+                findings.insert(meta.ulid, self.vanished(&meta, &editor, copy.as_ref()).await?);
             }
         }
         let rows = findings
@@ -196,9 +196,22 @@ impl Verify {
         Ok(Some(Ok(format!("{losses}; {}", self.prospect()))))
     }
 
-    async fn vanished(&self, meta: &BlockMeta, editor: &BlockEditor) -> anyhow::Result<Finding> {
+    async fn vanished(
+        &self,
+        meta: &BlockMeta,
+        editor: &BlockEditor,
+        copy: Option<&BlockEditor>,
+    ) -> anyhow::Result<Finding> {
         let (from, to) = (shown(meta.min_time), shown(meta.max_time));
-        let text = format!("vanished with samples from {from} to {to}; {}", self.prospect());
+        let mut text = format!("vanished with samples from {from} to {to}; ");
+        if let Some(copy) = copy {
+            match editor.repair_vanished(meta, copy).await {
+                Ok(_) => return Ok(Ok(text + "replaced without loss")),
+                Err(CompactError::Refused(reason)) => text += &format!("repair failed: {reason}; "),
+                Err(error) => return Ok(Err(format!("{text}repair failed: {error}"))),
+            }
+        }
+        text += self.prospect();
         if !self.accept_loss {
             return Ok(Err(text));
         }

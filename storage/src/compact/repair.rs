@@ -16,8 +16,11 @@ use super::{
     revision::is_manual_revision,
 };
 use crate::{
-    block::BlockMeta,
-    bucket::{BucketError, Vanished, mark_for_deletion, publish_meta, read_manifest, record_retirement},
+    block::{BlockMeta, META_FILE},
+    bucket::{
+        BucketError, Vanished, block_object, delete_block, delete_object, mark_for_deletion, publish_meta,
+        read_manifest, record_retirement,
+    },
     chunk::aggregate::RESOLUTION_5M,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +112,23 @@ impl BlockEditor {
         );
         vanished.review(&*self.store, &present).await?;
         Ok(vanished.blocks.values().map(|block| block.meta.clone()).collect())
+    }
+
+    /// Replaces a block that has vanished with its samples from `backup`. Fails unless that has all of them.
+    pub async fn repair_vanished(&self, meta: &BlockMeta, backup: &Self) -> Result<Repair, CompactError> {
+        // With its `meta.json`, it is a damaged block like any other.
+        publish_meta(&*self.store, meta).await?;
+        let repair = async {
+            let editor = Self::open(self.env.clone(), self.store.clone(), &self.settings.work_dir).await?;
+            editor.heal(meta.ulid, Some(backup), OnLoss::Refuse).await
+        };
+        let repaired = Box::pin(repair).await;
+        match repaired {
+            Ok(_) => delete_block(&*self.store, meta.ulid).await?,
+            // A receiver that still has the block uploads it again only if this file is missing.
+            Err(_) => delete_object(&*self.store, &block_object(meta.ulid, META_FILE)).await?,
+        }
+        repaired
     }
 
     /// Ends the warnings about a block that has vanished.

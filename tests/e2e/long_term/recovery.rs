@@ -263,8 +263,10 @@ fn a_vanished_block_warns_until_it_is_restored_or_given_up_and_an_expired_one_do
         anyhow::Ok(get(&node, "main", "query?query=count_over_time(m[9d])")?["result"][0]["value"][1].to_string())
     };
     assert_eq!(count()?, r#""4""#);
+    let from = backups.flag("objstore-from");
     let remedies = [
         ("tools restore", &*to, r#""4""#),
+        ("tools bucket verify --repair", &*from, r#""4""#),
         ("tools bucket verify --repair", "--accept-loss", r#""3""#),
     ];
     for (command, flag, expected) in remedies {
