@@ -3,12 +3,12 @@
 use crate::{
     otlp,
     sink::{Locator, Series, Sink},
-    text::{self, influx, prometheus},
+    text::{self, influx, json, prometheus},
 };
 
 /// A request body and how to read it. Bodies must be shorter than 4 GiB.
 pub enum Document<'a> {
-    /// Prometheus or OpenMetrics text.
+    /// Prometheus or OpenMetrics text, or [JSON lines](Self::json_lines).
     Prometheus(prometheus::Document<'a>),
     /// Influx line protocol.
     Influx(influx::Document<'a>),
@@ -21,10 +21,16 @@ pub enum Document<'a> {
 pub struct Cursor {
     prometheus: prometheus::Cursor,
     influx: influx::Cursor,
+    json: json::Cursor,
     otlp: otlp::Cursor,
 }
 
-impl Document<'_> {
+impl<'a> Document<'a> {
+    /// Creates a decoder for the JSON lines of VictoriaMetrics. `query` is the URL's query string.
+    pub fn json_lines(body: &'a [u8], query: &str) -> Result<Self, String> {
+        prometheus::Document::of_json(body, query).map(Self::Prometheus)
+    }
+
     /// Sets how the `_created` lines of OpenMetrics are handled.
     #[must_use]
     pub fn with_created(mut self, created: prometheus::Created) -> Self {
@@ -38,7 +44,10 @@ impl Document<'_> {
     /// is invalid.
     pub fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, String> {
         match self {
-            Self::Prometheus(document) => Ok(document.fill(&mut cursor.prometheus, sink)),
+            Self::Prometheus(document) => Ok(match document.json() {
+                Some(lines) => lines.fill(&mut cursor.json, sink),
+                None => document.fill(&mut cursor.prometheus, sink),
+            }),
             Self::Influx(document) => Ok(document.fill(&mut cursor.influx, sink)),
             Self::Otlp(document) => document.fill(&mut cursor.otlp, sink).map_err(|error| error.to_string()),
         }
@@ -48,7 +57,10 @@ impl Document<'_> {
     /// this series is invalid.
     pub fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
         match self {
-            Self::Prometheus(document) => document.series(locator, read),
+            Self::Prometheus(document) => match document.json() {
+                Some(lines) => lines.series(locator, read),
+                None => document.series(locator, read),
+            },
             Self::Influx(document) => document.series(locator, read),
             Self::Otlp(document) => document.series(locator, read),
         }

@@ -57,6 +57,13 @@ pub trait Sink {
     /// Adds a float sample.
     fn float(&mut self, key: Key, locator: Locator, sample: FloatSample);
 
+    /// Adds one or more float samples of a series.
+    fn floats(&mut self, key: Key, locator: Locator, samples: &[FloatSample]) {
+        for sample in samples {
+            self.float(key, locator, *sample);
+        }
+    }
+
     /// Adds a valid native histogram.
     fn histogram(&mut self, key: Key, locator: Locator, sample: HistogramSample);
 

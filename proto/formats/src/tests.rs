@@ -1,6 +1,7 @@
 //! Test helpers for all decoders: a sink that records samples as text, and checks of their common properties.
 
 mod influx;
+mod json;
 mod otlp;
 mod prometheus;
 

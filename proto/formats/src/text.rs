@@ -1,5 +1,6 @@
 //! The line-oriented formats, and what they share: lines, numbers and query parameters.
 
+pub(crate) mod json;
 pub mod prometheus;
 pub mod influx;
 

@@ -66,6 +66,8 @@ fn protocol_of(request: &Request) -> Option<&'static str> {
         Some("otlp")
     } else if path.ends_with(text::IMPORT_PATH) || path.contains("/metrics/job") {
         Some("text")
+    } else if path.ends_with(text::JSON_PATH) {
+        Some("json")
     } else if ends_with(&text::INFLUX_PATHS) {
         Some("influx")
     } else {

@@ -1,4 +1,4 @@
-//! The routes for Prometheus and OpenMetrics text and for Influx line protocol.
+//! The routes for Prometheus and OpenMetrics text, JSON lines and Influx line protocol.
 
 mod influx;
 
@@ -18,6 +18,9 @@ use std::sync::Arc;
 /// The path that accepts Prometheus and OpenMetrics text.
 pub const IMPORT_PATH: &str = "/api/v1/import/prometheus";
 
+/// The path that accepts the JSON lines of VictoriaMetrics.
+pub const JSON_PATH: &str = "/api/v1/import";
+
 /// The paths that accept Influx line protocol.
 pub const INFLUX_PATHS: [&str; 2] = ["/write", "/api/v2/write"];
 
@@ -32,6 +35,7 @@ pub const INFLUX_QUERY_PATH: &str = "/query";
 
 const IMPORT_HELP: &str =
     "POST Prometheus or OpenMetrics text here: curl --data-binary 'my_metric{job=\"demo\"} 1' URL\n";
+const JSON_HELP: &str = "POST the JSON lines of VictoriaMetrics here, as vmctl does\n";
 const INFLUX_HELP: &str = "POST Influx line protocol here: curl --data-binary 'weather,city=Oslo celsius=3.5' URL\n";
 
 /// All routes of the text formats.
@@ -46,6 +50,7 @@ pub fn routes(receiver: Arc<Receiver>) -> Router {
     router
         .layer(axum::middleware::map_response(influx::with_version))
         .route(IMPORT_PATH, get(async || IMPORT_HELP).post(import).put(import))
+        .route(JSON_PATH, get(async || JSON_HELP).post(json_lines).put(json_lines))
         .with_state(receiver)
 }
 
@@ -53,6 +58,12 @@ async fn import(State(receiver): State<Arc<Receiver>>, request: Request) -> Writ
     let uri = request.uri().clone();
     let query = uri.query().unwrap_or_default();
     ingest(&receiver, Protocol::Text { query }, request).await
+}
+
+async fn json_lines(State(receiver): State<Arc<Receiver>>, request: Request) -> WriteResponse {
+    let uri = request.uri().clone();
+    let query = uri.query().unwrap_or_default();
+    ingest(&receiver, Protocol::JsonLines { query }, request).await
 }
 
 async fn influx(State(receiver): State<Arc<Receiver>>, request: Request) -> Response {

@@ -100,6 +100,15 @@ impl Sink for SliceSink<'_> {
         self.close(key, locator);
     }
 
+    fn floats(&mut self, key: sink::Key, locator: Locator, samples: &[FloatSample]) {
+        if let [earlier @ .., last] = samples {
+            self.slice.batch.floats.extend_from_slice(earlier);
+            self.slice.counts.seen += earlier.len() as u64;
+            self.slice.weight += earlier.len();
+            self.float(key, locator, *last);
+        }
+    }
+
     fn histogram(&mut self, key: sink::Key, locator: Locator, sample: HistogramSample) {
         self.slice.push_histogram(sample);
         self.close(key, locator);

@@ -35,6 +35,11 @@ pub enum Protocol<'a> {
         /// The query string of the URL.
         query: &'a str,
     },
+    /// The JSON lines of VictoriaMetrics.
+    JsonLines {
+        /// The query string of the URL.
+        query: &'a str,
+    },
 }
 
 /// The request details and settings that a decoder needs besides the body.
@@ -62,6 +67,7 @@ impl Protocol<'_> {
             Self::Otlp | Self::OtlpJson => "otlp",
             Self::Text { .. } => "text",
             Self::Influx { .. } => "influx",
+            Self::JsonLines { .. } => "json",
         }
     }
 
@@ -80,7 +86,7 @@ impl Protocol<'_> {
     pub(super) fn opening_bytes(self, len: usize) -> usize {
         match self {
             Self::Otlp | Self::OtlpJson => len / 2,
-            Self::RemoteWrite | Self::Text { .. } | Self::Influx { .. } => 0,
+            Self::RemoteWrite | Self::Text { .. } | Self::Influx { .. } | Self::JsonLines { .. } => 0,
         }
     }
 
@@ -109,6 +115,7 @@ impl Protocol<'_> {
                 let document = prometheus::Document::new(body, &media_type(context.headers), query, now)?;
                 Ok((Some(Document::Prometheus(document)), 0))
             }
+            Self::JsonLines { query } => Ok((Some(Document::json_lines(body, query)?), 0)),
             Self::Influx { query } => Ok((Some(Document::Influx(influx::Document::new(body, query, now)?)), 0)),
         }
     }
