@@ -11,6 +11,7 @@ mod readers;
 mod receive;
 mod query;
 mod views;
+mod setup;
 mod usage;
 mod store;
 mod compact;
@@ -37,7 +38,7 @@ use crate::{
         metrics::{self, Component, MetricsHandle, grpc::GrpcMetrics},
         traces::trace_requests,
         ui::{self, Serves},
-        views::alertmanagers,
+        views::{alertmanagers, culprits::Culprits},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
     settings::{ServerSettings, Settings, bucket::Bucket},
@@ -48,7 +49,7 @@ use ingest::Ingester;
 use local::{Local, with_permission_hint};
 use membership::{Membership, limits::LimitBook};
 use model::{env::Env, tenant::Tenant};
-use prometheus_client::registry::Registry;
+use prometheus_client::{metrics::gauge::ConstGauge, registry::Registry};
 use proto::{
     grpc::{Routes, security::Security, thanos_write::WriteableStore},
     thanos::StoreService,
@@ -97,6 +98,18 @@ impl Assembly {
     /// Returns a channel that is true once start-up is complete, except while senders should write to another node.
     pub fn readiness(&self) -> watch::Receiver<bool> {
         self.ready.clone()
+    }
+
+    /// Waits until the process is ready. A member that depends on others counts once its WAL is replayed, so that a
+    /// service manager can start them one after another.
+    pub(crate) async fn started(&self, settings: &Settings, env: &Env) {
+        let member = self
+            .ingester
+            .as_ref()
+            .filter(|_| !settings.cluster_join.is_empty() || settings.ring_file.is_some());
+        while !(*self.ready.borrow() || member.is_some_and(|ingester| ingester.is_ready())) {
+            env.clock.sleep(background::READINESS_PAUSE).await;
+        }
     }
 
     /// Shuts down ring membership and the ingester. Call it after the last request has ended. It is quick because
@@ -165,10 +178,11 @@ pub async fn assemble_on_bucket(
     }
     let (security, authenticates) = grpc_tls::open(role, settings, &files)?;
     let security = capnproto::adapt_dialling(security, &settings.capnproto, addresses.grpc.port());
-    warn_if_grpc_exposed(addresses.grpc, authenticates);
+    let web = open_web(settings, addresses.http, &files)?;
+    report_grpc_exposure(addresses.grpc, authenticates, &web, &mut registry);
     let mut build = Build {
         role,
-        web: open_web(settings, addresses.http, &files)?,
+        web,
         default_tenant: settings.tenancy.default_tenant()?,
         security,
         settings,
@@ -179,6 +193,7 @@ pub async fn assemble_on_bucket(
         registry,
         metrics: MetricsHandle::default(),
         rule_source: RuleSlot::default(),
+        culprits: Arc::default(),
         book,
         pushgateway: None,
         refusals: None,
@@ -202,6 +217,7 @@ pub async fn assemble_on_bucket(
     build.start_usage(&local, &reading, membership.as_ref(), ready.clone());
     let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
+    build.check_setup(&local, &reading)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let mut receiver = None;
     if let Some(membership) = &membership {
@@ -221,6 +237,7 @@ pub async fn assemble_on_bucket(
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())
                 .await?;
+            build.culprits.add_ruler(&started);
             alertmanagers::serve(&reading.cluster, &started);
             router = router.merge(::rules::api::routes(ruler.insert(started).clone()));
         }
@@ -253,9 +270,18 @@ fn open_web(settings: &ServerSettings, address: SocketAddr, files: &SettingsFile
     Ok(web)
 }
 
-fn warn_if_grpc_exposed(address: SocketAddr, authenticates: bool) {
+fn report_grpc_exposure(address: SocketAddr, authenticates: bool, web: &Web, registry: &mut Registry) {
     let remedy = "require client certificates in --grpc.config.file";
-    warn_if_exposed("gRPC", address, authenticates, remedy);
+    let is_bypass =
+        web.access().protections.authenticates() && !authenticates && !address.ip().to_canonical().is_loopback();
+    let danger = if is_bypass {
+        "HTTP needs credentials, but anyone who reaches this port has every tenant; "
+    } else {
+        ""
+    };
+    warn_if_exposed("gRPC", address, authenticates, &format!("{danger}{remedy}"));
+    let help = "1 if HTTP needs credentials while gRPC is open to the network without client certificates";
+    registry.register("narthex_grpc_unprotected", help, ConstGauge::new(i64::from(is_bypass)));
 }
 
 fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, remedy: &str) {
@@ -279,6 +305,7 @@ struct Build<'a> {
     /// Gives the metrics routes access to `registry` once it is complete.
     metrics: MetricsHandle,
     rule_source: RuleSlot,
+    culprits: Arc<Culprits>,
     book: Arc<LimitBook>,
     pushgateway: Option<Arc<receiver::pushgateway::Pushgateway>>,
     /// See [`Self::refusals`].

@@ -1,5 +1,7 @@
 //! The command line. Without a subcommand all roles run in one process; everything else is a subcommand.
 
+mod help;
+mod systemd;
 mod arguments;
 #[cfg(test)]
 mod docs_tests;
@@ -355,7 +357,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     if let Some(listener) = capnproto_listener {
         assembly.serve_capnproto(listener, &env, stop.clone())?;
     }
-    banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown);
+    banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown, &env);
     stop_on_signal(&env, stop.clone(), hangup, assembly.ruler.clone())?;
     // Return the main thread's free memory now. It allocates almost nothing once the server runs, so it would not do so
     // later.
@@ -371,8 +373,12 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     let writes = write_listener.zip(assembly.write_front.clone());
     let writes = writes.map(|(listener, (front, web))| server::serve(listener, front, web, env.clone(), stop.clone()));
     let front = assembly.front.clone().below_prefix(&settings.listeners, &assembly.web);
-    let main = server::serve(listener, front, assembly.web.clone(), env, stop);
-    tokio::join!(main, futures::future::OptionFuture::from(writes));
+    let main = server::serve(listener, front, assembly.web.clone(), env.clone(), stop.clone());
+    let notify = stop.run_until_cancelled(async {
+        assembly.started(&settings, &env).await;
+        systemd::ready();
+    });
+    tokio::join!(main, futures::future::OptionFuture::from(writes), notify);
     assembly.shutdown().await;
     tracing::info!("stopped");
     Ok(ExitCode::SUCCESS)
@@ -420,8 +426,9 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
-    banner::print(Role::Compact, settings, address, &web, &bucket.shown);
+    banner::print(Role::Compact, settings, address, &web, &bucket.shown, &env);
     stop_on_signal(&env, stop.clone(), hangup, None)?;
+    systemd::ready();
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -434,8 +441,9 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let listener = listen(settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
-    banner::print(Role::QueryFrontend, &settings, address, &web, "");
+    banner::print(Role::QueryFrontend, &settings, address, &web, "", &env);
     stop_on_signal(&env, stop.clone(), hangup, None)?;
+    systemd::ready();
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
 }
@@ -502,6 +510,7 @@ fn stop_on_signal(
                 std::process::exit(130);
             }
             tracing::info!("shutting down; a second signal exits immediately");
+            systemd::stopping();
             stop.cancel();
         }
     };

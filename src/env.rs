@@ -19,10 +19,9 @@ use std::{
 use tokio::{runtime::Handle, sync::oneshot, task::JoinError};
 use tokio_util::sync::CancellationToken;
 
-/// Returns the user ID of this process, if `/proc` is available.
+/// Returns the user ID of this process.
 pub fn user() -> Option<u32> {
-    use std::os::unix::fs::MetadataExt as _;
-    std::fs::metadata("/proc/self").ok().map(|process| process.uid())
+    Some(rustix::process::geteuid().as_raw())
 }
 
 /// Returns the production environment, with tasks running on `runtime`.

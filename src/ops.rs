@@ -5,6 +5,7 @@ mod health;
 mod openapi;
 pub mod status;
 pub(crate) mod traces;
+pub(crate) mod agreement;
 pub mod banner;
 pub mod admin;
 pub(crate) mod blocks;

@@ -158,7 +158,7 @@ pub struct Settings {
     pub objstore_config: Option<String>,
 
     /// How often to list the bucket for new blocks
-    #[arg(long = "store.sync-interval", env = "NARTHEX_STORE_SYNC_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = duration, help_heading = "Bucket")]
+    #[arg(long = "store.sync-interval", env = "NARTHEX_STORE_SYNC_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = duration, help_heading = "Store gateway and StoreAPI")]
     pub store_sync_interval: Duration,
 
     /// Settings of the store gateway.
@@ -445,12 +445,12 @@ pub struct Settings {
         env = "NARTHEX_WEB_CORS_ORIGIN",
         value_name = "REGEX",
         value_parser = origin,
-        help_heading = "General"
+        help_heading = "Security"
     )]
     pub web_cors_origin: Option<String>,
 
     /// Enable POST /api/v1/admin/cut and /api/v1/admin/tsdb/{delete_series,cancel_deletion,clean_tombstones,snapshot}
-    #[arg(long = "web.enable-admin-api", env = "NARTHEX_WEB_ENABLE_ADMIN_API", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "General")]
+    #[arg(long = "web.enable-admin-api", env = "NARTHEX_WEB_ENABLE_ADMIN_API", num_args = 0..=1, default_value_t = false, default_missing_value = "true", help_heading = "Security")]
     pub web_enable_admin_api: bool,
 
     /// Settings for authentication, tenants and limits.

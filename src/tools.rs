@@ -13,6 +13,7 @@ pub(crate) mod manual;
 mod convert;
 mod rewrite;
 mod transfer;
+mod import_mimir;
 pub(crate) mod backup;
 pub(crate) mod restore;
 pub(crate) mod export;

@@ -25,6 +25,9 @@ pub const SELECTOR_HEADER: &str = "x-narthex-selector";
 /// The response header by which a server confirms that it has enforced [`SELECTOR_HEADER`].
 pub const ENFORCED_HEADER: &str = "x-narthex-selector-enforced";
 
+/// The request header in which access control names the credentials of a read, replacing what the client sent.
+pub const CREDENTIAL_HEADER: &str = "x-narthex-credential";
+
 /// Returns a view of `source` with only the series that match `selector`.
 pub fn restrict(source: Arc<dyn Select>, selector: &Selector) -> Arc<dyn Select> {
     Arc::new(Restricted {

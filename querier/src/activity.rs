@@ -49,6 +49,8 @@ pub(crate) struct Record {
     end: Timestamp,
     step_ms: i64,
     caller: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    credential: Option<String>,
     pub(crate) started_at: Timestamp,
     seconds: f64,
     /// Whether the query returned a result; `None` while it is running.
@@ -153,6 +155,9 @@ impl Activity {
             end,
             step_ms,
             caller: Vec::from_iter(CALLER_HEADERS.iter().filter_map(header)).join(" "),
+            credential: headers
+                .get(crate::access::CREDENTIAL_HEADER)
+                .map(|name| String::from_utf8_lossy(name.as_bytes()).chars().take(200).collect()),
             started_at: self.env.clock.now(),
             seconds: 0.0,
             succeeded: None,
@@ -212,6 +217,7 @@ impl Drop for Running<'_> {
             series,
             answered = self.read.is_some(),
             asker = record.caller,
+            credential = record.credential,
             "slow query"
         );
         let mut slow = activity.slow.lock();

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 const SYNC_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often readiness is polled during start-up.
-const READINESS_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const READINESS_PAUSE: Duration = Duration::from_millis(20);
 
 /// How often a receiver checks whether it can take writes.
 const WRITES_PAUSE: Duration = Duration::from_millis(250);

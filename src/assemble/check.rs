@@ -29,9 +29,11 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
     let tenants = &settings.tenancy;
     banner::filter(&settings.log_level)?;
-    let _ = tenancy::guard(Router::new(), tenants, &tenancy::open_web(tenants, &files)?, env)?;
+    let web = tenancy::open_web(tenants, &files)?;
+    let _ = tenancy::guard(Router::new(), tenants, &web, env)?;
     if !matches!(role, Role::Compact | Role::QueryFrontend) {
-        grpc_tls::open(role, settings, &files)?;
+        let (_, authenticates) = grpc_tls::open(role, settings, &files)?;
+        super::report_grpc_exposure(settings.grpc_address, authenticates, &web, &mut Registry::default());
     }
     if let Some(path) = &tenants.limits_file
         && !matches!(role, Role::Compact | Role::Sidecar)

@@ -5,6 +5,7 @@ use crate::{
     env::spawn,
     notices::{self, Posted, RetentionNotice},
     ops::{
+        agreement::{self, Peers},
         blocks,
         metrics::{self, MetricsHandle},
         ui::{self, Serves},
@@ -40,7 +41,7 @@ pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyh
     }
     let mut compactor = settings.compactor(env)?;
     let has_own_bucket = !settings.has_bucket();
-    if !settings.compact.compact_enable.unwrap_or(has_own_bucket) {
+    if !settings.runs_compactor(role) {
         let given = settings.given.iter();
         for flag in given.filter(|flag| is_compactor_flag(flag) && *flag != "compact.enable") {
             tracing::warn!(
@@ -100,6 +101,11 @@ pub fn assemble_compactor(
     CompactSettings::warn_if_minutes(&compactor.retention);
     announce_retention(&compactor, &store, env, stop);
     let compactor = Compactor::new(env.clone(), Arc::clone(&store), compactor, &mut registry);
+    let peers = Peers {
+        bucket: Some(store.clone()),
+        ..Peers::default()
+    };
+    agreement::start(Role::Compact, settings, peers, &mut registry, env, stop)?;
     let about = "Narthex compacts a bucket.\n\nSee: /metrics, /api/v1/blocks\n";
     let shown = MetricsHandle::of(registry, settings);
     let router = blocks::routes(Some(store), settings.compactor(env)?, env)

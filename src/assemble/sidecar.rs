@@ -1,6 +1,6 @@
 //! Wiring of the sidecar.
 
-use super::{Addresses, Assembly, open_web, receive::with_otlp, store::services_of, translate, warn_if_grpc_exposed};
+use super::{Addresses, Assembly, open_web, receive::with_otlp, report_grpc_exposure, store::services_of, translate};
 use crate::{
     env::spawn,
     ops::{
@@ -46,8 +46,8 @@ pub(crate) fn assemble_sidecar(
     metrics::register_process(&mut registry, env);
     let files = SettingsFiles::new(env.clone(), stop.clone(), &mut registry);
     let (security, authenticates) = grpc_tls::open(Role::Sidecar, settings, &files)?;
-    warn_if_grpc_exposed(addresses.grpc, authenticates);
     let web = open_web(settings, addresses.http, &files)?;
+    report_grpc_exposure(addresses.grpc, authenticates, &web, &mut registry);
     web.register_metrics(&mut registry);
     let refusals = Refusals::without_receiver(env, &mut registry);
     web.record_refusals_in(refusals.clone());

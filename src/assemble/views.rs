@@ -33,6 +33,7 @@ impl Build<'_> {
         let views = Views {
             env: self.env.clone(),
             role: self.role,
+            culprits: self.culprits.clone(),
             cluster: reading.cluster.clone(),
             metrics: self.metrics.clone(),
             limits: self.book.clone(),

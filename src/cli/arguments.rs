@@ -1,6 +1,6 @@
 //! Argument handling common to all subcommands: the settings file, and keeping secrets out of help and usage errors.
 
-use super::thanos;
+use super::{help, thanos};
 use crate::{
     settings::{self, ServerSettings},
     tools::{compact, import, maintenance::Maintenance},
@@ -28,7 +28,7 @@ pub(super) struct Arguments {
 
 /// Parses the command line. Usage errors and requests for help are returned as [`clap::Error`].
 pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Result<Arguments> {
-    let mut command = prepared(command);
+    let mut command = without_overridden_variables(prepared(command), &arguments);
     let thanos::Translated {
         arguments,
         notes: mut warnings,
@@ -36,7 +36,9 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         fits_both,
     } = thanos::translate(&command, arguments)?;
     let arguments = settings::merge(&command, arguments, &mut warnings)?;
-    let matches = command.try_get_matches_from_mut(arguments).map_err(redact)?;
+    let matches = command
+        .try_get_matches_from_mut(arguments)
+        .map_err(|error| help::advise(redact(error)))?;
     let (mut leaf, mut values) = (&command, &matches);
     while let Some((name, inner)) = values.subcommand()
         && let Some(subcommand) = leaf.find_subcommand(name)
@@ -71,6 +73,26 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         service,
         fits_both,
     })
+}
+
+/// Lets `--NAME` override the variable of `--NAME-file`, and the reverse, instead of conflicting with it.
+fn without_overridden_variables(command: Command, arguments: &[OsString]) -> Command {
+    let given = || {
+        arguments
+            .iter()
+            .filter_map(|word| word.to_str()?.strip_prefix("--")?.split('=').next())
+    };
+    let is_file_of = |file: &str, inline: &str| file.strip_suffix("-file") == Some(inline);
+    let is_overridden = |flag: &str| given().any(|other| is_file_of(flag, other) || is_file_of(other, flag));
+    command
+        .mut_args(|arg| {
+            if arg.get_long().is_some_and(is_overridden) {
+                arg.env(None)
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(|subcommand| without_overridden_variables(subcommand, arguments))
 }
 
 /// Completes `command` with the bucket maintenance tools and the help adjustments of `prepare`.
@@ -133,7 +155,7 @@ fn prepare(mut command: Command, server: &Command) -> Command {
         let has_value = arg.get_action().takes_values();
         arg.hide(hide).hide_env_values(has_value)
     };
-    command
+    help::shorten(command)
         .mut_args(adjust)
         .mut_subcommands(|subcommand| prepare(subcommand, server))
 }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> anyhow::Result<ExitCode> {
     let (listener, stop) = (listen(service.address, "--http-address")?, CancellationToken::new());
     stop_on_signal(env, stop.clone(), super::listen_for_hangup()?, None)?;
+    super::systemd::ready();
     let commands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
     let runs = ToolRuns::new(commands.last().map_or("", |(name, _)| name), env);
     let router = Router::new()

@@ -27,8 +27,9 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let bucket = Some(&*assembly.bucket_shown).filter(|shown| !shown.is_empty());
     let bucket = bucket.unwrap_or("none; blocks are not uploaded");
     tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
-    banner::print(Role::Sidecar, &settings, addresses.http, &assembly.web, bucket);
+    banner::print(Role::Sidecar, &settings, addresses.http, &assembly.web, bucket, &env);
     stop_on_signal(&env, stop.clone(), hangup, None)?;
+    super::systemd::ready();
     server::serve_rpc(
         grpc,
         assembly.readiness(),

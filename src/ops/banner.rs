@@ -3,10 +3,11 @@
 use super::traces::Export;
 use crate::{
     server::auth::Web,
-    settings::{ServerSettings, Settings},
+    settings::{ServerSettings, Settings, compact::describe_retention},
 };
 use anyhow::{Context, bail};
 use config::Role;
+use model::env::Env;
 use std::{
     fmt::Display,
     io::{IsTerminal, Write as _},
@@ -96,17 +97,36 @@ fn base_url(address: SocketAddr, web: &Web) -> String {
 }
 
 /// Prints the start-up banner, with URLs below the route prefix.
-pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str) {
+pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str, env: &Env) {
     let url = base_url(address, web) + settings.listeners.route_prefix();
-    say(banner(role, settings, address, web, bucket, &url));
+    let mut more = String::new();
+    if settings.listeners.http_data_api && super::ui::is_built() {
+        more += &format!("  Web UI   {url}/\n");
+    }
+    if settings.runs_compactor(role)
+        && let Ok(retention) = settings.compact.retention(env)
+    {
+        more += &format!("  Keep     {}   (--retention)\n", describe_retention(&retention));
+    } else if role.ingests() {
+        more += "  Keep     forever, unless the bucket's compactor has a --retention; none runs in this process\n";
+    }
+    say(banner(role, settings, address, web, bucket, &url, &more));
 }
 
 /// Returns the start-up banner.
 pub fn welcome(role: impl Into<Role>, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
-    banner(role.into(), settings, address, web, bucket, &base_url(address, web))
+    banner(role.into(), settings, address, web, bucket, &base_url(address, web), "")
 }
 
-fn banner(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str, url: &str) -> String {
+fn banner(
+    role: Role,
+    settings: &Settings,
+    address: SocketAddr,
+    web: &Web,
+    bucket: &str,
+    url: &str,
+    more: &str,
+) -> String {
     let block = remote_write_to(url)
         .lines()
         .map(|line| format!("      {line}\n"))
@@ -144,7 +164,7 @@ fn banner(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucke
         _ => (format!("{store}{data}"), ""),
     };
     format!(
-        "\nnarthex {version}: {role}\n\n{shown}  Access   {reach}\n  Stop     Ctrl-C{stop}\n",
+        "\nnarthex {version}: {role}\n\n{shown}{more}  Access   {reach}\n  Stop     Ctrl-C{stop}\n",
         version = env!("NARTHEX_LONG_VERSION"),
     )
 }

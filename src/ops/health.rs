@@ -12,7 +12,8 @@ pub(super) mod reference;
 mod tests;
 
 use super::metrics::{MetricsHandle, exposition};
-use condition::{Condition, Overview, Problem};
+pub(super) use condition::Problem;
+use condition::{Condition, Overview};
 use conditions::CONDITIONS;
 use history::History;
 use model::{env::Env, time::Timestamp};
@@ -115,7 +116,7 @@ async fn problems(mut history: History, now: Timestamp, text: &str) -> Result<Ve
     let (series, mut problems) = (history.into_series()?, Vec::new());
     for condition in CONDITIONS {
         let applies = match (condition.overview, earlier) {
-            (Overview::AtOnce, _) => true,
+            (Overview::AtOnce | Overview::By(_), _) => true,
             (Overview::Lasting, Some(earlier)) => !condition.evaluate(&series, earlier).await?.is_empty(),
             _ => false,
         };

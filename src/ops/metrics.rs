@@ -190,7 +190,11 @@ struct Usage {
 fn usage() -> Usage {
     /// Clock ticks per second in `/proc`; 100 on every Linux that Rust supports.
     const TICKS: f64 = 100.0;
-    const PAGE_BYTES: f64 = 4096.0;
+    // `stat` counts memory in pages, whose size varies.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let resident = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The second field is the program name in parentheses and may contain spaces, so fields are counted after it.
     let fields: Vec<f64> = stat
@@ -204,7 +208,7 @@ fn usage() -> Usage {
     let field = |index: usize| fields.get(index).copied().unwrap_or(0.0);
     Usage {
         cpu_seconds: (field(11) + field(12)) / TICKS,
-        resident_bytes: field(21) * PAGE_BYTES,
+        resident_bytes: resident.and_then(|kib| kib.trim().parse().ok()).unwrap_or(0.0) * 1024.0,
         open_files: std::fs::read_dir("/proc/self/fd").map_or(0.0, |dir| dir.count() as f64),
         threads: field(17),
     }

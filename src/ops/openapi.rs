@@ -192,6 +192,12 @@ const TEXT: OtherCall = OtherCall {
     ..WRITE
 };
 
+const JSON_LINES: OtherCall = OtherCall {
+    path: text::JSON_PATH,
+    about: "The JSON lines of VictoriaMetrics. Takes the parameter extra_label.",
+    ..TEXT
+};
+
 const INFLUX: OtherCall = OtherCall {
     about: "Influx line protocol. Takes the parameters precision, db, bucket and extra_label.",
     body: PLAIN,
@@ -335,7 +341,7 @@ pub(crate) fn other_calls(takes_samples: bool) -> Vec<OtherCall> {
         calls.extend(paths.map(|path| OtherCall { path, ..WRITE }));
         calls.extend(otlp::PATHS.map(|path| OtherCall { path, ..OTLP }));
         calls.extend(text::INFLUX_PATHS.map(|path| OtherCall { path, ..INFLUX }));
-        calls.extend([TEXT, PING, HEALTH, INFLUX_QUERY, GROUPS]);
+        calls.extend([TEXT, JSON_LINES, PING, HEALTH, INFLUX_QUERY, GROUPS]);
         calls.extend(PUSH_PATHS.map(|path| OtherCall { path, ..PUSH }));
         calls.extend(RING);
         let methods: [&[&str]; 3] = [&["get"], &["get", "post", "delete"], &["get", "delete"]];

@@ -116,6 +116,11 @@ fn file(name: &str) -> Option<&'static [u8]> {
     FILES.iter().find(|(known, _)| *known == name).map(|(_, bytes)| *bytes)
 }
 
+/// Whether this binary includes the UI.
+pub(super) fn is_built() -> bool {
+    file("index.html").is_some()
+}
+
 fn page() -> Response {
     let html = file("index.html").unwrap_or(WITHOUT_UI.as_bytes());
     respond(html, "text/html; charset=utf-8", "no-cache")

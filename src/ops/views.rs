@@ -5,6 +5,7 @@
 
 mod senders;
 mod tenants;
+pub(crate) mod culprits;
 pub(crate) mod nodes;
 mod locate;
 mod rings;
@@ -40,6 +41,7 @@ use tower_http::compression::CompressionLayer;
 pub(crate) struct Views {
     pub(crate) env: Env,
     pub(crate) role: Role,
+    pub(crate) culprits: Arc<culprits::Culprits>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) metrics: MetricsHandle,
     pub(crate) limits: Arc<LimitBook>,

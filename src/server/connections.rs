@@ -65,7 +65,9 @@ fn file_limit() -> usize {
 /// Raises the soft limit of open files to the hard limit. Call it before the first connection.
 pub(crate) fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.unwrap_or(FILES_MAX).min(FILES_MAX);
+    // macOS reports no hard limit, but may refuse more than OPEN_MAX.
+    let most = if cfg!(target_os = "macos") { 10_240 } else { FILES_MAX };
+    let wanted = maximum.unwrap_or(most).min(most);
     if current.is_some_and(|current| current < wanted) {
         let current = Some(wanted);
         if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {

@@ -205,6 +205,40 @@ fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
     all
 }
 
+/// A policy in a few words. Different policies have different descriptions.
+pub(crate) fn describe_retention(retention: &Retention) -> String {
+    let shown = |period: Duration| match period.is_zero() {
+        true => "forever".to_owned(),
+        false => promql::format::duration(period.as_millis() as i64),
+    };
+    let list = |periods: &Periods| [periods.raw, periods.five_minutes, periods.one_hour].map(shown);
+    let mut text = match list(&retention.default) {
+        [raw, five, hour] if raw == five && raw == hour => raw,
+        [raw, five, hour] => format!("{raw} raw, {five} at 5m, {hour} at 1h"),
+    };
+    if !retention.exemplars.is_zero() {
+        text += &format!(", exemplars {}", shown(retention.exemplars));
+    }
+    let tenants = retention
+        .tenants
+        .iter()
+        .map(|(id, periods)| format!("{id} {:?}", list(periods)));
+    let exemplars = retention.tenant_exemplars.iter().map(|rule| format!("{rule:?}"));
+    let series = retention
+        .series
+        .iter()
+        .map(|rule| format!("{:?}", (&rule.tenant, rule.period, rule.fingerprint())));
+    let mut rules = Vec::from_iter(tenants.chain(exemplars).chain(series));
+    rules.sort();
+    if !rules.is_empty() {
+        text += &format!(
+            ", with overrides (checksum {:08x})",
+            crc32c::crc32c(rules.concat().as_bytes())
+        );
+    }
+    text
+}
+
 fn replica_label(name: &str) -> Result<String, String> {
     match name {
         "" | "__name__" | model::external::TENANT_LABEL => Err(format!("{name:?} cannot be a replica label")),

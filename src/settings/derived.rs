@@ -6,7 +6,7 @@ use super::{
     frontend::system_file,
 };
 use anyhow::ensure;
-use config::Secret;
+use config::{Role, Secret};
 use model::env::Env;
 use querier::{
     dedup::gap_fill::{ReplicaSamples, by_penalty, by_union},
@@ -65,6 +65,10 @@ impl ServerSettings {
             "--deduplication.func and --deduplication.external-only need --deduplication.replica-label"
         );
         Ok(settings)
+    }
+
+    pub(crate) fn runs_compactor(&self, role: Role) -> bool {
+        role == Role::Compact || role.ingests() && self.compact.compact_enable.unwrap_or(!self.has_bucket())
     }
 
     /// The format that the compactor writes: that of the flag, or else the one that the data directory began with.

@@ -26,12 +26,12 @@ pub struct ListenerSettings {
         long = "remote-write.web-config-file",
         env = "NARTHEX_REMOTE_WRITE_WEB_CONFIG_FILE",
         value_name = "FILE",
-        help_heading = "Writing"
+        help_heading = "Security"
     )]
     pub remote_write_web_config_file: Option<PathBuf>,
 
     /// Serve writes, queries and the other APIs on --http.address; if false, only probes and /metrics
-    #[arg(long = "http.data-api", env = "NARTHEX_HTTP_DATA_API", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(long = "http.data-api", env = "NARTHEX_HTTP_DATA_API", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Security")]
     pub http_data_api: bool,
 }
 

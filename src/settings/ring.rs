@@ -13,12 +13,12 @@ pub use membership::{Membership, deletion, member::http};
 pub struct CapnprotoSettings {
     /// Accept Cap'n Proto replication from Thanos receivers on this address, without TLS or authentication; default: port
     /// 19391 with --cluster.capnproto-peers or on a Thanos command line without TLS or credentials, otherwise off
-    #[arg(long = "cluster.capnproto-address", env = "NARTHEX_CLUSTER_CAPNPROTO_ADDRESS", value_name = "HOST:PORT", value_parser = super::listening)]
+    #[arg(long = "cluster.capnproto-address", env = "NARTHEX_CLUSTER_CAPNPROTO_ADDRESS", value_name = "HOST:PORT", value_parser = super::listening, help_heading = "Thanos compatibility")]
     pub cluster_capnproto_address: Option<SocketAddr>,
 
     /// The ring file was written for Cap'n Proto: dial this node's gRPC port in place of a Cap'n Proto port, and without
     /// client TLS settings use unverified TLS where a peer offers it
-    #[arg(long = "cluster.capnproto-peers", env = "NARTHEX_CLUSTER_CAPNPROTO_PEERS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(long = "cluster.capnproto-peers", env = "NARTHEX_CLUSTER_CAPNPROTO_PEERS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Thanos compatibility")]
     pub cluster_capnproto_peers: bool,
 }
 

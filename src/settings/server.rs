@@ -18,11 +18,11 @@ pub struct ServerSettings {
 
     /// Add the label tenant_id to series returned to a Thanos querier, so that they merge with those of Thanos receivers
     /// and store gateways; by default only while the ring has a Thanos receiver
-    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Bucket")]
+    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Store gateway and StoreAPI")]
     pub store_show_tenant_label: Option<bool>,
 
     /// Show a Thanos querier that asks as the default tenant the series of all tenants, each with the label tenant_id
-    #[arg(long = "store.all-tenants", env = "NARTHEX_STORE_ALL_TENANTS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
+    #[arg(long = "store.all-tenants", env = "NARTHEX_STORE_ALL_TENANTS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Store gateway and StoreAPI")]
     pub store_all_tenants: bool,
 
     /// The store gateway's cache of index headers.
@@ -63,7 +63,7 @@ pub struct ServerSettings {
         long = "import.thanos-dir",
         env = "NARTHEX_IMPORT_THANOS_DIR",
         value_name = "DIR",
-        help_heading = "Bucket"
+        help_heading = "Thanos compatibility"
     )]
     pub import_thanos_dir: Option<std::path::PathBuf>,
 

@@ -10,15 +10,15 @@ use storage::gateway::TimeBound;
 #[derive(Debug, Clone, Args)]
 pub struct StoreSettings {
     /// Serve only blocks with samples at or after this time: RFC 3339, or a span before now such as -30d
-    #[arg(long = "store.min-time", env = "NARTHEX_STORE_MIN_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Bucket")]
+    #[arg(long = "store.min-time", env = "NARTHEX_STORE_MIN_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Store gateway and StoreAPI")]
     pub store_min_time: Option<TimeBound>,
 
     /// Serve only blocks with samples at or before this time: RFC 3339, or a span before now such as -2h
-    #[arg(long = "store.max-time", env = "NARTHEX_STORE_MAX_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Bucket")]
+    #[arg(long = "store.max-time", env = "NARTHEX_STORE_MAX_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Store gateway and StoreAPI")]
     pub store_max_time: Option<TimeBound>,
 
     /// Maintain a manifest in the bucket, which lets a process with an empty disk serve after one request
-    #[arg(long = "store.manifest", env = "NARTHEX_STORE_MANIFEST", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Bucket")]
+    #[arg(long = "store.manifest", env = "NARTHEX_STORE_MANIFEST", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Store gateway and StoreAPI")]
     pub store_manifest: bool,
 
     /// YAML file with relabel rules over the external labels of blocks and `__block_id`;
@@ -28,7 +28,7 @@ pub struct StoreSettings {
         env = "NARTHEX_SELECTOR_RELABEL_CONFIG_FILE",
         value_name = "FILE",
         conflicts_with = "selector_relabel_config",
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub selector_relabel_config_file: Option<PathBuf>,
 
@@ -38,17 +38,17 @@ pub struct StoreSettings {
         env = "NARTHEX_SELECTOR_RELABEL_CONFIG",
         value_name = "YAML",
         allow_hyphen_values = true,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub selector_relabel_config: Option<String>,
 
     /// Do not serve blocks younger than this, for object stores whose listings lag behind
-    #[arg(long = "store.consistency-delay", env = "NARTHEX_STORE_CONSISTENCY_DELAY", value_name = "DURATION", default_value = "0s", value_parser = duration, help_heading = "Bucket")]
+    #[arg(long = "store.consistency-delay", env = "NARTHEX_STORE_CONSISTENCY_DELAY", value_name = "DURATION", default_value = "0s", value_parser = duration, help_heading = "Store gateway and StoreAPI")]
     pub store_consistency_delay: Duration,
 
     /// Keep serving a block this long after it is marked for deletion, so that every store finds its successor. Must be
     /// shorter than the delete delay of the compactor
-    #[arg(long = "store.ignore-deletion-marks-delay", env = "NARTHEX_STORE_IGNORE_DELETION_MARKS_DELAY", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Bucket")]
+    #[arg(long = "store.ignore-deletion-marks-delay", env = "NARTHEX_STORE_IGNORE_DELETION_MARKS_DELAY", value_name = "DURATION", default_value = "10m", value_parser = duration, help_heading = "Store gateway and StoreAPI")]
     pub store_ignore_deletion_marks_delay: Duration,
 
     /// Size of the in-memory cache of block data, such as 250MB. Unless set, at most 7.5% of the memory limit
@@ -58,7 +58,7 @@ pub struct StoreSettings {
         value_name = "BYTES",
         value_parser = parse_bytes,
         default_value_t = 128 << 20,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_cache_memory_bytes: u64,
 
@@ -69,7 +69,7 @@ pub struct StoreSettings {
         value_name = "BYTES",
         value_parser = parse_bytes,
         default_value_t = 1 << 30,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_cache_disk_bytes: u64,
 
@@ -81,7 +81,7 @@ pub struct StoreSettings {
         value_name = "BYTES",
         value_parser = parse_bytes,
         default_value_t = 16 << 20,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_query_memory_bytes: u64,
 
@@ -91,7 +91,7 @@ pub struct StoreSettings {
         env = "NARTHEX_STORE_CONCURRENCY",
         value_name = "COUNT",
         default_value_t = 20,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_concurrency: usize,
 
@@ -101,7 +101,7 @@ pub struct StoreSettings {
         env = "NARTHEX_STORE_SERIES_MAX",
         value_name = "COUNT",
         default_value_t = 5_000_000,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_series_max: usize,
 
@@ -111,7 +111,7 @@ pub struct StoreSettings {
         env = "NARTHEX_STORE_CHUNKS_MAX",
         value_name = "COUNT",
         default_value_t = 100_000_000,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_chunks_max: usize,
 
@@ -122,7 +122,7 @@ pub struct StoreSettings {
         value_name = "BYTES",
         value_parser = parse_bytes,
         default_value_t = 8 << 30,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_query_bytes_max: u64,
 }
@@ -138,7 +138,7 @@ pub struct HeaderSettings {
         value_name = "BYTES",
         value_parser = parse_bytes,
         default_value_t = 10 << 30,
-        help_heading = "Bucket"
+        help_heading = "Store gateway and StoreAPI"
     )]
     pub store_header_disk_bytes: u64,
 }

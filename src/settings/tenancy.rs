@@ -14,7 +14,7 @@ pub struct TenancySettings {
         long = "web.config.file",
         env = "NARTHEX_WEB_CONFIG_FILE",
         value_name = "FILE",
-        help_heading = "Tenants"
+        help_heading = "Security"
     )]
     pub web_config_file: Option<PathBuf>,
 
@@ -23,7 +23,7 @@ pub struct TenancySettings {
         long = "grpc.config.file",
         env = "NARTHEX_GRPC_CONFIG_FILE",
         value_name = "FILE",
-        help_heading = "Cluster"
+        help_heading = "Security"
     )]
     pub grpc_config_file: Option<PathBuf>,
 

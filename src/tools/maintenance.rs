@@ -4,6 +4,7 @@
 use super::{
     compact::Pass,
     convert::Convert,
+    import_mimir::ImportMimir,
     rewrite::Rewrite,
     transfer::{Replicate, UploadBlocks},
 };
@@ -28,6 +29,8 @@ pub(crate) enum Maintenance {
     Replicate(Replicate),
     /// Upload local blocks
     UploadBlocks(UploadBlocks),
+    /// Copy the blocks of a Mimir or Cortex bucket with their tenants; a repeated run copies only what is new
+    ImportMimir(ImportMimir),
 }
 
 impl Maintenance {
@@ -51,6 +54,7 @@ impl Maintenance {
             Self::Retention(pass) => pass.run(Scope::Retention, env).await,
             Self::Cleanup(pass) => pass.run(Scope::Cleanup, env).await,
             Self::Downsample(pass) => pass.run(Scope::Downsample, env).await,
+            Self::ImportMimir(tool) => tool.run(env).await,
             Self::Replicate(tool) => tool.run(env).await,
             Self::UploadBlocks(tool) => tool.run(env).await,
         }

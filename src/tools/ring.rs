@@ -1,5 +1,7 @@
 //! `narthex tools ring`: shows and changes the ring of a running process over its HTTP API.
 
+mod converge;
+
 use super::server::{Credentials, call, server};
 use crate::ops::banner::say;
 use anyhow::{Context, ensure};
@@ -56,6 +58,10 @@ enum Verb {
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::settings::duration, requires = "wait")]
         timeout: Duration,
     },
+    /// Drain every member but these, one at a time, and return once they can be stopped
+    DrainOthers(Members),
+    /// Return once these members are active and redundancy is whole; drained ones join again
+    Activate(Members),
     /// Remove a member that is lost or has left
     Remove {
         /// Member id or address
@@ -93,6 +99,27 @@ enum Verb {
     },
 }
 
+#[derive(Debug, Args)]
+struct Members {
+    /// Addresses of the members
+    #[arg(required = true, value_name = "HOST:PORT", value_delimiter = ',')]
+    members: Vec<String>,
+    /// Exit with 1 if it is not done by then
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::settings::duration)]
+    timeout: Duration,
+}
+
+impl Members {
+    fn goal<'a>(&'a self, client: &'a reqwest::Client, url: &'a str) -> converge::Goal<'a> {
+        converge::Goal {
+            client,
+            url,
+            members: &self.members,
+            timeout: self.timeout,
+        }
+    }
+}
+
 impl Ring {
     /// Runs the command and prints the resulting ring.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
@@ -113,6 +140,15 @@ impl Ring {
             }
             Verb::Recover { .. } => unreachable!("it needs no client"),
             Verb::Wait { timeout } => return wait_until_whole(&client, &base, *timeout).await,
+            Verb::DrainOthers(kept) => {
+                kept.goal(&client, &base).drain_others().await?;
+                say("the ring has no other members");
+                return Ok(ExitCode::SUCCESS);
+            }
+            Verb::Activate(wanted) => {
+                wanted.goal(&client, &base).activate(&self.credentials).await?;
+                return wait_until_whole(&client, &base, wanted.timeout).await;
+            }
             Verb::Join { member } => ("join", json!({"member": member})),
             Verb::Drain { member, .. } => ("drain", json!({"member": member})),
             Verb::Remove { member, force } => ("remove", json!({"member": member, "force": force})),

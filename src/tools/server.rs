@@ -93,9 +93,13 @@ impl Credentials {
 
     /// A client for `url` that gives up after `timeout`.
     pub(super) fn client(&self, url: &str, timeout: Duration) -> anyhow::Result<Client> {
+        // Exported variables may be meant for another server. They still keep a secret from being sent in plain text.
+        let is_flag = |path: &Option<PathBuf>, name| *path != std::env::var_os(name).map(PathBuf::from);
+        let has_secret = self.token.is_some() || self.token_file.is_some() || url.contains('@');
+        let is_meant = has_secret || is_flag(&self.ca, "NARTHEX_TLS_CA") || is_flag(&self.cert, "NARTHEX_TLS_CERT");
         ensure!(
-            url.starts_with("https:") || !self.uses_tls(),
-            "--tls.ca and --tls.cert need an https:// address"
+            url.starts_with("https:") || !(self.uses_tls() && is_meant),
+            "--tls.ca and --tls.cert need an https:// address, also as NARTHEX_TLS_CA and NARTHEX_TLS_CERT"
         );
         self.builder(timeout)?.build().context("build an HTTP client")
     }
@@ -110,7 +114,7 @@ impl Credentials {
             .context("build an HTTP client")
     }
 
-    fn builder(&self, timeout: Duration) -> anyhow::Result<ClientBuilder> {
+    pub(super) fn builder(&self, timeout: Duration) -> anyhow::Result<ClientBuilder> {
         let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
         let mut builder = objstore::http_client(None, reqwest::redirect::Policy::default()).timeout(timeout);
         // A proxy that is set for the bucket often cannot reach the server, and would see the token.

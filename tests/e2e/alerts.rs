@@ -11,6 +11,7 @@ mod dashboard;
 mod queries;
 mod ring;
 mod rules;
+mod setup;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -51,6 +52,8 @@ scenarios! {
         ThanosReceiveHighForwardRequestFailures",
     ring::wrong_processes: "NarthexDuplicateMember NarthexWrongNodeAtAddress",
     ring::wrong_buckets: "NarthexBucketNotShared NarthexForeignWriter",
+    setup::mistakes: "NarthexSettingsDiffer NarthexMimirBlocksNotServed NarthexGrpcUnprotected",
+    setup::no_compactor: "",
     bucket::bucket_outage: "NarthexBucketSyncFailing NarthexBucketFailing NarthexStoreApiFailing NarthexQueriesFailing
         ThanosStoreBucketHighOperationFailures ThanosStoreGrpcErrorRate ThanosQueryGrpcServerErrorRate
         ThanosQueryHttpRequestQueryErrorRateHigh ThanosQueryHttpRequestQueryRangeErrorRateHigh",

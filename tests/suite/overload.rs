@@ -177,6 +177,16 @@ fn requests(route: &str) -> Vec<Request> {
             let fields: Vec<String> = (0..10_000).map(|field| format!("f{field}=1")).collect();
             vec![post("", format!("wide{tags} {}\n", fields.join(",")))]
         }
+        "/api/v1/import" => {
+            let line = |name: &str, count: usize| {
+                let (values, times) = (vec![1; count], vec![now_ms(); count]);
+                format!("{{\"metric\":{{\"__name__\":\"{name}\"}},\"values\":{values:?},\"timestamps\":{times:?}}}\n")
+            };
+            vec![
+                post("", full_body(line("json########", 1).as_bytes())),
+                post("", line("long", 1_500_000)),
+            ]
+        }
         "/api/v1/import/prometheus" => {
             vec![post(
                 "",

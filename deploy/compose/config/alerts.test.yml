@@ -449,7 +449,7 @@ tests:
         eval_time: 151m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: "The bucket has blocks, but no compactor runs", runbook: "docs/runbook.md#narthexnocompactor"}
+            exp_annotations: {summary: "No compactor works on the bucket", runbook: "docs/runbook.md#narthexnocompactor"}
   - name: NarthexCompactionBlocked
     interval: 1m
     input_series:
@@ -720,6 +720,42 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: "bad has dropped alerts", runbook: "docs/runbook.md#narthexalertsdropped"}
+  - name: NarthexSettingsDiffer
+    interval: 1m
+    input_series:
+      - {series: 'narthex_settings_differing{job="narthex", instance="bad", setting="retention", own="1d", peer="other", theirs="2d"}', values: 1x90}
+      - {series: 'narthex_settings_differing{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexSettingsDiffer, eval_time: 29m}
+      - alertname: NarthexSettingsDiffer
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning, setting: retention, own: 1d, peer: other, theirs: 2d}
+            exp_annotations: {summary: "bad has 1d for --retention, but other has 2d", runbook: "docs/runbook.md#narthexsettingsdiffer"}
+  - name: NarthexGrpcUnprotected
+    interval: 1m
+    input_series:
+      - {series: 'narthex_grpc_unprotected{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_grpc_unprotected{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexGrpcUnprotected, eval_time: 9m}
+      - alertname: NarthexGrpcUnprotected
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad needs credentials for HTTP, but its gRPC port is open to the network", runbook: "docs/runbook.md#narthexgrpcunprotected"}
+  - name: NarthexMimirBlocksNotServed
+    interval: 1m
+    input_series:
+      - {series: 'narthex_bucket_mimir_layout{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_bucket_mimir_layout{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexMimirBlocksNotServed, eval_time: 9m}
+      - alertname: NarthexMimirBlocksNotServed
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad finds blocks of Mimir or Cortex in its bucket, and does not serve them", runbook: "docs/runbook.md#narthexmimirblocksnotserved"}
   - name: NarthexReloadFailed
     interval: 1m
     input_series:

@@ -13,6 +13,7 @@ const GROUP_KEYS: &[&str] = &[
     "name",
     "interval",
     "query_offset",
+    "evaluation_delay",
     "limit",
     "labels",
     "rules",
@@ -230,11 +231,22 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
         file: file.to_owned(),
         name,
         interval_ms: duration(&node.get("interval"))?.filter(|interval| *interval > 0),
-        query_offset_ms: duration(&node.get("query_offset"))?,
+        query_offset_ms: query_offset(node)?,
         limit: node.get("limit").decode::<i64>()?.max(0) as usize,
         partial_response,
         rules,
     })
+}
+
+/// Mimir and Cortex call the offset `evaluation_delay`, and write a zero for the key that is not used.
+fn query_offset(group: &Node) -> Result<Option<i64>, Error> {
+    let delay = group.get("evaluation_delay");
+    match (duration(&group.get("query_offset"))?, duration(&delay)?) {
+        (Some(offset @ 1..), Some(other @ 1..)) if offset != other => {
+            Err(delay.error("evaluation_delay is another name for query_offset; give only one"))
+        }
+        (offset, other) => Ok(offset.max(other)),
+    }
 }
 
 fn parse_rule(node: &Node, group_labels: &Pairs, options: ParserOptions) -> Result<RuleSpec, Error> {

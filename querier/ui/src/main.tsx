@@ -2,8 +2,8 @@
 
 import { type ComponentType, render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, shownTenant, TOKEN_KEY, useApi } from "./api";
-import { Async, Card, Field, Notice } from "./components";
+import { adopt, chosenTenant, HISTORY_KEY, pathTenant, type Session, TOKEN_KEY, useApi } from "./api";
+import { Async, Card, Notice } from "./components";
 import logo from "./logo.svg";
 import { Blocks } from "./pages/blocks";
 import { Cluster } from "./pages/cluster";
@@ -13,7 +13,8 @@ import { Rules } from "./pages/rules";
 import { SendersPage } from "./pages/senders";
 import { Tenants } from "./pages/tenants";
 import { Usage } from "./pages/usage";
-import { link, type Route, setParams, useRoute } from "./route";
+import { link, type Route, useRoute } from "./route";
+import { TenantField } from "./tenant";
 import { isLocal, setLocal } from "./time";
 import "./style.css";
 
@@ -104,29 +105,6 @@ function SignIn() {
         </button>
       </form>
     </Card>
-  );
-}
-
-function TenantField({ session }: { session: Session }) {
-  const fixed = pathTenant ? shownTenant(session) : session.tenants?.length === 1 && session.tenants[0];
-  // A link may name another tenant, which the user must be able to see and change.
-  if (fixed && [fixed, ""].includes(chosenTenant())) return <span class="muted">Tenant {fixed}</span>;
-  return (
-    <>
-      <Field
-        label="Tenant"
-        size={12}
-        list="tenants"
-        value={chosenTenant()}
-        placeholder={session.namedTenant ?? session.defaultTenant}
-        onCommit={(tenant) => setParams({ tenant })}
-      />
-      <datalist id="tenants">
-        {session.tenants?.map((tenant) => (
-          <option key={tenant} value={tenant} />
-        ))}
-      </datalist>
-    </>
   );
 }
 

@@ -37,6 +37,9 @@ export interface NodeProblem {
   /** Nodes of earlier releases send none of these. */
   alert?: string;
   reason?: string;
+  tenant?: string;
+  /** The rule, metric, block, setting or peer that is affected. */
+  object?: string;
   severity?: "critical" | "warning";
 }
 

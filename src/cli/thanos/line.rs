@@ -2,8 +2,7 @@
 
 use anyhow::Context as _;
 use clap::{Arg, Command};
-use rustix::fs::{MemfdFlags, memfd_create};
-use std::{io::Write as _, os::fd::IntoRawFd as _};
+use std::io::{self, Write as _};
 
 /// A flag as it was given. A switch has the value `true` or `false`.
 #[derive(Clone)]
@@ -62,19 +61,39 @@ impl Line<'_> {
         }
     }
 
-    /// Sets a flag to a file with this content. The file exists only in memory, since it may hold credentials.
+    /// Sets a flag to a file with this content.
     pub(super) fn set_content(&mut self, name: &str, content: &str) -> anyhow::Result<()> {
-        let create = || {
-            let mut file = std::fs::File::from(memfd_create(name, MemfdFlags::CLOEXEC)?);
-            file.write_all(content.as_bytes())?;
-            std::io::Result::Ok(file.into_raw_fd())
-        };
-        let descriptor = create().with_context(|| format!("create an in-memory file for --{name}"))?;
-        self.set(name, &format!("/proc/self/fd/{descriptor}"));
+        let path = private_file(name, content).with_context(|| format!("create a file for --{name}"))?;
+        self.set(name, &path);
         Ok(())
     }
 
     pub(super) fn unnecessary(&mut self, flag: &Flag, reason: &str) {
         self.notes.push(format!("--{} is unnecessary: {reason}", flag.name));
     }
+}
+
+/// Returns the path of a new file that exists only in memory, since `content` may hold credentials.
+#[cfg(target_os = "linux")]
+fn private_file(name: &str, content: &str) -> io::Result<String> {
+    use rustix::fs::{MemfdFlags, memfd_create};
+    use std::os::fd::IntoRawFd as _;
+    let mut file = std::fs::File::from(memfd_create(name, MemfdFlags::CLOEXEC)?);
+    file.write_all(content.as_bytes())?;
+    Ok(format!("/proc/self/fd/{}", file.into_raw_fd()))
+}
+
+/// Returns the path of a new temporary file that only this user can read. An unlinked file would not do: `/dev/fd`
+/// shares one offset among its readers, so a reload would find it empty.
+#[cfg(not(target_os = "linux"))]
+fn private_file(name: &str, content: &str) -> io::Result<String> {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let path = std::env::temp_dir().join(format!("narthex-{name}-{:016x}", rand::random::<u64>()));
+    let mut file = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)?;
+    file.write_all(content.as_bytes())?;
+    Ok(path.display().to_string())
 }

@@ -25,6 +25,8 @@ pub(super) enum Overview {
     Lasting,
     /// The page lists the condition if it holds for the current metrics of all processes together.
     Cluster,
+    /// The page lists the condition if this expression holds for a process, because the alert's needs a Prometheus.
+    By(&'static str),
     /// The page never lists the condition, because only a Prometheus that scrapes all processes can evaluate it.
     Never,
 }
@@ -47,21 +49,47 @@ pub(crate) struct Condition {
 }
 
 /// A condition that holds, as the API shows it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(crate) struct Problem {
-    pub(super) alert: &'static str,
+    pub(crate) alert: &'static str,
     pub(super) severity: Severity,
     pub(super) text: String,
     pub(super) fix: String,
     /// The label `reason` of the alert, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+    /// The name of the rule, metric, block, setting or peer that is affected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    object: Option<String>,
+}
+
+impl Problem {
+    /// This problem, narrowed to one object.
+    pub(crate) fn about(&self, tenant: Option<&str>, object: &str) -> Self {
+        let owner = tenant.map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
+        Self {
+            text: format!("{}: {object}{owner}.", self.text.trim_end_matches('.')),
+            tenant: tenant.map(str::to_owned),
+            object: Some(object.to_owned()),
+            ..self.clone()
+        }
+    }
 }
 
 impl Condition {
+    /// The expression that the Overview page evaluates.
+    fn own_expr(&self) -> &'static str {
+        match self.overview {
+            Overview::By(expr) => expr,
+            _ => self.expr,
+        }
+    }
+
     /// Returns the names of the Narthex and process metrics in the expression.
     pub(super) fn metrics(&self) -> impl Iterator<Item = &'static str> {
-        let words = self.expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let words = self.own_expr().split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("narthex_") || word.starts_with("process_"))
     }
 
@@ -76,7 +104,7 @@ impl Condition {
     /// `series` were sampled.
     pub(super) async fn evaluate(&self, series: &Memory, at: Timestamp) -> Result<Vec<Problem>, String> {
         let query = Query {
-            text: self.expr.to_owned(),
+            text: self.own_expr().to_owned(),
             times: Times::Instant(at),
             // Use a minimal lookback, so that a series missing from the scrape at `at` counts as ended.
             lookback_ms: Some(1),
@@ -108,6 +136,11 @@ impl Condition {
             severity: self.severity,
             text: text + ".",
             reason: labels.get("reason").map(str::to_owned),
+            tenant: labels.get("tenant").map(str::to_owned),
+            object: ["metric", "endpoint", "setting"]
+                .iter()
+                .find_map(|name| labels.get(name))
+                .map(str::to_owned),
             fix: without_links(self.runbook.split("\n\n").next().unwrap_or_default()).replace('\n', " "),
         }
     }

@@ -3,7 +3,7 @@
 
 use super::condition::{
     Condition,
-    Overview::{AtOnce, Cluster, Lasting, Never},
+    Overview::{AtOnce, By, Cluster, Lasting, Never},
     Severity::{Critical, Warning},
 };
 
@@ -385,8 +385,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             unless narthex_bucket_embedded == 1)",
         hold: "2h",
         severity: Warning,
-        overview: Never,
-        summary: "The bucket has blocks, but no compactor runs",
+        overview: By("narthex_bucket_uncompacted == 1"),
+        summary: "No compactor works on the bucket",
         runbook: "Queries slow down and retention is not applied. Run `narthex compact --wait`, or give one receiver\n\
             `--compact.enable`; see [Compaction](reference/compaction.md). Thanos's compactor counts too if the same\n\
             Prometheus scrapes it. Remove this alert if the compactor runs as a periodic job.",
@@ -633,6 +633,36 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} has dropped alerts",
         runbook: "An Alertmanager rejected them as invalid, or their queue was full. The log has the response. Correct\n\
             the labels of the rule, restore the Alertmanager, or raise the [memory limit](reference/memory.md).",
+    },
+    Condition {
+        name: "NarthexSettingsDiffer",
+        expr: "narthex_settings_differing == 1",
+        hold: "30m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has {{ $labels.own }} for --{{ $labels.setting }}, but {{ $labels.peer }} has \
+            {{ $labels.theirs }}",
+        runbook: "Results, tenants or expiry depend on which process does the work. Give all processes the same\n\
+            value, best from one settings file. This is expected while a change is rolled out.",
+    },
+    Condition {
+        name: "NarthexGrpcUnprotected",
+        expr: "narthex_grpc_unprotected == 1",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} needs credentials for HTTP, but its gRPC port is open to the network",
+        runbook: "Anyone who reaches that port can read and write every tenant. Require client certificates in\n\
+            `--grpc.config.file`, or put `--grpc.address` on loopback if no other process needs it.",
+    },
+    Condition {
+        name: "NarthexMimirBlocksNotServed",
+        expr: "narthex_bucket_mimir_layout == 1",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} finds blocks of Mimir or Cortex in its bucket, and does not serve them",
+        runbook: "Copy them with their tenants by `narthex tools bucket import-mimir`.",
     },
     Condition {
         name: "NarthexReloadFailed",

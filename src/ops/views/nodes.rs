@@ -1,6 +1,6 @@
 //! `/api/v1/cluster/nodes` and `/api/v1/cluster/trends`: the health of each process, read from its own metrics.
 
-use super::{Views, senders, success};
+use super::{Views, culprits::Culprits, senders, success};
 use crate::ops::{
     health::{self, Monitor, trends},
     metrics::MetricsHandle,
@@ -45,7 +45,13 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(super) fn of_server(views: &Views, stop: &CancellationToken) -> Self {
         let (cluster, env) = (views.cluster.clone(), views.env.clone());
-        Self { cluster, env }.serve(views.role.component(), &views.metrics, views.gateway.clone(), stop)
+        Self { cluster, env }.serve(
+            views.role.component(),
+            &views.metrics,
+            views.gateway.clone(),
+            views.culprits.clone(),
+            stop,
+        )
     }
 
     /// Creates the health view of a process that serves no other cluster views and reports only on itself.
@@ -57,7 +63,7 @@ impl Nodes {
         stop: &CancellationToken,
     ) -> Self {
         let (cluster, env) = (Cluster::new(env.clone(), address.to_string(), Vec::new()), env.clone());
-        Self { cluster, env }.serve(role, metrics, None, stop)
+        Self { cluster, env }.serve(role, metrics, None, Arc::default(), stop)
     }
 
     fn serve(
@@ -65,6 +71,7 @@ impl Nodes {
         role: &'static str,
         metrics: &MetricsHandle,
         gateway: Option<Arc<Gateway>>,
+        culprits: Arc<Culprits>,
         stop: &CancellationToken,
     ) -> Self {
         let monitor = Monitor::start(metrics.clone(), &self.env, stop);
@@ -75,15 +82,19 @@ impl Nodes {
         });
         self.cluster.serve(move |Health| {
             let last_upload = gateway.as_ref().and_then(|gateway| gateway.last_upload());
-            let monitor = monitor.clone();
+            let (monitor, culprits, gateway) = (monitor.clone(), culprits.clone(), gateway.clone());
             async move {
                 let status = monitor.status().await?;
+                let problems = status
+                    .problems
+                    .iter()
+                    .flat_map(|problem| culprits.of(problem, gateway.as_deref()));
                 let fields = [
                     ("role", json!(role)),
                     ("version", json!(env!("CARGO_PKG_VERSION"))),
                     ("series", json!(status.series)),
                     ("lastUploadAt", json!(last_upload)),
-                    ("problems", json!(status.problems)),
+                    ("problems", json!(Vec::from_iter(problems))),
                     (SHARED, json!(status.shared)),
                 ];
                 Ok(fields

@@ -1,15 +1,23 @@
-//! The audit log: who requested which administrative action, and how it ended. Records have the log target `audit`.
+//! The audit log: administrative actions, and denied requests of known callers. Records have the log target `audit`.
 
-use super::grant::Grant;
+use super::{
+    denial::Denial,
+    grant::{Grant, names_of},
+};
 use axum::{
     body::{Body, to_bytes},
-    extract::{ConnectInfo, Request},
+    extract::{ConnectInfo, MatchedPath, Request},
     http::StatusCode,
     middleware::Next,
     response::{IntoResponse, Response},
 };
 use model::tenant::TENANT_HEADERS;
-use std::net::SocketAddr;
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 /// Size limit of an administrative request's body.
 const BODY_BYTES_MAX: usize = 16 << 20;
@@ -30,16 +38,11 @@ fn excerpt(bytes: &[u8]) -> String {
 
 impl Action {
     pub(super) fn new(request: &Request, grants: &[Grant]) -> Self {
-        let names: Vec<&str> = grants.iter().map(|grant| &*grant.name).collect();
         let address = request.extensions().get::<ConnectInfo<SocketAddr>>();
         let tenant = TENANT_HEADERS.iter().find_map(|name| request.headers().get(*name));
         let target = request.uri().path_and_query().map_or("", |target| target.as_str());
         Self {
-            caller: if names.is_empty() {
-                "anonymous".to_owned()
-            } else {
-                names.join(", ")
-            },
+            caller: names_of(grants).unwrap_or_else(|| "anonymous".to_owned()),
             address: address.map(|address| address.0.to_string()).unwrap_or_default(),
             tenant: tenant.map(|id| excerpt(id.as_bytes())).unwrap_or_default(),
             request: format!("{} {}", request.method(), excerpt(target.as_bytes())),
@@ -75,4 +78,34 @@ impl Action {
         self.log("finished", Some(status), status.is_success().then_some(&*parameters));
         response
     }
+}
+
+/// Logs the denied request of a verified caller, at most once a minute for each caller and reason.
+pub(super) fn log_denial(request: &Request, grants: &[Grant], denial: &Denial) {
+    const PAUSE: Duration = Duration::from_secs(60);
+    const CALLERS_MAX: usize = 256;
+    static LOGGED: Mutex<BTreeMap<(String, &str), Instant>> = Mutex::new(BTreeMap::new());
+    let Some(caller) = names_of(grants) else { return };
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it only paces the log, which belongs to the process"
+    )]
+    let now = Instant::now();
+    let (mut logged, key) = (LOGGED.lock(), (caller, denial.reason.label()));
+    logged.retain(|_, at| now.duration_since(*at) < PAUSE);
+    if logged.len() == CALLERS_MAX || logged.contains_key(&key) {
+        return;
+    }
+    logged.insert(key, now);
+    drop(logged);
+    let Action {
+        caller,
+        address,
+        tenant,
+        ..
+    } = Action::new(request, grants);
+    // Only the route is logged, because the URL may hold a password.
+    let route = request.extensions().get().map(MatchedPath::as_str);
+    let cause = excerpt(denial.text.as_bytes());
+    tracing::info!(target: "audit", caller, address, tenant, route, cause, "audit: request denied");
 }

@@ -42,6 +42,11 @@ pub(super) fn selector_of(grants: &[Grant]) -> Option<Selector> {
     Selector::all_of(grants.iter().filter_map(|grant| grant.selector.clone()))
 }
 
+/// Returns the names of `grants` for a log; `None` for an anonymous caller.
+pub(super) fn names_of(grants: &[Grant]) -> Option<String> {
+    (!grants.is_empty()).then(|| Vec::from_iter(grants.iter().map(|grant| &*grant.name)).join(", "))
+}
+
 impl Grant {
     pub(super) fn is_tenant_bound(&self) -> bool {
         matches!(self.tenants, Tenants::Only(_))

@@ -4,10 +4,10 @@
 
 use super::{
     Access, Field, PeerCertificate, Web,
-    audit::Action,
+    audit::{self, Action},
     cross_site,
     denial::{Denial, Reason},
-    grant::{Caller, Grant, Tenants, selector_of},
+    grant::{Caller, Grant, Tenants, names_of, selector_of},
     lost_write::{LostWrite, is_misdirected},
     routes::Permission,
     selector,
@@ -29,7 +29,7 @@ use model::{
     tenant::{TENANT_HEADERS, Tenant},
 };
 use querier::{
-    access::{ENFORCED_HEADER, SELECTOR_HEADER},
+    access::{CREDENTIAL_HEADER, ENFORCED_HEADER, SELECTOR_HEADER},
     limits::Purpose,
     usage::RULE_HEADER,
 };
@@ -85,6 +85,9 @@ impl Guard {
             (Ok(()), Some(action)) => action.run(request, next).await,
             (Err(denial), action) => {
                 guard.web.denied(denial.reason).inc();
+                if action.is_none() {
+                    audit::log_denial(&request, &grants, &denial);
+                }
                 lost.inspect(|(write, refusals)| write.record_denial(refusals, &denial));
                 let mut response = match is_influx(&request) {
                     true => denial.into_influx_response(),
@@ -195,6 +198,12 @@ impl Guard {
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
         selector::attach(request, permission, selector_of(grants))?;
+        if permission == Some(Permission::Read) {
+            match names_of(grants).and_then(|names| HeaderValue::try_from(names).ok()) {
+                Some(names) => request.headers_mut().insert(CREDENTIAL_HEADER, names),
+                None => request.headers_mut().remove(CREDENTIAL_HEADER),
+            };
+        }
         // Anyone can send the header, so it does not change the limits of a credential that may only read.
         let may = |permission| grants.iter().all(|grant| grant.check_permission(permission).is_ok());
         if permission == Some(Permission::Read)

@@ -77,7 +77,10 @@ impl LostWrite {
 /// Returns whether no write route takes the request. Every write route takes POST, and only some take PUT.
 pub(super) fn is_misdirected(request: &Request, permission: Option<Permission>) -> bool {
     let path = request.uri().path();
-    let takes_put = || path == receiver::api::text::IMPORT_PATH || path.contains("/metrics/job");
+    let takes_put = || {
+        [receiver::api::text::IMPORT_PATH, receiver::api::text::JSON_PATH].contains(&path)
+            || path.contains("/metrics/job")
+    };
     permission != Some(Permission::Write) || request.method() != Method::POST && !takes_put()
 }
 

@@ -103,7 +103,12 @@ pub const ROUTES: &[(Permission, &[&str])] = &[
     (Permission::Read, &[receiver::pushgateway::LIST_PATH]),
     (
         Permission::Write,
-        &[otlp::GRPC_PATH, text::IMPORT_PATH, text::INFLUX_QUERY_PATH],
+        &[
+            otlp::GRPC_PATH,
+            text::IMPORT_PATH,
+            text::JSON_PATH,
+            text::INFLUX_QUERY_PATH,
+        ],
     ),
     (Permission::AdminTenant, &rules::api::PATHS),
     (Permission::AdminCluster, &[rules::api::RELOAD_PATH]),

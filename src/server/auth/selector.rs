@@ -23,7 +23,12 @@ const FILTERED: &[&[&str]] = &[
     &http::TENANT_PATHS,
     &otlp::PATHS,
     &text::INFLUX_PATHS,
-    &[otlp::GRPC_PATH, text::IMPORT_PATH, text::INFLUX_QUERY_PATH],
+    &[
+        otlp::GRPC_PATH,
+        text::IMPORT_PATH,
+        text::JSON_PATH,
+        text::INFLUX_QUERY_PATH,
+    ],
     QUERY_PATHS,
     &[
         "/",

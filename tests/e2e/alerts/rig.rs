@@ -18,6 +18,7 @@ use tempfile::TempDir;
 pub(super) const SHIPPED: &str = include_str!("../../../deploy/compose/config/alerts.yml");
 
 /// Alerts that the Overview page cannot list, because only a Prometheus that scrapes all processes can detect them.
+/// Receivers do list a missing compactor, but not in Thanos mode, which most scenarios use.
 const NOT_ON_OVERVIEW: [&str; 2] = ["NarthexDown", "NarthexNoCompactor"];
 
 const TIMEOUT: Duration = Duration::from_secs(270);

@@ -2,7 +2,7 @@
 
 import { plural } from "../format";
 import { nodeProblems, recentRejections } from "../health";
-import type { NodeStatus, Ring, Sender, Senders, Store, TenantUsage } from "../types";
+import type { NodeProblem, NodeStatus, Ring, Sender, Senders, Store, TenantUsage } from "../types";
 
 export interface Facts {
   senders: Senders;
@@ -16,6 +16,8 @@ export interface Problem {
   text: string;
   fix: string;
   page: string;
+  /** What narrows the page to the cause. */
+  params?: Record<string, string>;
   /** The name of the shipped alert for the same condition. */
   alert?: string;
   isCritical?: boolean;
@@ -24,9 +26,24 @@ export interface Problem {
 /** The alerts whose text ends with the reason of a rejection. */
 const LOST_WRITES = ["NarthexSamplesRejected", "NarthexWritesRefused"];
 
+/** The page that shows the cause of a node's problem. */
+function placeOf({ alert = "", tenant, object = "", reason = "" }: NodeProblem): Pick<Problem, "page" | "params"> {
+  const at = (page: string, params = {}) => ({ page, params: { ...(tenant && { tenant }), ...params } });
+  if (LOST_WRITES.includes(alert)) return at("senders", { tenant: "", search: reason });
+  if (alert === "NarthexSeriesExplosion") return at("usage", { metric: object });
+  if (alert === "NarthexSettingsDiffer") return at("cluster", { search: object });
+  if (alert === "NarthexTemplatesFailing") return at("rules", { tab: "alerts", search: object });
+  if (/^NarthexAlerts/.test(alert)) return at("rules", { tab: "alertmanagers", search: object });
+  if (/^NarthexRule/.test(alert)) return at("rules", { tab: "rules", search: object });
+  if (/^NarthexWrites/.test(alert)) return at("senders", { tenant: "" });
+  if (/Compact|^Narthex(BlocksUnreadable|BlocksQuarantined|BlockHealed|StoredSamplesLost)/.test(alert))
+    return at("blocks", { search: object });
+  return at("cluster");
+}
+
 export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): Problem[] {
   const problems: Problem[] = [];
-  const add = (page: string, text: string, fix: string) => problems.push({ page, text, fix });
+  const add = (page: string, text: string, fix: string, params = {}) => problems.push({ page, text, fix, params });
   if (rings.some((ring) => ring.incomplete)) {
     const fix = "Start the nodes on their old disks, or run `narthex tools ring accept-loss`.";
     problems.push({
@@ -57,20 +74,25 @@ export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): P
     NarthexPeerUnreachable: down.size > 0,
     NarthexEndpointDown: down.size > 0,
   };
-  for (const { alert = "", reason = "", severity, text, fix } of nodeProblems(nodes)) {
+  for (const problem of nodeProblems(nodes)) {
+    const { alert = "", reason = "", severity, text, fix } = problem;
     if (isCovered[alert] || (LOST_WRITES.includes(alert) && byReason.has(reason))) continue;
-    problems.push({ page: "cluster", text, fix, alert, isCritical: severity === "critical" });
+    problems.push({ ...placeOf(problem), text, fix, alert, isCritical: severity === "critical" });
   }
   for (const [reason, { fix, senders }] of byReason) {
     const name = senders.length === 1 && [senders[0]?.agent, senders[0]?.address].filter(Boolean).join(" at ");
     const who = name || plural(senders.length, "sender");
-    add("senders", `Writes of ${who} are rejected: ${reason}.`, fix);
+    const [tenant = "", ...others] = new Set(senders.map((sender) => sender.tenant));
+    add("senders", `Writes of ${who} are rejected: ${reason}.`, fix, {
+      tenant: others.length ? "" : tenant,
+      search: reason,
+    });
   }
   for (const { tenant, series, limits } of tenants) {
     const share = series / (limits.active_series_max ?? Infinity);
     if (share >= 0.8) {
       const text = `Tenant ${tenant} uses ${Math.round(share * 100)}% of its series limit.`;
-      add("tenants", text, "Drop its largest metrics, or raise active_series_max.");
+      add("tenants", text, "Drop its largest metrics, or raise active_series_max.", { tenant, search: tenant });
     }
   }
   return problems.sort((a, b) => Number(!a.isCritical) - Number(!b.isCritical));

@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 import { type Labels, post, type Session, useApi } from "../api";
-import { Async, Badge, Card, type Column, Empty, Field, Table, useFilter } from "../components";
+import { Async, Badge, Card, type Column, Empty, Field, Table, usePageFilter } from "../components";
 import { Confirm } from "../dialog";
 import { ago, duration, selector } from "../format";
 import { NodeNotices } from "../health";
@@ -12,6 +12,7 @@ interface Query {
   id: string;
   node: string;
   tenant: string;
+  credential?: string;
   query: string;
   caller: string;
   startedAt: number;
@@ -51,6 +52,7 @@ function Queries({ session }: { session: Session }) {
       ),
     },
     { title: "Tenant", cell: (query) => query.tenant },
+    { title: "Credential", cell: (query) => query.credential ?? "–" },
     { title: "Node", cell: (query) => <code>{query.node}</code> },
     { title: "Started", numeric: true, cell: (query) => ago(query.startedAt) },
     { title: "Duration", numeric: true, cell: (query) => duration(query.seconds * 1000) },
@@ -138,9 +140,10 @@ function Locate() {
 
 function Configuration() {
   const flags = useApi<Labels>("status/flags");
-  const [filter, matches] = useFilter("Filter settings");
+  const [filter, matches] = usePageFilter("Filter settings");
+  const [isLinked] = useState(() => currentRoute().params.has("search"));
   return (
-    <details class="card">
+    <details class="card" open={isLinked}>
       <summary>Configuration of this node (secrets are left out)</summary>
       {filter}
       <Async of={flags}>

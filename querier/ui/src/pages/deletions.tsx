@@ -1,8 +1,8 @@
 import { useState } from "preact/hooks";
-import { post, type Reply, type Session, shownTenant, useApi } from "../api";
+import { type Labels, post, type Reply, type Session, shownTenant, useApi } from "../api";
 import { Async, Badge, Card, Check, Empty, Notice, Notices, Table } from "../components";
 import { Confirm } from "../dialog";
-import { count, plural } from "../format";
+import { count, plural, selector } from "../format";
 import { parseTime, time, zoneName } from "../time";
 
 // Times are seconds since the epoch.
@@ -32,6 +32,21 @@ const TONES = { pending: "warn", applied: "good", cancelled: "plain" } as const;
 const describe = ({ series, samples, downsampledWindows: windows, start = 0, end = 0 }: Affected) =>
   `${plural(samples, "sample")} of ${count(series)} series, from ${time(start * 1000)} to ${time(end * 1000)} ${zoneName()}` +
   (windows ? `, including all of ${plural(windows, "downsampled window")} that the range touches` : "");
+
+/** Some of the series that a deletion matches. A credential without the role `read` gets none. */
+function Examples({ params: { purge, ...range } }: { params: Record<string, string> }) {
+  const { data, error } = useApi<Labels[]>(`series?${new URLSearchParams({ ...range, limit: "10", dedup: "false" })}`);
+  if (error) return <p class="muted">The series cannot be listed: {error.message}</p>;
+  if (!data) return null;
+  return (
+    <Table
+      label="Sample series"
+      rows={data}
+      empty="No series is listed."
+      columns={[{ title: "Sample series", cell: (labels) => <code>{selector(labels)}</code> }]}
+    />
+  );
+}
 
 function NewDeletion({ tenant, onDone }: Props) {
   const [draft, setDraft] = useState(EMPTY);
@@ -103,6 +118,7 @@ function NewDeletion({ tenant, onDone }: Props) {
           {reply.data.series ? `This would delete ${describe(reply.data)}.` : "No samples match."}
         </Notice>
       )}
+      {params && !!reply?.data.series && <Examples params={params} />}
       {isConfirming && reply && (
         <Confirm
           title={`Delete series of ${tenant}?`}

@@ -117,11 +117,12 @@ function Problems({ problems, session }: { problems: Problem[]; session: Session
   return (
     <Card title="Problems">
       <ul class="problems">
-        {problems.map(({ text, fix, page, alert, isCritical }) => (
+        {problems.map(({ text, fix, page, params, alert, isCritical }) => (
           <li key={text} class={isCritical ? "bad" : "warn"}>
             <div class="controls">
-              {session.pages.includes(page) ? <a href={link(page)}>{text}</a> : <strong>{text}</strong>}
+              {session.pages.includes(page) ? <a href={link(page, params)}>{text}</a> : <strong>{text}</strong>}
               {isCritical && <Badge tone="bad">critical</Badge>}
+              {params?.tenant && <Badge tone="plain">{params.tenant}</Badge>}
               {alert && <Badge tone="plain">{alert}</Badge>}
             </div>
             <span class="muted">

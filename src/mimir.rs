@@ -1,0 +1,57 @@
+//! The bucket layout of Mimir and Cortex: blocks under `TENANT/ULID`, whose external labels are all internal.
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::{ObjectStore, path::Path, prefix::PrefixStore};
+use std::sync::Arc;
+use storage::{block::BlockMeta, bucket::read_meta};
+use ulid::Ulid;
+
+/// How many directories, and objects of each, [`detect`] looks at.
+const SAMPLED: usize = 32;
+
+/// Returns the top-level directories that may be tenants, each with a view of its content.
+pub(crate) async fn tenants(
+    store: &Arc<dyn ObjectStore>,
+) -> object_store::Result<Vec<(String, impl ObjectStore + use<>)>> {
+    let is_tenant = |dir: &Path| dir.as_ref().parse::<Ulid>().is_err() && !dir.as_ref().starts_with("__");
+    let dirs = store
+        .list_with_delimiter(None)
+        .await?
+        .common_prefixes
+        .into_iter()
+        .filter(is_tenant);
+    Ok(dirs
+        .map(|dir| (dir.to_string(), PrefixStore::new(store.clone(), dir)))
+        .collect())
+}
+
+/// Tells these blocks from those that Thanos or Narthex keep under a prefix, which always have an ordinary label.
+pub(crate) fn wrote(meta: &BlockMeta) -> bool {
+    meta.thanos
+        .iter()
+        .flat_map(|thanos| thanos.labels.keys())
+        .all(|name| name.starts_with("__"))
+}
+
+/// Looks for a block in this layout, and returns it with its tenant.
+pub(crate) async fn detect(store: &Arc<dyn ObjectStore>) -> object_store::Result<Option<(String, BlockMeta)>> {
+    let mut tenants = tenants(store).await?;
+    tenants.retain(|(name, _)| !name.starts_with("narthex-"));
+    for (tenant, dir) in tenants.into_iter().take(SAMPLED) {
+        let objects: Vec<_> = dir.list(None).take(SAMPLED).try_collect().await?;
+        let mut ids = Vec::from_iter(
+            objects
+                .iter()
+                .filter_map(|object| object.location.as_ref().split_once('/')?.0.parse::<Ulid>().ok()),
+        );
+        ids.dedup();
+        for id in ids {
+            match read_meta(&dir, id).await {
+                Ok(meta) if wrote(&meta) => return Ok(Some((tenant, meta))),
+                Ok(_) => break,
+                Err(_) => {}
+            }
+        }
+    }
+    Ok(None)
+}

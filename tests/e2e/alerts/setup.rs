@@ -1,0 +1,72 @@
+//! Mistakes in a set-up.
+
+use super::{
+    faults::Bucket,
+    rig::{Rig, eventually},
+};
+use anyhow::{Result, ensure};
+use axum::{Router, extract::Request};
+use loadtest::harness::{
+    http::Client,
+    process::{Launch, free_address, free_port},
+};
+use std::time::Duration;
+
+pub(super) fn mistakes(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::new(rig)?;
+    let _receiver = rig.node("receive", &[&bucket.flag, "--retention=90d"])?;
+    let _compactor = rig.fires("NarthexSettingsDiffer", || {
+        rig.node("compact", &[&bucket.flag, "--retention=9d"])
+    })?;
+    let _store = rig.fires("NarthexMimirBlocksNotServed", || {
+        crate::peers::mimir::write_shard(&bucket.dir.join("team"), 1)?;
+        rig.node("store", &[&bucket.flag])
+    })?;
+    rig.fires("NarthexGrpcUnprotected", || {
+        let web = rig.file(
+            "web.yml",
+            "bearer_tokens: [{name: monitor, token: secret, roles: [read]}]",
+        )?;
+        let flags = [
+            format!("--web.config.file={web}"),
+            format!("--grpc.address=:{}", free_port()?),
+        ];
+        let mut launch = rig.launch("receive", &[&flags[0], &flags[1]])?;
+        let proxy = add_token(&mut launch)?;
+        Ok((rig.watch(launch.start()?)?, proxy))
+    })
+    .map(drop)
+}
+
+/// Puts a proxy that authenticates in front of `launch`, for as long as the returned runtime lives.
+fn add_token(launch: &mut Launch) -> Result<tokio::runtime::Runtime> {
+    let (runtime, inner, address) = (tokio::runtime::Runtime::new()?, launch.url.clone(), free_address());
+    let forward = move |request: Request| {
+        let token = [("Authorization".to_owned(), "Bearer secret".to_owned())];
+        let response = Client::new(&inner, &token, Duration::from_secs(30)).get(request.uri().path());
+        std::future::ready(
+            response
+                .map(|response| response.text())
+                .map_err(|_| http::StatusCode::BAD_GATEWAY),
+        )
+    };
+    let listener = runtime.block_on(tokio::net::TcpListener::bind(address))?;
+    runtime.spawn(axum::serve(listener, Router::new().fallback(forward)).into_future());
+    launch.url.authority = address.to_string();
+    Ok(runtime)
+}
+
+pub(super) fn no_compactor(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::new(rig)?;
+    let receiver = rig.watch(Launch::narthex(&rig.home()?)?.with(&bucket.flag).start()?)?;
+    let await_problem = |is_listed: bool| {
+        eventually(|| {
+            ensure!(rig.problems().contains("NarthexNoCompactor") == is_listed);
+            Ok(())
+        })
+    };
+    await_problem(true)?;
+    ensure!(receiver.log().contains("no compactor works on the bucket"));
+    let _compactor = rig.node("compact", &[&bucket.flag])?;
+    await_problem(false)
+}
