@@ -23,7 +23,8 @@ jobs:
     # The tests compare with Debian 12's Prometheus.
     container:
       image: rust:1.95.0-bookworm
-      options: --init
+      # The test of the chart creates namespaces.
+      options: --init --privileged
     timeout-minutes: 90
     env:
       CARGO_INCREMENTAL: 0

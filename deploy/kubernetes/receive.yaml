@@ -8,7 +8,7 @@ spec:
   serviceName: narthex-receive
   # The first pod founds the ring only after the others have responded, so all must start together.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  minReadySeconds: 15
   selector:
     matchLabels: &labels {app.kubernetes.io/component: receive}
   template:
@@ -32,7 +32,7 @@ spec:
             - --cluster.zone=$(ZONE)
             - --objstore.config-file=/etc/bucket/bucket.yml
             # The receivers evaluate the rules, so they need the queriers' replica labels.
-            - --query.replica-label=replica
+            - --query.replica-label=replica,prometheus_replica
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

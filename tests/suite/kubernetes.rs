@@ -183,3 +183,21 @@ fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()
         })
     })
 }
+
+#[test]
+#[ignore = "needs helm, etcd, kube-apiserver, kubectl, prometheus, prometheus-alertmanager, namespaces, all-cores"]
+fn the_chart_installs_scales_upgrades_and_restores_on_a_real_control_plane() -> Result<()> {
+    let mut test = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chart/run"));
+    assert!(
+        test.arg(loadtest::harness::process::narthex_binary()?)
+            .status()?
+            .success()
+    );
+    Ok(())
+}
+
+#[test]
+fn the_chart_has_the_version_of_the_binary() {
+    let (chart, version) = (include_str!("../../deploy/helm/Chart.yaml"), env!("CARGO_PKG_VERSION"));
+    assert!(chart.contains(&format!("\nversion: {version}\nappVersion: {version}\n")));
+}

@@ -1,0 +1,28 @@
+apiVersion: v1
+kind: ConfigMap
+{{ include "narthex.metadata" (list . "") }}
+data:
+  narthex.yml: | {{- include "narthex.settings" . | nindent 4 }}
+  limits.yml: | {{- .Values.limits | default (dict "default" dict) | toYaml | nindent 4 }}
+  grpc.yml: |
+    tls_server_config:
+      cert_file: /etc/narthex/tls/tls.crt
+      key_file: /etc/narthex/tls/tls.key
+      client_ca_file: /etc/narthex/tls/ca.crt
+      client_auth_type: RequireAndVerifyClientCert
+      client_allowed_sans: [{{ include "narthex.name" . }}]
+    tls_config:
+      cert_file: /etc/narthex/tls/tls.crt
+      key_file: /etc/narthex/tls/tls.key
+      ca_file: /etc/narthex/tls/ca.crt
+      server_name: {{ include "narthex.name" . }}
+{{- with .Values.rules }}
+---
+apiVersion: v1
+kind: ConfigMap
+{{ include "narthex.metadata" (list $ "-rules") }}
+data:
+  {{- range $tenant, $file := . }}
+  {{ quote $tenant }}: | {{- toYaml $file | nindent 4 }}
+  {{- end }}
+{{- end }}

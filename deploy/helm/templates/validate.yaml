@@ -1,0 +1,53 @@
+{{- /* Refuses the combinations of values that the schema cannot explain. */}}
+{{- $name := include "narthex.name" . }}
+{{- if not .Values.image.repository }}
+{{- fail "set image.repository to where you pushed the image" }}
+{{- end }}
+{{- if gt (len $name) 44 }}
+{{- fail (printf "the name %s exceeds 44 characters; shorten the release's name" $name) }}
+{{- end }}
+{{- if eq .Values.mode "ring" }}
+{{- if not (include "narthex.bucketSecret" .) }}
+{{- fail "a ring needs bucket.config or bucket.existingSecret" }}
+{{- end }}
+{{- if lt (int .Values.ring.replicas) (int .Values.ring.replicationFactor) }}
+{{- fail "ring.replicas must be at least ring.replicationFactor" }}
+{{- end }}
+{{- else if or .Values.query.replicas (ne (int .Values.ring.replicas) 3) (ne (int .Values.ring.replicationFactor) 3) }}
+{{- fail "the values of ring and query need mode=ring" }}
+{{- end }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace (print $name (ternary "-single" "-receive" (eq .Values.mode "ring"))) }}
+{{- fail "a release cannot change its mode; install another one, and restore a backup there" }}
+{{- end }}
+{{- range list .Values.bucket .Values.backup.bucket }}
+{{- if and .config .existingSecret }}
+{{- fail "give a bucket either config or existingSecret" }}
+{{- end }}
+{{- end }}
+{{- with .Values.backup }}
+{{- if ne (empty .schedule) (empty (or .bucket.config .bucket.existingSecret)) }}
+{{- fail "backup.schedule and backup.bucket need each other" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.retention (not .Values.compact.enabled) }}
+{{- fail "retention needs compact.enabled" }}
+{{- end }}
+{{- if and .Values.auth.existingSecret (not .Values.auth.enabled) }}
+{{- fail "auth.existingSecret needs auth.enabled" }}
+{{- end }}
+{{- if and .Values.tls.existingSecret .Values.tls.extraNames }}
+{{- fail "tls.extraNames cannot change the certificate of tls.existingSecret" }}
+{{- end }}
+{{- if pick .Values.auth.tokens "operator" "monitor" }}
+{{- fail "the chart defines the tokens operator and monitor; choose another name" }}
+{{- end }}
+{{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix)$` }}
+{{- range $key, $value := .Values.settings }}
+{{- $flags := list $key }}
+{{- if kindIs "map" $value }}{{ range keys $value }}{{ $flags = append $flags (print $key "." .) }}{{ end }}{{ end }}
+{{- range $flags }}
+{{- if regexMatch $owned . }}
+{{- fail (printf "the chart controls %s, so it cannot be in settings" .) }}
+{{- end }}
+{{- end }}
+{{- end }}

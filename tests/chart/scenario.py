@@ -1,0 +1,257 @@
+"""Installs, upgrades, scales and restores the chart while a Prometheus HA pair pushes. Start it through `run`."""
+
+import json
+import os
+import shutil
+import ssl
+import subprocess
+import sys
+import time
+import traceback
+import urllib.parse
+from pathlib import Path
+
+from kubelet import GATEWAY, endpoint_slices, secret, start_kubelet, start_network
+from plane import CORE, NAMESPACE, api, fetch, run, start, start_plane, until, write
+
+DEPLOY = Path(__file__).resolve().parents[2] / 'deploy'
+CHART = str(DEPLOY / 'helm')
+PAIR = {'a': '127.0.0.1:9090', 'b': '127.0.0.1:9091'}
+
+
+def bucket(name):
+    return {'config': {'type': 'FILESYSTEM', 'config': {'directory': f'/buckets/{name}'}}}
+
+
+BASE = {
+    'image': {'repository': 'narthex'},
+    'pod': {'volumes': [{'name': 'buckets', 'persistentVolumeClaim': {'claimName': 'buckets'}}],
+            'volumeMounts': [{'name': 'buckets', 'mountPath': '/buckets'}]},
+}
+RING = {
+    **BASE,
+    'mode': 'ring',
+    'bucket': bucket('ring'),
+    'retention': '90d',
+    'ring': {'zoneSpread': 'required', 'minReadySeconds': 2, 'hookTimeout': '5m'},
+    'query': {'replicas': 1},
+    'settings': {'store.sync-interval': '3s'},
+    'auth': {'tokens': {'agent': {'tenants': ['acme']}, 'grafana': {'tenants': ['acme']}}},
+    'rules': {'acme': {'groups': [{'name': 'g', 'interval': '2s', 'rules': [
+        {'record': 'targets', 'expr': 'count(up)'},
+        {'alert': 'Scraped', 'expr': 'up', 'annotations': {'summary': '{{ $labels.job }} is scraped'}}]}]}},
+    'alertmanagers': [f'http://{GATEWAY}:9093'],
+    'backup': {'schedule': '0 0 29 2 *', 'bucket': bucket('backup')},
+    'monitoring': {'serviceMonitor': True, 'alerts': True, 'dashboard': True, 'labels': {'release': 'monitoring'}},
+    'ingress': {'host': 'metrics.example.org', 'tlsSecret': 'public'},
+}
+
+
+def deploy(release, values, *changes):
+    run('helm', 'upgrade', '--install', '--wait', '--timeout=6m', release, CHART, '-f', write('values.json', values),
+        *(f'--set={change}' for change in changes))
+
+
+class Client:
+    """Keeps the credentials that a release had at first, so an upgrade must not replace them."""
+
+    def __init__(self, name):
+        self.name, self.tokens, self.ca = name, secret(f'{name}-auth'), secret(f'{name}-tls')['ca.crt']
+        self.context = ssl.create_default_context(cadata=self.ca)
+
+    def call(self, path, token='operator', service='', body=None):
+        url = f'https://{self.name}{service}.{NAMESPACE}.svc:10902/api/v1/{path}'
+        return json.loads(fetch(url, self.tokens.get(token), self.context, body) or '{}')
+
+    def query(self, query, **more):
+        response = self.call('query?' + urllib.parse.urlencode({'query': query, **more}), 'grafana', '-query')
+        assert not response.get('warnings'), response
+        return response['data']['result']
+
+    def values(self, query):
+        return [series['value'][1] for series in self.query(query)]
+
+    def members(self):
+        return [member for member in self.call('cluster/ring')['members'] if member['state'] == 'ACTIVE']
+
+
+def receivers():
+    return api(CORE + '/pods?labelSelector=app.kubernetes.io/component=receive,app.kubernetes.io/instance=narthex')['items']
+
+
+def receiver_ids():
+    return {pod['metadata']['uid'] for pod in receivers()}
+
+
+def await_every_sample(client, end=None):
+    """Waits until the release has exactly the samples that each Prometheus had taken by `end`."""
+    def samples(result):
+        return {series['metric']['__name__']: series['values'] for series in result}
+
+    def agrees(replica):
+        query = urllib.parse.urlencode({'query': '{job="node"}[1h]', 'time': end})
+        taken = samples(json.loads(fetch(f'http://{PAIR[replica]}/api/v1/query?{query}'))['data']['result'])
+        stored = samples(client.query(f'{{job="node",replica="{replica}"}}[1h]', time=end, dedup='false'))
+        assert stored == taken, f'{sum(map(len, stored.values()))} samples of {sum(map(len, taken.values()))}'
+        return taken
+
+    end = end or int(time.time())
+    for replica in PAIR:
+        until(f'the samples of replica {replica}', lambda: agrees(replica))
+    return end
+
+
+def refuse_bad_values():
+    for change, message in [('mode=ring', 'needs bucket'), ('retention=6m', 'retention'), ('ring.replica=5', 'replica'),
+                            ('ring.replicas=5', 'mode=ring'), ('backup.schedule=@daily', 'backup.bucket'),
+                            ('settings.data.dir=/x', 'controls data.dir')]:
+        done = subprocess.run(['helm', 'template', CHART, f'--set=image.repository=narthex,{change}'], capture_output=True, text=True)
+        assert done.returncode and message in done.stderr, (change, done.stderr)
+
+
+def install():
+    api(CORE + '/persistentvolumeclaims', {'metadata': {'name': 'buckets'}, 'spec': {
+        'accessModes': ['ReadWriteMany'], 'resources': {'requests': {'storage': '1Gi'}}}})
+    for name in 'ring', 'backup', 'restored', 'single':
+        os.makedirs(f'claims/buckets/{name}')
+        os.chown(f'claims/buckets/{name}', 65532, 65532)
+    run('kubectl', 'apply', '--dry-run=server', '-k', str(DEPLOY / 'kubernetes'))
+    start('alertmanager', 'prometheus-alertmanager', '--storage.path=alerts', '--cluster.listen-address=',
+          '--config.file=' + write('alertmanager.yml', {'route': {'receiver': 'none'}, 'receivers': [{'name': 'none'}]}))
+    deploy('narthex', RING)
+    client = Client('narthex')
+    assert sorted(member['zone'] for member in client.members()) == ['a', 'b', 'c'], client.members()
+    for token, status in (None, 401), ('agent', 403):
+        try:
+            raise AssertionError(client.call('labels', token))
+        except OSError as error:
+            assert f'status {status}' in str(error), error
+    return client
+
+
+def push_and_alert(client):
+    Path('ca.crt').write_text(client.ca)
+    for replica, address in PAIR.items():
+        config = write(f'{replica}.yml', {
+            'global': {'scrape_interval': '1s', 'external_labels': {'replica': replica}},
+            'scrape_configs': [{'job_name': 'node', 'static_configs': [{'targets': [f'{GATEWAY}:9093']}],
+                                'metric_relabel_configs': [{'source_labels': ['__name__'], 'regex': 'go_memstats.*', 'action': 'keep'}]}],
+            'remote_write': [{'url': f'https://narthex.{NAMESPACE}.svc:10902/api/v1/write', 'tls_config': {'ca_file': 'ca.crt'},
+                              'authorization': {'credentials': client.tokens['agent']}, 'remote_timeout': '10s',
+                              'queue_config': {'batch_send_deadline': '1s'}}]})
+        start(f'prometheus-{replica}', 'prometheus', f'--config.file={config}', f'--web.listen-address={address}',
+              f'--storage.tsdb.path=tsdb-{replica}')
+    until('both replicas', lambda: len(client.query('up', dedup='false')) == 2)
+    until('a later evaluation', lambda since=time.time(): client.values(f'timestamp(targets) > {since}'))
+    until('the rule to equal its query', lambda: client.values('max_over_time(targets[1h])') == client.values('count(up)') == ['1'])
+    (alert,) = until('the alert', lambda: json.loads(fetch(f'http://{GATEWAY}:9093/api/v2/alerts')))
+    assert alert['annotations'] == {'summary': 'node is scraped'}, alert
+    assert alert['generatorURL'].startswith('https://metrics.example.org/') and 'acme' in alert['generatorURL'], alert
+
+
+def monitor():
+    """Scrapes what the ServiceMonitor selects, with its credentials."""
+    base = f'/apis/monitoring.coreos.com/v1/namespaces/{NAMESPACE}'
+    run('promtool', 'check', 'rules', write('alerts.yml', api(base + '/prometheusrules/narthex')['spec']))
+    assert json.loads(api(CORE + '/configmaps/narthex-dashboard')['data']['narthex.json'])['panels']
+    spec = api(base + '/servicemonitors/narthex')['spec']
+    (scrape,) = spec['endpoints']
+    token = scrape['authorization']['credentials']
+    targets = [f'{endpoint["addresses"][0]}:{port["port"]}'
+               for group in endpoint_slices() if spec['selector']['matchLabels'].items() <= group['metadata']['labels'].items()
+               for port in group['ports'] or [] if port['name'] == scrape['port'] for endpoint in group['endpoints']]
+    assert len(targets) == 5, targets
+    for target in targets:
+        text = fetch(f'{scrape["scheme"]}://{target}/metrics', secret(token['name'])[token['key']])
+        assert 'narthex_build_info' in text
+        for problem in 'narthex_settings_differing{', 'narthex_grpc_unprotected 1', 'narthex_bucket_uncompacted 1':
+            assert '\n' + problem not in text, (target, problem)
+
+
+def scale(client, replicas):
+    before = receiver_ids()
+    deploy('narthex', RING, f'ring.replicas={replicas}')
+    until(f'{replicas} pods', lambda: len(receivers()) == replicas)
+    assert len({pod['spec']['nodeName'] for pod in receivers()}) == replicas
+    assert len(before & receiver_ids()) == 3, 'scaling restarted a pod'
+    until(f'{replicas} members', lambda: len(client.members()) == replicas)
+    await_every_sample(client, int(time.time()) + 2)
+
+
+def roll_back(client):
+    run('helm', 'rollback', '--wait', '--timeout=6m', 'narthex')
+    until('3 members', lambda: len(client.members()) == len(receivers()) == 3)
+    await_every_sample(client)
+
+
+def upgrade(client):
+    before = receiver_ids()
+    deploy('narthex', RING, 'retention=1y', 'tls.extraNames={metrics.internal}')
+    assert not before & receiver_ids(), 'Helm returned before every pod was replaced'
+    await_every_sample(client)
+
+
+def back_up(name):
+    run('kubectl', 'create', 'job', f'{name}-now', f'--from=cronjob/{name}-backup')
+    until('the backup', lambda: api(f'/apis/batch/v1/namespaces/{NAMESPACE}/jobs/{name}-now')['status'].get('succeeded'))
+
+
+def restore_to_one_node(client):
+    end = await_every_sample(client)
+    back_up('narthex')
+    flags = {'objstore': 'restored', 'objstore-backup': 'backup'}
+    run('./narthex', 'tools', 'restore',
+        *(f'--{flag}.config={{type: FILESYSTEM, config: {{directory: claims/buckets/{name}}}}}' for flag, name in flags.items()))
+    run('chown', '-R', '65532:65532', 'claims/buckets/restored')
+    deploy('restored', {**BASE, 'bucket': bucket('restored'), 'auth': RING['auth']})
+    await_every_sample(Client('restored-narthex'), end)
+
+
+def one_node_without_a_bucket():
+    deploy('one', {**BASE, 'backup': {**RING['backup'], 'bucket': bucket('single')}})
+    client = Client('one-narthex')
+    until('a write', lambda: client.call('import/prometheus', 'agent', body=b'hello 7') == {})
+    until('its sample', lambda: client.values('hello') == ['7'])
+    back_up('one-narthex')
+    assert list(Path('claims/buckets/single').glob('*/meta.json'))
+
+
+def step(action, *arguments):
+    began, result = time.monotonic(), action(*arguments)
+    print(f'{action.__name__}: {time.monotonic() - began:.0f} s')
+    return result
+
+
+def fail():
+    for log in sorted(Path().glob('*.log')):
+        print(f'--- {log}', *(line[:400] for line in log.read_text().splitlines()[-10:]), sep='\n')
+    traceback.print_exc()
+    os._exit(1)
+
+
+def main():
+    os.umask(0o022)
+    run('mount', '-t', 'tmpfs', 'tmpfs', os.environ['HOME'])
+    os.chdir(os.environ['HOME'])
+    shutil.copy(sys.argv[1], 'narthex')
+    os.chmod('narthex', 0o755)
+    start_network()
+    step(refuse_bad_values)
+    step(start_plane, GATEWAY)
+    start_kubelet('narthex', fail)
+    client = step(install)
+    step(push_and_alert, client)
+    step(monitor)
+    # The second time, the fourth receiver returns on the volume that it was drained on.
+    for replicas in 4, 3, 4:
+        step(scale, client, replicas)
+    step(roll_back, client)
+    step(upgrade, client)
+    step(restore_to_one_node, client)
+    step(one_node_without_a_bucket)
+
+
+try:
+    main()
+except Exception:
+    fail()
