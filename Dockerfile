@@ -19,6 +19,7 @@ RUN cargo rustc --release --locked -p node --bin narthex -- -C target-feature=+c
     && cp -L /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/ \
     && echo 'narthex:x:65532:65532::/data:/narthex' > /image/etc/passwd
 
+# deploy/release/image builds the same for releases.
 FROM scratch
 COPY --from=build --chown=65532:65532 /image /
 USER 65532:65532

@@ -18,7 +18,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # $(call with,PROGRAMS,COMMAND) runs COMMAND if PROGRAMS are installed. With NARTHEX_STRICT=1 they must be.
 with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that needs $(1)"; [ "$(NARTHEX_STRICT)" != 1 ]; fi
 
-.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -32,7 +32,7 @@ test-release: peers gate ## the release build starts quickly, keeps its memory b
 	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e --test suite -- \
 		--include-ignored first_minutes:: released:: store_gateway_memory
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl, actionlint)
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, InfluxDB, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, Kubernetes, Helm, actionlint)
 	./loadtest/install-peers $(S3)
 	$(call with,npm,cd querier/ui && { [ node_modules/.bin/playwright -nt package-lock.json ] || npm ci; })
 
@@ -60,8 +60,18 @@ build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
 
 package: export NARTHEX_UI ?= required
-package: build ## a tarball and a Debian package in target/package, with the web UI (needs npm; NARTHEX_UI=off leaves it out)
+package: build ## a tarball and Debian and RPM packages in target/package, with the web UI (needs npm; NARTHEX_UI=off leaves it out)
 	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
+
+IS_MACOS := $(filter Darwin,$(shell uname -s))
+RELEASE_TARGETS ?= $(addsuffix $(if $(IS_MACOS),-apple-darwin,-unknown-linux-gnu),x86_64 aarch64)
+release: export NARTHEX_UI ?= required
+release: ## this system's binaries in target/binaries; on Linux also packages of all that are there, the image and the chart in target/artefacts (needs npm, Helm, rpm and a cross compiler)
+	CARGO=$(CARGO) ./deploy/release/build $(TARGET)/binaries $(RELEASE_TARGETS)
+	$(if $(IS_MACOS),,CARGO=$(CARGO) ./deploy/release/pack $(TARGET)/binaries $(TARGET)/artefacts)
+
+chart: peers ## only the test of the Helm chart on a real control plane (root; three minutes)
+	$(CARGO) test --locked --test suite kubernetes::the_chart -- --include-ignored
 
 # Debug builds leave the UI out by default.
 test test-release ui: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)

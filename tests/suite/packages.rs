@@ -41,8 +41,8 @@ fn serves(root: &Path, unit: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs dpkg-deb"]
-fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<()> {
+#[ignore = "needs dpkg-deb, rpmbuild"]
+fn the_tarball_and_the_packages_take_a_push_and_serve_a_query() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut package = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/package"));
     let built = run(package.arg(env!("CARGO_BIN_EXE_narthex")).arg(dir.path()))?;
@@ -55,6 +55,13 @@ fn the_tarball_and_the_debian_package_take_a_push_and_serve_a_query() -> Result<
         .args(["--strip-components=1", "-xf", tarball, "-C"])
         .arg(&prefix))?;
     serves(&root, "usr/local/lib/systemd/system/narthex.service")?;
+
+    let (root, rpm) = (dir.path().join("rpm"), files.next().context("no RPM package")?);
+    std::fs::create_dir(&root)?;
+    run(Command::new("sh")
+        .args(["-c", "rpm2archive - <\"$0\" | tar -xz", rpm])
+        .current_dir(&root))?;
+    serves(&root, "usr/lib/systemd/system/narthex.service")?;
 
     let deb = files.next().context("no Debian package")?;
     let root = dir.path().join("deb");
