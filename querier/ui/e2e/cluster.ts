@@ -90,6 +90,13 @@ export class Cluster {
     return node;
   }
 
+  /** Starts a single node that evaluates `rule` for `tenant`. */
+  async startWithRule(tenant: string, rule: string): Promise<Node> {
+    mkdirSync(join(this.dir, "tenants", tenant), { recursive: true });
+    writeFileSync(join(this.dir, "tenants", tenant, "a.yml"), `groups: [{name: g, interval: 1s, rules: [${rule}]}]`);
+    return this.ready(await this.narthex([], [`--rule.tenant-dir=${this.dir}/tenants`, "--web.enable-admin-api"]));
+  }
+
   async startRing(...more: string[]) {
     mkdirSync(join(this.dir, "bucket"));
     for (const [name, text] of Object.entries(FILES)) writeFileSync(join(this.dir, name), `${text}\n`);
@@ -105,6 +112,7 @@ export class Cluster {
         `--limits.file=${this.dir}/limits.yml`,
         `--rule-file=${this.dir}/rules.yml`,
         "--web.enable-admin-api",
+        `--compact.enable=${number === 0}`,
         ...more,
       ];
       this.ring.push(await this.narthex(["receive"], flags, address));
