@@ -3,7 +3,11 @@
 use anyhow::Context;
 use futures::future::BoxFuture;
 use hickory_resolver::{
-    TokioResolver, net::runtime::TokioRuntimeProvider, proto::rr::RData, system_conf::parse_resolv_conf,
+    TokioResolver,
+    config::{ResolverConfig, ResolverOpts},
+    net::runtime::TokioRuntimeProvider,
+    proto::rr::RData,
+    system_conf,
 };
 use model::env::Fs as _;
 use parking_lot::Mutex;
@@ -26,6 +30,21 @@ fn system_files() -> Files {
     ["/etc/resolv.conf", "/etc/hosts"].map(|path| Disk.read(path.as_ref()).unwrap_or_default())
 }
 
+#[cfg(not(target_vendor = "apple"))]
+fn name_servers(resolv_conf: &[u8]) -> anyhow::Result<(ResolverConfig, ResolverOpts)> {
+    // Without a name server, Go and the C library ask this machine.
+    let local = |_| system_conf::parse_resolv_conf([resolv_conf, b"\nnameserver 127.0.0.1\n"].concat());
+    system_conf::parse_resolv_conf(resolv_conf)
+        .or_else(local)
+        .context("read /etc/resolv.conf")
+}
+
+/// On macOS the file only mirrors the system's configuration.
+#[cfg(target_vendor = "apple")]
+fn name_servers(_resolv_conf: &[u8]) -> anyhow::Result<(ResolverConfig, ResolverOpts)> {
+    system_conf::read_system_conf().context("read the system's DNS configuration")
+}
+
 /// A resolver that uses this machine's name servers.
 pub struct SystemDns(Mutex<Option<(Files, Arc<TokioResolver>)>>);
 
@@ -44,11 +63,7 @@ impl SystemDns {
         if let Some((_, resolver)) = cached.as_ref().filter(|(known, _)| *known == files) {
             return Ok(resolver.clone());
         }
-        // Without a name server, Go and the C library ask this machine.
-        let local = |_| parse_resolv_conf([&files[0][..], b"\nnameserver 127.0.0.1\n"].concat());
-        let (config, options) = parse_resolv_conf(&files[0])
-            .or_else(local)
-            .context("read /etc/resolv.conf")?;
+        let (config, options) = name_servers(&files[0])?;
         let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         let resolver = Arc::new(builder.with_options(options).build().context("set up DNS")?);
         *cached = Some((files, resolver.clone()));
@@ -57,7 +72,7 @@ impl SystemDns {
 
     #[cfg(test)]
     pub(super) fn with_server(server: std::net::SocketAddr) -> Self {
-        use hickory_resolver::config::{NameServerConfig, ResolverConfig};
+        use hickory_resolver::config::NameServerConfig;
         let mut name_server = NameServerConfig::udp(server.ip());
         for connection in &mut name_server.connections {
             connection.port = server.port();
