@@ -194,7 +194,7 @@ groups:
           unless narthex_bucket_embedded == 1)
         for: 2h
         labels: {severity: warning}
-        annotations: {summary: "The bucket has blocks, but no compactor runs", runbook: "docs/runbook.md#narthexnocompactor"}
+        annotations: {summary: "No compactor works on the bucket", runbook: "docs/runbook.md#narthexnocompactor"}
       - alert: NarthexCompactionBlocked
         expr: narthex_compact_blocks_blocked > 0
         for: 1h
@@ -314,6 +314,21 @@ groups:
         expr: sum by (job, instance) (increase(narthex_notifier_alerts_dropped_total[5m])) > 0
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has dropped alerts", runbook: "docs/runbook.md#narthexalertsdropped"}
+      - alert: NarthexSettingsDiffer
+        expr: narthex_settings_differing == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has {{ $labels.own }} for --{{ $labels.setting }}, but {{ $labels.peer }} has {{ $labels.theirs }}", runbook: "docs/runbook.md#narthexsettingsdiffer"}
+      - alert: NarthexGrpcUnprotected
+        expr: narthex_grpc_unprotected == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} needs credentials for HTTP, but its gRPC port is open to the network", runbook: "docs/runbook.md#narthexgrpcunprotected"}
+      - alert: NarthexMimirBlocksNotServed
+        expr: narthex_bucket_mimir_layout == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} finds blocks of Mimir or Cortex in its bucket, and does not serve them", runbook: "docs/runbook.md#narthexmimirblocksnotserved"}
       - alert: NarthexReloadFailed
         expr: >-
           min by (job, instance) (narthex_config_last_reload_successful == 0
