@@ -72,16 +72,16 @@ fn moves(expected: &Samples, command: impl Fn(&str) -> Command) -> Result<()> {
     Ok(())
 }
 
+/// Runs under `script`, because vmctl 1.79 fails without a terminal.
 fn vmctl(arguments: &[&str], target: &str) -> Command {
-    let mut command = Command::new("vmctl");
-    command
-        .args(arguments)
-        .args(["-s", "--vm-disable-progress-bar", "--vm-addr", target]);
+    let line = format!("vmctl '{}' -s --vm-addr={target}", arguments.join("' '"));
+    let mut command = Command::new("script");
+    command.args(["-qec", &line, "/dev/null"]);
     command
 }
 
 #[test]
-#[ignore = "needs vmctl, influxd"]
+#[ignore = "needs vmctl, script, influxd"]
 fn history_of_influxdb() -> Result<()> {
     let home = tempfile::tempdir()?;
     let mut launch = Launch::victoria_metrics(home.path())?;
@@ -130,7 +130,7 @@ fn history_of_influxdb() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs vmctl, prometheus"]
+#[ignore = "needs vmctl, script, prometheus"]
 fn history_of_prometheus() -> Result<()> {
     let home = tempfile::tempdir()?;
     let (launch, page) = (Launch::prometheus(home.path(), "{}")?, home.path().join("page"));
