@@ -23,7 +23,7 @@ with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that nee
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
 
-test: peers lint ui ## the lints, the web UI, `cargo test`, and the tests that need real peers
+test: peers lint site ui guides ## the lints, the manual, the web UI, `cargo test`, and the tests that need real peers
 	CARGO=$(CARGO) ./loadtest/run-tests
 
 test-release: peers gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
@@ -36,10 +36,13 @@ peers: ## install the real programs that tests talk to (Debian: Prometheus, prom
 	./loadtest/install-peers $(S3)
 	$(call with,npm,cd querier/ui && { [ node_modules/.bin/playwright -nt package-lock.json ] || npm ci; })
 
-lint: peers ## rustfmt, Clippy, rustdoc, ShellCheck and actionlint
+lint: peers ## rustfmt, Clippy, rustdoc, Ruff, mypy, tsc, Biome, ShellCheck and actionlint
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --all-targets --features narthex-fuzz/server --locked -- -D warnings
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --no-deps --features narthex-fuzz/server --locked
+	$(call with,ruff,ruff check --no-cache loadtest/manual && ruff format --no-cache --check loadtest/manual)
+	$(call with,mypy,mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual)
+	$(call with,npm,cd querier/ui && npm run check)
 	$(call with,shellcheck,grep -rlE --exclude-dir=node_modules '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck)
 	$(call with,actionlint,actionlint .github/workflows/*.yml)
 
@@ -53,8 +56,22 @@ fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-docs: ## regenerate the references of flags and metrics, the shipped alerts, the runbook and the tables for Thanos
+docs: ## regenerate the references of flags and metrics, the shipped alerts, the runbook, the HTTP API, the tables for Thanos and the benchmark chart
 	NARTHEX_RECORD=1 $(CARGO) test reference_is_current
+	./loadtest/manual/draw_chart.py >docs/images/benchmarks.svg
+
+.PHONY: site guides pictures
+site: ## the manual as a site with search, in target/site; fails on a broken link or an outdated chart
+	./loadtest/install-peers $(S3) mdbook
+	./loadtest/manual/draw_chart.py | cmp - docs/images/benchmarks.svg
+	$(call with,mdbook,./loadtest/manual/build_site.py $(TARGET)/site)
+
+guides: peers ## run the commands of the guide, or with SCENARIOS=NAME those of one scenario
+	$(CARGO) test --locked --no-run
+	$(call with,jq openssl prometheus promtool prometheus-alertmanager,./loadtest/manual/run_guides.py $(TARGET)/debug/narthex $(SCENARIOS))
+
+pictures: peers build ## retake the manual's screenshots (five minutes)
+	cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) npx playwright test --config manual
 
 build: ## the binary, as users build it
 	$(CARGO) build --release --locked -p node
@@ -64,10 +81,10 @@ package: build ## a tarball and a Debian package in target/package, with the web
 	./deploy/package $(TARGET)/release/narthex $(TARGET)/package
 
 # Debug builds leave the UI out by default.
-test test-release ui: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
-ui: peers ## the checks and browser tests of the web UI (needs npm and Chromium)
+test test-release ui guides: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
+ui: peers ## the unit and browser tests of the web UI (needs npm and Chromium)
 	$(CARGO) test --locked --no-run
-	$(call with,npm chromium,cd querier/ui && npm run check && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test)
+	$(call with,npm chromium,cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test)
 
 cluster: peers ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release --test e2e cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1

@@ -14,6 +14,13 @@ const FOREIGN_FLAGS: &[&str] = &[
     "--help",
     "--version",
     "--update",
+    "--cacert",
+    "--data-binary",
+    "--data-urlencode",
+    "--fail",
+    "--json",
+    "--retry",
+    "--pid",
     "--endpoint-strict",
     "--receive.replication-protocol",
     "--a.b-c",
@@ -38,8 +45,12 @@ const FOREIGN_PROGRAMS: &[&str] = &[
     "thanos ",
     "loadtest ",
     "prometheus ",
+    "prometheus-alertmanager ",
     "promtool ",
+    "useradd ",
     "kubectl ",
+    "helm ",
+    "vmctl ",
 ];
 
 fn root() -> PathBuf {
@@ -235,7 +246,8 @@ fn documented_flags_exist() {
     assert_eq!(mentioned_flags("`--a.b=1`, `curl --c`, --d.\n|---|"), ["--a.b", "--d"]);
     let mut unknown = Vec::new();
     for (path, text) in pages().iter().filter(|(path, _)| !path.ends_with("loadtest/README.md")) {
-        let is_translated = |flag: &str| path.ends_with("thanos-flags.md") && super::thanos::tests::is_in_table(flag);
+        let has_thanos_lines = path.ends_with("reference/thanos-flags.md") || path.ends_with("migrate/thanos.md");
+        let is_translated = |flag: &str| has_thanos_lines && super::thanos::tests::is_in_table(flag);
         let flags = mentioned_flags(text)
             .into_iter()
             .filter(|flag| !exists(flag) && !is_translated(flag));
@@ -297,13 +309,19 @@ fn links_and_source_paths_in_the_docs_point_to_existing_targets() {
 }
 
 #[test]
-fn the_readme_links_every_page() {
-    let index = ["README.md", "ARCHITECTURE.md", "docs/reference/benchmarks.md"]
-        .map(|name| std::fs::read_to_string(root().join(name)).unwrap())
-        .concat();
-    let names = pages()
-        .into_iter()
-        .map(|(path, _)| path.file_name().unwrap().display().to_string());
-    let missing: Vec<_> = names.filter(|name| !index.contains(&format!("{name})"))).collect();
+fn the_table_of_contents_lists_every_page() {
+    let summary = root().join("docs/SUMMARY.md");
+    let contents = std::fs::read_to_string(&summary).unwrap();
+    let is_listed = |path: &PathBuf| {
+        let outside = Path::new("..").join(path.strip_prefix(root()).unwrap());
+        let target = path.strip_prefix(root().join("docs")).unwrap_or(&outside);
+        *path == summary || contents.contains(&format!("]({})", target.display()))
+    };
+    let missing = Vec::from_iter(
+        pages()
+            .into_iter()
+            .map(|(path, _)| path)
+            .filter(|path| !is_listed(path)),
+    );
     assert!(missing.is_empty(), "{missing:?}");
 }

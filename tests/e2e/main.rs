@@ -16,6 +16,7 @@ mod first_minutes;
 mod full_disk;
 mod health;
 mod history;
+mod http_api;
 mod import;
 mod interop;
 mod ledger;

@@ -114,8 +114,8 @@ export class Cluster {
   }
 
   /** On a busy machine evaluations can be late, which the overview reports. So tests of health run before this. */
-  async loadRules() {
-    writeFileSync(join(this.dir, "rules.yml"), FILES["rules.yml"]);
+  async loadRules(rules = FILES["rules.yml"]) {
+    writeFileSync(join(this.dir, "rules.yml"), rules);
     for (const node of this.ring.keys()) expect((await this.call("-/reload", "", {}, node)).ok).toBe(true);
   }
 

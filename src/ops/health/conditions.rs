@@ -28,7 +28,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot write its WAL and refuses writes",
         runbook: "The disk is full or failing, and the node answers writes with 503. Free space or grow the volume,\n\
-            but do not delete WAL files. For a broken disk, see [Replace a disk](reference/ring.md#replace-a-disk).",
+            but do not delete WAL files. For a broken disk, see [Replace a disk](operate/scale.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexDiskHanging",
@@ -39,7 +39,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} waits for its disk and takes no writes",
         runbook: "A write of the WAL has not returned for 5 s or more. The other members stand in, and this one\n\
             recovers when its disk does. Check the volume and the kernel log, or [replace the\n\
-            disk](reference/ring.md#replace-a-disk).",
+            disk](operate/scale.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexWritesFailing",
@@ -100,7 +100,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             \n\
             Anyone who can reach the listener can cause `unauthenticated` and `wrong_url` by posting to a write\n\
             path. If the sender is not yours, restrict access to the port. See [Lost\n\
-            writes](operate/troubleshooting.md#lost-writes).",
+            writes](reference/remote-write.md#lost-writes).",
     },
     Condition {
         name: "NarthexExemplarsDropped",
@@ -110,7 +110,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} drops exemplars before they reach a block",
         runbook: "A tenant sends more exemplars in three hours than the head may hold, and the oldest are lost. The log\n\
-            names the tenant. Raise its [`exemplars_max`](reference/tenants.md#limits) or the memory limit, or send fewer.",
+            names the tenant. Raise its [`exemplars_max`](reference/tenants.md#limits) or the memory \
+            limit, or send fewer.",
     },
     Condition {
         name: "NarthexSeriesExplosion",
@@ -121,9 +122,10 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label \
             {{ $labels.label }}",
         runbook: "A label has a new value in almost every series, such as a user or request id, and the tenant or the\n\
-            node is at its limit. New series of that metric are [refused](reference/tenants.md#series-explosions); other\n\
+            node is at its limit. New series of that metric are \
+            [refused](reference/tenants.md#series-explosions); other\n\
             metrics and existing series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
-            source, or drop the metric by [relabelling](reference/tenants.md#relabelling). If the growth is intended,\n\
+            source, or drop the metric by [relabelling](use/cost.md#drop-a-metric). If the growth is intended,\n\
             raise the limit.",
     },
     Condition {
@@ -136,7 +138,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} keeps refusing work for lack of memory",
         runbook: "The process refuses ordinary work: new series, small reads such as rules, or writes, as the label\n\
             `demand` says. `narthex_memory_charged_bytes` shows what holds the memory. Raise the [memory\n\
-            limit](reference/memory.md), add nodes, or [limit](reference/tenants.md#limits) the largest tenant.",
+            limit](deploy/sizing.md), add nodes, or [limit](reference/tenants.md#limits) the largest tenant.",
     },
     Condition {
         name: "NarthexMemoryPressure",
@@ -146,7 +148,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} uses more than 80% of its memory limit",
         runbook: "Large queries are refused first, and new series from 84%. `narthex_memory_charged_bytes` shows what\n\
-            holds the memory. Raise the [memory limit](reference/memory.md) or add nodes.",
+            holds the memory. Raise the [memory limit](deploy/sizing.md) or add nodes.",
     },
     Condition {
         name: "NarthexNoWriteQuorum",
@@ -155,7 +157,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Critical,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot reach a write quorum",
-        runbook: "The node is [not ready](reference/ring.md#readiness) and refuses writes. If the alert fires for one node or\n\
+        runbook: "The node is [not ready](reference/ring.md#readiness) and refuses writes. If the alert \
+            fires for one node or\n\
             zone, check its network. If it fires for all, start the missing members; senders retry meanwhile.",
     },
     Condition {
@@ -185,7 +188,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} runs on a copy of a data directory and serves nothing",
-        runbook: "The process was [refused](reference/ring.md#copied-data-directories). Its log says whether it still has\n\
+        runbook: "The process was [refused](reference/ring.md#copied-data-directories). Its log says \
+            whether it still has\n\
             samples to upload. Stop it afterwards, and start new nodes on empty directories.",
     },
     Condition {
@@ -195,7 +199,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} has another bucket than other members",
-        runbook: "Repair and draining need [one bucket](reference/ring.md#bucket-checks). `narthex tools ring show` names the\n\
+        runbook: "Repair and draining need [one bucket](reference/ring.md#bucket-checks). `narthex tools \
+            ring show` names the\n\
             members. Give all the same `--objstore.config`, and copy the blocks of the other buckets there.",
     },
     Condition {
@@ -215,7 +220,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} knows of samples with too few copies",
-        runbook: "A member missed writes or lost its disk, and the [repair](reference/consistency.md#repair) has not finished. Do\n\
+        runbook: "A member missed writes or lost its disk, and the \
+            [repair](reference/consistency.md#repair) has not finished. Do\n\
             not take another node out. `narthex tools ring show` names the members that have not uploaded: start\n\
             them, or fix their access to the bucket. `narthex tools ring wait` then repairs at once.",
     },
@@ -228,7 +234,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} knows no consensus leader",
         runbook: "The ring cannot be changed until a majority of its voters is back. Restart them, or free space if\n\
             their disks are full; consensus then resumes by itself. If their disks are gone,\n\
-            [recover](reference/ring.md#recover-from-a-lost-quorum).",
+            [recover](operate/disaster-recovery.md#recover-from-a-lost-quorum).",
     },
     Condition {
         name: "NarthexConsensusStopped",
@@ -238,7 +244,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot write its consensus state",
         runbook: "This member does not vote and does not learn of changes to the ring. Free space on its data disk; it\n\
-            then resumes by itself. For a broken disk, see [Replace a disk](reference/ring.md#replace-a-disk).",
+            then resumes by itself. For a broken disk, see [Replace a disk](operate/scale.md#replace-a-disk).",
     },
     Condition {
         name: "NarthexBlocksNotUploaded",
@@ -281,7 +287,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} cannot sync its Pushgateway groups",
         runbook: "The node reaches no majority of the members or cannot store a group; its log has the cause. Other\n\
-            members write the samples if they have a [majority](reference/pushgateway.md#in-a-ring). Otherwise pushes fail,\n\
+            members write the samples if they have a [majority](reference/pushgateway.md#in-a-ring). \
+            Otherwise pushes fail,\n\
             and pushed series disappear from queries after five minutes.",
     },
     Condition {
@@ -292,7 +299,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: Lasting,
         summary: "{{ $labels.instance }} keeps failing to write the samples of Pushgateway groups",
         runbook: "Some pushed series are missing from queries. `/api/v1/senders` shows the tenant and the cause under the\n\
-            sender `narthex-pushgateway`. Raise the [limit](reference/tenants.md#limits) that it names, or delete groups.",
+            sender `narthex-pushgateway`. Raise the [limit](reference/tenants.md#limits) that it names, \
+            or delete groups.",
     },
     Condition {
         name: "NarthexPushgatewayFilesDamaged",
@@ -399,7 +407,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot merge, downsample or expire some blocks",
         runbook: "No data is lost, but the bucket grows. `obstacles` in `/api/v1/blocks` names each block and [the\n\
-            reason](reference/compaction.md#work-that-does-not-start): repair a quarantined block, or give the compactor\n\
+            reason](reference/compaction.md#work-that-does-not-start): repair a quarantined block, or \
+            give the compactor\n\
             more disk space.",
     },
     Condition {
@@ -410,7 +419,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has quarantined damaged blocks",
         runbook: "These blocks are not compacted, and some of their samples may be unreadable. The Blocks page has the\n\
-            reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](reference/backup.md).",
+            reasons. Run `narthex tools bucket verify --repair`, or restore them from a [backup](operate/backup.md).",
     },
     Condition {
         name: "NarthexBlockHealed",
@@ -429,7 +438,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} has blocks that lost samples in a repair",
-        runbook: "Queries over those times warn, and the Blocks page names them. [Restore](reference/backup.md#restore) a backup\n\
+        runbook: "Queries over those times warn, and the Blocks page names them. \
+            [Restore](operate/backup.md#restore-a-part) a backup\n\
             from before the damage, or [accept the loss](reference/damage.md#lost-samples).",
     },
     Condition {
@@ -444,7 +454,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} found a compacted block missing or damaged",
         runbook: "The compactor has restored that block's inputs and repeats the work. Find what removed or damaged\n\
             it, such as a lifecycle rule of the bucket, and run `narthex tools bucket verify`. Older blocks have\n\
-            no inputs left and need a [backup](reference/backup.md).",
+            no inputs left and need a [backup](operate/backup.md).",
     },
     Condition {
         name: "NarthexDeletionFailing",
@@ -465,7 +475,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} fails more than 5% of queries",
         runbook: "If `narthex_querier_refused_total` rises, the queue is full: add queriers or raise the\n\
-            [limits](reference/querying.md#limits). If `narthex_querier_source_failures_total` rises, its label `source`\n\
+            [limits](reference/querying.md#limits). If `narthex_querier_source_failures_total` rises, \
+            its label `source`\n\
             names the failing process.",
     },
     Condition {
@@ -477,7 +488,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} takes more than 10 s for 10% of queries",
-        runbook: "`/api/v1/status/queries` lists the [slow queries](reference/cluster-views.md#running-and-slow-queries), and\n\
+        runbook: "`/api/v1/status/queries` lists the [slow \
+            queries](reference/cluster-views.md#running-and-slow-queries), and\n\
             the Query page shows the time per source. If `narthex_querier_waiting` is above 0, add queriers or\n\
             raise `--query.concurrency`.",
     },
@@ -579,7 +591,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} sends alerts with an error in place of a label or annotation",
-        runbook: "The log names the rule. Its [template](reference/templates.md) is wrong for the data, or exceeds a limit.",
+        runbook: "The log names the rule. Its [template](reference/templates.md) is wrong for the data, \
+            or exceeds a limit.",
     },
     Condition {
         name: "NarthexRuleOutputNotSent",
@@ -601,7 +614,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "No ruler of {{ $labels.job }} can evaluate rules on fresh data",
         runbook: "The watchdog rule has stopped firing: the ruler cannot store its heartbeat, cannot read it back\n\
             completely, or does not run. Other alerts are then probably not raised either. `/api/v1/rules` shows\n\
-            the error of the groups `watchdog` and `watchdog-heartbeat`; [Outages](reference/consistency.md#outages) says\n\
+            the error of the groups `watchdog` and `watchdog-heartbeat`; \
+            [Outages](reference/consistency.md#outages) says\n\
             what each failure stops.\n\
             \n\
             This alert needs those two groups from [rules.yml](../deploy/compose/config/rules.yml) in Narthex's\n\
@@ -632,7 +646,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: AtOnce,
         summary: "{{ $labels.instance }} has dropped alerts",
         runbook: "An Alertmanager rejected them as invalid, or their queue was full. The log has the response. Correct\n\
-            the labels of the rule, restore the Alertmanager, or raise the [memory limit](reference/memory.md).",
+            the labels of the rule, restore the Alertmanager, or raise the [memory limit](deploy/sizing.md).",
     },
     Condition {
         name: "NarthexReloadFailed",
