@@ -68,7 +68,7 @@ site: ## the manual as a site with search, in target/site; fails on a broken lin
 
 guides: peers ## run the commands of the guide, or with SCENARIOS=NAME those of one scenario
 	$(CARGO) test --locked --no-run
-	$(call with,jq openssl prometheus promtool prometheus-alertmanager,./loadtest/manual/run_guides.py $(TARGET)/debug/narthex $(SCENARIOS))
+	$(call with,jq openssl prometheus promtool prometheus-alertmanager victoria-metrics vmctl influxd,./loadtest/manual/run_guides.py $(TARGET)/debug/narthex $(SCENARIOS))
 
 pictures: peers build ## retake the manual's screenshots (five minutes)
 	cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) npx playwright test --config manual

@@ -37,3 +37,34 @@ serve() {
     served=$!
     eventually narthex healthcheck
 }
+
+# The sources of the migration guides each hold one sample of this time.
+yesterday=$(($(date +%s) - 86400))
+
+# create_block DIR
+create_block() {
+    printf 'up 1 %s\n# EOF\n' $yesterday >up.om
+    promtool tsdb create-blocks-from openmetrics up.om "$1"
+}
+
+create_mimir_bucket() {
+    create_block mimir/acme
+    jq '.thanos = {labels: {__org_id__: "acme"}, downsample: {resolution: 0}, source: "receive"}' \
+        mimir/acme/*/meta.json >meta.json
+    mv meta.json mimir/acme/*/meta.json
+    echo '{type: FILESYSTEM, config: {directory: mimir}}' >mimir.yml
+}
+
+start_victoria_metrics() {
+    victoria-metrics -httpListenAddr=127.0.0.1:8428 -storageDataPath=victoria >victoria.log 2>&1 &
+    eventually curl -fsS 127.0.0.1:8428/api/v1/import/prometheus -d "up 1 ${yesterday}000"
+    eventually prints "curl -sS 127.0.0.1:8428/{internal/force_flush,api/v1/export} -d 'match[]=up'" '"up"'
+}
+
+start_influxdb() {
+    INFLUXDB_REPORTING_DISABLED=true INFLUXDB_BIND_ADDRESS=127.0.0.1:8088 INFLUXDB_HTTP_BIND_ADDRESS=127.0.0.1:8086 \
+        HOME=$PWD INFLUXDB_META_DIR=influx/meta INFLUXDB_DATA_DIR=influx/data INFLUXDB_DATA_WAL_DIR=influx/wal \
+        influxd -config /dev/null >influx.log 2>&1 &
+    eventually curl -fsS 127.0.0.1:8086/query -d 'q=CREATE DATABASE telegraf'
+    curl -fsS '127.0.0.1:8086/write?db=telegraf&precision=s' -d "cpu,host=a load=0.5 $yesterday"
+}
