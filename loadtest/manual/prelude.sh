@@ -68,3 +68,8 @@ start_influxdb() {
     eventually curl -fsS 127.0.0.1:8086/query -d 'q=CREATE DATABASE telegraf'
     curl -fsS '127.0.0.1:8086/write?db=telegraf&precision=s' -d "cpu,host=a load=0.5 $yesterday"
 }
+
+# Debian's vmctl needs a terminal for its progress bar.
+vmctl() {
+    script --quiet --return --command "vmctl $*" /dev/null
+}
