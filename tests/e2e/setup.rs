@@ -57,12 +57,13 @@ fn short_help_has_about_ten_flags_and_two_valid_examples() -> Result<()> {
         );
         let examples = Vec::from_iter(short.lines().filter_map(|line| line.strip_prefix("  narthex ")));
         assert_eq!(examples.len(), 2);
+        let listed = short.split("Examples:").next().unwrap_or_default();
         for flag in examples
             .iter()
             .flat_map(|line| line.split([' ', '=']))
             .filter(|word| word.starts_with("--"))
         {
-            ensure!(short.contains(&format!("      {flag}")), "{role} lacks {flag}");
+            ensure!(listed.contains(flag), "{role} lacks {flag}");
         }
     }
     Ok(())

@@ -96,7 +96,7 @@ fn history_of_influxdb() -> Result<()> {
         free_address()
     );
     fs::write(&config, text)?;
-    (launch.binary, launch.arguments) = ("influxd".into(), vec![format!("-config={}", config.display())]);
+    (launch.binary, launch.arguments) = ("/usr/bin/influxd".into(), vec![format!("-config={}", config.display())]);
     let influx = launch.spawn()?;
     let ask = |query: &str| {
         post(
