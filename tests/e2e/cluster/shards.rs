@@ -79,7 +79,7 @@ fn series_that_members_aggregate_count_against_the_query_limit() -> Result<()> {
     eventually(|| {
         post(node, "/api/v1/cluster/ring/limits", "application/json", &limits)?;
         ensure!(
-            value(&node.launch, "a", "sum(m)").is_err_and(|error| error.to_string().contains("more than 99 series"))
+            value(&node.launch, "a", "sum(m)").is_err_and(|error| format!("{error:#}").contains("more than 99 series"))
         );
         Ok(())
     })?;

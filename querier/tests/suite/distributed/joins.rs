@@ -66,7 +66,7 @@ async fn joins_subqueries_and_defaults_are_aggregated_by_the_members() {
         "count(m_total * on (group) group_left (team) info and on (team) (info > 1))",
         "count(m_total unless on (group) rate(info[2m])) / count(info)",
         "sum(m_total * on (group) group_left absent_metric)",
-        "sum(m_total - on () group_left max(info * on (group) group_left (info @ 0)))",
+        "sum(m_total - on () group_left max(info * on (group) group_left info @ 0))",
         "max_over_time(sum(m_total + on (group) group_left info)[1m:10s])",
         "sum by (group) (max_over_time(idelta(m_total[1m])[1m:10s] offset 5s))",
         "count by (group) (m_total > 5 or vector(0))",
