@@ -16,7 +16,7 @@ pub(super) fn mistakes(rig: &Rig) -> Result<()> {
     let bucket = Bucket::new(rig)?;
     let _receiver = rig.node("receive", &[&bucket.flag, "--retention=90d"])?;
     let _compactor = rig.fires("NarthexSettingsDiffer", || {
-        rig.node("compact", &[&bucket.flag, "--retention=9d"])
+        rig.node("compact", &[&bucket.flag, "--wait", "--retention=9d"])
     })?;
     let _store = rig.fires("NarthexMimirBlocksNotServed", || {
         crate::peers::mimir::write_shard(&bucket.dir.join("team"), 1)?;
@@ -67,6 +67,6 @@ pub(super) fn no_compactor(rig: &Rig) -> Result<()> {
     };
     await_problem(true)?;
     ensure!(receiver.log().contains("no compactor works on the bucket"));
-    let _compactor = rig.node("compact", &[&bucket.flag])?;
+    let _compactor = rig.node("compact", &[&bucket.flag, "--wait"])?;
     await_problem(false)
 }
