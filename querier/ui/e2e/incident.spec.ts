@@ -1,7 +1,7 @@
 // An operator's first clicks on a node whose default tenant is empty.
 
 import { expect } from "@playwright/test";
-import { button, region, test } from "./browser";
+import { button, test } from "./browser";
 import { Cluster } from "./cluster";
 
 let cluster: Cluster;
@@ -21,7 +21,7 @@ test("the UI opens in a tenant with data, and a problem leads to its rule in ano
   await page.goto(url);
   await expect(page).toHaveURL(/tenant=large/);
   await expect(page.locator("#tenants option[value=small]")).toBeAttached();
-  await region(page, "Problems").getByRole("link", { name: "BrokenJoin" }).click();
+  await page.locator(".problems").getByRole("link", { name: "BrokenJoin" }).click();
   await expect(page).toHaveURL(/rules\?tenant=small/);
   await expect(page.locator("main")).toContainText("BrokenJoin");
 });
