@@ -164,6 +164,13 @@ fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()
 
     for (number, writer) in writers.iter().enumerate() {
         if number == 2 {
+            // Until the ring has formed, its founder is the only voter.
+            eventually(|| {
+                let ring = client(&servers[writer]).get("/api/v1/cluster/ring")?.text();
+                let counts = ["\"ACTIVE\"", "\"voter\":true"].map(|text| ring.matches(text).count());
+                ensure!(counts == [3, 3], "{ring}");
+                Ok(())
+            })?;
             servers.remove(writers[0]).context("not started")?.kill()?;
         }
         let line = format!("hello{{via=\"{writer}\",replica=\"a\"}} 1 {}\n", now_ms());
