@@ -49,9 +49,9 @@ pub trait Replicas: Send + Sync {
     /// Returns how many replicas make a write quorum, or `None` if fewer peers than that are left.
     fn quorum(&self) -> Option<usize>;
 
-    /// Returns the time from which this ingester's samples were stored under the present owners. An older value is never
-    /// replaced, since it may have been acknowledged together with a former owner.
-    fn owners_since(&self) -> Timestamp {
+    /// Returns the time from which a tenant's samples can have been written only to their present owners. An older value is
+    /// never replaced, since it may have been acknowledged together with a former owner or a stand-in.
+    fn owners_since(&self, _tenant: &Tenant) -> Timestamp {
         Timestamp::MAX
     }
 
@@ -176,14 +176,14 @@ impl Page {
         }
         let requests = requests.into_iter().map(|(peer, request)| (peer, request.bytes));
         Ok(Self {
-            tenant,
             quorum,
             // With a write quorum of one, this replica's own value was acknowledged too.
             replaces_from: if quorum > 1 {
-                replicas.owners_since()
+                replicas.owners_since(&tenant)
             } else {
                 Timestamp::MAX
             },
+            tenant,
             series: compared,
             slots: covered,
             requests: requests.collect(),

@@ -27,7 +27,11 @@ impl Ingester {
 
     /// Like [`Self::fill_holes`], but only for the series in `conflicts`.
     pub async fn repair_conflicts(&self, conflicts: &Conflicts, replicas: Arc<dyn Replicas>) -> Result<u64, String> {
-        let tenants = Vec::from_iter(conflicts.0.iter().map(|(tenant, slots)| (tenant.clone(), Some(slots))));
+        let tenants = conflicts
+            .0
+            .iter()
+            .filter(|(tenant, _)| replicas.owners_since(tenant) < i64::MAX);
+        let tenants = Vec::from_iter(tenants.map(|(tenant, slots)| (tenant.clone(), Some(slots))));
         self.fill_tenants(tenants, replicas).await
     }
 

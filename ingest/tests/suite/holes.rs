@@ -32,7 +32,7 @@ impl Replicas for Peers {
         Some(2)
     }
 
-    fn owners_since(&self) -> Timestamp {
+    fn owners_since(&self, _: &Tenant) -> Timestamp {
         at(5)
     }
 

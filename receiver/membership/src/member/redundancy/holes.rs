@@ -143,9 +143,13 @@ impl Replicas for Owners {
         (self.state.lock().available.len() >= quorum).then_some(quorum)
     }
 
-    fn owners_since(&self) -> Timestamp {
-        self.settled_after
-            .map_or(Timestamp::MAX, |after| after.saturating_add(1))
+    fn owners_since(&self, tenant: &Tenant) -> Timestamp {
+        // In a larger shard, any write may have gone to a stand-in.
+        let shard = self.placement.nodes().len() - self.placement.outside_shard(tenant).len();
+        let after = self
+            .settled_after
+            .filter(|_| shard <= self.placement.replication_factor());
+        after.map_or(Timestamp::MAX, |after| after.saturating_add(1))
     }
 
     fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>> {
@@ -331,7 +335,7 @@ mod tests {
         let owners = Owners {
             placement: Arc::new(Placement::File(rings.unwrap())),
             own: 0,
-            settled_after: None,
+            settled_after: Some(0),
             client: client(Arc::new(OneProcess), TestClock::new(0)),
             state: Mutex::new(Responders {
                 available: [1, 2, 3].into(),
@@ -339,6 +343,11 @@ mod tests {
                 failure: None,
             }),
         };
+        assert_eq!(
+            owners.owners_since(&Tenant::default()),
+            Timestamp::MAX,
+            "a stand-in is possible"
+        );
         let series = Vec::from_iter((0..40).map(|number| Labels::new([("n", number.to_string())]).unwrap()));
         let peers = || BTreeSet::from_iter(owners.peers_of(&Tenant::default(), &series));
         assert_eq!(peers(), [vec![], vec![1, 2], vec![2, 3], vec![3, 1]].into());
