@@ -110,7 +110,23 @@ impl PartialAggregation {
     /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the task is whole.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
         let reduction = self.reduction();
-        reduction.has_joins() == self.sides.get().is_some() && Partial::pays_off(&reduction, labels, chunk_bytes)
+        let sides = self.decode_sides(&reduction, &self.budget());
+        sides.is_ok_and(|sides| Partial::pays_off(&reduction, &sides, labels, chunk_bytes))
+    }
+
+    fn budget(&self) -> Arc<Budget> {
+        let prepared = &self.prepared;
+        Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone())
+    }
+
+    fn decode_sides(&self, reduction: &Reduction<'_>, budget: &Arc<Budget>) -> Result<Vec<Arc<Side>>, QueryError> {
+        budget.reserve_steps(reduction.grid.count)?;
+        Side::decode(
+            self.sides.get().map_or(&[], Vec::as_slice),
+            &reduction.operand.joins,
+            reduction.grid,
+            budget,
+        )
     }
 
     /// See [`model::select::Aggregation::inseparable_label`].
@@ -122,14 +138,13 @@ impl PartialAggregation {
     /// [`model::select::Aggregation::add_partial`].
     pub fn evaluate(&self, series: Vec<Series>, cancel: &Cancel) -> Result<Vec<u8>, QueryError> {
         let (prepared, reduction) = (&self.prepared, self.reduction());
-        let budget = Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone());
+        let budget = self.budget();
         let mut partial = Partial::new(&reduction, &budget)?;
         let unfit = || QueryError::Execution("these series cannot be aggregated in parts".into());
         if !partial.admits(series.iter().map(|series| &series.labels)) {
             return Err(unfit());
         }
-        let sides = self.sides.get().map_or(&[][..], Vec::as_slice);
-        let sides = Side::decode(sides, &reduction.operand.joins, reduction.grid, &budget)?;
+        let sides = self.decode_sides(&reduction, &budget)?;
         let what = (&reduction, &prepared.plan.selections[self.index], &sides[..]);
         partial.add_series(what, series, (prepared.settings, &budget, cancel))?;
         partial.encode().ok_or_else(unfit)

@@ -125,13 +125,23 @@ impl Partial {
     /// size must be at most `chunk_bytes` (the size of their chunks) or `SMALL_BYTES`, whichever is larger.
     pub(crate) fn pays_off<'l>(
         reduction: &Reduction<'_>,
-        mut labels: impl Iterator<Item = &'l Labels>,
+        sides: &[Arc<Side>],
+        labels: impl Iterator<Item = &'l Labels>,
         chunk_bytes: usize,
     ) -> bool {
         let per_group = reduction.aggregate.ranked().unwrap_or(1).saturating_mul(STEP_BYTES);
         let groups_max = chunk_bytes.max(SMALL_BYTES) / reduction.grid.count.saturating_mul(per_group);
         let mut finder = GroupFinder::new(&reduction.aggregate.grouping, reduction.aggregate.without);
-        labels.all(|labels| finder.group_index(labels) < groups_max)
+        // The labels that joins copy can split each group, at most into single series.
+        let joins = sides.iter().zip(&reduction.operand.joins);
+        let splits = joins
+            .map(|(side, join)| side.copied_groups(join, reduction.aggregate))
+            .fold(1, usize::saturating_mul);
+        let mut groups = 0;
+        labels.zip(1..).all(|(labels, series)| {
+            groups = (finder.group_index(labels) + 1).max(groups);
+            groups.saturating_mul(splits).min(series) <= groups_max
+        })
     }
 
     /// Evaluates a batch of series that passed [`Self::admits`], and adds them to their groups.

@@ -11,9 +11,10 @@ use crate::{
         column::{Cells, Column, Matrix},
         counts::Counts,
         encoding::{Reader, Writer, malformed},
+        grouping::GroupFinder,
         matching::is_matched,
     },
-    plan::{Grid, Join, Node},
+    plan::{Aggregate, Grid, Join, Node},
     query::QueryError,
 };
 use std::sync::{Arc, Mutex};
@@ -56,6 +57,18 @@ impl Evaluator<'_> {
 impl Side {
     pub(crate) fn series(&self) -> usize {
         self.matrix.columns.len()
+    }
+
+    /// Returns how many groups of `aggregate` the labels form that `join` copies from this side; at least one.
+    pub(super) fn copied_groups(&self, join: &Join<'_>, aggregate: &Aggregate) -> usize {
+        let mut finder = GroupFinder::new(&aggregate.grouping, aggregate.without);
+        let is_copied = |name: &str| join.matching.include.iter().any(|copied| copied == name);
+        let groups = self
+            .matrix
+            .columns
+            .iter()
+            .map(|column| finder.group_index(&column.labels.filtered(is_copied)) + 1);
+        groups.fold(1, usize::max)
     }
 
     /// Encodes the `sides` of `joins`. Returns `None` if they have histograms or take more than `bytes_max`.

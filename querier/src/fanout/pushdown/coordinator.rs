@@ -24,6 +24,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
+    env::within,
     error::ErrorKind,
     quota::{self, Hold},
     select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
@@ -31,7 +32,7 @@ use model::{
 };
 use promql::engine::PartialAggregation;
 use proto::thanos::session::{Command, HashSpans, Open, Page, Read, decode, malformed};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
 /// The most bytes of series in one batch (`Window`) of a push-down. It also bounds the response in which a source sends
@@ -57,6 +58,10 @@ const LOOKUP_SERIES_BYTES: usize = 256;
 
 /// The number of series in one result batch of a series lookup.
 const LOOKUP_BATCH_SERIES: usize = 1024;
+
+/// A site responds only after it has read all series. If that takes longer, they are streamed instead, so that the
+/// endpoint's timeout applies to each batch.
+const SITE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One source's opened push-down and its warnings; `None` if its series are too large to hold in memory.
 type Opened = Option<(Holder, Vec<String>)>;
@@ -210,13 +215,18 @@ impl TenantFanout {
         let opened = match session {
             Some(mut session) => {
                 let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
-                let page = session
-                    .exchange(self.open_command(&request, work, scans))
-                    .await
-                    .and_then(|response| {
-                        hashes_spans = decode::<HashSpans>(response.clone())?.is_supported;
-                        decode::<Page>(response)
-                    });
+                let response = session.exchange(self.open_command(&request, work, scans));
+                let response = match input.is_whole() {
+                    false => response.await,
+                    true => match within(scans.clock(), SITE_TIMEOUT, response).await {
+                        Some(Ok(response)) => Ok(response),
+                        Some(Err(_)) | None => return Ok(None),
+                    },
+                };
+                let page = response.and_then(|response| {
+                    hashes_spans = decode::<HashSpans>(response.clone())?.is_supported;
+                    decode::<Page>(response)
+                });
                 page.map(|mut page| {
                     (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));
                     (Scan::Remote(session, name), page)

@@ -92,3 +92,19 @@ async fn ambiguous_matches_and_displaced_defaults_are_found_across_members() {
     );
     assert!(!agrees(&cluster, r#"sum(m_total * on () group_left info{group=~"1|2"})"#).await);
 }
+
+#[tokio::test]
+async fn series_are_sent_if_a_copied_label_makes_the_result_larger_than_they_are() {
+    let owner = |id: usize| {
+        series(
+            &[("__name__", "o"), ("id", &id.to_string()), ("pod", &id.to_string())],
+            [(0, 1.0)],
+        )
+    };
+    let cluster = start((0..60).map(owner).collect()).await;
+    for (label, aggregated) in [("pod", 0), ("none", 200)] {
+        let text = format!("max_over_time(sum by ({label}) (m_total * on (id) group_left (pod) o)[1m:1s])");
+        assert!(agrees(&cluster, &text).await);
+        assert_eq!(cluster.count("aggregated"), aggregated);
+    }
+}
