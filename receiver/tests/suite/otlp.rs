@@ -340,7 +340,7 @@ fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_the
     fixture.receiver.translate_otlp_by(options);
     assert_eq!(post_json(&fixture, delta("c", 3, 7)), (200, "{}".to_owned()));
     assert_eq!(
-        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[1].1,
+        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[4].1,
         7.0
     );
 }
