@@ -210,7 +210,16 @@ impl TenantBlocks {
                 Choice::Own if self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) => {
                     state.block_warnings(&self.tenant, range, |_| false)
                 }
-                Choice::Own => self.shared.narrow(&state, &read, &mut blocks).warnings,
+                Choice::Own => {
+                    // A local copy cannot stand in for a block that is read only in part: the querier leaves it out.
+                    let partial = Vec::from_iter(blocks.extract_if(.., |block| skipped.contains_key(&block.ulid())));
+                    let warnings = self.shared.narrow(&state, &read, &mut blocks).warnings;
+                    if !partial.is_empty() {
+                        blocks.extend(partial);
+                        blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
+                    }
+                    warnings
+                }
                 Choice::Assigned => Vec::new(),
                 Choice::Named => [
                     state.warnings(&self.tenant, range),

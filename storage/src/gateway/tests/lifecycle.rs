@@ -279,3 +279,21 @@ fn up_to_date_manifest_from_another_gateway_is_not_rewritten() {
     world.sync();
     assert_eq!(tag(), written);
 }
+
+#[test]
+fn block_that_is_read_in_part_is_not_left_to_its_local_copy() {
+    let (world, series) = (World::new(), [up("x", &[1, HOUR + 1])]);
+    world.derive(3, (&[2], 0..2, 0), &series, |_| {});
+    world.derive(4, (&[1, 2], 0..2, FIVE_MINUTES), &series, |meta| {
+        let backfill = serde_json::json!([{"min_time": 0, "max_time": HOUR - 1, "sources": [id(2)]}]);
+        meta.unknown.insert("narthex_backfill".to_owned(), backfill);
+    });
+    world.gateway.set_local_data(|_, _| {
+        Some(LocalData {
+            blocks: vec![id(2)],
+            ..LocalData::default()
+        })
+    });
+    world.sync();
+    assert_eq!(world.chosen(0..2, Resolution::RAW.with_fallback(i64::MAX)), [3, 4]);
+}
