@@ -206,7 +206,7 @@ impl Mend<'_> {
         let changes = damaged.flat_map(|(block, _)| block.candidate.sources.iter().copied());
         let changes = Vec::from_iter(changes.filter(is_manual_revision));
         for (fill, local) in self.fills.iter().zip(&mut inputs[self.own.len()..]) {
-            if !changes.iter().all(|id| fill.block.candidate.lists(id)) {
+            if changes.iter().any(|id| fill.block.candidate.misses(id)) {
                 add_loss(&mut local.meta, Ulid::nil(), fill.block.meta.range(), true);
             }
         }

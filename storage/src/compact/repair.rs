@@ -304,7 +304,7 @@ impl BlockEditor {
             let edits = own
                 .sources
                 .iter()
-                .filter(|id| is_manual_revision(id) && !copy.candidate.lists(id))
+                .filter(|id| is_manual_revision(id) && copy.candidate.misses(id))
                 .count();
             let is_usable = copy.candidate.resolution == own.resolution
                 && copy.candidate.is_within(own)

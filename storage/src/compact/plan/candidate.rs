@@ -109,6 +109,12 @@ impl Candidate {
             .any(|id| (is_revision(id) || *id == self.ulid) && !copy.lists(id))
     }
 
+    /// Whether `revision` may have changed this block's samples without the block recording it. A revision has the time
+    /// of the newest source that it applied to, so it cannot concern later uploads.
+    pub(in crate::compact) fn misses(&self, revision: &Ulid) -> bool {
+        !self.lists(revision) && self.uploads().any(|id| id.timestamp_ms() <= revision.timestamp_ms())
+    }
+
     pub(super) fn section(&self, uploads: usize) -> Section {
         Section {
             min_time: self.min_time,
