@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 use proto::thanos::{CallSession, ReadCall};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The open calls by endpoint and tenant. An endpoint is keyed by the address of its name, which the entry keeps alive,
-/// because two endpoints at one network address may verify their peer differently.
-type Calls = Mutex<BTreeMap<(usize, Tenant), (Arc<str>, Arc<ReadCall>)>>;
+/// The open calls by endpoint and tenant. The key ends with the memory address of the endpoint's name, because two
+/// endpoints at one network address may verify their peer differently. Calls thus close in a reproducible order.
+type Calls = Mutex<BTreeMap<(Arc<str>, Tenant, usize), Arc<ReadCall>>>;
 
 tokio::task_local! {
     static CALLS: Arc<Calls>;
@@ -22,10 +22,13 @@ pub(crate) fn sharing_calls<F: Future>(work: F) -> impl Future<Output = F::Outpu
 /// Opens a session on the current query's call to `endpoint`, or else with `start`.
 pub(super) fn session(endpoint: &Arc<str>, tenant: &Tenant, start: impl Fn() -> CallSession) -> CallSession {
     let join = |calls: &Arc<Calls>| {
-        let (mut calls, key) = (calls.lock(), (endpoint.as_ptr().addr(), tenant.clone()));
-        calls.get(&key).and_then(|(_, call)| call.session()).unwrap_or_else(|| {
+        let (mut calls, key) = (
+            calls.lock(),
+            (endpoint.clone(), tenant.clone(), endpoint.as_ptr().addr()),
+        );
+        calls.get(&key).and_then(ReadCall::session).unwrap_or_else(|| {
             let session = start();
-            calls.extend(session.shared_call().map(|call| (key, (endpoint.clone(), call))));
+            calls.extend(session.shared_call().map(|call| (key, call)));
             session
         })
     };
