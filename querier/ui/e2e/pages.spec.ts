@@ -120,6 +120,8 @@ test("a rejected sender is shown with an example and a fix, from any node", asyn
   for (const text of [MARKUP, "early", "--write.future-max", "acme", "Prometheus text"]) {
     await expect(row(page, "too_far_in_future")).toContainText(text);
   }
+  await expect(row(page, "Prometheus/")).toHaveCount(0);
+  await open(page, "#/senders");
   await expect(row(page, "Prometheus/")).toContainText(/sending.*127\.0\.0\.1.*Remote write 1\.0/);
   await audit(page, "senders");
 });
