@@ -223,6 +223,11 @@ impl Pushgateway {
         if !is_due {
             return Ok(());
         }
+        // A ring without groups stays silent. A member that has one reveals it by its own sync.
+        if self.store.is_empty() && self.is_caught_up.load(SeqCst) {
+            self.is_writing.store(false, SeqCst);
+            return self.store.note_sync(at, !view.peers.is_empty()).await;
+        }
         let writers = &self.sync(&view).await?;
         self.remove_due(self.store.all()).await?;
         self.is_writing.store(true, SeqCst);

@@ -249,6 +249,11 @@ impl Store {
         self.entries.lock().digest
     }
 
+    /// Whether there is no group, not even a deleted one.
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.lock().by_id.is_empty()
+    }
+
     pub(super) fn progress(&self) -> Progress {
         self.progress.lock().0
     }
@@ -369,7 +374,7 @@ impl Store {
     /// Replaces or removes a file, durably.
     async fn write(&self, name: String, content: Option<Vec<u8>>) -> Result<(), String> {
         let (fs, dir) = (self.env.fs.clone(), self.dir.clone());
-        let is_first = self.entries.lock().by_id.is_empty();
+        let is_first = self.is_empty();
         let work = move || {
             let (path, temporary) = (dir.join(&name), dir.join(name + ".tmp"));
             let Some(content) = content else {

@@ -81,6 +81,9 @@ impl Pushgateway {
             LIST => {
                 let (digest, from) = (input.number()?, input.id()?);
                 let limit = if digest == self.store.digest() { 0 } else { PAGE_LEN };
+                if limit > 0 && self.store.is_empty() {
+                    self.is_caught_up.store(false, SeqCst);
+                }
                 for entry in self.store.page(from, limit) {
                     out.id(entry.id).number(entry.hash);
                 }

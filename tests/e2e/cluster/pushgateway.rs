@@ -8,8 +8,9 @@ use anyhow::Result;
 use loadtest::harness::{
     clock::now_ms,
     http::{Client, form},
+    wait::until,
 };
-use std::{thread, time::Duration};
+use std::{fs, thread, time::Duration};
 
 fn post(node: &Node, path: &str, body: &str) -> u16 {
     let mut client = Client::new(&node.launch.url, &[], Duration::from_secs(30));
@@ -58,4 +59,20 @@ fn one_of_two_conflicting_pushgateway_pushes_is_rejected_and_deletion_removes_on
     );
     expect_written(first, r#"m{env="prod"}"#, 1)?;
     expect(first, r#"absent({job="whole"})"#, 1)
+}
+
+#[test]
+fn members_without_groups_fetch_one_that_they_missed() -> Result<()> {
+    let mut cluster = Cluster::start_with(3, 3, &["--pushgateway.interval=200ms"])?;
+    let mut source = Cluster::start(1, 1)?;
+    assert_eq!(post(&source.nodes[0], "/metrics/job/missed", "n 1\n"), 200);
+    source.kill(0)?;
+    cluster.kill(0)?;
+    let dir = |node: &Node| node.launch.data.join("pushgateway");
+    fs::rename(dir(&source.nodes[0]), dir(&cluster.nodes[0]))?;
+    cluster.restart(0)?;
+    let has_synced = |node: &Node| dir(node).join("progress").exists();
+    until("the group is copied", || cluster.nodes.iter().all(has_synced))?;
+    cluster.kill(0)?;
+    expect_written(&cluster.nodes[1], "n", 1)
 }

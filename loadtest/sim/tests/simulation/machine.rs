@@ -192,8 +192,18 @@ impl Machine {
         let assembly = assemble_on_bucket(role, &settings, Addresses { http, grpc }, env, bucket, stop.clone());
         let assembly = assembly.await?;
         let (ready, services) = (assembly.readiness(), assembly.services.clone());
+        let services = services
+            .into_axum_router()
+            .layer(axum::middleware::map_request(async |request: Request| {
+                tracing::debug!(target: "calls", "{}", request.uri().path());
+                world::add(
+                    "pushgateway_calls",
+                    request.uri().path().ends_with("/pushgateway").into(),
+                );
+                request
+            }));
         let stopped = stop.clone().cancelled_owned();
-        tokio::spawn(proto::grpc::serve_sockets(incoming, ready, services, stopped));
+        tokio::spawn(proto::grpc::serve_sockets(incoming, ready, services.into(), stopped));
         let (sender, mut calls) = mpsc::unbounded_channel::<Call>();
         self.calls.replace(Some(sender));
         loop {

@@ -121,10 +121,12 @@ impl<'a> Rollouts<'a> {
 
     /// Fails unless series that do not fit are refused, since the run would prove nothing without a limit.
     pub(crate) async fn check_limit(&self) -> Result<()> {
-        let refusal = self.send(&scrape(10_000..10_000 + SERIES_MAX, 1.0)).await?;
+        // Each member adds a margin for uneven hashing. On 100 members, the parts of so small a limit add up to 4.4 times it.
+        let pods = SERIES_MAX * (self.cluster.receivers.len() as u64).div_ceil(40);
+        let refusal = self.send(&scrape(10_000..10_000 + pods, 1.0)).await?;
         ensure!(
             refusal.as_ref().is_some_and(|text| text.contains("series_limit")),
-            "three times the limit of series is not refused: {refusal:?}"
+            "{pods} pods exceed the limit of series, but are not refused: {refusal:?}"
         );
         Ok(())
     }

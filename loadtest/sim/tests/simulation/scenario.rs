@@ -28,6 +28,9 @@ const DRILLS_END: Duration = Duration::from_secs(85);
 /// The cluster must have recovered by this time.
 const DEADLINE: Duration = Duration::from_secs(400);
 
+/// The most nodes that are queried after the faults. Each of those queries reads the whole ring.
+const READERS_MAX: usize = 16;
+
 /// How long messages are counted after the clients have stopped.
 const IDLE: Duration = Duration::from_secs(10);
 
@@ -144,7 +147,12 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
         () = operator.change_shards(), if !cluster.has_ring_file => {}
     }
     operator.wait_for_redundancy().await;
-    for machine in cluster.with_role(&[Role::Receive, Role::Query]) {
+    let mut readers = cluster.with_role(&[Role::Receive, Role::Query]);
+    while readers.len() > READERS_MAX {
+        // The last one is the querier.
+        readers.remove(world::between(0..readers.len() as u64 - 1) as usize);
+    }
+    for machine in readers {
         for kind in [Query::Samples, Query::Counts] {
             try_join_all(
                 tenants
@@ -199,9 +207,13 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
         }
         world::sleep_ms(500..501).await;
     }
-    let before = world::count("messages");
+    let (before, syncs) = (world::count("messages"), world::count("pushgateway_calls"));
     tokio::time::sleep(IDLE).await;
     let member_seconds = cluster.members.borrow().len() as u64 * IDLE.as_secs();
+    ensure!(
+        world::count("pushgateway_calls") - syncs < member_seconds,
+        "members keep comparing Pushgateway groups although there are none"
+    );
     world::add(
         "idle_messages_per_member_second",
         (world::count("messages") - before) / member_seconds,

@@ -56,7 +56,13 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
         };
         let Some(shared) = weak.upgrade() else { return };
         if !matches!(*shared.state.borrow(), State::Down(_)) {
-            tracing::warn!(peer = shared.address, reason, "push session lost; reconnecting");
+            match shared.foreign.load(Ordering::Relaxed) {
+                true => tracing::info!(
+                    peer = shared.address,
+                    "the peer offers no push sessions; treating it as Thanos Receive"
+                ),
+                false => tracing::warn!(peer = shared.address, reason, "push session lost; reconnecting"),
+            }
         }
         shared.state.send_replace(State::Down(reason.as_str().into()));
         shared.fail_all(&reason);

@@ -143,10 +143,15 @@ pub fn text(shown: &Value) -> String {
         Value::Null => "-".to_owned(),
         other => other.to_string(),
     };
+    let is_joining = shown["source"] == "consensus" && shown["epoch"] == 0;
     let mut text = format!(
         "epoch {}   copies {}   leader {}   source {}\n\n",
         plain(&shown["epoch"]),
-        plain(&shown["replication_factor"]),
+        plain(if is_joining {
+            &Value::Null
+        } else {
+            &shown["replication_factor"]
+        }),
         plain(&shown["leader"]),
         plain(&shown["source"])
     );

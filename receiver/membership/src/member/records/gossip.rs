@@ -20,7 +20,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -274,20 +277,27 @@ impl Gossip {
 #[derive(Default)]
 pub(crate) struct Fetched {
     pub(crate) records: Records,
-    /// The ring's epoch at the time when the records were fetched.
-    epoch: u64,
+    /// The ring at the time when the records were fetched.
+    ring: Option<Arc<Document>>,
 }
 
 impl Fetched {
-    /// Returns whether the records match the document's epoch and show that its under-replicated samples are all in the
-    /// bucket; see [`is_under_replication_repaired`].
-    pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
-        self.epoch == document.epoch && is_under_replication_repaired(&self.records, document)
+    /// Returns whether at most limits have changed since the fetch. Those must not make a reader forget the zones.
+    fn describes(&self, now: &Document) -> bool {
+        self.ring.as_ref().is_some_and(|then| {
+            (&then.members, then.replication_factor, then.thin) == (&now.members, now.replication_factor, now.thin)
+        })
     }
 
-    /// Returns the zone that all missing disks share, if the records match the document's epoch; see [`lost_zone`].
+    /// Returns whether the records describe the document and show that its under-replicated samples are all in the
+    /// bucket; see [`is_under_replication_repaired`].
+    pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
+        self.describes(document) && is_under_replication_repaired(&self.records, document)
+    }
+
+    /// Returns the zone that all missing disks share, if the records describe the document; see [`lost_zone`].
     pub(crate) fn lost_zone(&self, document: &Document) -> Option<Zone> {
-        lost_zone(&self.records, i64::MIN).filter(|_| self.epoch == document.epoch)
+        lost_zone(&self.records, i64::MIN).filter(|_| self.describes(document))
     }
 
     /// Returns the time up to which a member restored from an old copy of its disk may lack samples; see
@@ -296,10 +306,10 @@ impl Fetched {
         restored_until(&self.records, document)
     }
 
-    /// Returns the members' zones by address, or nothing if the records do not match the document's epoch; see
+    /// Returns the members' zones by address, or nothing if the records do not describe the document; see
     /// [`zones_of_document`].
     pub(crate) fn zones(&self, document: &Document) -> BTreeMap<String, Zone> {
-        match self.epoch == document.epoch {
+        match self.describes(document) {
             true => zones_of_document(&self.records, document),
             false => BTreeMap::new(),
         }
@@ -307,13 +317,13 @@ impl Fetched {
 }
 
 /// Fetches the disk records from a random member.
-pub(crate) async fn fetch_history(client: &Client, document: &Document, env: &Env) -> Option<Fetched> {
+pub(crate) async fn fetch_history(client: &Client, document: &Arc<Document>, env: &Env) -> Option<Fetched> {
     let members: Vec<_> = document.present().collect();
     let member = members.get(env.rng.next_u64() as usize % members.len().max(1));
     let report = client.call(&member?.address, &Report::default()).await.ok()?;
     (report.founder == document.founder).then_some(Fetched {
         records: report.disks,
-        epoch: document.epoch,
+        ring: Some(document.clone()),
     })
 }
 
@@ -324,4 +334,22 @@ fn essentials(records: &Records) -> Records {
         (disk.version, disk.repair) = Default::default();
     }
     records
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetched_records_outlast_a_change_of_limits_but_not_of_replication() {
+        let mut ring = Document::default();
+        let fetched = Fetched {
+            ring: Some(Arc::new(ring.clone())),
+            ..Fetched::default()
+        };
+        (ring.epoch, ring.limits.shard_size) = (1, Some(3));
+        assert!(fetched.describes(&ring) && !Fetched::default().describes(&ring));
+        ring.replication_factor += 1;
+        assert!(!fetched.describes(&ring));
+    }
 }
