@@ -169,6 +169,11 @@ impl Cluster {
         self.process
     }
 
+    /// Whether `address` is that of a member of the ring that this process belongs to or follows.
+    pub fn is_member(&self, address: &str) -> bool {
+        self.sets.iter().any(|set| set.has_replica(address))
+    }
+
     /// The state of the endpoints and ring members.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.sets.iter().flat_map(|set| set.statuses()).collect()
@@ -262,8 +267,17 @@ impl Cluster {
 
     /// The replies to `request` by address, and a warning for each process that failed.
     pub async fn view<T: Topic>(&self, request: &T) -> (Vec<(String, T::Reply)>, Vec<String>) {
+        self.view_of(Members::All, request).await
+    }
+
+    /// The replies of a few ring members and all other endpoints, for periodic work that must not grow with the ring.
+    pub async fn sample<T: Topic>(&self, request: &T) -> Vec<(String, T::Reply)> {
+        self.view_of(Members::Neighbours, request).await.0
+    }
+
+    async fn view_of<T: Topic>(&self, members: Members<'_>, request: &T) -> (Vec<(String, T::Reply)>, Vec<String>) {
         let (mut replies, mut warnings) = (Vec::new(), Vec::new());
-        for Report { node, outcome, .. } in self.gather(request, VIEW_TIMEOUT).await {
+        for Report { node, outcome, .. } in self.gather_for(members, request, VIEW_TIMEOUT).await {
             match outcome {
                 Outcome::Reply(reply) => replies.push((node, reply)),
                 Outcome::NotServed | Outcome::Foreign => {}

@@ -11,6 +11,7 @@ mod failures;
 mod resolutions;
 mod assignment;
 mod plan;
+mod obstacles;
 mod catalogs;
 mod sorted;
 mod hash_join;
@@ -35,7 +36,7 @@ use model::{
     metadata::Metadata,
     select::{
         DistributedSource, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, ReadySet,
-        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
+        Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, Series, SeriesSet, map_batches,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -414,10 +415,16 @@ impl TenantFanout {
         // Push-down is not possible, so let the caller repeat the read without it. But if the sources' block lists were
         // already fetched, continue with this plan, to avoid fetching them twice.
         if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
-            self.trace.discard();
+            self.trace.abandon(obstacles::of_sources(read));
             return Ok(None);
         }
         self.record(&plan);
+        if !self.topology.is_local() && self.trace.lacks_obstacle() {
+            let obstacle = obstacles::of_plan(read, &plan, work, self.options.scans.is_some());
+            obstacle
+                .into_iter()
+                .for_each(|obstacle| self.trace.add_obstacle(obstacle));
+        }
         if self.trace.is_plan_only() {
             return Ok(Some(Box::new(ReadySet::new(Vec::new(), failures.warnings()))));
         }
@@ -444,6 +451,10 @@ impl TenantFanout {
                     }
                 }
             }
+        };
+        let set = match work.and_then(|work| work.count_bytes.clone()) {
+            Some(count) => map_batches(set, move |batch| count(stored_bytes(&batch)?).map(|()| batch)),
+            None => set,
         };
         Ok(Some(match replicas {
             Some(how) => {
@@ -579,6 +590,16 @@ impl TenantFanout {
     }
 }
 
+/// Returns the size of the labels and chunks of `batch`.
+pub(crate) fn stored_bytes(batch: &[Series]) -> Result<u64, SelectError> {
+    let mut bytes = 0;
+    for series in batch {
+        bytes += series.labels.text_len();
+        (series.samples).for_each_stored_chunk(&mut |chunk| bytes += chunk.data.len())?;
+    }
+    Ok(bytes as u64)
+}
+
 impl Select for TenantFanout {
     fn select(&self, request: SelectRequest) -> Pending<'_, Box<dyn SeriesSet>> {
         Box::pin(async move {
@@ -599,7 +620,11 @@ impl Select for TenantFanout {
     ) -> Pending<'a, Option<Box<dyn SeriesSet>>> {
         match self.topology.is_local() || self.options.scans.is_none() {
             true => Box::pin(async { Ok(None) }),
-            false => Box::pin(self.read_traced(request, Some(work))),
+            false => Box::pin(async move {
+                // Confirm now that this read is counted, since its series may be streamed later.
+                work.count_bytes.iter().try_for_each(|count| count(0))?;
+                self.read_traced(request, Some(work)).await
+            }),
         }
     }
 

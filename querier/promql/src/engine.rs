@@ -215,7 +215,7 @@ impl Prepared {
     /// if per-step statistics are requested, because such aggregations do not collect them.
     fn reductions(&self) -> Vec<Option<Reduction<'_>>> {
         let all = self.plan.reductions(self.settings.delayed_name_removal).into_iter();
-        all.map(|found| found.filter(|_| !self.stats_by_step)).collect()
+        all.map(|found| found.ok().filter(|_| !self.stats_by_step)).collect()
     }
 }
 
@@ -258,12 +258,19 @@ impl Loaded {
         source: &dyn Select,
         runner: &Runner,
     ) -> Result<(), QueryError> {
-        let mut reductions = self.prepared.reductions();
+        let mut reductions = self
+            .prepared
+            .plan
+            .reductions(self.prepared.settings.delayed_name_removal);
         let indices = Vec::from_iter(selections.iter().map(|(index, _)| *index));
         let loader = |(index, sides): (usize, Sides)| Loader {
             prepared: &self.prepared,
             index,
-            reduction: reductions[index].take().filter(|_| sides.are_small()),
+            reduction: match std::mem::replace(&mut reductions[index], Err("the selector is already loaded")) {
+                Ok(_) if self.prepared.stats_by_step => Err("statistics per step are requested"),
+                Ok(_) if !sides.are_small() => Err("the other side of the join has too many series"),
+                found => found,
+            },
             sides,
             source,
             budget: &self.budget,

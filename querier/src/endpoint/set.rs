@@ -205,6 +205,10 @@ impl EndpointSet {
         endpoints
     }
 
+    pub(crate) fn has_replica(&self, address: &str) -> bool {
+        self.replicated && self.endpoints().iter().any(|endpoint| endpoint.address() == address)
+    }
+
     /// Returns whether a replica that a read went without after the monotonic time `since` responds again.
     pub(crate) async fn has_returned(&self, since: Duration) -> bool {
         let replicas = if self.replicated { self.endpoints() } else { Vec::new() };

@@ -113,6 +113,7 @@ impl Failures {
     pub(super) fn leave_out_replaced_buckets(&mut self) {
         let is_replaced = |read: &Read<'_>, index: usize| read.verdict(index) == Verdict::Replaced;
         let replaced = self.with_read(&[], self.unqueried, |read| {
+            tracing::trace!(read.oldest, ?read.tolerance, read.unqueried, ?read.sources, "sources of a read");
             Vec::from_iter((0..self.buckets.len()).map(|index| is_replaced(read, index)))
         });
         for (bucket, is_replaced) in self.buckets.iter_mut().zip(replaced) {

@@ -50,6 +50,9 @@ pub(crate) struct ReadReport {
     pub(crate) resolution: Resolution,
     /// The names of the plans that were tried, in order.
     pub(crate) plans: Vec<&'static str>,
+    /// Why series of other processes were not aggregated there.
+    pub(crate) obstacles: Vec<&'static str>,
+    is_abandoned: bool,
     pub(crate) total: Cost,
     /// The name and cost of each source that was called or is part of the plan.
     pub(crate) sources: Vec<(Arc<str>, Cost)>,
@@ -131,15 +134,28 @@ impl Trace {
                 bucket: Arc::default(),
             })))
         };
-        let report = ReadReport {
+        let mut report = ReadReport {
             selector: selectors_to_query(std::slice::from_ref(&request.matchers)),
             tenant: tenant.clone(),
             range: request.range,
             resolution: resolution.for_selector(&request.hints),
             plans: Vec::new(),
+            obstacles: Vec::new(),
+            is_abandoned: false,
             total: Cost::default(),
             sources: Vec::new(),
         };
+        // A repeated read has the obstacles of the attempt before it, and replaces one that chose no plan.
+        recorder.reads.lock().retain(|earlier| {
+            let earlier = earlier.report.lock();
+            let is_same =
+                (&earlier.selector, &earlier.tenant, earlier.range) == (&report.selector, tenant, report.range);
+            if !(is_same && earlier.is_abandoned) {
+                return true;
+            }
+            report.obstacles.clone_from(&earlier.obstacles);
+            !earlier.plans.is_empty()
+        });
         let sources = Vec::from_iter(sources.map(|name| (name.clone(), probe())));
         quota::hold(4 * report.selector.len() + (1 + sources.len()) * RECORD_BYTES)?;
         let record = Arc::new(Record {
@@ -160,11 +176,26 @@ impl Trace {
         self.0.iter().for_each(|record| record.report.lock().plans.push(name));
     }
 
-    /// Removes this read's record, for a read that is abandoned and repeated by another call.
-    pub(super) fn discard(&self) {
-        if let Some((record, recorder)) = self.0.as_ref().zip(RECORDER.try_with(Arc::clone).ok()) {
-            recorder.reads.lock().retain(|other| !Arc::ptr_eq(other, record));
+    pub(super) fn add_obstacle(&self, obstacle: &'static str) {
+        if let Some(mut report) = self.0.as_ref().map(|record| record.report.lock())
+            && !report.obstacles.contains(&obstacle)
+        {
+            report.obstacles.push(obstacle);
         }
+    }
+
+    pub(super) fn lacks_obstacle(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|record| record.report.lock().obstacles.is_empty())
+    }
+
+    /// Records why this read is left to another call.
+    pub(super) fn abandon(&self, obstacle: &'static str) {
+        self.add_obstacle(obstacle);
+        self.0
+            .iter()
+            .for_each(|record| record.report.lock().is_abandoned = true);
     }
 
     pub(super) fn total(&self) -> Probe {

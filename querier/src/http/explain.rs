@@ -55,6 +55,7 @@ pub(super) fn selectors(reads: &[ReadReport]) -> Value {
             "start": read.range.min as f64 / 1000.0,
             "end": read.range.max as f64 / 1000.0,
             "plan": plans(read),
+            "notPushedDown": read.obstacles,
             "sources": Value::from_iter(sources),
         });
         with_cost(about, &read.total)
@@ -90,7 +91,11 @@ pub(super) fn explanation(query: &str, reads: &[ReadReport]) -> Value {
             resolution(preferred),
             resolution(coarsest)
         );
-        json!({ "name": name, "children": Value::from_iter(read.sources.iter().map(source)) })
+        let obstacles = read
+            .obstacles
+            .iter()
+            .map(|obstacle| json!({ "name": format!("[not pushed down] {obstacle}") }));
+        json!({ "name": name, "children": Value::from_iter(read.sources.iter().map(source).chain(obstacles)) })
     };
     json!({ "name": query, "children": Value::from_iter(reads.iter().map(selector)) })
 }
@@ -110,6 +115,7 @@ pub(super) fn analysis(query: &str, (stats, time): (&QueryStats, Duration), read
             "name": format!("[{}] {}", plans(read), read.selector),
             "executionTime": format!("{:?}", read.total.time),
             "plan": plans(read),
+            "notPushedDown": read.obstacles,
             "fanout": Value::from_iter(read.sources.iter().map(source)),
         });
         with_cost(about, &read.total)

@@ -1,6 +1,7 @@
 //! A source that fails once a read has selected too many series or fetched too many bytes.
 
 use super::{BYTES, Limits, SERIES};
+use crate::fanout::stored_bytes;
 use hashbrown::HashMap;
 use model::{
     matcher::Matcher,
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use promql::engine::{PartialAggregation, SAMPLE_BYTES};
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -106,24 +107,27 @@ impl Layer for Counted {
         Ok(self.counter(&request).watch(self.inner.select(request).await?))
     }
 
-    /// Pushes an aggregation down under a limit on series, which partial results report. They do not report bytes.
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
-        if work.deduplication.is_some() {
-            return Ok(None);
+        let (counter, mut counted) = (self.counter(request), work.clone());
+        if self.tally.measure == Measure::Bytes {
+            let is_counted = Arc::new(AtomicBool::new(false));
+            let confirmation = is_counted.clone();
+            counted.count_bytes = Some(Arc::new(move |bytes| {
+                confirmation.store(true, Relaxed);
+                counter.add(bytes)
+            }));
+            return match self.inner.select_distributed(request, &counted).await? {
+                // The caller then discards the partial results, and selects the series.
+                Some(_) if !is_counted.load(Relaxed) => Err(SelectError::Unavailable(
+                    "the source does not count the bytes of a push-down".into(),
+                )),
+                set => Ok(set),
+            };
         }
-        let (counter, mut counted) = (self.counter(request), PushDown::default());
-        if let Some(inner) = work
-            .aggregation
-            .clone()
-            .filter(|_| self.tally.measure == Measure::Series)
-        {
-            counted.aggregation = Some(Arc::new(CountedAggregation(inner, counter.clone())));
-        }
-        Ok(self
-            .inner
-            .select_distributed(request, &counted)
-            .await?
-            .map(|set| counter.watch(set)))
+        let count = |inner| Arc::new(CountedAggregation(inner, counter.clone())) as Arc<dyn Aggregation>;
+        counted.aggregation = counted.aggregation.take().map(count);
+        let set = self.inner.select_distributed(request, &counted).await?;
+        Ok(set.map(|set| counter.watch(set)))
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
@@ -171,15 +175,10 @@ impl Counter {
     }
 
     fn measure(&self, batch: &[Series]) -> Result<u64, SelectError> {
-        if self.tally.measure == Measure::Series {
-            return Ok(batch.len() as u64);
+        match self.tally.measure {
+            Measure::Series => Ok(batch.len() as u64),
+            Measure::Bytes => stored_bytes(batch),
         }
-        let mut bytes = 0;
-        for series in batch {
-            bytes += series.labels.text_len();
-            (series.samples).for_each_stored_chunk(&mut |chunk| bytes += chunk.data.len())?;
-        }
-        Ok(bytes as u64)
     }
 }
 

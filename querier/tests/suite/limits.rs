@@ -11,7 +11,7 @@ use model::{
     limits::{BlockedQuery, QueryLimitSource, QueryLimits},
     memory::{Budget, Consumer},
     quota::Quota,
-    select::{SelectError, SelectTenants},
+    select::{Layer, PushDown, Select, SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet},
     tenant::Tenant,
 };
 use parking_lot::Mutex;
@@ -233,6 +233,37 @@ async fn series_and_byte_limits_apply_to_the_whole_query_not_its_parts() {
             process.refuses(uri, "query_bytes_max").await;
         }
     }
+}
+
+#[tokio::test]
+async fn the_byte_limit_holds_for_a_source_that_does_not_count_its_push_down() {
+    struct Uncounted;
+
+    impl Layer for Uncounted {
+        const PERMITS_PUSH_DOWN: bool = true;
+
+        async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+            Ok(Arc::new(Memory::new().floats(&[("__name__", "up")], &[(NOW, 7.0)])))
+        }
+
+        async fn on_push_down(
+            &self,
+            request: &SelectRequest,
+            _: &PushDown,
+        ) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+            self.select(request.clone()).await.map(Some)
+        }
+    }
+
+    let data = Tenants::default().with(Tenant::default(), Uncounted);
+    let process = Process::querier(Arc::new(data), QuerierSettings::default());
+    process.book.0.lock().bytes_max = Some(1000);
+    assert_eq!(
+        process.api.get(&instant("sum(up)")).await.data()["result"][0]["value"][1],
+        "7"
+    );
+    process.book.0.lock().bytes_max = Some(1);
+    process.refuses(&instant("sum(up)"), "query_bytes_max").await;
 }
 
 #[tokio::test]

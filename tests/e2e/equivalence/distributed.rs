@@ -6,8 +6,12 @@ use super::{
     deployment::{Deployment, cut, grpc},
 };
 use anyhow::ensure;
-use loadtest::harness::process::Server;
-use loadtest::harness::wait::eventually;
+use loadtest::harness::{
+    http::{Client, form},
+    process::Server,
+    wait::eventually,
+};
+use std::time::Duration;
 
 /// The sum of a counter over some processes.
 fn total<'a>(servers: impl IntoIterator<Item = &'a Server>, name: &str) -> anyhow::Result<f64> {
@@ -86,7 +90,7 @@ fn push_down_matches_a_single_node_with_missed_samples_and_during_a_join() -> an
     let newcomer = deployment.process("receive", 3)?.with(&join);
     let mut newcomer = newcomer.with("--cluster.replication-factor=3").spawn()?;
     reference.check("during a join", &querier)?;
-    newcomer.wait_ready(std::time::Duration::from_secs(60))?;
+    newcomer.wait_ready(Duration::from_secs(60))?;
     eventually(|| {
         let page = newcomer.api().get("/ring")?.text();
         ensure!(page.matches("ACTIVE").count() == 4, "{page}");
@@ -120,5 +124,62 @@ fn push_down_matches_a_single_node_with_missed_samples_and_during_a_join() -> an
     reference.check("one of two gateways", &querier)?;
     let aggregated = total(&stores, AGGREGATED)? - shares[0].min(shares[1]);
     ensure!(aggregated > 0.0, "nothing was pushed down to the remaining gateway");
+    Ok(())
+}
+
+#[test]
+fn byte_limit_counts_series_that_are_pushed_down_and_obstacles_are_explained() -> anyhow::Result<()> {
+    let deployment = Deployment::new()?;
+    let (one, other) = (
+        deployment.process("receive", 0)?.start()?,
+        deployment.process("receive", 1)?.start()?,
+    );
+    let querier = deployment.process("query", 0)?.with("--query.replica-label=twin");
+    let endpoint = |server: &Server| format!("--endpoint={}", grpc(server.launch()));
+    let querier = querier.with(&endpoint(&one)).with(&endpoint(&other)).start()?;
+    let client = |server: &Server| Client::new(&server.launch().url, &[], Duration::from_secs(60));
+    for (server, name, twin) in [
+        (&one, "near", "a"),
+        (&one, "near", "b"),
+        (&one, "apart", "a"),
+        (&other, "apart", "b"),
+    ] {
+        let lines = String::from_iter((0..100).map(|pod| format!("{name}{{pod=\"{pod}\",twin=\"{twin}\"}} 1\n")));
+        let response = client(server).send("POST", "/api/v1/import/prometheus", "", lines.as_bytes())?;
+        ensure!(response.status < 300, "{}", response.text());
+    }
+    let read = |query: &str, bytes_max: u64| {
+        let path = format!("/api/v1/query?{}", form(&[("query", query), ("stats", "all")]));
+        let limits = format!("X-Narthex-Query-Limits: 0,0,{bytes_max}\r\n");
+        let response = client(&querier).send("GET", &path, &limits, &[])?;
+        ensure!(response.status == 200, "{} {}", response.status, response.text());
+        anyhow::Ok(response.text().parse::<serde_json::Value>()?["data"]["stats"]["selectors"][0].take())
+    };
+    eventually(|| {
+        let (near, apart) = (read("sum(near)", 1 << 20)?, read("sum(apart)", 1 << 20)?);
+        ensure!(
+            near["seriesPushedDown"] == 200 && near["notPushedDown"][0].is_null(),
+            "{near}"
+        );
+        ensure!(
+            apart["notPushedDown"][0].to_string().contains("no single source"),
+            "{apart}"
+        );
+        Ok(())
+    })?;
+    for query in ["sum(near)", "sum(apart)", "near"] {
+        let refusal = format!("{:?}", read(query, 2000).map_err(|error| error.to_string()));
+        ensure!(
+            refusal.contains("422") && refusal.contains("query_bytes_max"),
+            "{query}: {refusal}"
+        );
+    }
+    for (query, obstacle) in [
+        ("quantile(0.5, near)", "series by series"),
+        (r#"sum(-{__name__=~"ne.*"})"#, "several metrics"),
+    ] {
+        let read = read(query, 0)?;
+        ensure!(read["notPushedDown"][0].to_string().contains(obstacle), "{read}");
+    }
     Ok(())
 }

@@ -286,4 +286,11 @@ pub struct PushDown {
     /// An aggregation that remote processes compute over their series wherever that is cheaper than sending the
     /// samples. The read returns only the series that were not aggregated remotely.
     pub aggregation: Option<Arc<dyn Aggregation>>,
+    /// Why the query offers other processes no aggregation.
+    pub obstacle: Option<&'static str>,
+    /// Must be told the size of all series before deduplication, also of those that were aggregated remotely.
+    pub count_bytes: Option<CountBytes>,
 }
+
+/// Counts bytes of labels and chunks against a limit.
+type CountBytes = Arc<dyn Fn(u64) -> Result<(), SelectError> + Send + Sync>;

@@ -41,7 +41,8 @@ pub(super) struct Part {
 pub(super) struct Loader<'a> {
     pub(super) prepared: &'a Arc<Prepared>,
     pub(super) index: usize,
-    pub(super) reduction: Option<Reduction<'a>>,
+    /// The aggregation that runs while the series load, or why there is none.
+    pub(super) reduction: Result<Reduction<'a>, &'static str>,
     pub(super) sides: Sides,
     pub(super) source: &'a dyn Select,
     pub(super) budget: &'a Arc<Budget>,
@@ -97,7 +98,7 @@ impl Loader<'_> {
         if let Some(part) = self.read(&request).await?.filter(is_valid) {
             return Ok(part);
         }
-        (request.hints.labels, self.reduction) = (None, None);
+        (request.hints.labels, self.reduction) = (None, Err("series may end up with the same labels"));
         let part = self.read(&request).await?;
         part.ok_or_else(|| QueryError::Internal("a selection was not loaded".into()))
     }
@@ -108,6 +109,16 @@ impl Loader<'_> {
         let running = self.start()?;
         let mut work = PushDown::default();
         work.aggregation = running.clone().map(|running| running as Arc<dyn Aggregation>);
+        work.obstacle = match &self.reduction {
+            Err(obstacle) => Some(*obstacle),
+            Ok(_) if self.sides.encoded.is_none() => {
+                Some("the other side of the join is too large or has native histograms")
+            }
+            Ok(_) => running
+                .iter()
+                .any(|running| running.task.is_none())
+                .then_some("the query text is too long to send"),
+        };
         let distributed = match self.source.select_distributed(request, &work).await {
             Ok(Some(set)) => Some(self.drain(set, running.clone(), true).await),
             Ok(None) => None,
@@ -133,7 +144,7 @@ impl Loader<'_> {
                 partial: Mutex::new(Some(Partial::new(reduction, self.budget)?)),
             }))
         };
-        self.reduction.as_ref().map(start).transpose()
+        self.reduction.as_ref().ok().map(start).transpose()
     }
 
     /// Reads `set` to its end. Returns `None` if series that are aggregated during the load may end up with the same
@@ -163,7 +174,7 @@ impl Loader<'_> {
             // A batch may end between the buckets of a classic histogram, so bucket series are not aggregated until all
             // have arrived.
             let early = running.as_ref().filter(|running| !running.joins_buckets);
-            let Some((running, reduction)) = early.zip(self.reduction.as_ref()) else {
+            let Some((running, reduction)) = early.zip(self.reduction.as_ref().ok()) else {
                 continue;
             };
             // Aggregate only whole batches, so that the result does not depend on when the buffer filled up.
@@ -183,7 +194,7 @@ impl Loader<'_> {
         // new labels collide with those of the series already aggregated.
         let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
         if let Some(running) = running.as_ref().filter(has_begun)
-            && self.reduction.as_ref().is_some_and(|of| of.operand.relabels)
+            && self.reduction.as_ref().is_ok_and(|of| of.operand.relabels)
         {
             if !running.admits(&series) {
                 return Ok(None);
@@ -194,10 +205,7 @@ impl Loader<'_> {
         let mut partial = running.and_then(|running| running.partial().take());
         // A ranking aggregation such as `topk` keeps no running total, and its result follows the order of the input
         // series. An empty partial result is therefore dropped for it, so that unordered series get sorted below.
-        let keeps_total = self
-            .reduction
-            .as_ref()
-            .is_some_and(|of| of.aggregate.ranked().is_none());
+        let keeps_total = self.reduction.as_ref().is_ok_and(|of| of.aggregate.ranked().is_none());
         partial.take_if(|partial| partial.series == 0 && !(is_unordered && keeps_total));
         match &mut partial {
             Some(partial) => {

@@ -11,6 +11,12 @@ use super::{
 use crate::ast::{AggregateOp, BinaryOp, Cardinality, Function, Matching, Span, ValueType};
 use model::{label::METRIC_NAME, matcher::MatchOp};
 
+const NOT_SERIES_WISE: &str = "the query does not aggregate this selector series by series, as sum(rate(...)) does";
+const DELAYED_NAMES: &str = "a histogram function needs all series when name removal is delayed";
+const SHARED: &str = "the query uses this selector more than once";
+const SEVERAL_NAMES: &str = "the selector may match several metrics, whose names the query drops";
+const NESTED_JOIN: &str = "the join is within the small side of another join";
+
 /// An aggregation that can consume the series of its one selection in batches, as they load.
 pub(crate) struct Reduction<'a> {
     pub(crate) aggregate: &'a Aggregate,
@@ -49,10 +55,10 @@ pub(crate) struct Operand<'a> {
 }
 
 impl Plan {
-    /// Returns, for each selection, the aggregation that can consume its series in batches as they load, if there is
-    /// one.
-    pub(crate) fn reductions(&self, delayed_name_removal: bool) -> Vec<Option<Reduction<'_>>> {
-        let mut found: Vec<Option<Reduction<'_>>> = self.selections.iter().map(|_| None).collect();
+    /// Returns, for each selection, the aggregation that can consume its series in batches as they load, or why there is
+    /// none.
+    pub(crate) fn reductions(&self, delayed_name_removal: bool) -> Vec<Result<Reduction<'_>, &'static str>> {
+        let mut found: Vec<Result<Reduction<'_>, _>> = self.selections.iter().map(|_| Err(NOT_SERIES_WISE)).collect();
         let mut uses = vec![0usize; self.selections.len()];
         let mut pending = vec![(&self.root, self.grid)];
         while let Some((node, grid)) = pending.pop() {
@@ -74,7 +80,7 @@ impl Plan {
                     if let Some(mut operand) = aggregate.operand().filter(|_| grid.count > 0) {
                         operand.drops_name &= !delayed_name_removal;
                         let selection = operand.selection;
-                        found[selection] = Some(Reduction {
+                        found[selection] = Ok(Reduction {
                             aggregate,
                             span: node.span,
                             grid,
@@ -92,15 +98,20 @@ impl Plan {
         for ((reduction, uses), selection) in found.iter_mut().zip(uses).zip(&self.selections) {
             // With delayed name removal, a histogram function merges the series of several metrics, so it cannot be
             // evaluated in batches.
-            reduction.take_if(|reduction| reduction.operand.joins_buckets && delayed_name_removal);
-            reduction.take_if(|reduction| uses > 1 || (reduction.operand.drops_name && !selection.is_one_name()));
+            rule_out(reduction, DELAYED_NAMES, |of| {
+                of.operand.joins_buckets && delayed_name_removal
+            });
+            rule_out(reduction, SHARED, |_| uses > 1);
+            rule_out(reduction, SEVERAL_NAMES, |of| {
+                of.operand.drops_name && !selection.is_one_name()
+            });
         }
         // Loading has two phases, so a join within the side of another is evaluated whole.
         let joins = found.iter().flatten().flat_map(|reduction| &reduction.operand.joins);
         let sides = Vec::from_iter(joins.map(|join| join.side.span));
         let is_in_side = |span: Span| sides.iter().any(|side| (side.start..side.end).contains(&span.start));
         for reduction in &mut found {
-            reduction.take_if(|reduction| reduction.has_joins() && is_in_side(reduction.span));
+            rule_out(reduction, NESTED_JOIN, |of| of.has_joins() && is_in_side(of.span));
         }
         found
     }
@@ -115,12 +126,22 @@ impl Plan {
             (!needs_all).then(|| (needed::with_metadata(&aggregate.grouping), operand.drops_name))
         };
         let projections = self.reductions(delayed_name_removal).into_iter();
-        let projections = Vec::from_iter(projections.map(|reduction| project(reduction?)));
+        let projections = Vec::from_iter(projections.map(|reduction| project(reduction.ok()?)));
         for (selection, projection) in self.selections.iter_mut().zip(projections) {
             if let Some((names, one_metric)) = projection.filter(|_| selection.hints.labels.is_none()) {
                 (selection.hints.labels, selection.one_metric) = (Some(names), one_metric);
             }
         }
+    }
+}
+
+fn rule_out(
+    found: &mut Result<Reduction<'_>, &'static str>,
+    reason: &'static str,
+    applies: impl FnOnce(&Reduction<'_>) -> bool,
+) {
+    if found.as_ref().is_ok_and(applies) {
+        *found = Err(reason);
     }
 }
 

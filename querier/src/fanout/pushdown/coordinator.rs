@@ -16,7 +16,7 @@ use crate::{
         assignment::{Assignment, Input},
         catalogs::Sessions,
         failures::Failures,
-        plan,
+        obstacles, plan, stored_bytes,
     },
     merge::OnFailure as _,
     settings::Dedup,
@@ -101,10 +101,12 @@ impl TenantFanout {
             Ok(Some(set)) => Outcome::Opened(set),
             Ok(None) => {
                 self.count_fallback(&SelectError::Limit("the series must be streamed".to_owned()));
+                self.trace.add_obstacle(obstacles::TOO_LARGE);
                 Outcome::TooLarge
             }
             Err(error) => {
                 self.count_fallback(&error);
+                self.trace.abandon(obstacles::FAILED);
                 Outcome::Failed
             }
         }
@@ -192,6 +194,7 @@ impl TenantFanout {
                 .is_some_and(|how| how.algorithm == Dedup::Penalty.name()),
             replicas: replicas.map(|how| Replicas::new(how.labels, how.join, request, inseparable_label(work))),
             aggregation: aggregation(work).cloned(),
+            work: work.clone(),
             failures,
             scans: scans.clone(),
         }))
@@ -257,6 +260,7 @@ impl TenantFanout {
         let (warnings, probe) = (std::mem::take(&mut page.warnings), self.trace.source(input.source));
         let mut holder = Holder::new(scan, input.is_share, probe, page)?;
         holder.hashes_spans = hashes_spans;
+        holder.is_other_process = input.source >= self.topology.local_count;
         Ok(Some((holder, warnings)))
     }
 }
@@ -292,6 +296,7 @@ struct PushDownSet {
     is_refused: bool,
     replicas: Option<Replicas>,
     aggregation: Option<Arc<dyn Aggregation>>,
+    work: PushDown,
     failures: Failures,
     scans: Arc<Scans>,
 }
@@ -311,6 +316,8 @@ struct Window {
     parts: Vec<Part>,
     /// For each source, the number of series in each group of HA replicas that it is asked to aggregate.
     offered: Vec<Vec<u32>>,
+    /// For each source, the size of those series.
+    offered_bytes: Vec<u64>,
     series: usize,
     bytes: usize,
     /// The part of `bytes` that is certain to be transferred, because no source is asked to aggregate those series.
@@ -326,6 +333,7 @@ impl PushDownSet {
     fn plan_window(&mut self) -> Window {
         let mut window = Window::default();
         window.offered.resize(self.holders.len(), Vec::new());
+        window.offered_bytes.resize(self.holders.len(), 0);
         let mut copies: Vec<SeriesCopy> = Vec::new();
         let divisor = quota::current().map_or(1, |lease| {
             (FULL_WINDOW_LEASE_BYTES / lease.bytes_max().max(1)).clamp(1, 32)
@@ -390,6 +398,7 @@ impl PushDownSet {
         window.series += own.len();
         let bytes = own.iter().map(|copy| copy.entry.bytes as usize).sum::<usize>();
         window.bytes += bytes;
+        window.offered_bytes[holder] += bytes as u64;
         self.holders[holder].offered_bytes += bytes;
     }
 
@@ -443,13 +452,20 @@ impl PushDownSet {
         if window.series == 0 {
             return Ok(None);
         }
+        if self.aggregation.is_some() && !window.parts.is_empty() {
+            self.failures.trace.add_obstacle(obstacles::DIFFERING);
+        }
         let _receiving = Hold::of(window.sent_bytes)?;
         let task = self.aggregation.as_ref().and_then(|aggregation| aggregation.task());
         let (_, sides) = PartialAggregation::split(task.unwrap_or_default());
         let fetches = Vec::from_iter(self.holders.iter_mut().map(|holder| holder.fetch(sides)));
         let mut deliveries = try_join_all(fetches).await?;
         let (mut out, mut members) = (Vec::new(), Vec::new());
+        let (mut received_bytes, mut aggregated_bytes) = (0, 0);
         let mut end_group = |members: &mut Vec<Series>| {
+            if self.work.count_bytes.is_some() {
+                received_bytes += stored_bytes(members)?;
+            }
             match &mut self.replicas {
                 Some(replicas) => replicas.join_group(members, &mut out)?,
                 None => out.append(members),
@@ -478,17 +494,24 @@ impl PushDownSet {
                 end_group(&mut members)?;
             }
         }
-        for (mut delivery, groups) in deliveries.into_iter().zip(window.offered) {
+        for (holder, (mut delivery, groups)) in deliveries.into_iter().zip(window.offered).enumerate() {
             if let Some(partial) = delivery.partial {
                 let added = self.aggregation.as_ref().ok_or_else(malformed)?.add_partial(&partial);
                 self.is_refused = matches!(added, Err(SelectError::Limit(_)));
                 added?;
+                aggregated_bytes += window.offered_bytes[holder];
                 continue;
+            }
+            if let Some(obstacle) = self.holders[holder].obstacle().filter(|_| !groups.is_empty()) {
+                self.failures.trace.add_obstacle(obstacle);
             }
             for size in groups {
                 members.extend(delivery.series.by_ref().take(size as usize));
                 end_group(&mut members)?;
             }
+        }
+        if let Some(count) = &self.work.count_bytes {
+            count(received_bytes + aggregated_bytes).inspect_err(|_| self.is_refused = true)?;
         }
         Ok(Some(out))
     }
@@ -545,6 +568,7 @@ impl SeriesSet for PushDownSet {
                     Err(error) => {
                         tracing::debug!(%error, "a push-down failed");
                         self.scans.fallbacks.inc();
+                        self.failures.trace.abandon(obstacles::FAILED);
                         break Some(Err(SelectError::Unavailable(error.to_string())));
                     }
                 }

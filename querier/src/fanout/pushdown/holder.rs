@@ -4,7 +4,7 @@ use super::worker::{
     HeldScan,
     packed::{Entry, read_series},
 };
-use crate::fanout::observed::Probe;
+use crate::fanout::{observed::Probe, obstacles};
 use bytes::{Buf as _, Bytes};
 use model::{
     quota::Hold,
@@ -52,6 +52,7 @@ pub(super) struct Holder {
     /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
     pub(super) hashes_spans: bool,
+    pub(super) is_other_process: bool,
     /// The value of `position` at the last fetch.
     first_needed: u32,
     /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
@@ -80,6 +81,7 @@ impl Holder {
             probe,
             is_bucket,
             hashes_spans: false,
+            is_other_process: false,
             first_needed: 0,
             listed: VecDeque::new(),
             is_listed: false,
@@ -118,6 +120,14 @@ impl Holder {
     /// Returns whether all series summaries received so far are consumed, and the source has more to send.
     pub(super) fn needs_page(&self) -> bool {
         self.listed.is_empty() && !self.is_listed
+    }
+
+    /// Returns why this source would send series that it is asked to aggregate; `None` if they are in this process.
+    pub(super) fn obstacle(&self) -> Option<&'static str> {
+        match self.scan {
+            Scan::Remote(..) => Some(obstacles::DECLINED),
+            Scan::Local(_) => self.is_other_process.then_some(obstacles::FOREIGN),
+        }
     }
 
     /// The next entry.

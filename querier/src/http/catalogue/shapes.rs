@@ -152,6 +152,7 @@ const SELECTOR_READ: Shape = with_cost!(
     always("start", Shape::Number),
     always("end", Shape::Number),
     always("plan", Shape::Text),
+    sometimes("notPushedDown", Shape::List(&Shape::Text)),
     always("sources", Shape::List(&SOURCE_READ))
 );
 
@@ -165,6 +166,7 @@ const ANALYZED_SELECTOR: Shape = with_cost!(
     NAME,
     always("executionTime", Shape::Text),
     always("plan", Shape::Text),
+    sometimes("notPushedDown", Shape::List(&Shape::Text)),
     always("fanout", Shape::List(&ANALYZED_SOURCE))
 );
 

@@ -422,11 +422,11 @@ impl Select for Memory {
 /// One source per tenant.
 #[derive(Default)]
 pub struct Tenants {
-    tenants: BTreeMap<Tenant, Arc<Memory>>,
+    tenants: BTreeMap<Tenant, Arc<dyn Select>>,
 }
 
 impl Tenants {
-    pub fn with(mut self, tenant: Tenant, memory: Memory) -> Self {
+    pub fn with(mut self, tenant: Tenant, memory: impl Select + 'static) -> Self {
         self.tenants.insert(tenant, Arc::new(memory));
         self
     }

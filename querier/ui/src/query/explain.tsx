@@ -20,6 +20,11 @@ function Read({ read, total }: { read: SelectorRead; total: number }) {
         Plan: <strong>{read.plan || "nothing to read"}</strong> · {plural(read.series, "series", "series")} in{" "}
         {seconds(read.seconds)} · tenant {read.tenant} · {time(read.start * 1000)} to {time(read.end * 1000)}
       </p>
+      {read.notPushedDown?.map((reason) => (
+        <p class="muted" key={reason}>
+          Not pushed down: {reason}.
+        </p>
+      ))}
       <Table
         label={`Sources of ${read.selector}`}
         rows={slowestFirst(read.sources)}

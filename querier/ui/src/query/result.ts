@@ -42,6 +42,7 @@ export interface SelectorRead extends Cost {
   start: number;
   end: number;
   plan: string;
+  notPushedDown?: string[];
   sources: (SourceTime & Cost)[];
 }
 
