@@ -90,6 +90,11 @@ impl Rejections {
         self.by_reason[reason as usize].is_some()
     }
 
+    #[cold]
+    pub(crate) fn are_all_duplicates(&self) -> bool {
+        self.counts().all(|(id, _)| id == Reason::DuplicateTimestamp.id())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.unreadable == 0 && self.by_reason.iter().all(Option::is_none)
     }

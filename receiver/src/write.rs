@@ -128,6 +128,8 @@ pub struct Ingested {
     pub rejected_points: u64,
     /// Whether all data points were rejected.
     pub(crate) is_all_rejected: bool,
+    /// Whether samples were rejected, and only because their timestamps have other values.
+    pub(crate) lacks_only_duplicates: bool,
     /// A warning for an OTLP sender about samples that were stored.
     pub(crate) warning: Option<String>,
 }
@@ -306,6 +308,7 @@ impl Receiver {
             .observe(self.env.clock.monotonic().saturating_sub(begun).as_secs_f64());
         let rejected_points = tally.rejections.rejected_points();
         Ingested {
+            lacks_only_duplicates: reply.is_partial && tally.rejections.are_all_duplicates(),
             answer: reply,
             rejected_points,
             is_all_rejected: rejected_points > 0 && rejected_points >= tally.points,

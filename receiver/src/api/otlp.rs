@@ -135,6 +135,7 @@ async fn export(
         rejected_points,
         is_all_rejected,
         warning,
+        ..
     } = receiver.ingest_from(peer, selector.as_ref(), protocol, &request).await;
     reply.body.extend(warning);
     match reply.status.is_success() || (reply.is_partial && !is_all_rejected) {

@@ -25,12 +25,14 @@ use tokio::sync::Notify;
 const RECENT_MS: u64 = 5_000;
 
 const WARNING_INTERVAL_MS: u64 = 600_000;
+const PAUSE_WARNING_INTERVAL_MS: u64 = 86_400_000;
 
 #[derive(Default)]
 pub(super) struct TenantTotals {
     pub(super) table: Mutex<Table>,
     unlocked: Notify,
     warned_at: Mutex<Timestamp>,
+    warned_of_pause_at: Mutex<Timestamp>,
 }
 
 /// A series of the batch whose sample is an OTLP delta.
@@ -109,6 +111,23 @@ impl Round<'_> {
             *warned_at = self.now;
             let (tenant, series) = (&self.batch.tenant, show(labels));
             tracing::warn!(%tenant, series, "a running total may become inexact: {cause}");
+        }
+    }
+
+    /// Samples added during a pause would prevent this, but would distort the rates of senders that are merely late.
+    #[cold]
+    fn warn_of_pause(&self, labels: &Labels) {
+        let mut warned_at = self.tenant.warned_of_pause_at.lock();
+        if self.now.abs_diff(*warned_at) >= PAUSE_WARNING_INTERVAL_MS {
+            *warned_at = self.now;
+            let (tenant, series) = (&self.batch.tenant, show(labels));
+            tracing::warn!(
+                %tenant, series,
+                "when OTLP deltas pause, `increase` and `rate` can show the last delta of a burst at twice its size, \
+                 and `irate` keeps its last value; \
+                 for exact values, query `increase(x[5m] anchored)` with --enable-feature=promql-extended-range-selectors, \
+                 or send cumulative points"
+            );
         }
     }
 
@@ -331,6 +350,10 @@ impl Round<'_> {
                 }
             };
             if let Some(first) = &first {
+                // A new series counts too, because a pause longer than the lookback leaves no trace.
+                if first.at > last {
+                    self.warn_of_pause(&entry.labels);
+                }
                 first.append_to(&mut part.batch);
                 rule::copies(first, last, &second).for_each(|copy| copy.append_to(&mut part.batch));
             }

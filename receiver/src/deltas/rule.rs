@@ -58,11 +58,11 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
     (baseline, Sample { at, start, value })
 }
 
-/// Returns copies of `baseline` if the sender has left out as many exports since the sample at `last`, or there is none.
+/// Returns copies of `baseline` if the sender has left out two exports since the sample at `last`, or there is none.
 /// `increase` extrapolates by the mean distance of samples, so from only two it would double the event.
 pub(super) fn copies(baseline: &Sample, last: Timestamp, total: &Sample) -> impl Iterator<Item = Sample> {
     let interval = total.at - baseline.at;
-    let is_due = interval > 2 * COPIES && baseline.at.saturating_sub(last) > COPIES * interval;
+    let is_due = interval > 2 * COPIES && baseline.at.saturating_sub(last) > interval * 3 / 2;
     // Samples that are one millisecond apart would look like adjustments.
     (1..=if is_due { COPIES } else { 0 }).map(move |index| Sample {
         at: baseline.at + 2 * index,

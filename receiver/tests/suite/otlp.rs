@@ -246,6 +246,21 @@ fn delta_after_a_pause_gets_a_baseline_and_only_overlaps_cause_a_warning() {
 }
 
 #[test]
+fn baseline_gets_copies_after_two_omitted_exports() {
+    for (omitted, baselines) in [(0, 0), (1, 1), (2, 4), (3, 4)] {
+        let fixture = fixture();
+        for interval in [0, omitted + 1] {
+            assert_eq!(send(&fixture.receiver, delta("a", interval, 1)), 204);
+        }
+        assert_eq!(
+            totals(&fixture)[5..],
+            [vec![1.0; baselines], vec![2.0]].concat(),
+            "{omitted}"
+        );
+    }
+}
+
+#[test]
 fn regular_deltas_that_start_at_their_timestamp_get_only_a_first_baseline() {
     let fixture = fixture();
     for interval in 0..3 {

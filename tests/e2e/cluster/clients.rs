@@ -96,5 +96,7 @@ fn sparse_deltas_of_four_workers_raise_the_same_alerts_as_cumulative_points() ->
         .env("no_proxy", "127.0.0.1")
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let mut servers = cluster.nodes.iter().filter_map(|node| node.server.as_ref());
+    ensure!(servers.any(|server| server.log().contains("when OTLP deltas pause")));
     Ok(())
 }

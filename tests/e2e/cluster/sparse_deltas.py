@@ -15,7 +15,7 @@ from opentelemetry.sdk.resources import Resource
 nodes = [f"http://{address}" for address in sys.argv[1:]]
 JOBS = ["cumulative", "delta", "uninitialized", "shared"]
 # The workers that have an event in each minute.
-EVENTS = {3: [0], 13: [0, 1, 2, 3], 23: [2], 24: [1], 33: [3]}
+EVENTS = {3: [0], 13: [0, 1, 2, 3], 23: [2], 24: [1], 29: [3], 33: [3]}
 
 
 def start(job, worker):
@@ -67,5 +67,5 @@ for job in JOBS:
     sizes = [float(size) for at, size in points if (at - begin) // 60 >= 33]
     assert all(5 <= size < 7 for size in sizes), (job, sizes)
     total = get("query", query=f'sum(last_over_time(failures_total{{job="{job}"}}[1h]))')["result"][0]["value"][1]
-    assert total == "40", (job, total)
+    assert total == "45", (job, total)
 assert "overlapping_deltas" in str(get("senders"))

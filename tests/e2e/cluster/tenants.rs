@@ -258,8 +258,9 @@ fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> an
 }
 
 #[test]
+#[ignore = "needs all-cores"]
 fn tenant_over_its_limit_does_not_slow_its_neighbour() -> anyhow::Result<()> {
-    // Loose limits, since other tests load the machine: this detects blocking. The long variant is stricter.
+    // Loose limits, since the machine may be shared: this detects blocking. The long variant is stricter.
     isolation(1, Duration::from_secs(8), 5.0, 500.0)
 }
 

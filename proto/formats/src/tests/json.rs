@@ -31,6 +31,24 @@ fn lines_of_vmctl_and_of_exports_are_read() {
 }
 
 #[test]
+fn escapes_of_go_equal_those_of_json() {
+    let label = |text| {
+        read(
+            format!(r#"{{"metric":{{"l":"{text}"}},"values":[1],"timestamps":[2]}}"#),
+            "",
+        )
+        .unwrap()
+    };
+    assert_eq!(
+        label(r#"é\x1b\a\v\n\"\\\u00e9\U0001f600"#),
+        label(r#"é\u001b\u0007\u000b\n\"\\é😀"#)
+    );
+    for invalid in [r"\xff", r"\x1", r"\q", r"\Uffffffff"] {
+        assert!(label(invalid)[0].starts_with("error"), "{invalid}");
+    }
+}
+
+#[test]
 fn an_invalid_line_is_reported_and_the_others_are_read() {
     let good = r#"{"metric":{"__name__":"a"},"values":[1],"timestamps":[2]}"#;
     for (from, to, cause) in [

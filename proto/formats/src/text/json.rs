@@ -191,7 +191,34 @@ fn string(text: &[u8]) -> Result<(String, &[u8]), String> {
     let mut strings = serde_json::Deserializer::from_slice(head).into_iter();
     match strings.next() {
         Some(Ok(string)) => Ok((string, &text[strings.byte_offset()..])),
-        _ => Err(format!("expected a JSON string at {}", quoted(text))),
+        _ => match go_string(head) {
+            Some((string, len)) => Ok((string, &text[len..])),
+            None => Err(format!("expected a JSON string at {}", quoted(text))),
+        },
+    }
+}
+
+/// Reads a string with Go's escapes, as `vmctl` writes control characters, and returns it with its length in `text`.
+fn go_string(text: &[u8]) -> Option<(String, usize)> {
+    let (mut rest, mut bytes) = (text.strip_prefix(b"\"")?, Vec::new());
+    let hex = |rest: &mut &[u8], len: usize| {
+        rest.split_off(..len)?
+            .iter()
+            .try_fold(0, |code, digit| Some(code << 4 | char::from(*digit).to_digit(16)?))
+    };
+    loop {
+        match *rest.split_off_first()? {
+            b'"' => return Some((String::from_utf8(bytes).ok()?, text.len() - rest.len())),
+            b'\\' => match *rest.split_off_first()? {
+                b'x' => bytes.push(hex(&mut rest, 2)? as u8),
+                kind @ (b'u' | b'U') => {
+                    let code = hex(&mut rest, if kind == b'u' { 4 } else { 8 })?;
+                    bytes.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
+                }
+                kind => bytes.push(b"\x07\x08\t\n\x0b\x0c\r\"\\"[memchr::memchr(kind, b"abtnvfr\"\\")?]),
+            },
+            byte => bytes.push(byte),
+        }
     }
 }
 
