@@ -5,7 +5,7 @@ mode: single
 image:
   # Required: where you pushed the image.
   repository: ""
-  # Default: the chart's appVersion.
+  # Default: the chart's appVersion. To pin a digest, write TAG@sha256:DIGEST.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
@@ -47,8 +47,8 @@ tls:
 
 auth:
   enabled: true
-  # A Secret with web.yml, and with the tokens `operator` (admin) and `monitor` (read) for all tenants. The certificate
-  # is in /etc/narthex/tls.
+  # A Secret with web.yml, and with the tokens `operator` (admin) and `monitor` (read) for all tenants. With
+  # tls.enabled, web.yml needs a tls_server_config that names tls.crt and tls.key in /etc/narthex/tls.
   existingSecret: ""
   # Each becomes a key of the Secret NAME-auth, beside `operator` and `monitor`. An entry may have a `selector`.
   tokens:

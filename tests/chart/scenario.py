@@ -102,9 +102,11 @@ def await_every_sample(client, end=None):
 
 
 def refuse_bad_values():
+    run('helm', 'template', CHART, '--set=image.repository=narthex,auth.existingSecret=s')
     for change, message in [('mode=ring', 'needs bucket'), ('retention=6m', 'retention'), ('ring.replica=5', 'replica'),
                             ('ring.replicas=5', 'mode=ring'), ('backup.schedule=@daily', 'backup.bucket'),
-                            ('settings.data.dir=/x', 'controls data.dir')]:
+                            ('settings.data.dir=/x', 'controls data.dir'),
+                            ('auth.existingSecret=s,auth.tokens.agent.tenants={acme}', 'its web.yml')]:
         done = subprocess.run(['helm', 'template', CHART, f'--set=image.repository=narthex,{change}'], capture_output=True, text=True)
         assert done.returncode and message in done.stderr, (change, done.stderr)
 
@@ -115,7 +117,10 @@ def install():
     for name in 'ring', 'backup', 'restored', 'single':
         os.makedirs(f'claims/buckets/{name}')
         os.chown(f'claims/buckets/{name}', 65532, 65532)
-    run('kubectl', 'apply', '--dry-run=server', '-k', str(DEPLOY / 'kubernetes'))
+    shutil.copytree(DEPLOY / 'kubernetes', 'overlay/base')
+    for components in [], ['base/components/secure', 'base/components/backup']:
+        write('overlay/kustomization.yaml', {'resources': ['base'], 'components': components})
+        run('kubectl', 'apply', '--dry-run=server', '-k', 'overlay')
     start('alertmanager', 'prometheus-alertmanager', '--storage.path=alerts', '--cluster.listen-address=',
           '--config.file=' + write('alertmanager.yml', {'route': {'receiver': 'none'}, 'receivers': [{'name': 'none'}]}))
     deploy('narthex', RING)
@@ -226,6 +231,9 @@ def fail():
     for log in sorted(Path().glob('*.log')):
         print(f'--- {log}', *(line[:400] for line in log.read_text().splitlines()[-10:]), sep='\n')
     traceback.print_exc()
+    # Helm does not say why a hook failed.
+    for log in sorted([*Path().glob('*-activate-*.log'), *Path().glob('*-drain-others-*.log')], key=os.path.getmtime)[-1:]:
+        print(f'--- the last hook, {log}', *log.read_text().splitlines()[-3:], sep='\n')
     os._exit(1)
 
 

@@ -37,8 +37,7 @@ spec: {{- .Files.Get "files/alerts.yml" | nindent 2 }}
 apiVersion: v1
 kind: ConfigMap
 {{ include "narthex.metadata" (list . "-dashboard") }}
-    grafana_dashboard: "1"
-    {{- with .Values.monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- mergeOverwrite (dict "grafana_dashboard" "1") .Values.monitoring.labels | toYaml | nindent 4 }}
 data:
   narthex.json: | {{- .Files.Get "files/dashboard.json" | nindent 4 }}
 {{- end }}

@@ -8,9 +8,6 @@
 {{- else }}
 - --grpc.address=127.0.0.1:10901
 - --compact.enable={{ .Values.compact.enabled }}
-{{- if not (include "narthex.bucketSecret" .) }}
-- --data.initial-block-format=columnar
-{{- end }}
 {{- end }}
 - --limits.file=/etc/narthex/config/limits.yml
 {{- if .Values.backup.schedule }}

@@ -38,16 +38,31 @@
 {{- if and .Values.tls.existingSecret .Values.tls.extraNames }}
 {{- fail "tls.extraNames cannot change the certificate of tls.existingSecret" }}
 {{- end }}
+{{- range $name, $token := .Values.auth.tokens }}
+{{- $default := dict "roles" (list (get (dict "agent" "write" "grafana" "read") $name)) "tenants" (list "default-tenant") }}
+{{- if and $.Values.auth.existingSecret $token (ne (toJson $token) (toJson $default)) }}
+{{- fail "auth.tokens cannot change auth.existingSecret; list them in its web.yml" }}
+{{- end }}
+{{- end }}
+{{- if and .Values.serviceAccount.existing .Values.serviceAccount.annotations }}
+{{- fail "serviceAccount.annotations cannot change serviceAccount.existing" }}
+{{- end }}
+{{- with .Values.ingress }}
+{{- if and (not .host) (or .className .tlsSecret .annotations) }}
+{{- fail "an Ingress needs ingress.host" }}
+{{- end }}
+{{- end }}
 {{- if pick .Values.auth.tokens "operator" "monitor" }}
 {{- fail "the chart defines the tokens operator and monitor; choose another name" }}
 {{- end }}
 {{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix)$` }}
-{{- range $key, $value := .Values.settings }}
-{{- $flags := list $key }}
-{{- if kindIs "map" $value }}{{ range keys $value }}{{ $flags = append $flags (print $key "." .) }}{{ end }}{{ end }}
-{{- range $flags }}
-{{- if regexMatch $owned . }}
+{{- $settings := dict }}
+{{- include "narthex.flatten" (list $settings "" .Values.settings) }}
+{{- range keys $settings }}
+{{- if or (regexMatch $owned .) (and $.Values.rules (eq . "rule.tenant-dir")) (and $.Values.backup.schedule (eq . "web.enable-admin-api")) }}
 {{- fail (printf "the chart controls %s, so it cannot be in settings" .) }}
 {{- end }}
 {{- end }}
+{{- if hasKey $settings "retention" }}
+{{- fail "use the value retention instead of settings.retention" }}
 {{- end }}

@@ -1,0 +1,10 @@
+# A daily backup to the bucket.yml of the Secret narthex-backup. List it after the component `secure`.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources: [cron-job.yaml]
+patches:
+  # The test fails without `secure`, where the admin API would let anyone delete series.
+  - target: {kind: StatefulSet, name: narthex-receive}
+    patch: |
+      - {op: test, path: /spec/template/spec/containers/0/readinessProbe/httpGet/scheme, value: HTTPS}
+      - {op: add, path: /spec/template/spec/containers/0/args/-, value: --web.enable-admin-api}
