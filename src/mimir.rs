@@ -13,7 +13,9 @@ const SAMPLED: usize = 32;
 pub(crate) async fn tenants(
     store: &Arc<dyn ObjectStore>,
 ) -> object_store::Result<Vec<(String, impl ObjectStore + use<>)>> {
-    let is_tenant = |dir: &Path| dir.as_ref().parse::<Ulid>().is_err() && !dir.as_ref().starts_with("__");
+    let is_tenant = |dir: &Path| {
+        dir.as_ref().parse::<Ulid>().is_err() && !["__mimir_cluster", "__markers__"].contains(&dir.as_ref())
+    };
     let dirs = store
         .list_with_delimiter(None)
         .await?
@@ -33,21 +35,28 @@ pub(crate) fn wrote(meta: &BlockMeta) -> bool {
         .all(|name| name.starts_with("__"))
 }
 
-/// Looks for a block in this layout, and returns it with its tenant.
+/// Looks for a block in this layout, also below a storage prefix, and returns it with its tenant.
 pub(crate) async fn detect(store: &Arc<dyn ObjectStore>) -> object_store::Result<Option<(String, BlockMeta)>> {
     let mut tenants = tenants(store).await?;
     tenants.retain(|(name, _)| !name.starts_with("narthex-"));
-    for (tenant, dir) in tenants.into_iter().take(SAMPLED) {
+    for (top, dir) in tenants.into_iter().take(SAMPLED) {
         let objects: Vec<_> = dir.list(None).take(SAMPLED).try_collect().await?;
-        let mut ids = Vec::from_iter(
-            objects
-                .iter()
-                .filter_map(|object| object.location.as_ref().split_once('/')?.0.parse::<Ulid>().ok()),
-        );
-        ids.dedup();
-        for id in ids {
+        let mut blocks = Vec::from_iter(objects.iter().filter_map(|object| {
+            let mut parts = object.location.as_ref().split('/');
+            let first = parts.next()?;
+            match first.parse::<Ulid>() {
+                Ok(id) => Some((None, id)),
+                Err(_) => Some((Some(first), parts.next()?.parse().ok()?)),
+            }
+        }));
+        blocks.dedup();
+        for (inner, id) in blocks {
+            let dir = PrefixStore::new(
+                store.clone(),
+                Path::parse(format!("{top}/{}", inner.unwrap_or_default()))?,
+            );
             match read_meta(&dir, id).await {
-                Ok(meta) if wrote(&meta) => return Ok(Some((tenant, meta))),
+                Ok(meta) if wrote(&meta) => return Ok(Some((inner.unwrap_or(&top).to_owned(), meta))),
                 Ok(_) => break,
                 Err(_) => {}
             }

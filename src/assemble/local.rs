@@ -98,6 +98,9 @@ impl Build<'_> {
         if self.role.ingests() {
             let (is_ruler, default) = (settings.is_thanos_ruler(), self.default_tenant.clone());
             let parts = ingester_parts(self.role, settings, &default, gateway, env)?;
+            if settings.is_thanos() && settings.exemplars_max == 0 {
+                tracing::warn!("exemplars are not stored, as in Thanos; remove --tsdb.max-exemplars=0 to keep them");
+            }
             let ingest = translate::ingest(settings, &self.book);
             let ingester = Ingester::with_parts(env.clone(), ingest, parts, store, registry)?;
             if settings.is_thanos() {

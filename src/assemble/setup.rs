@@ -64,7 +64,13 @@ async fn report_mimir_layout(store: Arc<dyn ObjectStore>, gateway: Arc<Gateway>,
             .iter()
             .any(|own| own.min_time < block.max_time)
     };
-    while !Tenant::new(&tenant).is_ok_and(is_imported) {
+    let is_renamed = || {
+        gateway
+            .blocks()
+            .iter()
+            .any(|own| own.compaction.sources.contains(&block.ulid))
+    };
+    while !Tenant::new(&tenant).is_ok_and(is_imported) && !is_renamed() {
         found.set(1);
         env.clock.sleep(PAUSE).await;
     }

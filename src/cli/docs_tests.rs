@@ -149,19 +149,27 @@ fn reference() -> String {
             .collect();
         write!(text, "\n## {}\n\n{HEAD}{rows}", heading.unwrap_or("Other")).unwrap();
     }
-    text += "\n## Commands\n";
+    let of_tools = Vec::from_iter(
+        commands[1..]
+            .iter()
+            .flat_map(|(_, command)| command.get_arguments())
+            .filter(|arg| !arg.is_hide_set())
+            .map(row),
+    );
+    let of_server = BTreeSet::from_iter(server.iter().map(|arg| row(arg)));
+    let is_common =
+        |row: &&String| !of_server.contains(*row) && of_tools.iter().filter(|other| other == row).count() >= 5;
+    let common = BTreeSet::from_iter(of_tools.iter().filter(is_common).cloned());
+    write!(text, "\n## Commands\n\nSeveral commands share these flags:\n\n{HEAD}").unwrap();
+    text.extend(common.iter().cloned());
     for (name, command) in commands[1..].iter().filter(|(_, command)| !command.has_subcommands()) {
-        let is_shared = |arg: &Arg| {
-            server
-                .iter()
-                .any(|other| other.get_long() == arg.get_long() && row(other) == row(arg))
-        };
+        let is_shared = |arg: &Arg| of_server.contains(&row(arg)) || common.contains(&row(arg));
         let (shared, own): (Vec<_>, Vec<_>) = command
             .get_arguments()
             .filter(|arg| !arg.is_hide_set())
             .partition(|arg| is_shared(arg));
         write!(text, "\n### {name}\n\n{}.", command.get_about().unwrap()).unwrap();
-        if (1..=8).contains(&shared.len()) {
+        if (1..=16).contains(&shared.len()) {
             let flags: Vec<_> = shared
                 .iter()
                 .map(|arg| format!("`--{}`", arg.get_long().unwrap()))

@@ -1,6 +1,6 @@
 //! Compares the settings that the processes of a cluster must share, and notices a bucket that nobody compacts.
 //!
-//! Members and their queriers ask each other. Compactors have no gRPC port, so they post a notice in the bucket.
+//! Members and queriers each ask a few members. Compactors have no gRPC port, so they post a notice in the bucket.
 
 use crate::{
     env::spawn,
@@ -45,8 +45,6 @@ struct Declared {
     /// How others refer to the process when they know it only from the bucket.
     name: String,
     is_store: bool,
-    /// The member addresses in its flags. A querier may also read other clusters, which have none of them.
-    ring: BTreeSet<String>,
     /// The settings that have an effect on it, by flag.
     values: BTreeMap<String, String>,
 }
@@ -103,28 +101,15 @@ impl Declared {
                 values.push(("compact.block-format", name.to_owned()));
             }
         }
-        let listening = Some(settings.grpc_address).filter(|address| !address.ip().is_unspecified());
-        let own = settings
-            .cluster_advertise
-            .clone()
-            .or(listening.map(|address| address.to_string()));
         let host = notices::host_name(env).unwrap_or_else(|| "an unnamed host".to_owned());
-        let mut ring = BTreeSet::from_iter(settings.cluster_join.iter().cloned());
-        ring.extend(own.filter(|_| role.ingests()));
-        ring.extend(settings.ring_file.iter().map(|path| path.display().to_string()));
         Ok(Self {
             name: format!("the compactor on {host}"),
             is_store: role == Role::Store,
-            ring,
             values: values
                 .into_iter()
                 .map(|(flag, value)| (flag.to_owned(), value))
                 .collect(),
         })
-    }
-
-    fn shares_cluster_with(&self, other: &Self) -> bool {
-        !self.ring.is_disjoint(&other.ring) || other.is_store
     }
 
     /// One difference for each setting that some of `others` disagree on.
@@ -233,8 +218,9 @@ impl Checker {
     async fn check(&mut self) {
         let (clock, mut others) = (self.env.clock.clone(), Vec::new());
         if let Some(cluster) = &self.peers.cluster {
-            others = cluster.view(&SharedSettings).await.0;
-            others.retain(|(_, other)| self.own.shares_cluster_with(other));
+            others = cluster.sample(&SharedSettings).await;
+            // A querier may also read other clusters.
+            others.retain(|(address, other)| other.is_store || cluster.is_member(address));
         }
         if let Some(bucket) = self.peers.bucket.clone()
             && let Some(Ok(compactors)) = within(
@@ -276,7 +262,7 @@ impl Checker {
         if self.uncompacted.set(is_missing.into()) == 0 && is_missing {
             tracing::warn!(
                 "no compactor works on the bucket, so queries will slow down and nothing expires; run `narthex compact \
-                 --wait`, or set --compact.enable"
+                 --wait`, or set --compact.enable. A periodic job is noticed once it has merged blocks"
             );
         }
     }

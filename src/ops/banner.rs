@@ -127,7 +127,15 @@ fn banner(
     url: &str,
     more: &str,
 ) -> String {
-    let block = remote_write_to(url)
+    let (mut section, mut curl) = (remote_write_to(url), "curl".to_owned());
+    if web.access().protections.authenticates() {
+        section += "    authorization: {credentials_file: TOKEN_FILE}   # or basic_auth, or a client certificate\n";
+        curl += " -H 'Authorization: Bearer TOKEN'";
+    }
+    if web.access().tls.is_some() {
+        section += "    # tls_config: {ca_file: CA_FILE}   # with a private CA; for curl, --cacert CA_FILE\n";
+    }
+    let block = section
         .lines()
         .map(|line| format!("      {line}\n"))
         .collect::<String>();
@@ -139,7 +147,7 @@ fn banner(
         "open to the network WITHOUT authentication; HOST is this machine's name or address"
     };
     let send = format!("  Send     paste into prometheus.yml:\n\n{block}\n");
-    let send = format!("{send}  Try      curl --data-binary 'hello 1' {url}/api/v1/import/prometheus\n");
+    let send = format!("{send}  Try      {curl} --data-binary 'hello 1' {url}/api/v1/import/prometheus\n");
     let query = format!("  Query    {url}   (Prometheus API; in Grafana a data source of type Prometheus)\n");
     let store = format!(
         "  StoreAPI {}   (for `narthex query --endpoint`, or a Thanos querier)\n",

@@ -96,7 +96,7 @@ pub struct FrontendFlags {
     #[arg(long = "query-range.align-range-with-step", env = "NARTHEX_QUERY_RANGE_ALIGN_RANGE_WITH_STEP", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub align_range_with_step: bool,
 
-    /// Size of the in-memory result cache, such as 1GB; 0 disables it. Default: 1/32 of memory, at most 256MiB
+    /// Size of the in-memory result cache, such as 1GB; 0 disables it. Default: 3.75% of memory, at most 256MiB
     #[arg(long = "query-range.cache-bytes", env = "NARTHEX_QUERY_RANGE_CACHE_BYTES", value_name = "BYTES", value_parser = parse_bytes)]
     pub result_cache_bytes: Option<u64>,
 

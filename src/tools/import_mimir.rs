@@ -7,6 +7,7 @@ use super::{
 use crate::{
     backup::{
         copy::{admit, copy_block, get_optional, put},
+        deletions,
         inventory::Inventory,
     },
     mimir,
@@ -29,7 +30,10 @@ use std::{
 };
 use storage::{
     block::{BlockMeta, META_FILE},
-    bucket::{BlockListing, block_object, check_files, list_blocks, read_meta, removed_blocks},
+    bucket::{
+        BlockListing, StoredDeletion, block_object, check_files, list_blocks, list_deletion_states, read_meta,
+        removed_blocks,
+    },
 };
 use ulid::Ulid;
 
@@ -52,6 +56,9 @@ pub(crate) struct ImportMimir {
     /// Import only this tenant, optionally under another name (repeatable)
     #[arg(long, value_name = "ID[=NEW]")]
     tenant: Vec<String>,
+    /// External label of the receivers, NAME=VALUE (repeatable), so that the history continues in their series
+    #[arg(long = "label", env = "NARTHEX_LABEL", value_name = "NAME=VALUE", value_parser = crate::settings::label, value_delimiter = ',')]
+    labels: Vec<(String, String)>,
     /// List what would be copied, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -63,6 +70,9 @@ struct Target<'a> {
     /// The tenant of each block whose samples are in the bucket, by its original ID.
     present: BTreeMap<Ulid, Option<&'a String>>,
     removed: BTreeSet<Ulid>,
+    inventory: &'a Inventory,
+    deletions: Vec<StoredDeletion>,
+    labels: &'a [(String, String)],
     policies: Vec<RetentionNotice>,
     dry_run: bool,
 }
@@ -76,6 +86,7 @@ impl ImportMimir {
                 .iter()
                 .map(|text| text.split_once('=').unwrap_or((text, text))),
         );
+        ensure!(names.len() == self.tenant.len(), "--tenant names a tenant twice");
         let mut tenants = mimir::tenants(&source).await.context("list the source bucket")?;
         tenants.retain(|(id, _)| names.is_empty() || names.contains_key(id.as_str()));
         if let Some(name) = names.keys().find(|name| tenants.iter().all(|(id, _)| id != *name)) {
@@ -92,6 +103,9 @@ impl ImportMimir {
             store: &*store,
             present: present.collect(),
             removed: removed_blocks(&*store).await?,
+            inventory: &inventory,
+            deletions: list_deletion_states(&*store).await?,
+            labels: &self.labels,
             policies: notices::read(&*store, env.clock.now()).await?,
             dry_run: self.dry_run,
         };
@@ -155,7 +169,7 @@ impl Target<'_> {
         let problems = check_files(&block.files, &original);
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         block.files.retain(|name, _| is_needed(name));
-        let meta = adopted(original, tenant);
+        let meta = adopted(original, tenant, self.labels);
         if self
             .policies
             .iter()
@@ -163,6 +177,7 @@ impl Target<'_> {
         {
             bail!("it is past the retention of the target's compactor");
         }
+        self.report_deletions(&meta, tenant)?;
         if self.dry_run {
             return Ok("would be copied");
         }
@@ -174,6 +189,27 @@ impl Target<'_> {
         put(self.store, &block_object(meta.ulid, META_FILE), meta.to_json().into()).await?;
         Ok("copied")
     }
+
+    /// A deletion applies only to the blocks of its time, and Mimir gives their samples a new ID when it compacts them.
+    fn report_deletions(&self, meta: &BlockMeta, tenant: &str) -> Result<()> {
+        let target = deletions::Target {
+            env: self.env,
+            store: self.store,
+            present: self.inventory,
+            default_tenant: tenant,
+        };
+        for parts in deletions::in_force(&self.deletions).values() {
+            let missed = target.plan(parts, &[meta])?;
+            if missed.covered > 0 || missed.is_partial {
+                say(format_args!(
+                    "warning: {} does not cover block {}; repeat the deletion after this import",
+                    deletions::describe(parts[0]),
+                    meta.ulid
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn is_needed(file: &str) -> bool {
@@ -182,11 +218,10 @@ fn is_needed(file: &str) -> bool {
 
 /// Describes the block as a new one of `tenant`. The shards of a split compaction all list the same sources, so with
 /// those they would pass for duplicates, and all but one would be deleted.
-fn adopted(original: BlockMeta, tenant: &str) -> BlockMeta {
-    let labels =
-        [(TENANT_LABEL, tenant), (COPY_LABEL, "import")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let mut meta =
-        BlockMeta::new(original.ulid, original.min_time, original.max_time).with_thanos(labels.into(), "import");
+fn adopted(original: BlockMeta, tenant: &str, given: &[(String, String)]) -> BlockMeta {
+    let own = [(TENANT_LABEL, tenant), (COPY_LABEL, "import")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let labels = given.iter().cloned().chain(own).collect();
+    let mut meta = BlockMeta::new(original.ulid, original.min_time, original.max_time).with_thanos(labels, "import");
     meta.stats = original.stats;
     if let Some((new, old)) = meta.thanos.as_mut().zip(original.thanos) {
         (new.files, new.segment_files, new.downsample) = (old.files, old.segment_files, old.downsample);

@@ -147,7 +147,8 @@ impl Ring {
             }
             Verb::Activate(wanted) => {
                 wanted.goal(&client, &base).activate(&self.credentials).await?;
-                return wait_until_whole(&client, &base, wanted.timeout).await;
+                say("redundancy is whole");
+                return Ok(ExitCode::SUCCESS);
             }
             Verb::Join { member } => ("join", json!({"member": member})),
             Verb::Drain { member, .. } => ("drain", json!({"member": member})),
@@ -171,22 +172,27 @@ impl Ring {
     }
 }
 
+/// Requests a repair, and returns why redundancy is not whole yet.
+async fn request_repair(client: &reqwest::Client, base: &str) -> anyhow::Result<Option<String>> {
+    let url = format!("{base}/repair");
+    let response = call(client.post(&url).json(&json!({})), &url).await?;
+    let reasons = response["data"]["under_replicated"].as_array();
+    let reasons = reasons.context("the response does not report redundancy")?;
+    Ok((!reasons.is_empty()).then(|| Vec::from_iter(reasons.iter().filter_map(Value::as_str)).join("; ")))
+}
+
 /// Requests repairs until the ring reports full redundancy. A failed connection is retried, since the member may be
 /// starting.
 async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duration) -> anyhow::Result<ExitCode> {
     let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
-    let (deadline, url) = (clock.monotonic().saturating_add(timeout), format!("{base}/repair"));
+    let deadline = clock.monotonic().saturating_add(timeout);
     loop {
-        let reason = match call(client.post(&url).json(&json!({})), &url).await {
-            Ok(response) => {
-                let reasons = response["data"]["under_replicated"].as_array();
-                let reasons = reasons.context("the response does not report redundancy")?;
-                if reasons.is_empty() {
-                    say("redundancy is whole");
-                    return Ok(ExitCode::SUCCESS);
-                }
-                Vec::from_iter(reasons.iter().filter_map(Value::as_str)).join("; ")
+        let reason = match request_repair(client, base).await {
+            Ok(None) => {
+                say("redundancy is whole");
+                return Ok(ExitCode::SUCCESS);
             }
+            Ok(Some(reason)) => reason,
             Err(error) if error.is::<reqwest::Error>() => format!("{error:#}"),
             Err(error) => return Err(error),
         };

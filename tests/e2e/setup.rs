@@ -138,7 +138,11 @@ fn a_querier_reports_other_settings_than_its_ring_but_not_than_its_endpoints() -
     let querier = start(
         home.path(),
         "query",
-        &[&join, &endpoint, "--query.replica-label=replica"],
+        &[
+            &join.replace("127.0.0.1", "localhost"),
+            &endpoint,
+            "--query.replica-label=replica",
+        ],
     )?;
     await_problem(
         &querier,
@@ -181,6 +185,7 @@ fn slow_queries_and_denied_requests_name_the_verified_credential() -> Result<()>
         Ok(listed)
     })?;
     assert!(!listed.contains("forged"));
+    assert!(node.log().contains("credentials_file"), "the banner asks for a token");
     for _ in 0..3 {
         assert_eq!(client.post("/api/v1/import?p=hidden", "", b"")?.status, 403);
     }
@@ -197,7 +202,8 @@ fn slow_queries_and_denied_requests_name_the_verified_credential() -> Result<()>
 #[test]
 fn a_delayed_rule_of_mimir_that_fails_is_named_with_its_tenant() -> Result<()> {
     let home = tempfile::tempdir()?;
-    let rules = "groups: [{name: g, interval: 1s, evaluation_delay: 1h, rules: [{alert: Join, expr: m * on () m}]}]";
+    let rules = "namespace: n\ngroups: [{name: g, interval: 1s, evaluation_delay: 1h, source_tenants: [], \
+                 align_evaluation_time_on_interval: true, rules: [{alert: Join, expr: m * on () m}]}]";
     file(&home.path().join("rules/acme"), "a.yml", rules)?;
     let node = start(
         home.path(),

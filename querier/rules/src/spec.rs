@@ -14,6 +14,8 @@ const GROUP_KEYS: &[&str] = &[
     "interval",
     "query_offset",
     "evaluation_delay",
+    "source_tenants",
+    "align_evaluation_time_on_interval",
     "limit",
     "labels",
     "rules",
@@ -138,7 +140,10 @@ impl GroupSpec {
 pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<GroupSpec>, Error> {
     let (root, ignored) = Node::parse_lenient(text)?;
     ignored.iter().for_each(|warning| tracing::warn!(file, "{warning}"));
-    root.check_keys(&["groups"])?;
+    root.check_keys(&["groups", "namespace"])?;
+    if !root.get("namespace").is_blank() {
+        tracing::warn!(file, "namespace has no effect: groups are listed under their file");
+    }
     let (mut groups, mut names, mut room) = (Vec::new(), HashSet::new(), Room::new(FILE_BYTES_MAX));
     for node in root.get("groups").items()?.iter().filter(|node| !node.is_blank()) {
         let group = parse_group_within(file, node, options, &mut room)?;
@@ -199,6 +204,7 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
     if name.is_empty() {
         return Err(node.error("a group needs a name"));
     }
+    check_mimir_keys(file, node)?;
     let strategy = node.get("partial_response_strategy");
     let partial_response = match strategy.text()?.to_ascii_lowercase().as_str() {
         "" | "abort" => false,
@@ -236,6 +242,20 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
         partial_response,
         rules,
     })
+}
+
+fn check_mimir_keys(file: &str, group: &Node) -> Result<(), Error> {
+    let tenants = group.get("source_tenants");
+    if !tenants.items()?.is_empty() {
+        return Err(tenants.error("source_tenants is not supported: a rule reads only its own tenant"));
+    }
+    if group.get("align_evaluation_time_on_interval").decode::<bool>()? {
+        tracing::warn!(
+            file,
+            "align_evaluation_time_on_interval has no effect: groups are spread over their interval"
+        );
+    }
+    Ok(())
 }
 
 /// Mimir and Cortex call the offset `evaluation_delay`, and write a zero for the key that is not used.

@@ -4,7 +4,7 @@ use super::{RequestTenant, Views, success};
 use crate::env::spawn;
 use axum::{extract::State, response::Response};
 use ingest::Ingester;
-use model::{env::Clock, tenant::Tenant};
+use model::{env::Clock, select::SelectTenants as _, tenant::Tenant};
 use parking_lot::Mutex;
 use querier::cluster::Topic;
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,7 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
     let task = take_snapshots(ingester.clone(), snapshots.clone(), clock.clone());
     spawn(&views.env, "churn", stop, task);
     let (counted, spawn) = (ingester.clone(), views.env.spawn.clone());
+    let gateway = views.gateway.clone();
     let report = Arc::new(move |only: Option<String>| {
         let mut rates: HashMap<String, f64> = HashMap::new();
         receiver.senders().for_each(clock.now(), |sender| {
@@ -81,8 +82,9 @@ pub(super) fn serve(views: &Views, stop: &CancellationToken) {
         });
         let created: HashMap<Tenant, u64> = ingester.series_created().into_iter().collect();
         let mut series: HashMap<Tenant, u64> = ingester.active_series().into_iter().collect();
-        // A node may receive samples of a tenant whose series are all elsewhere.
-        for tenant in rates.keys().filter_map(|id| Tenant::new(id).ok()) {
+        // A node may receive samples of a tenant whose series are all elsewhere, and a tenant may have only history.
+        let stored = gateway.iter().flat_map(|gateway| gateway.tenants());
+        for tenant in rates.keys().filter_map(|id| Tenant::new(id).ok()).chain(stored) {
             series.entry(tenant).or_default();
         }
         let snapshots = snapshots.lock();

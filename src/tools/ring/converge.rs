@@ -1,6 +1,6 @@
 //! Brings a ring to a list of members. Both steps can be repeated, so that deployment tools can run them as hooks.
 
-use super::{POLL_INTERVAL, REQUEST_TIMEOUT};
+use super::{POLL_INTERVAL, REQUEST_TIMEOUT, request_repair};
 use crate::{
     ops::banner::say,
     tools::server::{Credentials, call},
@@ -44,7 +44,7 @@ impl Goal<'_> {
         .await
     }
 
-    /// Waits until the listed members are active, and brings back those that were drained.
+    /// Waits until the listed members are active and redundancy is whole, and brings back those that were drained.
     pub(super) async fn activate(&self, credentials: &Credentials) -> Result<()> {
         self.repeat(async |ring| {
             for address in self.members {
@@ -67,7 +67,10 @@ impl Goal<'_> {
                 ensure!(member["state"] == "ACTIVE", "{address} is {}", member["state"]);
                 ensure!(member["reachable"] == true, "{address} does not respond");
             }
-            Ok(())
+            match request_repair(self.client, self.url).await? {
+                Some(reason) => bail!("redundancy is not whole: {reason}"),
+                None => Ok(()),
+            }
         })
         .await
     }

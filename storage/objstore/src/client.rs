@@ -182,5 +182,9 @@ fn classify(error: reqwest::Error) -> HttpError {
     } else {
         HttpErrorKind::Interrupted
     };
-    with_causes(kind, &error.without_url().into())
+    let mut error = anyhow::Error::from(error.without_url());
+    if format!("{error:#}").contains("InvalidContentType") {
+        error = error.context("the server does not use TLS; for plain HTTP to S3, set `insecure: true`");
+    }
+    with_causes(kind, &error)
 }

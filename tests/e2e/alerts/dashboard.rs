@@ -107,20 +107,12 @@ pub(super) fn ingesters_behind_a_router(rig: &Rig) -> Result<()> {
 
 #[test]
 fn the_dashboard_reads_only_metrics_that_exist() -> Result<()> {
-    // These labelled metrics are missing from `docs/reference/metrics.md`, because they have no series in the processes from
-    // which it is generated.
-    let late = [
-        "narthex_bucket_operation_failures",
-        "narthex_compact_jobs",
-        "narthex_grpc_request",
-    ];
     let reference = include_str!("../../../docs/reference/metrics.md");
     for (title, query) in queries()? {
         let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for metric in words.filter(|word| word.starts_with("narthex_")) {
             let family = metric.trim_end_matches("_bucket");
-            let is_known =
-                reference.contains(&format!("`{family}`")) || late.iter().any(|name| metric.starts_with(name));
+            let is_known = reference.contains(&format!("`{family}`"));
             assert!(is_known, "{title}: {metric}");
         }
     }

@@ -5,6 +5,7 @@ use crate::interop::fleet::{TIMEOUT, bucket};
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{
     api::Api,
+    http::Client,
     process::Launch,
     wait::{eventually, until},
 };
@@ -85,9 +86,48 @@ fn every_shard_is_imported_for_its_tenant_and_survives_compaction() -> Result<()
                 Ok(())
             })?;
         }
+        assert!(
+            node.api()
+                .get("/api/v1/cluster/tenants")?
+                .text()
+                .contains(r#""tenant":"b""#)
+        );
         let work = format!("--data.dir={}/compactor", home.path().display());
         narthex(&["compact", &to, &work, "--consistency-delay=0s", "--delete-delay=0s"])?;
     }
     assert!(import(&[]).is_err(), "a block cannot belong to two tenants");
     Ok(())
+}
+
+#[test]
+fn history_continues_in_labelled_series_and_a_later_import_names_the_deletions_that_it_escapes() -> Result<()> {
+    let ((source, from), (_target, to), home) = (bucket()?, bucket()?, tempfile::tempdir()?);
+    let (config, tenant) = (home.path().join("narthex.yml"), source.path().join("default-tenant"));
+    fs::write(&config, "label: [region=eu]\nweb.enable-admin-api: true")?;
+    let (config, from) = (
+        format!("--config.file={}", config.display()),
+        from.replacen("objstore", "objstore-from", 1),
+    );
+    let import = || narthex(&["tools", "bucket", "import-mimir", &config, &from, &to]);
+    write_shard(&tenant, 1)?;
+    assert!(!import()?.contains("warning"));
+    let node = Launch::narthex(home.path())?.with(&config).with(&to).start()?;
+    eventually(|| {
+        ensure!(node.api().instant(r#"m1{region="eu"}"#, AT)?.series.len() == 1);
+        Ok(())
+    })?;
+    Client::new(&node.launch().url, &[], TIMEOUT).post("/api/v1/admin/tsdb/delete_series?match%5B%5D=m1", "", b"")?;
+    write_shard(&source.path().join("other"), 1)?;
+    assert!(!import()?.contains("warning"));
+    write_shard(&tenant, 1)?;
+    assert!(import()?.contains("repeat the deletion"));
+    Ok(())
+}
+
+#[test]
+fn the_layout_is_named_below_a_storage_prefix() -> Result<()> {
+    let ((dir, flag), home) = (bucket()?, tempfile::tempdir()?);
+    write_shard(&dir.path().join("blocks/acme"), 1)?;
+    let node = Launch::narthex(home.path())?.with(&flag).start()?;
+    until("the layout is named", || node.log().contains("import-mimir"))
 }
