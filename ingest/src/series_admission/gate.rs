@@ -324,7 +324,7 @@ impl<'a> Gate<'a> {
                     started.any(|started| started.contains(&group))
                 });
                 let completes = is_started && self.full_limit(unit, true).is_none();
-                return (!completes).then(|| self.refuse(limit, unit));
+                return (!completes && !self.fits_reserve(limit, unit)).then(|| self.refuse(limit, unit));
             }
             freed[scope] = true;
         }

@@ -37,6 +37,21 @@ async fn series_memory_is_charged_by_label_size_and_equally_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn small_tenant_has_room_when_another_has_filled_the_memory_without_an_explosion() {
+    let node = Node::start(8 * MIB, |_| {}).await;
+    let large = node.send("large", 0..10_000, pods).await;
+    // After a pause these series are no growth, so none can be closed.
+    for _ in 0..6 {
+        node.wait(4 * MINUTE);
+        assert_eq!(node.send("large", 0..large, pods).await, large);
+    }
+    assert_eq!(node.send("large", large..large + 100, pods).await, 0);
+    let small = node.send("small", 0..2000, pods).await;
+    assert!((large / 20..large / 12).contains(&small), "{small} beside {large}");
+    assert_eq!(node.active("large"), large as u64);
+}
+
+#[tokio::test(start_paused = true)]
 async fn explicit_series_limit_overrides_the_memory_share_but_not_the_budget_thresholds() {
     let limits = |world: &mut World| world.settings.series_limits = SeriesLimits::new(|_| None, || Some(0));
     let node = Node::start(4 * MIB, limits).await;

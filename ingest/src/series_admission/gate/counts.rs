@@ -80,6 +80,15 @@ impl Gate<'_> {
         limits.into_iter().filter(|_| unit.needs_room()).find(is_full)
     }
 
+    /// Returns whether a unit fits in the further eighth of the memory share that is kept for tenants with under an
+    /// eighth of the average size. They did not fill the share, and not every way of filling it has a pattern.
+    pub(super) fn fits_reserve(&self, limit: Limit, unit: &Unit<'_>) -> bool {
+        let average = self.all_series / self.ledger.tenants.len() as u64;
+        limit == Limit::Memory
+            && self.series + self.pending.0 + unit.len() <= average / 8
+            && self.usage(limit, unit.len(), unit.bytes) <= 1.125
+    }
+
     /// Returns the position of a selector limit that has no room for the latest unit.
     pub(super) fn full_selector(&self, slack: impl Fn(u64) -> f64) -> Option<usize> {
         let counts = &self.ledger.tenants[self.batch.id as usize].selectors;
