@@ -235,16 +235,18 @@ impl Runner {
         Self { cancel, blocking }
     }
 
-    async fn run<T: Send + 'static>(
+    /// Submits `work` at once, and returns its future result.
+    fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Cancel) -> Result<T, QueryError> + Send + 'static,
-    ) -> Result<T, QueryError> {
+    ) -> BoxFuture<'static, Result<T, QueryError>> {
         let ((sender, receiver), cancel) = (futures::channel::oneshot::channel(), self.cancel.clone());
         // The receiver is gone if the query was canceled.
-        (self.blocking)(Box::new(move || drop(sender.send(work(&cancel))))).await;
-        receiver
-            .await
-            .map_err(|_| QueryError::Internal("the evaluation panicked".into()))?
+        let task = (self.blocking)(Box::new(move || drop(sender.send(work(&cancel)))));
+        Box::pin(async {
+            task.await;
+            (receiver.await).map_err(|_| QueryError::Internal("the evaluation panicked".into()))?
+        })
     }
 }
 

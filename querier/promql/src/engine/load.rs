@@ -11,6 +11,7 @@ use crate::{
     plan::Reduction,
     query::QueryError,
 };
+use futures::future::{BoxFuture, OptionFuture};
 use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -165,6 +166,8 @@ impl Loader<'_> {
             .map_or(PREALLOCATED_SERIES_MAX, |_| BUFFERED_SERIES_MAX);
         let mut series = Vec::with_capacity(set.series_max().min(room));
         let (mut charge, mut buffered_bytes) = (self.budget.empty_charge(), 0);
+        // The aggregation of the previous buffer, which runs while the next one fills.
+        let mut previous = None;
         while let Some(batch) = set.next().await {
             let mut batch = batch?;
             let bytes = bytes_of(&batch);
@@ -182,14 +185,25 @@ impl Loader<'_> {
             if whole > 0 && (series.len() >= BUFFERED_SERIES_MAX || buffered_bytes >= BUFFERED_BYTES_MAX) {
                 let mut rest = Vec::with_capacity(series.len());
                 rest.extend(series.drain(whole..));
+                OptionFuture::from(previous.take()).await.transpose()?;
                 if !running.admits(&series) {
                     return Ok(None);
                 }
-                self.aggregate(running, std::mem::replace(&mut series, rest)).await?;
+                let task = self.aggregate(
+                    running,
+                    std::mem::replace(&mut series, rest),
+                    std::mem::take(&mut charge),
+                );
+                // A push-down adds partial results while it is read, and their order must not depend on timing.
+                match is_unordered || !self.budget.has_room_for(4 * BUFFERED_BYTES_MAX) {
+                    true => task.await?,
+                    false => previous = Some(task),
+                }
                 (charge, buffered_bytes) = (self.budget.empty_charge(), bytes_of(&series));
                 charge.grow_bytes(buffered_bytes)?;
             }
         }
+        OptionFuture::from(previous).await.transpose()?;
         // If the operand changes labels, aggregate the remaining series now. Only evaluating them shows whether their
         // new labels collide with those of the series already aggregated.
         let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
@@ -199,8 +213,8 @@ impl Loader<'_> {
             if !running.admits(&series) {
                 return Ok(None);
             }
-            self.aggregate(running, std::mem::take(&mut series)).await?;
-            charge = self.budget.empty_charge();
+            let held = std::mem::replace(&mut charge, self.budget.empty_charge());
+            self.aggregate(running, std::mem::take(&mut series), held).await?;
         }
         let mut partial = running.and_then(|running| running.partial().take());
         // A ranking aggregation such as `topk` keeps no running total, and its result follows the order of the input
@@ -231,17 +245,23 @@ impl Loader<'_> {
         }))
     }
 
-    /// Adds `series` to the running aggregation. The work runs on the runner's blocking thread.
-    async fn aggregate(&self, running: &Arc<Running>, series: Vec<Series>) -> Result<(), QueryError> {
+    /// Starts to add `series`, whose memory `charge` holds, to the running aggregation on the runner's blocking thread.
+    fn aggregate(
+        &self,
+        running: &Arc<Running>,
+        series: Vec<Series>,
+        charge: Charge,
+    ) -> BoxFuture<'static, Result<(), QueryError>> {
         let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
         let (budget, sides) = (self.budget.clone(), self.sides.all.clone());
         let work = move |cancel: &_| {
+            let _charge = charge;
             let (mut partial, reduction) = (running.partial(), prepared.reductions().swap_remove(index));
             let ended = || QueryError::Internal("the aggregation has ended".into());
             let (partial, reduction) = partial.as_mut().zip(reduction).ok_or_else(ended)?;
             let what = (&reduction, &prepared.plan.selections[index], &sides[..]);
             partial.add_series(what, series, (prepared.settings, &budget, cancel))
         };
-        self.runner.run(work).await
+        self.runner.run(work)
     }
 }

@@ -122,6 +122,12 @@ impl Budget {
         self.lease.iter().for_each(|lease| lease.release(bytes));
     }
 
+    /// Returns whether `bytes` are at most a quarter of each limit on the query's bytes.
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+        let limits = self.pools.iter().map(|pool| pool.bytes.max()).chain([self.bytes.max()]);
+        (limits.chain(self.lease.iter().map(|lease| lease.bytes_max()))).all(|max| bytes <= max / 4)
+    }
+
     /// Fails if a grid of `steps` exceeds the sample limit or its working memory is unavailable.
     pub(crate) fn reserve_steps(&self, steps: usize) -> Result<(), QueryError> {
         if steps > self.max() {

@@ -5,15 +5,18 @@ use model::{
     label::Labels,
     matcher::Matcher,
     sample::{STALE_NAN, SampleBuffer},
-    select::{LabelList, ReadySet, Select, SelectError, SelectRequest, SeriesSet},
+    select::{LabelList, Layer, ReadySet, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet},
     time::TimeRange,
 };
 use promql::{
-    engine::{Cancel, Engine, EngineOptions, Pool, Query, QueryError, QueryResult, Times},
+    engine::{Cancel, Engine, EngineOptions, Pool, Query, QueryError, QueryResult, Runner, Times},
     script::{LoadedSeries, Memory},
     value::{Point, Value},
 };
-use std::sync::Mutex;
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicUsize, Ordering::SeqCst},
+};
 
 const MINUTE: i64 = 60_000;
 
@@ -591,5 +594,61 @@ fn edge_cases_under_default_options_match_prometheus() {
     assert_eq!(
         error.to_string(),
         "vector cannot contain metrics with the same labelset"
+    );
+}
+
+/// A source that sends its series a thousand at a time, and counts those batches.
+struct Batches(Memory, Arc<AtomicUsize>);
+
+struct BatchSet(Vec<Series>, Arc<AtomicUsize>);
+
+impl SeriesSet for BatchSet {
+    fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>> {
+        self.1.fetch_add(1, SeqCst);
+        let batch = Vec::from_iter(self.0.drain(..self.0.len().min(1000)));
+        Box::pin(async { (!batch.is_empty()).then_some(Ok(batch)) })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+}
+
+impl Layer for Batches {
+    const PERMITS_PUSH_DOWN: bool = false;
+
+    async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
+        Ok(Arc::new(Memory::new()))
+    }
+
+    async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
+        let all = self.0.select(request).await?.next().await.unwrap()?;
+        Ok(Box::new(BatchSet(all, self.1.clone())))
+    }
+}
+
+#[test]
+fn loading_continues_during_an_aggregation_and_changes_no_result() {
+    let source = Batches(memory(30_000), Arc::default());
+    let (engine, query) = (
+        Engine::new(EngineOptions::default()),
+        query("avg(metric / 7)", Times::Instant(MINUTE)),
+    );
+    let (read, meanwhile) = (source.1.clone(), Arc::new(Mutex::new(Vec::new())));
+    let counts = meanwhile.clone();
+    let runner = Runner::new(Cancel::never(), move |work| {
+        let (before, read, counts) = (read.load(SeqCst), read.clone(), counts.clone());
+        Box::pin(async move {
+            counts.lock().unwrap().push(read.load(SeqCst) - before);
+            work();
+        })
+    });
+    let loaded = block_on(engine.prepare(&query).unwrap().load_on(&source, &runner)).unwrap();
+    let whole = run(&engine, &source.0, &query).unwrap();
+    assert_eq!(loaded.evaluate(&Cancel::never()).unwrap().value, whole.value);
+    let meanwhile = meanwhile.lock().unwrap();
+    assert!(
+        meanwhile.len() == 3 && meanwhile.iter().all(|batches| *batches > 0),
+        "{meanwhile:?}"
     );
 }
