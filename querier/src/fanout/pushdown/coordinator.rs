@@ -8,7 +8,7 @@
 use super::{
     coverage::{self, Candidate},
     holder::{Holder, Scan, SeriesCopy},
-    worker::{HeldScan, Replicas, Scans},
+    worker::{HeldScan, Replicas, Scans, held_bytes_max},
 };
 use crate::{
     fanout::{
@@ -48,10 +48,6 @@ const FULL_WINDOW_LEASE_BYTES: usize = 512 << 20;
 /// Differing copies are compared by their samples if they exceed this fraction of a batch. A few always differ by writes
 /// in flight, and are not worth two more requests.
 const COMPARED_SHARE: usize = 8;
-
-/// Maximum bytes that a series lookup buffers in order to sort its result. A larger lookup is streamed by the sorted
-/// merge.
-const LOOKUP_BYTES_MAX: usize = 64 << 20;
 
 /// Estimated memory of one series in a lookup, in addition to the text of its labels.
 const LOOKUP_SERIES_BYTES: usize = 256;
@@ -523,7 +519,7 @@ impl PushDownSet {
         let mut bytes = 0;
         while let Some(series) = self.next_window().await? {
             bytes += (series.iter().map(|one| LOOKUP_SERIES_BYTES + one.labels.text_len())).sum::<usize>();
-            if bytes > LOOKUP_BYTES_MAX || hold.set(bytes).is_err() {
+            if bytes > held_bytes_max() || hold.set(bytes).is_err() {
                 return Ok(None);
             }
             all.extend(series);

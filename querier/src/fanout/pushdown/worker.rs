@@ -8,6 +8,6 @@ mod loaded;
 mod held;
 mod service;
 
-pub(super) use held::HeldScan;
+pub(super) use held::{HeldScan, held_bytes_max};
 pub(super) use loaded::Replicas;
 pub use service::Scans;

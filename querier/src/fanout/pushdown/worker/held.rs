@@ -6,6 +6,7 @@ use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
     error::ErrorKind,
+    quota,
     sample::SampleBuffer,
     select::{
         Account, Contents, IdentifiedSet, Listing, Origin, Select, SelectError, SelectRequest, Series, SeriesListing,
@@ -46,10 +47,14 @@ const SERIES_BYTES: usize = 160;
 /// quota bound the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
 
-/// Maximum bytes of series from the bucket or another process that a push-down may hold in memory per source.
-/// `SERIES_BYTES_MAX` is the limit for one series. A larger read is streamed in label order instead.
-const BUCKET_BYTES_MAX: usize = 64 << 20;
+/// A read with a larger series is streamed in label order instead.
 const SERIES_BYTES_MAX: u32 = 4 << 20;
+
+/// Returns how many bytes of series from the bucket or another process a push-down may hold per source, before it is
+/// streamed instead.
+pub(in crate::fanout) fn held_bytes_max() -> usize {
+    quota::current().map_or(0, |lease| lease.bytes_max() / 4).max(64 << 20)
+}
 
 /// The portion of a series that is in one head or block.
 struct Part {
@@ -121,7 +126,7 @@ impl HeldScan {
             scan.list(inventory).await?;
         }
         let is_local = request.origin() == Some(Origin::Local);
-        let bytes_max = if is_local { usize::MAX } else { BUCKET_BYTES_MAX };
+        let bytes_max = if is_local { usize::MAX } else { held_bytes_max() };
         let held = HeldSeries::read(&mut *set, &listing, &*scan.account, bytes_max).await?;
         scan.list(Box::new(held)).await?;
         (scan.blocks, scan.warnings) = (set.blocks(), set.warnings());
