@@ -69,6 +69,9 @@ pub struct Report<R> {
     /// A counter that grows when the sources of the process change. Older versions do not send it, so it is 0 for them.
     #[serde(default)]
     epoch: u64,
+    /// Whether the process is an endpoint of this one that did not reply, rather than one behind another querier.
+    #[serde(skip)]
+    pub(crate) is_direct: bool,
 }
 
 impl<R> Report<R> {
@@ -174,6 +177,15 @@ impl Cluster {
         self.sets.iter().any(|set| set.has_replica(address))
     }
 
+    /// Whether all of `absent` are ring members, and a read of `tenants` over `range` is complete without them.
+    pub(crate) fn is_complete_without(&self, absent: &[String], tenants: &[Tenant], range: TimeRange) -> bool {
+        let mut rings = self
+            .sets
+            .iter()
+            .filter(|set| absent.iter().all(|member| set.has_replica(member)));
+        rings.any(|set| set.fanout.is_complete_without(absent, tenants, range))
+    }
+
     /// The state of the endpoints and ring members.
     pub fn statuses(&self) -> Vec<EndpointStatus> {
         self.sets.iter().flat_map(|set| set.statuses()).collect()
@@ -235,13 +247,8 @@ impl Cluster {
             hops: 0,
             timeout,
         };
-        let typed = |Report {
-                         node,
-                         outcome,
-                         process,
-                         epoch,
-                     }| {
-            let outcome = match outcome {
+        let typed = |report: Report<Value>| {
+            let outcome = match report.outcome {
                 Outcome::Reply(reply) => match serde_json::from_value(reply) {
                     Ok(reply) => Outcome::Reply(reply),
                     Err(error) => Outcome::Failed(format!("invalid reply: {error}")),
@@ -252,10 +259,11 @@ impl Cluster {
                 Outcome::Failed(reason) => Outcome::Failed(reason),
             };
             Report {
-                node,
+                node: report.node,
                 outcome,
-                process,
-                epoch,
+                process: report.process,
+                epoch: report.epoch,
+                is_direct: report.is_direct,
             }
         };
         self.everywhere(members, &envelope)
@@ -328,6 +336,7 @@ impl Cluster {
             outcome,
             process: Some(self.process),
             epoch: self.sets.iter().map(|set| set.epoch()).sum(),
+            is_direct: false,
         }
     }
 
@@ -362,6 +371,7 @@ impl Cluster {
             outcome,
             process: None,
             epoch: 0,
+            is_direct: true,
         }]
     }
 }

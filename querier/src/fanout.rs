@@ -283,6 +283,24 @@ impl Fanout {
         of_each.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
+    /// Whether a read of `tenants` over `range` has no warning if the sources named in `absent` fail.
+    pub(crate) fn is_complete_without(&self, absent: &[String], tenants: &[Tenant], range: TimeRange) -> bool {
+        let left_out = self.left_out(tenants);
+        let is_queried = |source: &&Source| !source.replicated || !left_out.contains(&*source.name);
+        let sources: Arc<[Source]> = self.sources().iter().filter(is_queried).cloned().collect();
+        let mut options = self.options.clone();
+        options.left_out = Some(Arc::new(left_out));
+        let local_count = self.groups.read().local_count();
+        let mut failures = Failures::new(sources.clone(), local_count, options, range);
+        let is_absent = |index: &usize| absent.iter().any(|name| *name == *sources[*index].name);
+        let failed = (local_count..sources.len()).filter(is_absent);
+        failures.failed = failed
+            .map(|index| (index, SelectError::Unavailable(String::new())))
+            .collect();
+        failures.gaps = self.options.gaps(range);
+        failures.check_replicas().is_ok() && failures.warnings().is_empty()
+    }
+
     /// Whether some data may be missing from every source.
     pub fn has_gaps(&self) -> bool {
         !self.options.gaps(TimeRange::ALL).is_empty()
@@ -573,19 +591,16 @@ impl TenantFanout {
         }
         let remote = self.selects.iter().filter(|_| !self.topology.is_local());
         Ok(Failures {
-            sources: self.sources.clone(),
-            local_count: self.topology.local_count,
             is_sole,
-            buckets: Vec::new(),
             views: remote.map(|select| select.bucket_view()).collect(),
-            reported: Vec::new(),
-            options: self.options.clone(),
-            range,
-            has_tie: false,
-            failed: Vec::new(),
-            unqueried: 0,
             gaps,
             trace: self.trace.clone(),
+            ..Failures::new(
+                self.sources.clone(),
+                self.topology.local_count,
+                self.options.clone(),
+                range,
+            )
         })
     }
 }

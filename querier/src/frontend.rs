@@ -164,6 +164,18 @@ pub(crate) enum Uncut {
     Unmergeable,
 }
 
+/// The encoded cells of a response, each with its index in the grid.
+pub(crate) type Cut = Result<Vec<(usize, Bytes)>, Uncut>;
+
+impl Cutter {
+    pub(crate) fn into_cut(self) -> Cut {
+        match merge::are_mergeable(&self.infos) {
+            true => Ok(self.finish()),
+            false => Err(Uncut::Unmergeable),
+        }
+    }
+}
+
 /// Evaluates one query, or parts of it.
 pub(crate) trait Backend: Sync {
     type Response: Send;
@@ -183,7 +195,8 @@ pub(crate) trait Backend: Sync {
         before: &[String],
     ) -> impl Future<Output = (Self::Response, Read)> + Send;
 
-    fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut>;
+    /// Divides a response into cells, and returns both.
+    fn cut(&self, response: Self::Response, cutter: Cutter) -> impl Future<Output = (Self::Response, Cut)> + Send;
 
     /// Whether the caller may have a result that was evaluated for another request.
     fn may_share(&self) -> impl Future<Output = bool> + Send {
@@ -345,7 +358,7 @@ impl Frontend {
     async fn plan<'a>(&self, query: &'a RangeQuery, backend: &impl Backend) -> Option<(Plan<'a>, Option<Key>)> {
         let grid = Grid::new(query.start, query.end, query.step_ms, self.split_ms())?;
         let widths = [grid.step_ms, grid.cell_ms].map(i64::to_le_bytes).concat();
-        let id = digest(&[b"cell format 2", &query.identity, &widths]);
+        let id = digest(&[b"cell format 3", &query.identity, &widths]);
         let second = self.env.clock.monotonic().as_secs().to_be_bytes();
         if self.whole.lock().get(&id).is_some_and(|until| *until > second[..]) {
             return None;
@@ -436,11 +449,10 @@ impl Frontend {
         let mut entries = Vec::new();
         while let Some((part, response, read)) = responses.next().await.flatten() {
             let first = part.start;
-            let mut cutter = Cutter::new(grid, part, RESULT_BYTES_MAX);
-            let encoded: Option<Vec<(usize, Bytes)>> = match backend.cut(&response, &mut cutter) {
+            let (response, cut) = backend.cut(response, Cutter::new(grid, part, RESULT_BYTES_MAX)).await;
+            let encoded = match cut {
                 Err(Uncut::Error) => return Some(Served::Whole(response)),
-                Ok(()) if merge::are_mergeable(&cutter.infos) => Some(cutter.finish().collect()),
-                Ok(()) | Err(Uncut::Unmergeable | Uncut::Refused) => None,
+                cut => cut.ok(),
             };
             let Some(encoded) = encoded.filter(|encoded| hold(encoded.iter().map(|(_, cell)| cell.len()).sum())) else {
                 if is_whole {
@@ -461,7 +473,10 @@ impl Frontend {
         }
         self.cache.set(entries);
         let cells: Vec<Cell> = cells.into_iter().collect::<Option<_>>()?;
-        if cells.iter().map(|cell| cell.points).sum::<u64>() > plan.query.samples_max {
+        // The query reads no more than its evaluations together. If that exceeds a limit, only the whole query can tell.
+        let share = |cells: &[Cell]| cells.iter().map(|cell| cell.limit_share).fold(0.0, f64::max);
+        let limit_share: f64 = cells.chunk_by(|a, b| a.evaluated == b.evaluated).map(share).sum();
+        if limit_share > 1.0 || cells.iter().map(|cell| cell.points).sum::<u64>() > plan.query.samples_max {
             return None;
         }
         Some(Served::Merged(Arc::new(merge::merge(&grid, &cells, account)?)))

@@ -13,6 +13,7 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
+use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
@@ -103,6 +104,7 @@ impl ReadLimits {
             now,
             refusals,
             counts_repeats: false,
+            share: None,
         }
     }
 }
@@ -126,6 +128,8 @@ pub(crate) struct Limits {
     /// Whether a repeated identical selection counts against the limits again. Otherwise it is treated as a retry and
     /// counts once.
     counts_repeats: bool,
+    /// Where the greatest part of a series or byte limit that the read has used is recorded.
+    share: Option<Arc<Mutex<f64>>>,
 }
 
 impl Limits {
@@ -145,6 +149,18 @@ impl Limits {
             counts_repeats: true,
             ..self.clone()
         }
+    }
+
+    /// Returns these limits with a fresh record of their [use](Self::share).
+    pub(crate) fn metered(&self) -> Self {
+        Self {
+            share: self.counts_data().then(Arc::default),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn share(&self) -> f64 {
+        self.share.as_ref().map_or(0.0, |share| *share.lock())
     }
 
     /// Returns these limits as a value of [`LIMITS_HEADER`], or `None` if no range, series or byte limit is set.
@@ -210,8 +226,7 @@ impl Limits {
         self.refuse(TIMEOUT, format_args!("the query ran longer than {max} ms"))
     }
 
-    /// Returns whether series or bytes are limited. Such queries are not split or cached, as their totals would be
-    /// unknown.
+    /// Returns whether series or bytes are limited.
     pub(crate) fn counts_data(&self) -> bool {
         self.values.series_max.or(self.values.bytes_max).is_some()
     }

@@ -163,6 +163,32 @@ fn writes_and_deletions_on_any_node_invalidate_the_result_cache_immediately() ->
 }
 
 #[test]
+fn history_stays_cached_under_limits_and_while_the_ring_makes_up_for_a_member() -> Result<()> {
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let earlier = deployment.process("receive", 9)?.start()?;
+    graph.write(&earlier, "a", 0..54)?;
+    cut(&earlier)?;
+    earlier.kill()?;
+    let limits = deployment.dir("limits")?.join("limits.yml");
+    std::fs::write(
+        &limits,
+        "tenants: {main: {query_series_max: 100, query_bytes_max: 1MiB}}",
+    )?;
+    let mut ring = deployment.ring(|_| vec![format!("--limits.file={}", limits.display())])?;
+    let expected = graph.cached(&ring[0])?;
+    ensure!(expected.contains("\"a\""), "{expected}");
+
+    // Nothing new is cached while a member is down, so these hits are on the cells from before.
+    ring.remove(2).kill()?;
+    ensure!(graph.cached(&ring[0])? == expected);
+    graph.write(&ring[1], "late", 20..25)?;
+    ensure!(graph.checked(&ring[0])?.contains("late"));
+    ring.remove(1).kill()?;
+    ensure!(graph.get(&ring[0], "")?.text().contains("may be incomplete"));
+    Ok(())
+}
+
+#[test]
 fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let mut ring = deployment.ring(|_| Vec::new())?;

@@ -30,18 +30,17 @@ impl Ingester {
             }
             state.map(|state| ranges.iter().map(|range| state.changes.version(range.max)).collect())
         };
-        let mut common = DefaultHasher::new();
-        core.external_labels(tenant).hash(&mut common);
+        let labels = core.external_labels(tenant);
         let retained = core.retained(tenant, TimeRange::ALL).min;
         let additions = core.blocks.addition_versions(tenant, ranges);
         let blocks = core.blocks.of(tenant, TimeRange::ALL);
         let oldest = blocks.iter().map(|block| block.range().min).fold(oldest, i64::min);
         let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().bucket_only));
         let version = |(index, range): (usize, &TimeRange)| {
-            let mut hasher = common.clone();
+            let mut hasher = DefaultHasher::new();
             let counts = [&changes, &additions].map(|counts| counts.as_ref().map(|counts| counts[index]));
             if oldest <= range.max || counts.iter().any(|count| *count > Some(0)) {
-                (core.salt, counts).hash(&mut hasher);
+                (core.salt, counts, &labels).hash(&mut hasher);
             }
             retained
                 .min(range.max.saturating_add(1))

@@ -39,7 +39,7 @@ pub struct EndpointSet {
     group: &'static str,
     /// Whether every sample of an endpoint is also on other endpoints of the set.
     replicated: bool,
-    fanout: Arc<Fanout>,
+    pub(crate) fanout: Arc<Fanout>,
     held: Mutex<BTreeMap<String, Endpoint>>,
     gaps: Arc<Mutex<Gaps>>,
     /// The number of times that the set of endpoints has changed.

@@ -70,6 +70,24 @@ impl Bucket {
 }
 
 impl Failures {
+    pub(super) fn new(sources: Arc<[Source]>, local_count: usize, options: Options, range: TimeRange) -> Self {
+        Self {
+            sources,
+            local_count,
+            is_sole: false,
+            buckets: Vec::new(),
+            views: Vec::new(),
+            options,
+            range,
+            has_tie: false,
+            failed: Vec::new(),
+            unqueried: 0,
+            gaps: Vec::new(),
+            reported: Vec::new(),
+            trace: Trace::default(),
+        }
+    }
+
     /// Calls `decide` with the state that the read would have if the sources in `missing` failed as well.
     fn with_read<T>(&self, missing: &[usize], unqueried: usize, decide: impl FnOnce(&Read<'_>) -> T) -> T {
         let zones = self.options.zones.read();

@@ -6,7 +6,13 @@
 use super::grid::Grid;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use model::time::{TimeRange, Timestamp};
-use std::ops::Range;
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 /// The two lists of points that a series has.
 #[derive(Debug, Clone, Copy)]
@@ -33,6 +39,8 @@ pub(crate) struct Cell {
     pub(crate) infos: Vec<String>,
     /// The number of points in the cell.
     pub(crate) points: u64,
+    /// The part of the tenant's limits on series and bytes that the whole evaluation used.
+    pub(crate) limit_share: f64,
     /// The encoded series. Each has three length-prefixed fields: the labels and the two point lists of a [`Fragment`].
     series: Bytes,
 }
@@ -64,6 +72,7 @@ impl Cell {
             steps,
             evaluated,
             points: bytes.try_get_u64_le().ok()?,
+            limit_share: bytes.try_get_f64_le().ok()?,
             infos: serde_json::from_slice(&take_field(&mut bytes)?).ok()?,
             series: bytes,
         })
@@ -132,8 +141,11 @@ pub(crate) struct Cutter {
     grid: Grid,
     cells: Range<usize>,
     drafts: Vec<Draft>,
-    bytes_left: usize,
+    /// The drafts of the [forks](Self::fork), whose series follow those of `drafts`.
+    joined: Vec<Vec<Draft>>,
+    bytes_left: Arc<AtomicUsize>,
     pub(crate) infos: Vec<String>,
+    pub(crate) limit_share: f64,
 }
 
 impl Cutter {
@@ -142,19 +154,40 @@ impl Cutter {
             drafts: cells.clone().map(|_| Draft::default()).collect(),
             grid,
             cells,
-            bytes_left: bytes_max,
+            joined: Vec::new(),
+            bytes_left: Arc::new(bytes_max.into()),
             infos: Vec::new(),
+            limit_share: 0.0,
         }
+    }
+
+    /// Returns a cutter for some of the series, which shares the size limit.
+    pub(crate) fn fork(&self) -> Self {
+        Self {
+            bytes_left: self.bytes_left.clone(),
+            ..Self::new(self.grid, self.cells.clone(), 0)
+        }
+    }
+
+    /// Appends the series of a fork.
+    pub(crate) fn join(&mut self, fork: Self) {
+        self.joined.push(fork.drafts);
     }
 
     /// Returns whether this many points could fit in the remaining size limit, at a typical small size per point.
     pub(crate) fn may_fit(&self, points: usize) -> bool {
-        points.saturating_mul("[1700000000,\"1\"],".len()) <= self.bytes_left
+        points.saturating_mul("[1700000000,\"1\"],".len()) <= self.bytes_left.load(Relaxed)
     }
 
-    /// Adds a point of the current series. `None` if `at` is not a step of this part, or the result is too large.
-    pub(crate) fn point(&mut self, kind: PointKind, at: Timestamp, text: &[u8]) -> Option<()> {
-        self.bytes_left = self.bytes_left.checked_sub(text.len() + 1)?;
+    /// Returns the last step of the cell that has the step `at`.
+    pub(crate) fn cell_end(&self, at: Timestamp) -> Option<Timestamp> {
+        Some(self.grid.cell(self.grid.cell_of(at)?).max)
+    }
+
+    /// Adds `count` points of the current series, all in the cell of the step `at`. `None` if `at` is not a step of this
+    /// part, or the result is too large.
+    pub(crate) fn points(&mut self, kind: PointKind, at: Timestamp, text: &[u8], count: usize) -> Option<()> {
+        spend(&self.bytes_left, text.len() + 1)?;
         let draft = self
             .drafts
             .get_mut(self.grid.cell_of(at)?.checked_sub(self.cells.start)?)?;
@@ -163,18 +196,17 @@ impl Cutter {
             list.push(b',');
         }
         list.extend_from_slice(text);
-        draft.count += 1;
+        draft.count += count as u64;
         Some(())
     }
 
     /// Finishes the series whose points were just added, giving it the labels `metric`. Returns `None` if the result
     /// exceeds the size limit.
     pub(crate) fn series(&mut self, metric: &[u8]) -> Option<()> {
-        for Draft { series, points, .. } in &mut self.drafts {
-            if points.iter().all(Vec::is_empty) {
-                continue;
-            }
-            self.bytes_left = self.bytes_left.checked_sub(metric.len() + 12)?;
+        let is_used = |draft: &&mut Draft| draft.points.iter().any(|list| !list.is_empty());
+        let used = self.drafts.iter_mut().filter(is_used).count();
+        spend(&self.bytes_left, used * (metric.len() + 12))?;
+        for Draft { series, points, .. } in self.drafts.iter_mut().filter(is_used) {
             put_field(series, metric);
             for list in points {
                 put_field(series, list);
@@ -185,21 +217,31 @@ impl Cutter {
     }
 
     /// Encodes the finished cells, and returns each with its index in the grid.
-    pub(crate) fn finish(self) -> impl Iterator<Item = (usize, Bytes)> {
+    pub(crate) fn finish(mut self) -> Vec<(usize, Bytes)> {
         let evaluated = self.grid.span(&self.cells);
         let infos = serde_json::to_vec(&self.infos).expect("strings are plain data");
-        self.cells.zip(self.drafts).map(move |(index, draft)| {
+        self.joined.insert(0, self.drafts);
+        let encode = |(position, index): (usize, usize)| {
             let steps = self.grid.span(&(index..index + 1));
-            let mut out = Vec::with_capacity(44 + infos.len() + draft.series.len());
+            let drafts = Vec::from_iter(self.joined.iter_mut().map(|of| std::mem::take(&mut of[position])));
+            let bytes: usize = drafts.iter().map(|draft| draft.series.len()).sum();
+            let mut out = Vec::with_capacity(52 + infos.len() + bytes);
             for time in [steps.min, steps.max, evaluated.min, evaluated.max] {
                 out.put_i64_le(time);
             }
-            out.put_u64_le(draft.count);
+            out.put_u64_le(drafts.iter().map(|draft| draft.count).sum());
+            out.put_f64_le(self.limit_share);
             put_field(&mut out, &infos);
-            out.put_slice(&draft.series);
+            drafts.iter().for_each(|draft| out.put_slice(&draft.series));
             (index, out.into())
-        })
+        };
+        self.cells.enumerate().map(encode).collect()
     }
+}
+
+fn spend(left: &AtomicUsize, bytes: usize) -> Option<()> {
+    let spent = left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(bytes));
+    spent.ok().map(drop)
 }
 
 #[cfg(test)]
@@ -211,14 +253,16 @@ mod tests {
         let grid = Grid::new(0, 3000, 1000, i64::MAX).unwrap();
         let mut cutter = Cutter::new(grid, 0..1, 1000);
         let histogram = |at: i64| format!(r#"[{at},{{"count":"1","buckets":[[0,"1","2","1"]]}}]"#);
-        cutter.point(PointKind::Float, 0, br#"[0,"1"]"#).unwrap();
+        cutter.points(PointKind::Float, 0, br#"[0,"1"]"#, 1).unwrap();
         for at in 1..4 {
             let text = histogram(at);
-            cutter.point(PointKind::Histogram, at * 1000, text.as_bytes()).unwrap();
+            cutter
+                .points(PointKind::Histogram, at * 1000, text.as_bytes(), 1)
+                .unwrap();
         }
-        assert_eq!(cutter.point(PointKind::Float, 1500, b""), None);
+        assert_eq!(cutter.points(PointKind::Float, 1500, b"", 1), None);
         cutter.series(b"{}").unwrap();
-        let (_, bytes) = cutter.finish().next().unwrap();
+        let (_, bytes) = cutter.finish().remove(0);
         let steps = TimeRange::new(2000, 2000);
         let fragments = Cell::decode(bytes.clone()).unwrap().fragments(steps).unwrap();
         assert_eq!(fragments[0].points, ["".to_owned(), histogram(2)]);

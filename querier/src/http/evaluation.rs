@@ -1,16 +1,11 @@
 //! One PromQL request with its parameters resolved. The querier's built-in frontend uses it to evaluate the parts of a
 //! split query.
 
-use super::{
-    answer::ApiResult,
-    json::Json,
-    params::ApiRequest,
-    result::{write_float, write_histogram_point},
-};
+use super::{answer::ApiResult, cut, params::ApiRequest};
 use crate::{
     cluster::{Members, Outcome, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
-    frontend::{Backend, CONFIRMING, Cutter, PointKind, RangeQuery, Reach, Read, Uncut, Versions},
+    frontend::{Backend, CONFIRMING, Cut, Cutter, RangeQuery, Reach, Read, Versions},
     service::{
         Querier,
         evaluate::{EvaluateError, Evaluated, hold_syntax},
@@ -19,18 +14,14 @@ use crate::{
     usage::Observer,
 };
 use model::{
-    cpu::yield_if_due,
     error::ErrorKind,
     matcher::{Matcher, compiles_quickly},
-    quota::Hold,
-    select::{Account, Resolution, SelectError},
+    select::{Account, Resolution},
     time::{TimeRange, Timestamp},
 };
-use promql::{
-    engine::{Query, QueryError, Times},
-    value::{MatrixSeries, Value},
-};
+use promql::engine::{Query, Times};
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -48,9 +39,6 @@ const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How long a query that was refused memory waits before it is repeated, so that what it freed counts as free.
 const MEMORY_PAUSE: Duration = Duration::from_millis(250);
-
-/// The usual length of a point in JSON.
-const POINT_TEXT_BYTES: usize = 32;
 
 pub(super) struct Evaluation<'a> {
     querier: &'a Querier,
@@ -119,7 +107,7 @@ impl<'a> Evaluation<'a> {
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
-        let limits = &self.api_request.limits;
+        let limits = &self.api_request.limits.metered();
         let source = || {
             let selected = (&self.api_request.tenants, &self.stores[..]);
             querier.query_source(selected, &self.read_options, &downsampling, limits)
@@ -203,8 +191,7 @@ impl<'a> Evaluation<'a> {
             return None;
         }
         let _syntax = hold_syntax(&self.query.text).ok()?;
-        // Do not split a query that has a data limit or exceeds the range limit: the tenant's limits apply to the whole
-        // query, including cached parts.
+        // Do not split a query that exceeds the range limit, which applies to the whole query.
         let (limits, step_ms) = (&self.api_request.limits, self.step_ms);
         let span_ms = || {
             let times = Times::Range { start, end, step_ms };
@@ -213,7 +200,7 @@ impl<'a> Evaluation<'a> {
                 ..self.query.clone()
             })
         };
-        if limits.counts_data() || (limits.values.range_max.is_some() && !limits.allows_span(span_ms()?)) {
+        if limits.values.range_max.is_some() && !limits.allows_span(span_ms()?) {
             return None;
         }
         let expr = promql::parse::parse(&self.query.text, self.querier.parser).ok()?;
@@ -224,11 +211,12 @@ impl<'a> Evaluation<'a> {
         }
         let options = settings.engine_options();
         let mut semantics = format!(
-            "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {} {:?}",
+            "{} {options:?} {partial} {replica_labels:?} {dedup:?} {:?} {} {:?} {:?}",
             self.querier.status.version(),
             self.resolution,
             self.lookback_ms,
-            self.api_request.tenants.stored_labels()
+            self.api_request.tenants.stored_labels(),
+            (limits.values.series_max, limits.values.bytes_max)
         );
         semantics.extend(self.api_request.tenants.selector().map(ToString::to_string));
         let query = RangeQuery {
@@ -286,9 +274,8 @@ impl Local<'_> {
             tenants: tenants.iter().map(ToString::to_string).collect(),
             ranges: ranges.map(|range| (range.min, range.max)).collect(),
         };
-        // Combine the versions by adding them, which is independent of order, so that all ring members compute the same
-        // values and can share a cache.
-        let (mut sums, mut is_foreign) = (vec![self.semantics; steps.len()], false);
+        let (mut distinct, mut is_foreign) = (vec![BTreeSet::new(); steps.len()], false);
+        let mut absent = Vec::new();
         for report in querier
             .cluster()
             .gather_for(Members::ReadBy(&tenants), &request, VERSIONS_TIMEOUT)
@@ -305,13 +292,32 @@ impl Local<'_> {
                     *querier.versions_retry_at.lock() = clock.monotonic() + VERSIONS_BACKOFF;
                     return Versions::Unavailable;
                 }
+                Outcome::Failed(_) if report.is_direct => {
+                    absent.push(report.node);
+                    continue;
+                }
                 Outcome::Reply(_) | Outcome::Failed(_) => return Versions::Unavailable,
             };
-            for (sum, version) in sums.iter_mut().zip(versions) {
-                *sum = sum.wrapping_add(version);
+            for (known, version) in distinct.iter_mut().zip(versions) {
+                known.insert(version);
             }
         }
-        let versions = sums.iter().map(|sum| format!("{CONFIRMING}{sum:016x}")).collect();
+        // If a read is complete without the absent members, every acknowledged write has changed another's version.
+        let hull = |a: TimeRange, b: TimeRange| TimeRange::new(a.min.min(b.min), a.max.max(b.max));
+        let range = self
+            .reach
+            .data(steps.iter().copied().reduce(hull).unwrap_or(TimeRange::ALL));
+        if !absent.is_empty() && !querier.cluster().is_complete_without(&absent, &tenants, range) {
+            return Versions::Unavailable;
+        }
+        // All ring members compute the same sum, and can share a cache. Those that have a range only in the bucket report
+        // the same version for it. That counts once, so the sum does not change while one of them is absent.
+        let sum = |known: BTreeSet<u64>| known.into_iter().fold(self.semantics, u64::wrapping_add);
+        let versions = Vec::from_iter(
+            distinct
+                .into_iter()
+                .map(|known| format!("{CONFIRMING}{:016x}", sum(known))),
+        );
         match is_foreign {
             true => Versions::Foreign(versions),
             false => Versions::Exact(versions),
@@ -362,31 +368,8 @@ impl Backend for Local<'_> {
         self.evaluation.run(times).await
     }
 
-    fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
-        let result = match response {
-            Ok(evaluated) => &evaluated.result,
-            Err(
-                EvaluateError::Full(_)
-                | EvaluateError::Query(
-                    QueryError::Execution(_) | QueryError::PoolExhausted(_) | QueryError::Select(SelectError::Limit(_)),
-                ),
-            ) => return Err(Uncut::Refused),
-            Err(_) => return Err(Uncut::Error),
-        };
-        let Value::Matrix(series) = &result.value else {
-            return Err(Uncut::Unmergeable);
-        };
-        let points = series.iter().map(|one| one.floats.len() + one.histograms.len()).sum();
-        if !result.warnings.is_empty() || !cutter.may_fit(points) {
-            return Err(Uncut::Unmergeable);
-        }
-        let _text = Hold::of(points * POINT_TEXT_BYTES).map_err(|_| Uncut::Unmergeable)?;
-        cutter.infos.clone_from(&result.infos);
-        let mut json = Json::new();
-        let cut = series
-            .iter()
-            .try_for_each(|series| cut_series(series, &mut json, cutter));
-        cut.ok_or(Uncut::Unmergeable)
+    async fn cut(&self, response: Self::Response, cutter: Cutter) -> (Self::Response, Cut) {
+        cut::into_cells(self.evaluation.querier, response, cutter).await
     }
 
     fn account(&self) -> Option<Arc<dyn Account>> {
@@ -395,20 +378,4 @@ impl Backend for Local<'_> {
         } = self.evaluation;
         Some(querier.evaluator.account(&api_request.tenant))
     }
-}
-
-fn cut_series(series: &MatrixSeries, json: &mut Json, cutter: &mut Cutter) -> Option<()> {
-    yield_if_due();
-    for (at, value) in &series.floats {
-        json.out.clear();
-        write_float(json, *at, *value);
-        cutter.point(PointKind::Float, *at, &json.out)?;
-    }
-    for (at, histogram) in &series.histograms {
-        json.out.clear();
-        write_histogram_point(json, *at, histogram);
-        cutter.point(PointKind::Histogram, *at, &json.out)?;
-    }
-    json.out.clear();
-    cutter.series(&json.labels(&series.labels).out)
 }

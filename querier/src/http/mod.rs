@@ -15,6 +15,7 @@ mod status;
 mod cardinality;
 mod lookup;
 mod result;
+mod cut;
 mod evaluation;
 mod merged;
 mod explain;

@@ -94,8 +94,9 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, request: ApiRe
     let step_ms = (request.step()? / NANOSECONDS).max(1);
     let evaluation = Evaluation::new(&querier, &request, Times::Range { start, end, step_ms }, false)?;
     Ok(ApiResponse::of(&match evaluation.splittable(start, end) {
-        Some((_, local)) => local.versions(&steps).await,
-        None => Versions::Unsplittable,
+        // A separate frontend cannot add up what the parts use of a limit.
+        Some((_, local)) if !request.limits.counts_data() => local.versions(&steps).await,
+        _ => Versions::Unsplittable,
     }))
 }
 
@@ -195,7 +196,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
         served.ok_or_else(|| ApiError::new(ErrorType::Canceled, "the query was canceled by an administrator"))?;
     let served = served.ok_or(NotFinished::InExecution)?;
     running.read = (!matches!(served, Served::Whole(Err(_)))).then(|| evaluation.read());
-    let Evaluated { mut result, spent } = match served {
+    let Evaluated { mut result, spent, .. } = match served {
         Served::Whole(evaluated) => evaluated?,
         Served::Merged(result) => return Ok(merged::respond(&querier.env, querier.settings.send_timeout, result)),
     };
@@ -341,6 +342,7 @@ fn respond(querier: &Arc<Querier>, mut json: Json, value: (ValueWriter, Held), i
 
 /// Returns a body that is encoded piece by piece as the client reads it.
 fn stream_body(querier: &Arc<Querier>, mut json: Json, mut writer: ValueWriter, held: Held) -> Body {
+    let encoder = querier.clone();
     stream::body(querier, async move |pieces| {
         let _held = held;
         loop {
@@ -349,7 +351,12 @@ fn stream_body(querier: &Arc<Querier>, mut json: Json, mut writer: ValueWriter, 
             if last {
                 return Ok(());
             }
-            writer.write(&mut json);
+            let encode = move || {
+                writer.write_in_parallel(&mut json);
+                (writer, json)
+            };
+            let encoded = encoder.compute("encode", encode).await;
+            (writer, json) = encoded.ok_or_else(|| stream::Aborted::Failed("the encoder panicked".to_owned()))?;
         }
     })
 }

@@ -11,10 +11,31 @@ use model::{
 };
 use promql::format::number::{write_fixed, write_short_timestamp, write_value};
 use promql::value::{MatrixSeries, Point, Value, VectorSample};
+use rayon::prelude::*;
 use std::{sync::Arc, vec};
 
 /// The size at which one piece of a streamed response ends. A piece can be larger, because a series is never split.
 pub(super) const PIECE_BYTES: usize = 512 << 10;
+
+/// The number of points that one task of the thread pool encodes.
+pub(super) const TASK_POINTS: usize = 8192;
+
+/// The typical size of a float point, and of a histogram point, in JSON.
+const POINT_BYTES: [usize; 2] = [32, 2048];
+
+pub(super) fn points_of(series: &MatrixSeries) -> usize {
+    series.floats.len() + series.histograms.len()
+}
+
+/// Divides `series` into runs of about [`TASK_POINTS`] points.
+pub(super) fn tasks(series: &[MatrixSeries]) -> Vec<&[MatrixSeries]> {
+    let mut points = 0;
+    let ends_task = |series: &MatrixSeries| {
+        points = if points >= TASK_POINTS { 0 } else { points } + points_of(series);
+        points >= TASK_POINTS
+    };
+    series.split_inclusive(ends_task).collect()
+}
 
 /// Writes a query's value incrementally.
 pub(super) struct ValueWriter {
@@ -48,7 +69,10 @@ impl ValueWriter {
                 Rest::Done
             }
             Value::Vector(samples) => Rest::Vector(samples.into_iter()),
-            Value::Matrix(series) => Rest::Matrix(series.into_iter(), Steps::default()),
+            Value::Matrix(series) => {
+                let steps = Steps::of(&series);
+                Rest::Matrix(series.into_iter(), steps)
+            }
         };
         Self {
             rest,
@@ -86,6 +110,40 @@ impl ValueWriter {
             }
         }
         true
+    }
+
+    /// Like [`Self::write`], but a matrix is encoded on the thread pool, which the caller waits for.
+    pub(super) fn write_in_parallel(&mut self, json: &mut Json) {
+        let Rest::Matrix(rest, steps) = &mut self.rest else {
+            self.write(json);
+            return;
+        };
+        let mut bytes = 0;
+        let fits = |series: &&MatrixSeries| {
+            bytes += series.floats.len() * POINT_BYTES[0] + series.histograms.len() * POINT_BYTES[1];
+            bytes += series.labels.text_len();
+            bytes <= 2 * PIECE_BYTES
+        };
+        // The last series is left to `write`, which ends the list.
+        let count = rest.as_slice().iter().take_while(fits).count();
+        let count = count.min(rest.len().saturating_sub(1));
+        if count < 2 {
+            self.write(json);
+            return;
+        }
+        let encode = |series: &[MatrixSeries]| {
+            let mut json = Json::new();
+            json.out.reserve(TASK_POINTS * POINT_BYTES[0]);
+            for series in series {
+                write_series(&mut json, series, steps);
+                json.raw(",");
+            }
+            json.out
+        };
+        let parts: Vec<_> = tasks(&rest.as_slice()[..count]).into_par_iter().map(encode).collect();
+        json.out.reserve(parts.iter().map(Vec::len).sum());
+        parts.iter().for_each(|part| json.out.extend_from_slice(part));
+        rest.nth(count - 1);
     }
 
     /// Returns whether everything has been written.
@@ -131,13 +189,26 @@ fn write_sample(json: &mut Json, sample: &VectorSample, has_layout: bool) {
 
 /// A cache of the formatted text `[timestamp,"` for the first steps of a matrix, in time order. The series of a range
 /// query share their steps, so each is formatted once.
-#[derive(Default)]
-struct Steps(Vec<(Timestamp, [u8; 31], u8)>);
+pub(super) struct Steps(Vec<(Timestamp, [u8; 31], u8)>);
 
 impl Steps {
     const COUNT_MAX: usize = 2048;
 
-    fn write_floats(&mut self, json: &mut Json, floats: &[(Timestamp, f64)]) {
+    /// Formats the steps of the longest series, unless no other could share them.
+    pub(super) fn of(series: &[MatrixSeries]) -> Self {
+        let longest = series.iter().max_by_key(|series| series.floats.len());
+        let floats = longest.filter(|_| series.len() > 1).map_or(&[][..], |of| &of.floats);
+        let mut json = Json::new();
+        let format = |&(at, _): &(Timestamp, f64)| {
+            json.out.clear();
+            let (written, mut text) = (&json.raw("[").timestamp(at).raw(",\"").out, [0; 31]);
+            text[..written.len()].copy_from_slice(written);
+            (at, text, written.len() as u8)
+        };
+        Self(floats.iter().take(Self::COUNT_MAX).map(format).collect())
+    }
+
+    pub(super) fn write_floats(&self, json: &mut Json, floats: &[(Timestamp, f64)]) {
         let mut index = self.0.partition_point(|step| step.0 < floats[0].0);
         for &(at, value) in floats {
             while self.0.get(index).is_some_and(|step| step.0 < at) {
@@ -150,14 +221,7 @@ impl Steps {
                     json.out.extend_from_slice(text);
                     json.out.truncate(start + usize::from(*len));
                 }
-                next => {
-                    let written = &json.raw("[").timestamp(at).raw(",\"").out[start..];
-                    if next.is_none() && self.0.len() < Self::COUNT_MAX {
-                        let mut text = [0; 31];
-                        text[..written.len()].copy_from_slice(written);
-                        self.0.push((at, text, written.len() as u8));
-                    }
-                }
+                _ => _ = json.raw("[").timestamp(at).raw(",\""),
             }
             write_value(&mut json.out, value);
             json.raw("\"],");
@@ -166,7 +230,7 @@ impl Steps {
     }
 }
 
-fn write_series(json: &mut Json, series: &MatrixSeries, steps: &mut Steps) {
+fn write_series(json: &mut Json, series: &MatrixSeries, steps: &Steps) {
     yield_if_due();
     json.raw("{\"metric\":").labels(&series.labels);
     if !series.floats.is_empty() {
@@ -186,7 +250,7 @@ fn write_series(json: &mut Json, series: &MatrixSeries, steps: &mut Steps) {
 }
 
 #[inline]
-pub(super) fn write_float(json: &mut Json, at: Timestamp, value: f64) {
+fn write_float(json: &mut Json, at: Timestamp, value: f64) {
     json.raw("[").timestamp(at).raw(",").value(value).raw("]");
 }
 
@@ -372,6 +436,28 @@ mod tests {
         let read: serde_json::Value = serde_json::from_slice(&whole).unwrap();
         assert_eq!(read["result"].as_array().unwrap().len(), 100);
         assert_eq!(read["result"][99]["values"][999], serde_json::json!([999, "999.25"]));
+    }
+
+    #[test]
+    fn parallel_pieces_equal_serial_ones() {
+        for (count, points) in [(0, 0), (1, 50_000), (2, 10), (3, 50_000), (300, 700), (40_000, 1)] {
+            let series = |index: i64| MatrixSeries {
+                labels: labels(&index.to_string()),
+                floats: (0..points)
+                    .map(|at| (at * 500 + index % 3 * 250, at as f64 / 7.0))
+                    .collect(),
+                histograms: vec![(9, Arc::default()); usize::from(index % 50 == 7)],
+            };
+            let (value, mut json) = (|| Value::Matrix((0..count).map(series).collect()), Json::new());
+            let mut writer = ValueWriter::new(&mut json, value(), b"}".to_vec());
+            while !writer.finished() {
+                writer.write_in_parallel(&mut json);
+            }
+            assert!(
+                json.out == text(value()).into_bytes(),
+                "{count} series of {points} points"
+            );
+        }
     }
 
     /// Parses responses recorded from a Thanos querier and writes them again; the text must be identical.

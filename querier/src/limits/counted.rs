@@ -48,6 +48,9 @@ impl Tally {
         *known = count.max(*known);
         let max = self.max;
         if *total <= max {
+            if let Some(mut share) = self.limits.share.as_ref().map(|share| share.lock()) {
+                *share = share.max(*total as f64 / max as f64);
+            }
             return Ok(());
         }
         let (key, what) = match self.measure {

@@ -119,6 +119,8 @@ impl Pools {
 pub(crate) struct Evaluated {
     pub(crate) result: QueryResult,
     pub(crate) spent: Timings,
+    /// See [`Limits::share`].
+    pub(crate) limit_share: f64,
 }
 
 /// The time that a query spent in each phase.
@@ -276,7 +278,11 @@ impl Evaluator {
             prepared: parsed.saturating_sub(started) + loaded_at.saturating_sub(entered),
             evaluated: self.env.clock.monotonic().saturating_sub(loaded_at),
         };
-        Ok(Evaluated { result, spent })
+        Ok(Evaluated {
+            result,
+            spent,
+            limit_share: limits.share(),
+        })
     }
 
     /// Waits for a permit until `deadline`.

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     frontend::{
-        Backend, CELLS_PARAMETER, CONFIRMING, Cutter, Key, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Read,
+        Backend, CELLS_PARAMETER, CONFIRMING, Cut, Cutter, Key, PointKind, RESULT_BYTES_MAX, RangeQuery, Reach, Read,
         Served, Uncut, VERSIONS_MEMBER, Versions, digest, time_of,
     },
     guards::ClaimAccount,
@@ -314,7 +314,7 @@ fn cut_matrix(body: &[u8], cutter: &mut Cutter) -> Option<()> {
             (PointKind::Histogram, series.histograms),
         ] {
             for point in points.into_iter().map(|point| point.get().as_bytes()) {
-                cutter.point(kind, time_of(point.strip_prefix(b"[")?)?, point)?;
+                cutter.points(kind, time_of(point.strip_prefix(b"[")?)?, point, 1)?;
             }
         }
         cutter.series(series.metric.get().as_bytes())?;
@@ -405,8 +405,8 @@ impl Backend for Remote<'_> {
         self.query(steps.or(self.aligned), RESULT_BYTES_MAX).await
     }
 
-    fn cut(&self, response: &Self::Response, cutter: &mut Cutter) -> Result<(), Uncut> {
-        match response {
+    async fn cut(&self, response: Self::Response, mut cutter: Cutter) -> (Self::Response, Cut) {
+        let cut = match &response {
             Ok(Incoming::Buffered(parts, body))
                 if parts.status == StatusCode::UNPROCESSABLE_ENTITY || is_overload(parts, body) =>
             {
@@ -414,12 +414,13 @@ impl Backend for Remote<'_> {
             }
             Ok(Incoming::Buffered(parts, _)) if parts.status != StatusCode::OK => Err(Uncut::Error),
             Ok(Incoming::Buffered(parts, body)) if !is_no_store(&parts.headers) => {
-                let _hold = Hold::of(CUT_BYTES_PER_BYTE * body.len()).map_err(|_| Uncut::Refused)?;
-                cut_matrix(body, cutter).ok_or(Uncut::Unmergeable)
+                let hold = Hold::of(CUT_BYTES_PER_BYTE * body.len()).map_err(|_| Uncut::Refused);
+                hold.and_then(|_hold| cut_matrix(body, &mut cutter).ok_or(Uncut::Unmergeable))
             }
             Ok(_) => Err(Uncut::Unmergeable),
             Err(_) => Err(Uncut::Error),
-        }
+        };
+        (response, cut.and_then(|()| cutter.into_cut()))
     }
 
     async fn may_share(&self) -> bool {
