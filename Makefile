@@ -111,8 +111,9 @@ compose: ## both stacks of deploy/compose under Docker or podman, with a receive
 s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of `make test`, since it takes minutes to build
 	$(CARGO) install s3s-fs --version 0.14.1 --features binary --locked --root $(S3)
 
-buckets: peers ## SeaweedFS, moto and Azurite (needs npm), faults, and what starts and queries over large blocks cost (minutes)
+buckets: peers ## SeaweedFS, moto, Azurite and fake-gcs-server (needs npm and Go), faults, and what starts and queries over large blocks cost (minutes)
 	hash azurite-blob 2>/dev/null || npm install --global --prefix $(S3) azurite@3.35.0
+	hash fake-gcs-server 2>/dev/null || GOBIN=$(S3)/bin go install github.com/fsouza/fake-gcs-server@v1.56.1
 	$(CARGO) test --release -p node --test suite bucket:: -- --include-ignored --skip garage --skip s3s --nocapture --test-threads 1
 
 compaction: build ## CPU and memory of `narthex compact` beside Thanos's compactor (NARTHEX_PEERS names a folder with thanos; minutes, 15 GB of disk)

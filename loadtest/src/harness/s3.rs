@@ -184,6 +184,22 @@ pub fn azurite(dir: &Path) -> anyhow::Result<Option<Bucket>> {
     Ok(bucket)
 }
 
+/// Starts fake-gcs-server with its files in `dir`; `None` if it is not installed. Also returns the value for
+/// `STORAGE_EMULATOR_HOST`, without which the document names a real bucket.
+pub fn fake_gcs(dir: &Path) -> anyhow::Result<Option<(Bucket, String)>> {
+    std::fs::create_dir_all(dir.join(BUCKET))?;
+    let (mut command, port) = (Command::new("fake-gcs-server"), free_port()?);
+    let flags = format!("-backend=memory -data=. -scheme=http -host=127.0.0.1 -port={port} -public-host=127.0.0.1");
+    command.args(flags.split(' ')).current_dir(dir);
+    let is_ready = || status(port, "GET", BUCKET) == Some(200);
+    Ok(
+        launch(command, "fake-gcs-server", "", port, is_ready)?.map(|mut bucket| {
+            bucket.document = format!("{{type: GCS, config: {{bucket: {BUCKET}}}}}");
+            (bucket, format!("127.0.0.1:{port}"))
+        }),
+    )
+}
+
 /// Starts moto as a bucket of type GCS; `None` if it is not installed. The XML API of GCS is that of S3, and
 /// fake-gcs-server lacks its multipart uploads.
 pub fn gcs_on_moto() -> anyhow::Result<Option<Bucket>> {

@@ -1,6 +1,7 @@
 //! The Google Cloud Storage backend (`type: GCS`).
 
 mod account;
+mod emulator;
 
 use super::{
     Opened,
@@ -46,7 +47,8 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
     if config.grpc_conn_pool_size > 0 {
         no_effect("config.grpc_conn_pool_size", "requests use HTTP");
     }
-    let clients = config.http_config.clients(env)?;
+    let mut clients = config.http_config.clients(env)?;
+    let mut parts = Parts::sized("config.chunk_size_bytes", config.chunk_size_bytes.0);
     let (mut builder, account) = match config.service_account.is_empty() {
         true => {
             let builder = GoogleCloudStorageBuilder::from_env();
@@ -59,6 +61,8 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
         let url = endpoint_url(host, true).context("STORAGE_EMULATOR_HOST")?;
         tracing::warn!("STORAGE_EMULATOR_HOST redirects GCS requests to {url}");
         builder = builder.with_base_url(url.as_str().trim_end_matches('/'));
+        clients.store = HttpClient::new(emulator::JsonUploads(clients.store));
+        parts = Parts::Disabled;
         if account.is_none() {
             builder = builder.with_bearer_token("emulator");
         }
@@ -98,7 +102,7 @@ pub(super) fn open(config: &GcsConfig, variables: &Variables, env: &Env) -> anyh
     Ok(Opened {
         store: Arc::new(builder.build().context("set up the client")?),
         shown: format!("gs://{}", config.bucket),
-        parts: Parts::sized("config.chunk_size_bytes", config.chunk_size_bytes.0),
+        parts,
     })
 }
 

@@ -245,3 +245,22 @@ async fn gcs_client_passes_the_conformance_suite() {
     let bucket = s3::gcs_on_moto().unwrap().expect("moto is installed");
     run(bucket.name, open(&bucket.document)).await;
 }
+
+/// Only a variable selects the emulator, so the test runs again in a process that has it, and no credentials.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes long to install: make buckets"]
+async fn fake_gcs_server_passes_the_conformance_suite() {
+    if let Ok(document) = std::env::var("EMULATED_BUCKET") {
+        return run("fake-gcs-server", open(&document)).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let (bucket, host) = s3::fake_gcs(dir.path()).unwrap().expect("fake-gcs-server is installed");
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--ignored", "--nocapture", "fake_gcs_server_passes"])
+        .env_clear()
+        .envs([("STORAGE_EMULATOR_HOST", &host), ("EMULATED_BUCKET", &bucket.document)])
+        .output()
+        .unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && log.contains("passed, 0 failed"), "{log}");
+}
