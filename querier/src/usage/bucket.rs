@@ -57,7 +57,7 @@ impl Tracker {
             let charge = self.env.memory().charge(Consumer::Reads);
             charge.try_grow(Demand::LargeRead, DECODING_FACTOR * object.size as usize)?;
             match decode(&bucket.get_opts(&path, Default::default()).await?.bytes().await?) {
-                Some(record) => self.merge(&record),
+                Some(record) => _ = self.merge(&record),
                 None => self.current().add_gap(written, "an object of the record was damaged"),
             }
             merged.push(path.into());

@@ -143,7 +143,15 @@ impl Tracker {
                 update.record.runs.clear();
             }
             if update.from != tracker.run {
-                tracker.merge(&update.record);
+                let is_new = tracker.merge(&update.record);
+                // The sender may have another bucket or none, so this process publishes for it.
+                let record = &update.record;
+                if record.tenants.values().any(|tenant| !tenant.reads.is_empty()) || (is_new && record.gap.is_some()) {
+                    tracker.has_read.store(true, Relaxed);
+                    if is_new {
+                        tracker.unpublished.notify_one();
+                    }
+                }
             }
             ready(Ok(tracker.run))
         });

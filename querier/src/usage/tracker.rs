@@ -70,7 +70,7 @@ pub struct Tracker {
     pub(super) unpublished: Notify,
     /// The bucket that other processes may read too.
     pub(super) bucket: OnceLock<Arc<dyn ObjectStore>>,
-    /// Whether this process has served a read that its object in the bucket lacks.
+    /// Whether this process has served a read, also for a querier, that its object in the bucket lacks.
     pub(super) has_read: AtomicBool,
     /// Held while the file is written.
     pub(super) saving: Mutex<()>,
@@ -120,13 +120,16 @@ impl Tracker {
         self.record.lock().add_gap(self.env.clock.now(), cause);
     }
 
-    pub(super) fn merge(&self, other: &Record) {
+    /// Returns whether `other` told more than later times.
+    pub(super) fn merge(&self, other: &Record) -> bool {
         let mut record = self.record.lock();
-        if record.merge(other) {
+        let is_new = record.merge(other);
+        if is_new {
             self.unsaved.notify_one();
         }
         other.tenants.keys().for_each(|id| record.bound(id, self.bytes_max));
         self.charge.set(record.bytes());
+        is_new
     }
 
     /// Records a read by a caller who is limited to the series that match `scope`.

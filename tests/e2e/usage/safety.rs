@@ -101,11 +101,14 @@ fn a_new_metric_or_tenant_gets_no_advice() -> Result<()> {
 }
 
 #[test]
-fn reads_of_an_unrelated_process_on_the_bucket_count() -> Result<()> {
+fn reads_of_unrelated_processes_on_the_bucket_count() -> Result<()> {
     let deployment = Deployment::new()?;
     let [node, other] = [deployment.process("", 0)?.start()?, deployment.process("", 1)?.start()?];
-    write(&node, "main", &["idle", "read"])?;
+    write(&node, "main", &["idle", "read", "read_through_gateway"])?;
     query(&other, "read")?;
+    let gateway = deployment.process("store", 0)?.start()?;
+    let querier = deployment.querier(0, &[&gateway])?;
+    query(&querier, "read_through_gateway")?;
     eventually(|| {
         let report = report(&node)?;
         ensure!(advice(&report) == ["drop idle"], "{report}");
