@@ -271,6 +271,16 @@ fn regular_deltas_that_start_at_their_timestamp_get_only_a_first_baseline() {
 }
 
 #[test]
+fn delta_of_a_few_milliseconds_gets_all_copies_of_its_baseline() {
+    for milliseconds in 0..10 {
+        let (fixture, start) = (fixture(), nanos(0) - milliseconds * 1_000_000);
+        let body = delta("a", 0, 1).replace(&nanos(-1).to_string(), &start.to_string());
+        assert_eq!(send(&fixture.receiver, body), 204);
+        assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 1.0], "{milliseconds}");
+    }
+}
+
+#[test]
 fn backlog_needs_no_further_lookup_even_out_of_order() {
     let fixture = fixture();
     let (node, before) = (member(&fixture), LOOKUPS.get());
