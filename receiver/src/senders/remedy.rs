@@ -41,7 +41,7 @@ pub fn remedy(reason: &str, example: &str) -> &'static str {
         "invalid_exemplar" => "Send exemplars in time order and with short labels, or turn them off at the sender.",
         OVERLAPPING_DELTAS => "Give each worker process its own service.instance.id, and add the series up in queries.",
         DOUBTFUL_BODY => {
-            "Check that the sender's body is complete and has numeric samples. End OpenMetrics with # EOF."
+            "Check that the sender's body is complete, is escaped and has numeric samples. End OpenMetrics with # EOF."
         }
         MERGED_RESOURCES => {
             "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \

@@ -129,6 +129,9 @@ pub(super) fn warning(document: &Document<'_>, counts: &Counts, body: &[u8]) -> 
         Document::Influx(_) if body.trim_ascii().is_empty() => return None,
         _ if counts.seen == 0 && counts.skipped_strings > 0 => "nothing was stored: all fields are strings",
         _ if counts.seen == 0 => "nothing was stored: the body has no samples",
+        Document::Influx(lines) if lines.has_doubtful_tag() => {
+            "a tag value with = after an escaped comma is stored as one value; escape = in it, and end no value with a backslash"
+        }
         Document::Prometheus(page) if page.lacks_eof() => "the OpenMetrics body lacks # EOF and may be truncated",
         _ => return None,
     };

@@ -267,12 +267,14 @@ fn after_a_refused_write_later_requests_are_pushed_in_small_batches_and_stored_c
 }
 
 #[test]
-fn text_without_samples_is_accepted_with_a_warning() {
+fn doubtful_text_is_accepted_with_a_warning() {
     for (protocol, body, warnings) in [
         (TEXT, "", 1),
         (TEXT, "# EOF\n", 1),
         (INFLUX, "log text=\"a\"", 1),
         (INFLUX, "", 0),
+        (INFLUX, r"job,filter=a\,b=c runs=1", 1),
+        (INFLUX, r"job,filter=a\,b\=c runs=1", 0),
     ] {
         let (fixture, mut reasons) = (Fixture::default(), Vec::new());
         assert_eq!(send(&fixture, protocol, body).answer.status, 204);

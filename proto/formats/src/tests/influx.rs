@@ -69,6 +69,7 @@ fn invalid_line_is_rejected_with_its_cause_and_other_lines_are_kept() {
         ("a b=1 1700000000", "line 2: timestamp 1700000000 is not in nanoseconds"),
         ("a,host b=1", "invalid tag \"host\""),
         (r"a,drive=D:\\,host=b c=1", "do not end a value with a backslash"),
+        (r"a,drive=D:\,host=b c=1", "do not end a value with a backslash"),
         (",host=a b=1", "the measurement is missing"),
     ] {
         let lines = read(format!("first v=1\n{line}\nlast v=3,s=\"text\""), "").unwrap();

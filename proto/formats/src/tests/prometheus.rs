@@ -42,11 +42,18 @@ fn open_metrics_has_timestamps_in_seconds() {
     let declared = |body| read(body, "application/openmetrics-text", "").unwrap();
     assert_eq!(declared("a 1 1700000001.001"), expected);
     assert_eq!(declared("# A page.\na 1 1700000001.001\n"), expected);
-    let cut = declared("# A page.\na 1 1700000001.001\nb 98");
-    assert!(
-        cut.len() == 2 && cut[0] == expected[0] && cut[1].contains("line 3: it may be truncated"),
-        "{cut:?}"
-    );
+    assert_eq!(declared("# A page.\na 1 1700000001.001"), expected);
+    for page in [
+        "# A page.\na 1 1700000001.001\nb 98",
+        "# A page.\na 1 1700000001.001\nb 9876543210",
+        "# A page.\na 1 1700000001.001\nb 98 170000000",
+    ] {
+        let cut = declared(page);
+        assert!(
+            cut.len() == 2 && cut[0] == expected[0] && cut[1].contains("line 3: it may be truncated"),
+            "{cut:?}"
+        );
+    }
 }
 
 #[test]

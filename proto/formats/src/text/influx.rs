@@ -6,7 +6,11 @@ use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, spl
 use crate::sink::{Locator, Pair, Series, Sink, quoted};
 use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
 use parking_lot::Mutex;
-use std::{borrow::Cow, ops::Range};
+use std::{
+    borrow::Cow,
+    ops::Range,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 /// Name of the label that stores the value of the `db` or `bucket` query parameter.
 const DATABASE_LABEL: &[u8] = b"db";
@@ -35,6 +39,7 @@ pub struct Document<'a> {
     /// The offset and error of the last line with invalid tags, cached because every field of that line reports the
     /// same error.
     invalid: Mutex<Option<(u32, String)>>,
+    has_doubtful_tag: AtomicBool,
 }
 
 // Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
@@ -62,6 +67,7 @@ impl<'a> Document<'a> {
             database: String::new(),
             extra: ExtraLabels::default(),
             invalid: Mutex::default(),
+            has_doubtful_tag: AtomicBool::new(false),
         };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             match &*name {
@@ -80,6 +86,11 @@ impl<'a> Document<'a> {
             }
         }
         Ok(document)
+    }
+
+    /// Whether a tag value of a series that was decoded may have been meant as two tags.
+    pub fn has_doubtful_tag(&self) -> bool {
+        self.has_doubtful_tag.load(Relaxed)
     }
 
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
@@ -224,16 +235,20 @@ impl<'a> Document<'a> {
         while let [_comma, more @ ..] = rest {
             let tag;
             (tag, rest) = token(more, |byte| byte == b',');
-            match token(tag, |byte| byte == b'=') {
-                (_, [_equals, value @ ..]) if hides_a_tag(value) => {
+            let (name @ [_, ..], [_equals, value @ ..]) = token(tag, |byte| byte == b'=') else {
+                return Err(format!("invalid tag {}: expected name=value", quoted(tag)));
+            };
+            if may_hide_a_tag(value) {
+                // A doubled backslash or the root of a drive leaves no doubt.
+                if value.windows(3).any(|end| matches!(end, [b'\\' | b':', b'\\', b','])) {
                     return Err(format!(
                         "invalid tag {}: escape \"=\" in a value, and do not end a value with a backslash",
                         quoted(tag)
                     ));
                 }
-                (name @ [_, ..], [_equals, value @ ..]) => tags.push((unescape(name, b" ,="), unescape(value, b" ,="))),
-                _ => return Err(format!("invalid tag {}: expected name=value", quoted(tag))),
+                self.has_doubtful_tag.store(true, Relaxed);
             }
+            tags.push((unescape(name, b" ,="), unescape(value, b" ,=")));
         }
         // A tag keeps its name, so the database gets the first name that no tag has with another value.
         let (mut label, database) = (Cow::Borrowed(DATABASE_LABEL), self.database.as_bytes());
@@ -255,10 +270,10 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Whether a tag value has an unescaped `=` after an escaped comma. The sender then probably meant two tags, and the
-/// first tag's value ends in a backslash that escaped the separating comma. A value with an earlier unescaped `=`, such
+/// Whether a tag value has an unescaped `=` after an escaped comma. The sender may have meant two tags, of which the
+/// first ends in a backslash that escaped the separating comma. A value with an earlier unescaped `=`, such
 /// as `cn=a\,ou=b`, is from a sender that does not escape them.
-fn hides_a_tag(value: &[u8]) -> bool {
+fn may_hide_a_tag(value: &[u8]) -> bool {
     let (before, rest) = token(value, |byte| byte == b'=');
     !rest.is_empty() && before.contains(&b',')
 }

@@ -75,7 +75,7 @@ impl<'a> Document<'a> {
         let lacks_eof = !has_eof && content_type.starts_with("application/openmetrics-text");
         // Scripts omit the last line feed. An exporter, whose page begins with comments, does not.
         let (lines, rest) = body.split_at(memchr::memrchr(b'\n', body).map_or(0, |at| at + 1));
-        let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty();
+        let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty() && !has_timestamp(rest);
         let mut document = Self {
             body: if is_cut { lines } else { body },
             is_json: false,
@@ -345,6 +345,13 @@ fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
         None if text.is_empty() => Err("the value is missing".to_owned()),
         None => Err(format!("invalid value {}: expected a number", quoted(text))),
     }
+}
+
+/// Whether a sample line has all ten digits of a timestamp in seconds, so that its value cannot be cut short.
+fn has_timestamp(line: &[u8]) -> bool {
+    let line = skip_blanks(line);
+    let numbers = split(line, line.contains(&b'#')).and_then(|line| value_and_time(line.numbers));
+    numbers.is_ok_and(|(_, time)| float(time).is_some_and(|seconds| seconds >= 1e9))
 }
 
 fn seconds(text: &[u8]) -> Result<Timestamp, String> {
