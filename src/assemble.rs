@@ -215,7 +215,7 @@ pub async fn assemble_on_bucket(
     let ready = background::follow_readiness(is_ready.clone(), &build.env, build.stop.clone());
     build.serve_views(&local, &reading);
     build.start_usage(&local, &reading, membership.as_ref(), ready.clone());
-    let service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
+    let mut service = build.store_service(&local, &reading, membership.as_ref(), is_ready);
     build.start_compactor(&local)?;
     build.check_setup(&local, &reading)?;
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
@@ -233,6 +233,7 @@ pub async fn assemble_on_bucket(
     if role.queries() {
         let (querier, routes) = build.querier(&local, &reading);
         router = router.merge(routes);
+        service = build.with_querier(service, &querier, &reading);
         if let Some((membership, receiver)) = membership.as_ref().zip(receiver.clone()) {
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())

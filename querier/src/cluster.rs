@@ -8,6 +8,7 @@ pub mod all_tenants;
 pub(crate) mod cardinality;
 mod metrics;
 mod partial;
+pub(crate) mod sites;
 
 pub use proto::peer::Topic;
 

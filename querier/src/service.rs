@@ -9,7 +9,7 @@ pub(crate) use crate::guards::unless;
 use crate::{
     activity::Activity,
     cluster::Cluster,
-    dedup::{Downsampling, ReadOptions},
+    dedup::ReadOptions,
     frontend::Frontend,
     limits::{Limits, ReadLimits},
     metrics::Metrics,
@@ -36,6 +36,7 @@ use promql::{
     ast::ParserOptions,
     engine::{Engine, EngineOptions, SAMPLE_BYTES},
 };
+use proto::thanos::ReplicaLabels;
 use std::{
     future::Future,
     sync::{Arc, OnceLock, atomic::AtomicBool},
@@ -47,6 +48,7 @@ use tokio::sync::oneshot;
 pub struct Querier {
     pub(crate) has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     pub(crate) external_labels: Labels,
+    pub(crate) uses_site_replica_labels: bool,
     pub(crate) env: Env,
     pub(crate) settings: QuerierSettings,
     pub(crate) status: Arc<dyn StatusProvider>,
@@ -79,6 +81,9 @@ pub struct QuerierParts {
     pub has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The labels that storage adds to the output of this process's rules.
     pub external_labels: Labels,
+    /// Whether a query without replica labels deduplicates by those that the endpoints announce, as in Thanos's
+    /// distributed mode.
+    pub uses_site_replica_labels: bool,
     /// Splits and caches range queries.
     pub frontend: Option<Frontend>,
     /// The processes that status routes report on, and that supply data versions for the cache.
@@ -193,11 +198,22 @@ impl Querier {
             has_thanos_source: parts.has_thanos_source.map(OnceLock::from).unwrap_or_default(),
             has_exact_lookups: parts.has_exact_lookups,
             external_labels: parts.external_labels,
+            uses_site_replica_labels: parts.uses_site_replica_labels,
             auto_downsampling: parts.auto_downsampling.into(),
             select,
             lookups,
             reads,
         })
+    }
+
+    /// The labels by which a query deduplicates unless its request names others.
+    pub fn replica_labels(&self) -> ReplicaLabels {
+        if self.uses_site_replica_labels && self.settings.replica_labels.is_empty() {
+            return self.cluster().site_replica_labels();
+        }
+        let mut own = ReplicaLabels::default();
+        (own.names, own.is_complete) = (self.settings.replica_labels.clone(), true);
+        own
     }
 
     pub(crate) fn usage(&self) -> &Arc<Tracker> {
@@ -226,20 +242,6 @@ impl Querier {
             true => Arc::clone(&self.select),
             false => Arc::new(self.cluster().matching(stores)),
         }
-    }
-
-    /// Like [`Self::select_of`], for a PromQL query, which can use downsampled data.
-    pub(crate) fn query_source(
-        &self,
-        (tenants, stores): (&TenantSet, &[Vec<Matcher>]),
-        read_options: &ReadOptions,
-        downsampling: &Arc<Downsampling>,
-        limits: &Limits,
-    ) -> Arc<dyn Select> {
-        let source = tenants.select(&*self.sources(stores), downsampling.resolution);
-        limits.source(source, |source| {
-            read_options.of_downsampled(source, Arc::clone(downsampling))
-        })
     }
 
     /// Returns a tenant's data with the request's read options and limits applied.

@@ -38,6 +38,10 @@ pub struct ThanosSettings {
     #[arg(long = "compat.selector-label", env = "NARTHEX_COMPAT_SELECTOR_LABEL", value_name = "NAME=VALUE", value_parser = label, value_delimiter = ',')]
     pub selector_labels: Vec<(String, String)>,
 
+    /// With distributed, a query without replica labels deduplicates by those of the queriers that it reads
+    #[arg(long = "compat.query-mode", env = "NARTHEX_COMPAT_QUERY_MODE", value_name = "MODE", default_value = "local", value_parser = ["local", "distributed"])]
+    pub(crate) query_mode: String,
+
     /// With --compat.thanos, a range query without a step gets 250 steps of at least this length
     #[arg(long = "compat.default-step", env = "NARTHEX_COMPAT_DEFAULT_STEP", value_name = "DURATION", default_value = "1s", value_parser = duration)]
     pub default_step: Duration,

@@ -6,6 +6,7 @@ mod alternation;
 mod data;
 mod replay;
 mod live;
+mod distributed;
 mod compaction;
 mod inventory;
 mod replacement;

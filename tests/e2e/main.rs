@@ -30,6 +30,7 @@ mod rules;
 mod rules_differential;
 mod setup;
 mod sidecar;
+mod sites;
 mod split;
 mod thanos_lines;
 mod usage;

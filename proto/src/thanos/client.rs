@@ -123,6 +123,7 @@ pub struct StoreClient {
     roster: Arc<Mutex<Option<Bytes>>>,
     program: Arc<Mutex<Program>>,
     shares_calls: Arc<AtomicBool>,
+    replica_labels: Arc<Mutex<Option<wire::ReplicaLabels>>>,
 }
 
 impl StoreClient {
@@ -145,6 +146,7 @@ impl StoreClient {
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
+            replica_labels: Arc::default(),
         })
     }
 
@@ -155,6 +157,7 @@ impl StoreClient {
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
+            replica_labels: Arc::default(),
         })
     }
 
@@ -219,6 +222,12 @@ impl StoreClient {
         Ok(response.into_inner())
     }
 
+    /// Returns the replica labels in the last Info response, or `None` if the endpoint evaluates no queries. They are
+    /// incomplete for a querier that does not announce them.
+    pub fn replica_labels(&self) -> Option<wire::ReplicaLabels> {
+        self.replica_labels.lock().clone()
+    }
+
     /// Calls the Info API.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
@@ -227,7 +236,9 @@ impl StoreClient {
             let is_thanos = response.get_ref().narthex.is_none();
             *self.program.lock() = if is_thanos { Program::Thanos } else { Program::Unknown };
         }
-        let info = response.into_inner();
+        let mut info = response.into_inner();
+        let announced = info.narthex.as_mut().and_then(|narthex| narthex.replica_labels.take());
+        *self.replica_labels.lock() = announced.or_else(|| (info.component_type == "query").then(Default::default));
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()

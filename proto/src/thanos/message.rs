@@ -392,6 +392,20 @@ pub(crate) struct NarthexInfo {
     /// Whether the endpoint returns only the data of the tenant in the call's metadata.
     #[prost(bool, tag = "1")]
     pub(crate) isolates_tenants: bool,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) replica_labels: Option<ReplicaLabels>,
+}
+
+/// The labels by which a process's queries deduplicate HA pairs.
+#[derive(Clone, PartialEq, Message)]
+#[non_exhaustive]
+pub struct ReplicaLabels {
+    /// The names of the labels.
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+    /// False if the process reads other queriers whose labels differ or are unknown.
+    #[prost(bool, tag = "2")]
+    pub is_complete: bool,
 }
 
 /// The response of `Info.Info`.

@@ -172,6 +172,11 @@ impl Endpoint {
         self.shared.client.roster()
     }
 
+    /// See [`StoreClient::replica_labels`].
+    pub(crate) fn replica_labels(&self) -> Option<proto::thanos::ReplicaLabels> {
+        self.shared.client.replica_labels()
+    }
+
     /// Returns the description and health of the endpoint.
     pub fn status(&self) -> EndpointStatus {
         let shared = &self.shared;

@@ -3,7 +3,7 @@
 
 use super::{answer::ApiResult, cut, params::ApiRequest};
 use crate::{
-    cluster::{Members, Outcome, topics::DataVersions},
+    cluster::{Members, Outcome, sites::SiteCheck, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
     frontend::{Backend, CONFIRMING, Cut, Cutter, RangeQuery, Reach, Read, Versions},
     service::{
@@ -46,6 +46,8 @@ pub(super) struct Evaluation<'a> {
     query: Query,
     step_ms: i64,
     read_options: ReadOptions,
+    /// Whether the replica labels are those that the endpoints announce.
+    has_site_labels: bool,
     /// The selectors of `storeMatch[]`.
     stores: Vec<Vec<Matcher>>,
     resolution: Resolution,
@@ -69,7 +71,12 @@ impl<'a> Evaluation<'a> {
         let settings = &querier.settings;
         let timeout = api_request.timeout()?.unwrap_or(Duration::MAX).min(settings.timeout);
         let lookback_ms = api_request.lookback()?;
-        let read_options = api_request.read_options(settings)?;
+        let mut read_options = api_request.read_options(settings)?;
+        let has_site_labels =
+            querier.uses_site_replica_labels && read_options.replica_labels.is_empty() && api_request.deduplicates()?;
+        if has_site_labels {
+            read_options.replica_labels = querier.replica_labels().names.into();
+        }
         let step_ms = match times {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
@@ -96,8 +103,17 @@ impl<'a> Evaluation<'a> {
             api_request,
             step_ms,
             read_options,
+            has_site_labels,
             timeout,
         })
+    }
+
+    pub(super) fn times(&self) -> Times {
+        self.query.times
+    }
+
+    pub(super) fn replica_labels(&self) -> &[String] {
+        &self.read_options.replica_labels
     }
 
     pub(super) fn read(&self) -> (u64, usize) {
@@ -108,9 +124,16 @@ impl<'a> Evaluation<'a> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
         let limits = &self.api_request.limits.metered();
+        let sites = self.has_site_labels.then(|| {
+            let select = |site| self.api_request.visible(Arc::new(site), self.resolution);
+            SiteCheck::new(querier.cluster(), self.read_options.replica_labels.clone(), select)
+        });
         let source = || {
-            let selected = (&self.api_request.tenants, &self.stores[..]);
-            querier.query_source(selected, &self.read_options, &downsampling, limits)
+            let source = self.api_request.visible(querier.sources(&self.stores), self.resolution);
+            let source = limits.source(source, |source| {
+                self.read_options.of_downsampled(source, downsampling.clone())
+            });
+            sites.iter().fold(source, |source, sites| sites.watch(source))
         };
         let run = || {
             let source = source();
@@ -150,6 +173,9 @@ impl<'a> Evaluation<'a> {
         let result = &mut evaluated.result;
         result.infos.extend(downsampling.notice());
         result.warnings.extend(downsampling.warning());
+        result
+            .warnings
+            .extend(sites.iter().flat_map(|sites| sites.warnings(querier.cluster())));
         if self.needs_starts {
             result.warnings.extend(downsampling.starts_warning());
             if querier.has_thanos_source.get().is_some_and(|has| has()) {

@@ -152,7 +152,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("query", "query.default-step", Rename("compat.default-step")),
     Row("query", "alert.query-url", UI),
     Row("query", "endpoint.sd-config-reload-interval store.sd-interval store.sd-dns-interval", RELOADS),
-    Row("query", "query.mode", Warn(&["local"], "series are read from the other queriers and evaluated here, so --query.replica-label must name their replica labels too")),
+    Row("query", "query.mode", Rename("compat.query-mode")),
     Row("query", "query.promql-engine query.disable-fallback? query.partition-label query.distributed-with-overlapping-interval? \
         query.max-concurrent-select query.conn-metric.label query.lazy-retrieval-max-buffered-responses \
         query.telemetry.request-duration-seconds-quantiles query.telemetry.request-samples-quantiles \

@@ -220,11 +220,6 @@ fn unsupported_data_or_security_flags_fail_with_a_suggested_alternative() {
 fn ignored_flags_with_a_consequence_warn_unless_their_value_is_harmless() {
     for (line, harmless, consequence) in [
         (
-            "query --query.mode=distributed",
-            "query --query.mode=local",
-            "--query.replica-label",
-        ),
-        (
             "store --no-cache-index-header",
             "store --cache-index-header",
             "--store.header-disk-bytes",

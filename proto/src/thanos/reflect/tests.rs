@@ -275,7 +275,10 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
             max_time: 2,
         }),
         query: Some(wire::Served {}),
-        narthex: Some(wire::NarthexInfo { isolates_tenants: true }),
+        narthex: Some(wire::NarthexInfo {
+            isolates_tenants: true,
+            replica_labels: None,
+        }),
     };
     assert_described("thanos.info.InfoResponse", &info.encode_to_vec());
 }
