@@ -4,7 +4,6 @@ use clap::ArgMatches;
 use config::Node;
 use rustix::{fs::Mode, process::umask};
 use std::{
-    ffi::c_int,
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -65,8 +64,10 @@ fn directories(mut command: &clap::Command, mut matches: &ArgMatches) -> Vec<Pat
 }
 
 /// Changes only the user and group of file operations. The capabilities stay, so root's files remain readable.
+#[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "these system calls have only C interfaces")]
 fn create_files_as(user: u32, group: u32) -> io::Result<()> {
+    use std::ffi::c_int;
     /// The header for `capget` and `capset`: interface version 3, and PID 0 for the calling thread.
     const HEADER: [u32; 2] = [0x2008_0522, 0];
     // SAFETY: these are the declarations in setfsuid(2) and capget(2), with arrays for the structures of 32-bit words.
@@ -89,4 +90,9 @@ fn create_files_as(user: u32, group: u32) -> io::Result<()> {
     setfsuid(old_user);
     setfsgid(old_group);
     Err(io::ErrorKind::PermissionDenied.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn create_files_as(_user: u32, _group: u32) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }

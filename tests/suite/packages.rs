@@ -99,3 +99,15 @@ fn the_tarball_and_the_packages_take_a_push_and_serve_a_query() -> Result<()> {
     );
     serves(&root, "lib/systemd/system/narthex.service")
 }
+
+/// A type check for macOS accepts such a declaration; only its linker would miss the function.
+#[test]
+fn c_functions_are_declared_only_for_linux() -> Result<()> {
+    let mut grep = Command::new("grep");
+    grep.args(["-rB9", "--include=*.rs", "--exclude-dir=tests", "extern \"C\" {"])
+        .args(["src", "ingest", "proto", "querier", "receiver", "storage"]);
+    for declaration in run(grep.current_dir(env!("CARGO_MANIFEST_DIR")))?.split("\n--\n") {
+        ensure!(declaration.contains("target_os = \"linux\""), "{declaration}");
+    }
+    Ok(())
+}
