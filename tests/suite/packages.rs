@@ -111,3 +111,23 @@ fn c_functions_are_declared_only_for_linux() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+#[ignore = "needs jq"]
+fn the_image_keeps_its_health_check_and_has_the_manifest_of_docker_load() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let script = r#"
+        for machine in aarch64 x86_64; do install -D /dev/null linux-$machine/narthex; done
+        "$0" . 1 | tar -x
+        blob() { jq -r "$1.digest" | sed 's|sha256:|blobs/sha256/|' | xargs cat; }
+        blob '.manifests[0]' <index.json | blob '.manifests[1]' | jq -r .config.mediaType
+        jq -r '.[1].Layers[0]' manifest.json | xargs tar -tzf | grep -x narthex
+        jq -r '.[1].Config' manifest.json | xargs jq -r '.architecture, .config.Healthcheck.Test[2]'"#;
+    let image = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/release/image");
+    let mut shell = Command::new("bash");
+    assert_eq!(
+        run(shell.args(["-euo", "pipefail", "-c", script, image]).current_dir(&dir))?,
+        "application/vnd.docker.container.image.v1+json\nnarthex\namd64\nhealthcheck\n"
+    );
+    Ok(())
+}
