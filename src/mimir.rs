@@ -13,9 +13,7 @@ const SAMPLED: usize = 32;
 pub(crate) async fn tenants(
     store: &Arc<dyn ObjectStore>,
 ) -> object_store::Result<Vec<(String, impl ObjectStore + use<>)>> {
-    let is_tenant = |dir: &Path| {
-        dir.as_ref().parse::<Ulid>().is_err() && !["__mimir_cluster", "__markers__"].contains(&dir.as_ref())
-    };
+    let is_tenant = |dir: &Path| !["__mimir_cluster", "__markers__"].contains(&dir.as_ref());
     let dirs = store
         .list_with_delimiter(None)
         .await?
@@ -38,7 +36,8 @@ pub(crate) fn wrote(meta: &BlockMeta) -> bool {
 /// Looks for a block in this layout, also below a storage prefix, and returns it with its tenant.
 pub(crate) async fn detect(store: &Arc<dyn ObjectStore>) -> object_store::Result<Option<(String, BlockMeta)>> {
     let mut tenants = tenants(store).await?;
-    tenants.retain(|(name, _)| !name.starts_with("narthex-"));
+    // A tenant's name may be a ULID too, but Narthex's own blocks would fill the sample.
+    tenants.retain(|(name, _)| !name.starts_with("narthex-") && name.parse::<Ulid>().is_err());
     for (top, dir) in tenants.into_iter().take(SAMPLED) {
         let objects: Vec<_> = dir.list(None).take(SAMPLED).try_collect().await?;
         let mut blocks = Vec::from_iter(objects.iter().filter_map(|object| {

@@ -125,6 +125,15 @@ fn history_continues_in_labelled_series_and_a_later_import_names_the_deletions_t
 }
 
 #[test]
+fn a_tenant_whose_name_is_a_ulid_is_imported() -> Result<()> {
+    let ((source, from), (_target, to)) = (bucket()?, bucket()?);
+    write_shard(&source.path().join("01ARZ3NDEKTSV4RRFFQ69G5FAV"), 1)?;
+    let from = from.replacen("objstore", "objstore-from", 1);
+    assert!(narthex(&["tools", "bucket", "import-mimir", &from, &to])?.contains(": copied"));
+    Ok(())
+}
+
+#[test]
 fn the_layout_is_named_below_a_storage_prefix() -> Result<()> {
     let ((dir, flag), home) = (bucket()?, tempfile::tempdir()?);
     write_shard(&dir.path().join("blocks/acme"), 1)?;
