@@ -218,3 +218,27 @@ fn a_delayed_rule_of_mimir_that_fails_is_named_with_its_tenant() -> Result<()> {
         &["NarthexRulesFailing", r#""tenant":"acme""#, r#""object":"Join""#],
     )
 }
+
+#[test]
+fn a_failed_reload_names_each_file_and_its_tenant() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let write = |rules, limits| -> Result<[String; 3]> {
+        file(&home.path().join("rules/acme"), "a.yml", rules)?;
+        Ok([
+            format!("--rule.tenant-dir={}/rules", home.path().display()),
+            format!("--rule-file={}", file(home.path(), "b.yml", rules)?),
+            format!("--limits.file={}", file(home.path(), "limits.yml", limits)?),
+        ])
+    };
+    let flags = write("groups: []", "default: {}")?;
+    let node = start(home.path(), "receive", &flags.each_ref().map(String::as_str))?;
+    write("groups: [{typo: 1}]", "default: {typo: 1}")?;
+    let tenants = [r#""tenant":"acme""#, r#""tenant":"default-tenant""#];
+    await_problem(
+        &node,
+        &[tenants[0], "a.yml", tenants[1], "b.yml", r#""object":"limits""#],
+    )?;
+    let rules = node.api().get("/api/v1/rules")?.text();
+    ensure!(rules.contains("b.yml") && !rules.contains("a.yml"), "{rules}");
+    Ok(())
+}

@@ -45,7 +45,7 @@ test("the overview shows how to send, and changes with the first sample", async 
 test("the overview lists the condition of a shipped alert once, while it holds", async ({ page }) => {
   await open(page, "");
   cluster.setLimitsValid(false);
-  const problem = page.getByRole("link", { name: /^Each of the nodes .* runs on an outdated configuration\./ });
+  const problem = page.getByRole("link", { name: /^Each of the nodes .* runs on an outdated configuration: limits\./ });
   await expect(problem).toBeVisible();
   cluster.setLimitsValid(true);
   await expect(page.getByText("Narthex is healthy")).toBeVisible();

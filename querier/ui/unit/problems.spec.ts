@@ -16,3 +16,10 @@ test("a node's lost writes are listed unless a sender has the same reason", () =
     "Writes of Prometheus/3 at 10.0.0.1 are rejected: unauthenticated.",
   ]);
 });
+
+test("an invalid rule file leads to the rules of its tenant", () => {
+  const problems = [{ alert: "NarthexReloadFailed", tenant: "acme", object: "a.yml", text: "", fix: "" }];
+  const facts = { senders: { now: 0, senders: [] }, nodes: [{ node: "a", problems }] };
+  const [problem] = problemsOf({ ...facts, tenants: [], rings: [], stores: [] });
+  expect([problem?.page, problem?.params]).toEqual(["rules", { tenant: "acme", tab: "rules" }]);
+});

@@ -25,7 +25,8 @@ pub(super) enum Overview {
     Lasting,
     /// The page lists the condition if it holds for the current metrics of all processes together.
     Cluster,
-    /// The page lists the condition if this expression holds for a process, because the alert's needs a Prometheus.
+    /// The page lists the condition if this expression holds for a process, because the alert's needs a Prometheus or
+    /// drops the label that names the cause.
     By(&'static str),
     /// The page never lists the condition, because only a Prometheus that scrapes all processes can evaluate it.
     Never,
@@ -63,12 +64,16 @@ pub(crate) struct Problem {
     /// The name of the rule, metric, block, setting or peer that is affected.
     #[serde(skip_serializing_if = "Option::is_none")]
     object: Option<String>,
+    /// The label `file` of the alert: the kind of configuration file that is affected.
+    #[serde(skip)]
+    pub(crate) file: Option<String>,
 }
 
 impl Problem {
     /// This problem, narrowed to one object.
     pub(crate) fn about(&self, tenant: Option<&str>, object: &str) -> Self {
         let owner = tenant.map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
+        let object = &object[..object.floor_char_boundary(200)];
         Self {
             text: format!("{}: {object}{owner}.", self.text.trim_end_matches('.')),
             tenant: tenant.map(str::to_owned),
@@ -137,6 +142,7 @@ impl Condition {
             text: text + ".",
             reason: labels.get("reason").map(str::to_owned),
             tenant: labels.get("tenant").map(str::to_owned),
+            file: labels.get("file").map(str::to_owned),
             object: ["metric", "endpoint", "setting"]
                 .iter()
                 .find_map(|name| labels.get(name))

@@ -684,7 +684,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             or narthex_rule_last_reload_successful == 0 or narthex_sidecar_last_reload_successful == 0)",
         hold: "5m",
         severity: Warning,
-        overview: AtOnce,
+        overview: By("narthex_config_last_reload_successful == 0\n\
+            or narthex_rule_last_reload_successful == 0 or narthex_sidecar_last_reload_successful == 0"),
         summary: "{{ $labels.instance }} runs on an outdated configuration",
         runbook: "A changed file is invalid and the previous version stays in use, but the next start would fail. The\n\
             log names the file and line. Validate the fix with `narthex check config` or `narthex check rules`.",

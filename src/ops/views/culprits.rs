@@ -28,6 +28,9 @@ impl Culprits {
     /// Returns a copy of `problem` for each culprit, or the problem itself if none is known.
     pub(super) fn of(&self, problem: &Problem, gateway: Option<&Gateway>) -> Vec<Problem> {
         let mut found = Vec::new();
+        if let Some(file) = &problem.file {
+            return vec![problem.about(None, file)];
+        }
         if let Some(ruler) = self.ruler.get().and_then(Weak::upgrade) {
             let objects = in_ruler(&ruler, problem.alert).into_iter().take(LISTED_MAX);
             found.extend(objects.map(|(tenant, object)| problem.about(Some(tenant.as_str()), &object)));
@@ -43,9 +46,17 @@ impl Culprits {
     }
 }
 
-/// Returns one rule, group or Alertmanager for each tenant that `alert` concerns.
+/// Returns one rule, group, file or Alertmanager for each tenant that `alert` concerns.
 fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
-    let mut found = BTreeMap::new();
+    let mut found = match alert {
+        "NarthexReloadFailed" => ruler.invalid_files(),
+        "NarthexRuleGroupInvalid" => ruler.invalid_stored_groups(),
+        _ => BTreeMap::new(),
+    };
+    // An error begins with its file or group. The Rules page has the rest.
+    for error in found.values_mut() {
+        error.truncate(error.find(": ").unwrap_or(error.len()));
+    }
     if matches!(alert, "NarthexAlertsNotDelivered" | "NarthexAlertsDropped") {
         for tenant in ruler.tenants() {
             let failed = ruler
@@ -72,9 +83,7 @@ fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
             _ => None,
         };
         if let Some(name) = name {
-            found
-                .entry(tenant.clone())
-                .or_insert_with(|| name.chars().take(200).collect());
+            found.entry(tenant.clone()).or_insert_with(|| name.clone());
         }
     });
     found

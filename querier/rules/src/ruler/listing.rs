@@ -1,7 +1,7 @@
 //! Lists the rule groups of this process and of the other ring members. A listing that may be incomplete carries a
 //! warning.
 
-use super::Ruler;
+use super::{Ruler, State};
 use crate::{
     group::Group,
     sharding::{self, Members, SYNCED},
@@ -14,7 +14,7 @@ use model::{
     select::{Listed, SelectError},
     tenant::Tenant,
 };
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 impl Ruler {
     /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
@@ -43,8 +43,27 @@ impl Ruler {
     }
 
     /// The tenants that have rule groups here.
-    pub fn tenants(&self) -> std::collections::BTreeSet<Tenant> {
+    pub fn tenants(&self) -> BTreeSet<Tenant> {
         self.state.lock().loaded().map(|(_, owner, _)| owner.clone()).collect()
+    }
+
+    /// The tenants whose rule files could not be reloaded, each with an error.
+    pub fn invalid_files(&self) -> BTreeMap<Tenant, String> {
+        let state = self.state.lock();
+        BTreeMap::from_iter(
+            self.file_problems(&state)
+                .map(|(tenant, problem)| (tenant.clone(), problem.clone())),
+        )
+    }
+
+    /// The tenants that have an invalid group in the bucket, each with an error.
+    pub fn invalid_stored_groups(&self) -> BTreeMap<Tenant, String> {
+        BTreeMap::from_iter(self.state.lock().bucket.problems.iter().cloned())
+    }
+
+    fn file_problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Tenant, &'a String)> {
+        let problems = state.file_problems.iter();
+        problems.map(|(tenant, problem)| (tenant.as_ref().unwrap_or(&self.files.default_tenant), problem))
     }
 
     /// Like [`Self::own_groups`], but adds warnings if the tenant may have groups that no member evaluates.
@@ -62,8 +81,8 @@ impl Ruler {
             warnings.push("alerts are missing: rules are not evaluated until this process is ready".to_owned());
         }
         warnings.extend(bucket.lost.contains(tenant).then(store::lost_text));
-        let problem = state.file_problems.get(&Some(tenant.clone()));
-        warnings.extend(problem.map(|problem| format!("a rule file is invalid: {problem}")));
+        let problems = self.file_problems(&state).filter(|(owner, _)| *owner == tenant);
+        warnings.extend(problems.map(|(_, problem)| format!("a rule file is invalid: {problem}")));
         let problems = bucket.problems.iter().filter(|(owner, _)| owner == tenant);
         warnings.extend(
             problems
