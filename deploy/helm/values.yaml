@@ -42,7 +42,7 @@ tls:
   # A Secret with tls.crt, tls.key and ca.crt. The certificate must be for server and client authentication, and list
   # the name of the main Service.
   existingSecret: ""
-  # Further names for the generated certificate, which lasts ten years.
+  # Further names or IP addresses for the generated certificate, which lasts ten years.
   extraNames: []
 
 auth:
@@ -70,10 +70,10 @@ ring:
   # Helm notices a scale-down itself. With Argo CD, set this while lowering `replicas`.
   alwaysDrain: false
 
-# The single node, or each receiver. A process sizes itself by its memory limit.
+# The single node, or each receiver. A process sizes itself by its memory limit, which is also the default request.
 receive:
   resources:
-    requests: {cpu: 500m, memory: 4Gi}
+    requests: {cpu: 500m}
     limits: {memory: 4Gi}
   storage: {size: 50Gi, className: ""}
 
@@ -84,7 +84,7 @@ query:
     requests: {cpu: 250m, memory: 1Gi}
     limits: {memory: 4Gi}
 
-# A pod of a ring, and part of a single node.
+# A pod of a ring. A single node compacts within its own resources and storage.
 compact:
   enabled: true
   resources:

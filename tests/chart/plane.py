@@ -88,7 +88,7 @@ def start_plane(address):
         api('/api/v1/nodes', {
             'metadata': {'name': f'node{number}', 'labels': labels},
             'status': {'capacity': {'cpu': '8', 'memory': '32Gi', 'pods': '20'}, 'conditions': [{'type': 'Ready', 'status': 'True'}]}})
-    for number in range(10):
+    for number in range(12):
         api('/api/v1/persistentvolumes', {'metadata': {'name': f'disk{number}'}, 'spec': {
             'capacity': {'storage': '100Gi'}, 'accessModes': ['ReadWriteOnce', 'ReadWriteMany'], 'hostPath': {'path': '/unused'}}})
     for kind in 'ServiceMonitor', 'PrometheusRule':

@@ -105,27 +105,63 @@ def refuse_bad_values():
     run('helm', 'template', CHART, '--set=image.repository=narthex,auth.existingSecret=s')
     for change, message in [('mode=ring', 'needs bucket'), ('retention=6m', 'retention'), ('ring.replica=5', 'replica'),
                             ('ring.replicas=5', 'mode=ring'), ('backup.schedule=@daily', 'backup.bucket'),
-                            ('settings.data.dir=/x', 'controls data.dir'),
+                            ('settings.data.dir=/x', 'controls data.dir'), ('compact.storage.size=1Ti', 'mode=ring'),
+                            ('alertmanagers={http://a},settings.alertmanagers.url=http://b', 'controls alertmanagers.url'),
                             ('auth.existingSecret=s,auth.tokens.agent.tenants={acme}', 'its web.yml')]:
         done = subprocess.run(['helm', 'template', CHART, f'--set=image.repository=narthex,{change}'], capture_output=True, text=True)
         assert done.returncode and message in done.stderr, (change, done.stderr)
 
 
-def install():
+def kustomize():
+    """Runs the Kustomize base with both components, and removes it again."""
     api(CORE + '/persistentvolumeclaims', {'metadata': {'name': 'buckets'}, 'spec': {
         'accessModes': ['ReadWriteMany'], 'resources': {'requests': {'storage': '1Gi'}}}})
-    for name in 'ring', 'backup', 'restored', 'single':
+    for name in 'ring', 'backup', 'restored', 'single', 'base', 'base-backup':
         os.makedirs(f'claims/buckets/{name}')
         os.chown(f'claims/buckets/{name}', 65532, 65532)
     shutil.copytree(DEPLOY / 'kubernetes', 'overlay/base')
-    for components in [], ['base/components/secure', 'base/components/backup']:
-        write('overlay/kustomization.yaml', {'resources': ['base'], 'components': components})
-        run('kubectl', 'apply', '--dry-run=server', '-k', 'overlay')
+    run('kubectl', 'apply', '--dry-run=server', '-k', 'overlay/base')
+    run(DEPLOY / 'credentials', 'keys')
+    run('kubectl', 'create', 'secret', 'generic', 'narthex-credentials', '--from-file=keys')
+    mount = {'spec/volumes/-': BASE['pod']['volumes'][0], 'spec/containers/0/volumeMounts/-': BASE['pod']['volumeMounts'][0]}
+    write('overlay/kustomization.yaml', {
+        'resources': ['base'], 'components': ['base/components/secure', 'base/components/backup'],
+        'secretGenerator': [{'name': f'narthex-{name}', 'literals': ['bucket.yml=' + json.dumps(bucket(directory)['config'])]}
+                            for name, directory in (('bucket', 'base'), ('backup', 'base-backup'))],
+        'patches': [{'target': {'kind': kind},
+                     'patch': json.dumps([{'op': 'add', 'path': f'{spec}/template/{path}', 'value': value} for path, value in mount.items()])}
+                    for kind, spec in (('StatefulSet', '/spec'), ('CronJob', '/spec/jobTemplate/spec'))]})
+    run('kubectl', 'apply', '-k', 'overlay')
+
+    def call(service, path, token, body=None):
+        context = ssl.create_default_context(cafile='keys/ca.crt')
+        return fetch(f'https://narthex-{service}:10902/api/v1/{path}', Path(f'keys/{token}.token').read_text(), context, body)
+
+    def has_sample():
+        response = json.loads(call('query', 'query?query=hello', 'grafana'))
+        assert not response.get('warnings'), response
+        return response['data']['result']
+
+    until('a write', lambda: call('write', 'import/prometheus', 'agent', b'hello 7') == '')
+    until('its sample from all sources', has_sample)
+    back_up('narthex')
+    assert list(Path('claims/buckets/base-backup').glob('*/meta.json'))
+    run('kubectl', 'delete', 'job', 'narthex-now')
+    run('kubectl', 'delete', '-k', 'overlay')
+    until('the pods to end', lambda: not api(CORE + '/pods')['items'])
+    # The chart's claims have the same names.
+    for claim in Path('claims').glob('data-*'):
+        shutil.rmtree(claim)
+
+
+def install():
     start('alertmanager', 'prometheus-alertmanager', '--storage.path=alerts', '--cluster.listen-address=',
           '--config.file=' + write('alertmanager.yml', {'route': {'receiver': 'none'}, 'receivers': [{'name': 'none'}]}))
     deploy('narthex', RING)
     client = Client('narthex')
     assert sorted(member['zone'] for member in client.members()) == ['a', 'b', 'c'], client.members()
+    assert client.call('cluster/nodes')['data'][0]['node'] in [member['address'] for member in client.members()]
+    assert client.call('cluster/nodes', service='-query')['data'][0]['node'].startswith('narthex-query-')
     for token, status in (None, 401), ('agent', 403):
         try:
             raise AssertionError(client.call('labels', token))
@@ -191,7 +227,8 @@ def roll_back(client):
 
 def upgrade(client):
     before = receiver_ids()
-    deploy('narthex', RING, 'retention=1y', 'tls.extraNames={metrics.internal}')
+    deploy('narthex', RING, 'retention=1y', 'tls.extraNames={metrics.internal,10.1.2.3}')
+    assert 'does match' in run('openssl', 'x509', '-noout', '-checkip', '10.1.2.3', stdin=secret('narthex-tls')['tls.crt'])
     assert not before & receiver_ids(), 'Helm returned before every pod was replaced'
     await_every_sample(client)
 
@@ -213,7 +250,8 @@ def restore_to_one_node(client):
 
 
 def one_node_without_a_bucket():
-    deploy('one', {**BASE, 'backup': {**RING['backup'], 'bucket': bucket('single')}})
+    deploy('one', {**BASE, 'backup': {**RING['backup'], 'bucket': bucket('single')}}, 'receive.resources.limits.memory=2Gi')
+    assert api(CORE + '/pods/one-narthex-single-0')['spec']['containers'][0]['resources']['requests']['memory'] == '2Gi'
     client = Client('one-narthex')
     until('a write', lambda: client.call('import/prometheus', 'agent', body=b'hello 7') == {})
     until('its sample', lambda: client.values('hello') == ['7'])
@@ -247,6 +285,7 @@ def main():
     step(refuse_bad_values)
     step(start_plane, GATEWAY)
     start_kubelet('narthex', fail)
+    step(kustomize)
     client = step(install)
     step(push_and_alert, client)
     step(monitor)

@@ -16,7 +16,11 @@
 {{- end }}
 {{- $data := (lookup "v1" "Secret" .Release.Namespace (print $name "-tls")).data | default dict }}
 {{- if or (not $stored) (ne (get $data "names") $listed) }}
-{{- $cert := genSignedCertWithKey $name (list "127.0.0.1") $names 3650 $ca (genPrivateKey "ecdsa") }}
+{{- $addresses := list "127.0.0.1" }}
+{{- range .Values.tls.extraNames }}
+{{- if regexMatch `^[0-9.]+$|:` . }}{{ $addresses = append $addresses . }}{{ $names = without $names . }}{{ end }}
+{{- end }}
+{{- $cert := genSignedCertWithKey $name $addresses $names 3650 $ca (genPrivateKey "ecdsa") }}
 {{- $data = dict "tls.crt" (b64enc $cert.Cert) "tls.key" (b64enc $cert.Key) "ca.crt" (b64enc $ca.Cert) "names" $listed }}
 {{- end }}
 apiVersion: v1

@@ -13,8 +13,13 @@
 {{- if lt (int .Values.ring.replicas) (int .Values.ring.replicationFactor) }}
 {{- fail "ring.replicas must be at least ring.replicationFactor" }}
 {{- end }}
-{{- else if or .Values.query.replicas (ne (int .Values.ring.replicas) 3) (ne (int .Values.ring.replicationFactor) 3) }}
-{{- fail "the values of ring and query need mode=ring" }}
+{{- else }}
+{{- with .Values }}
+{{- $given := list .query.replicas .ring.replicas .ring.replicationFactor .ring.zoneSpread .compact.storage.size .compact.storage.className }}
+{{- if ne (toJson (append $given (dig "resources" "limits" "memory" "" .compact))) `[0,3,3,"preferred","50Gi","","4Gi"]` }}
+{{- fail "the values of ring and query, and the compactor's resources and storage, need mode=ring" }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace (print $name (ternary "-single" "-receive" (eq .Values.mode "ring"))) }}
 {{- fail "a release cannot change its mode; install another one, and restore a backup there" }}
@@ -56,10 +61,11 @@
 {{- fail "the chart defines the tokens operator and monitor; choose another name" }}
 {{- end }}
 {{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix)$` }}
+{{- $setBy := dict "rule.tenant-dir" .Values.rules "web.enable-admin-api" .Values.backup.schedule "alertmanagers.url" .Values.alertmanagers }}
 {{- $settings := dict }}
 {{- include "narthex.flatten" (list $settings "" .Values.settings) }}
 {{- range keys $settings }}
-{{- if or (regexMatch $owned .) (and $.Values.rules (eq . "rule.tenant-dir")) (and $.Values.backup.schedule (eq . "web.enable-admin-api")) }}
+{{- if or (regexMatch $owned .) (get $setBy .) }}
 {{- fail (printf "the chart controls %s, so it cannot be in settings" .) }}
 {{- end }}
 {{- end }}
