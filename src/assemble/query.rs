@@ -2,6 +2,7 @@
 
 use super::{Build, background, labels, local::Local, query_runtime, translate};
 use crate::{
+    notices,
     ops::{metrics::dns, status::Status},
     settings::{
         Settings,
@@ -51,6 +52,16 @@ pub(super) struct ReadPath {
 }
 
 impl Build<'_> {
+    /// How views name this process. Behind a load balancer, a wildcard address would not say which one it is.
+    fn shown_address(&self) -> String {
+        let listening = self.addresses.grpc;
+        let by_host = || Some(format!("{}:{}", notices::host_name(&self.env)?, listening.port()));
+        let named = self.settings.cluster_advertise.clone().or_else(by_host);
+        named
+            .filter(|_| listening.ip().is_unspecified())
+            .unwrap_or_else(|| listening.to_string())
+    }
+
     pub(super) fn open_read_path(&mut self, local: &Local) -> anyhow::Result<ReadPath> {
         let policy = match self.settings.query_partial_response {
             true => Policy::Partial,
@@ -97,7 +108,7 @@ impl Build<'_> {
             usage: self.open_usage(&selector)?,
             selector,
             policy,
-            cluster: Cluster::new(self.env.clone(), self.addresses.grpc.to_string(), sets),
+            cluster: Cluster::new(self.env.clone(), self.shown_address(), sets),
             endpoints,
             members,
             fanout,
