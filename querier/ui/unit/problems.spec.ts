@@ -23,3 +23,17 @@ test("an invalid rule file leads to the rules of its tenant", () => {
   const [problem] = problemsOf({ ...facts, tenants: [], rings: [], stores: [] });
   expect([problem?.page, problem?.params]).toEqual(["rules", { tenant: "acme", tab: "rules" }]);
 });
+
+test("a problem that counts blocks names each with its tenant, and leads to it", () => {
+  const sizes = { minTime: 0, maxTime: 1, resolution: 0, level: 1, series: 1, samples: 1, bytes: 1 };
+  const block = (id: string, more = {}) => ({ id, labels: { tenant_id: "acme" }, ...sizes, ...more });
+  const blocks = [block("A"), block("B", { quarantine: "damaged" }), block("C", { losses: ["1 sample"] })];
+  const alerts = ["NarthexBlocksQuarantined", "NarthexStoredSamplesLost", "NarthexCompactionBlocked"];
+  const problems = alerts.map((alert) => ({ alert, text: `it has ${alert}.`, fix: "" }));
+  const nodes = [{ node: "a", problems }];
+  const facts = { senders: { now: 0, senders: [] }, nodes, tenants: [], rings: [], stores: [] };
+  const found = problemsOf({ ...facts, blocks, obstacles: { A: ["is too large"] } });
+  expect(found.map(({ params }) => params)).toEqual(["B", "C", "A"].map((search) => ({ tenant: "acme", search })));
+  expect(found[0]?.text).toBe("Node a has NarthexBlocksQuarantined: B of tenant acme.");
+  expect(problemsOf(facts).map(({ page }) => page)).toEqual(["blocks", "blocks", "blocks"]);
+});

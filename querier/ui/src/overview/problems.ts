@@ -2,7 +2,7 @@
 
 import { plural } from "../format";
 import { nodeProblems, recentRejections } from "../health";
-import type { NodeProblem, NodeStatus, Ring, Sender, Senders, Store, TenantUsage } from "../types";
+import type { Block, NodeProblem, NodeStatus, Ring, Sender, Senders, Store, TenantUsage } from "../types";
 
 export interface Facts {
   senders: Senders;
@@ -10,6 +10,10 @@ export interface Facts {
   tenants: TenantUsage[];
   rings: Ring[];
   stores: Store[];
+  /** The blocks in the bucket, if a problem concerns some. */
+  blocks?: Block[];
+  /** Why blocks cannot be compacted, by their IDs. */
+  obstacles?: Record<string, string[]>;
 }
 
 export interface Problem {
@@ -25,6 +29,27 @@ export interface Problem {
 
 /** The alerts whose text ends with the reason of a rejection. */
 const LOST_WRITES = ["NarthexSamplesRejected", "NarthexWritesRefused"];
+
+/** The alerts that count blocks, each with the test for those blocks. */
+const IS_AFFECTED: Record<string, (block: Block, facts: Facts) => unknown> = {
+  NarthexBlocksQuarantined: (block) => block.quarantine,
+  NarthexStoredSamplesLost: (block) => block.losses?.length,
+  NarthexCompactionBlocked: (block, { obstacles }) => obstacles?.[block.id],
+};
+
+const BLOCKS_MAX = 5;
+
+export const concernsBlocks = (nodes: NodeStatus[]) => nodeProblems(nodes).some(({ alert = "" }) => IS_AFFECTED[alert]);
+
+/** Returns a copy of `problem` for each block that it concerns, or the problem itself if none is known. */
+function byBlock(problem: NodeProblem, facts: Facts): NodeProblem[] {
+  const affected = facts.blocks?.filter((block) => IS_AFFECTED[problem.alert ?? ""]?.(block, facts)) ?? [];
+  const named = affected.slice(0, BLOCKS_MAX).map(({ id, labels: { tenant_id: tenant } }) => {
+    const text = `${problem.text.replace(/\.$/, "")}: ${id}${tenant ? ` of tenant ${tenant}` : ""}.`;
+    return { ...problem, text, tenant, object: id };
+  });
+  return named.length === affected.length && named.length ? named : [...named, problem];
+}
 
 /** The page that shows the cause of a node's problem. */
 function placeOf({ alert = "", tenant, object = "", reason = "" }: NodeProblem): Pick<Problem, "page" | "params"> {
@@ -43,7 +68,8 @@ function placeOf({ alert = "", tenant, object = "", reason = "" }: NodeProblem):
   return at("cluster");
 }
 
-export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): Problem[] {
+export function problemsOf(facts: Facts): Problem[] {
+  const { senders, nodes, tenants, rings, stores } = facts;
   const problems: Problem[] = [];
   const add = (page: string, text: string, fix: string, params = {}) => problems.push({ page, text, fix, params });
   if (rings.some((ring) => ring.incomplete)) {
@@ -76,7 +102,7 @@ export function problemsOf({ senders, nodes, tenants, rings, stores }: Facts): P
     NarthexPeerUnreachable: down.size > 0,
     NarthexEndpointDown: down.size > 0,
   };
-  for (const problem of nodeProblems(nodes)) {
+  for (const problem of nodeProblems(nodes).flatMap((problem) => byBlock(problem, facts))) {
     const { alert = "", reason = "", severity, text, fix } = problem;
     if (isCovered[alert] || (LOST_WRITES.includes(alert) && byReason.has(reason))) continue;
     problems.push({ ...placeOf(problem), text, fix, alert, isCritical: severity === "critical" });

@@ -2,7 +2,7 @@ import { type Session, useApi } from "../api";
 import { Async, Badge, Card, Stat, Table, type Tone } from "../components";
 import { agentName, ago, bytes, count, plural, rate } from "../format";
 import { FirstSample } from "../overview/first";
-import { type Facts, type Problem, problemsOf } from "../overview/problems";
+import { concernsBlocks, type Facts, type Problem, problemsOf } from "../overview/problems";
 import { Trends } from "../overview/trends";
 import { link } from "../route";
 import { Rings, Stores, useRings } from "../sources";
@@ -161,6 +161,9 @@ export function Overview({ session }: { session: Session }) {
   const nodes = useApi<NodeStatus[]>(all && "cluster/nodes", 5);
   const stores = useApi<Record<string, Store[]>>(all && hasViews && "stores", 5);
   const rings = useRings(session);
+  const needsBlocks = session.hasBucket && concernsBlocks(nodes.data ?? []);
+  const timeline = useApi<Pick<Facts, "blocks">>(needsBlocks && "blocks/timeline", 300);
+  const plan = useApi<Pick<Facts, "obstacles">>(needsBlocks && "blocks", 300);
   // A query frontend forwards this request, and has no other way to learn that its querier is gone.
   const downstream = useApi(!hasViews && session.pages.includes("query") && "format_query?query=1", 10);
   const needed = [rings, hasViews && senders, hasViews && tenants, all && nodes, all && hasViews && stores].filter(
@@ -172,6 +175,8 @@ export function Overview({ session }: { session: Session }) {
     nodes: nodes.data ?? [],
     rings: rings.data ?? [],
     stores: Object.values(stores.data ?? {}).flat(),
+    blocks: timeline.data?.blocks,
+    obstacles: plan.data?.obstacles,
   };
   const [problems, error] = [problemsOf(facts), needed.find((part) => part.error)?.error];
   if (downstream.error && (downstream.error.status || 500) >= 500 && !error) {
