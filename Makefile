@@ -18,7 +18,7 @@ RELEASED ?= $(lastword $(RELEASES))
 # $(call with,PROGRAMS,COMMAND) runs COMMAND if PROGRAMS are installed. With NARTHEX_STRICT=1 they must be.
 with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that needs $(1)"; [ "$(NARTHEX_STRICT)" != 1 ]; fi
 
-.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale repair sim outages alerts rules-differential planted
+.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -142,6 +142,10 @@ rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometh
 
 repair: build ## CPU and memory of restoring a lost disk's redundancy, relative to ingestion at three copies (two minutes)
 	$(CARGO) run --release -p loadtest --example repair
+
+ring: build ## what each member costs in a ring of 24, relative to a ring of six (needs namespaces; a quarter of an hour)
+	$(CARGO) build --release -p loadtest --example ring
+	./loadtest/isolated $(TARGET)/release/examples/ring
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
