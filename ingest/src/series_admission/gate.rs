@@ -127,6 +127,8 @@ pub(crate) struct Gate<'a> {
     ending: Vec<u32>,
     /// Once the tenant's series, or those of all tenants, were counted exactly for this batch: whether that succeeded.
     exact: [Option<bool>; 2],
+    /// The series of the largest tenant, once they are needed.
+    largest_tenant: Option<u64>,
     has_confirmed: bool,
     has_refused: bool,
 }
@@ -155,6 +157,7 @@ impl<'a> Gate<'a> {
             pending: (0, 0),
             ending: Vec::new(),
             exact: [None; 2],
+            largest_tenant: None,
             has_confirmed: false,
             has_refused: false,
             admission,

@@ -46,8 +46,11 @@ async fn small_tenant_has_room_when_another_has_filled_the_memory_without_an_exp
         assert_eq!(node.send("large", 0..large, pods).await, large);
     }
     assert_eq!(node.send("large", large..large + 100, pods).await, 0);
+    for tiny in 0..30 {
+        assert_eq!(node.send(&format!("tiny{tiny}"), 0..1, pods).await, 1);
+    }
     let small = node.send("small", 0..2000, pods).await;
-    assert!((large / 20..large / 12).contains(&small), "{small} beside {large}");
+    assert!((large / 12..=large / 8).contains(&small), "{small} beside {large}");
     assert_eq!(node.active("large"), large as u64);
 }
 

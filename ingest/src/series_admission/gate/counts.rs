@@ -81,12 +81,16 @@ impl Gate<'_> {
     }
 
     /// Returns whether a unit fits in the further eighth of the memory share that is kept for tenants with under an
-    /// eighth of the average size. They did not fill the share, and not every way of filling it has a pattern.
-    pub(super) fn fits_reserve(&self, limit: Limit, unit: &Unit<'_>) -> bool {
-        let average = self.all_series / self.ledger.tenants.len() as u64;
+    /// eighth of the largest one's series. They did not fill the share, and not every way of filling it has a pattern.
+    pub(super) fn fits_reserve(&mut self, limit: Limit, unit: &Unit<'_>) -> bool {
+        let (head, tenants) = (self.head, 0..self.ledger.tenants.len() as u32);
+        let largest = move || {
+            let index = head.index.read();
+            tenants.map(|id| index.tenant_series(id)).max().unwrap_or(0)
+        };
         limit == Limit::Memory
-            && self.series + self.pending.0 + unit.len() <= average / 8
             && self.usage(limit, unit.len(), unit.bytes) <= 1.125
+            && self.series + self.pending.0 + unit.len() <= *self.largest_tenant.get_or_insert_with(largest) / 8
     }
 
     /// Returns the position of a selector limit that has no room for the latest unit.
