@@ -15,7 +15,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             "info.proto",
             "inventory.proto",
             "prometheus.proto",
-            "query.proto",
             "store.proto",
         ],
         ["interface"],

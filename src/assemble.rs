@@ -233,7 +233,8 @@ pub async fn assemble_on_bucket(
     if role.queries() {
         let (querier, routes) = build.querier(&local, &reading);
         router = router.merge(routes);
-        service = build.with_querier(service, &querier, &reading);
+        let announcing = querier.clone();
+        service = service.with_replica_labels(move || announcing.replica_labels());
         if let Some((membership, receiver)) = membership.as_ref().zip(receiver.clone()) {
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())

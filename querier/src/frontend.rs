@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use sha2::{Digest as _, Sha256};
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     ops::Range,
     sync::{
         Arc, Weak,
@@ -218,6 +218,8 @@ pub(crate) struct RangeQuery {
     pub(crate) reach: Reach,
     /// The most points in a merged result. A query with more is evaluated whole, so that the backend rejects it.
     pub(crate) samples_max: u64,
+    /// Whether series or bytes are limited. The missing cells are then evaluated together, under one limit.
+    pub(crate) is_limited: bool,
 }
 
 pub(crate) enum Served<R> {
@@ -283,6 +285,16 @@ pub(crate) fn digest(parts: &[&[u8]]) -> Key {
         hasher.update(part);
     }
     hasher.finalize().into()
+}
+
+/// Returns the part of the limits that each evaluation behind `cells` used.
+fn limit_shares<'a>(cells: impl Iterator<Item = &'a Cell>) -> Vec<f64> {
+    let mut shares = BTreeMap::new();
+    for cell in cells {
+        let share: &mut f64 = shares.entry((cell.evaluated.min, cell.evaluated.max)).or_default();
+        *share = share.max(cell.limit_share);
+    }
+    shares.into_values().collect()
 }
 
 fn millis(duration: Duration) -> i64 {
@@ -416,6 +428,12 @@ impl Frontend {
     async fn run<B: Backend>(&self, plan: &Plan<'_>, backend: &B) -> Option<Served<B::Response>> {
         let (grid, account) = (plan.grid, backend.account());
         let mut cells = self.cached(plan).await;
+        // Rather than exceed a limit with one more evaluation, replace all cells by a single one.
+        let shares = limit_shares(cells.iter().flatten());
+        let next = shares.iter().copied().fold(0.0, f64::max) * f64::from(cells.iter().any(Option::is_none));
+        if shares.iter().sum::<f64>() + next > 1.0 {
+            cells.fill_with(|| None);
+        }
         let mut bytes = 0;
         let mut hold = |more: usize| {
             bytes += more;
@@ -425,7 +443,12 @@ impl Frontend {
             return None;
         }
         let missing = Vec::from_iter((0..cells.len()).filter(|index| cells[*index].is_none()));
-        let parts = grid.parts(&missing, self.split_ms(), self.settings.parts_max.max(1));
+        let parts_max = if plan.query.is_limited {
+            1
+        } else {
+            self.settings.parts_max.max(1)
+        };
+        let parts = grid.parts(&missing, self.split_ms(), parts_max);
         let is_whole = matches!(&*parts, [only] if only.len() == cells.len());
         let is_given_up = AtomicBool::new(false);
         let evaluate = async |part: Range<usize>| {
@@ -474,8 +497,7 @@ impl Frontend {
         self.cache.set(entries);
         let cells: Vec<Cell> = cells.into_iter().collect::<Option<_>>()?;
         // The query reads no more than its evaluations together. If that exceeds a limit, only the whole query can tell.
-        let share = |cells: &[Cell]| cells.iter().map(|cell| cell.limit_share).fold(0.0, f64::max);
-        let limit_share: f64 = cells.chunk_by(|a, b| a.evaluated == b.evaluated).map(share).sum();
+        let limit_share: f64 = limit_shares(cells.iter()).iter().sum();
         if limit_share > 1.0 || cells.iter().map(|cell| cell.points).sum::<u64>() > plan.query.samples_max {
             return None;
         }

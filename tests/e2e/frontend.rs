@@ -189,6 +189,28 @@ fn history_stays_cached_under_limits_and_while_the_ring_makes_up_for_a_member() 
 }
 
 #[test]
+fn sliding_graph_near_a_series_limit_keeps_using_the_cache() -> Result<()> {
+    let (deployment, graph) = (Deployment::new()?, Graph::new());
+    let limits = deployment.dir("limits")?.join("limits.yml");
+    std::fs::write(&limits, "tenants: {main: {query_series_max: 4}}")?;
+    let node = deployment
+        .process("", 0)?
+        .with(&format!("--limits.file={}", limits.display()));
+    let node = node.start()?;
+    graph.write(&node, "a", -60..54)?;
+    for minutes in (-48..0).step_by(4) {
+        let earlier = Graph {
+            start: graph.start + minutes * MINUTE,
+        };
+        earlier.cached(&node)?;
+    }
+    ensure!(counter(&node, "fallbacks")? == 0);
+    (0..4).try_for_each(|id| graph.write(&node, &id.to_string(), id * 12..id * 12 + 1))?;
+    ensure!(graph.get(&node, "")?.text().contains("query_series_max"));
+    Ok(())
+}
+
+#[test]
 fn the_head_statistics_of_a_ring_count_each_series_once() -> Result<()> {
     let (deployment, graph) = (Deployment::new()?, Graph::new());
     let mut ring = deployment.ring(|_| Vec::new())?;

@@ -4,8 +4,6 @@
 //! site `us` gets a sample late.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
-mod query_api;
-
 use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};
 use loadtest::{
@@ -304,6 +302,17 @@ fn distributed_mode_warns_if_a_replica_label_is_an_ordinary_label_at_another_sit
     let root = start(&["--query.mode=distributed"])?;
     expect(&root, "count(latency{site='eu'})", 1.0, "")?;
     expect(&root, "count(latency)", 2.0, "differ only in replica")?;
+    let range = |names| {
+        let mut api = api(&root);
+        if names {
+            api = api.with("replicaLabels[]", "replica");
+        }
+        api.range("count(latency)", scrapes.end - 600_000, scrapes.end, STEP_MS)
+    };
+    ensure!(
+        range(true)?.warnings.is_empty() && !range(false)?.warnings.is_empty(),
+        "the cache hides the warning"
+    );
     let above = Node::narthex(Some("query"))?.start(&[&root.endpoint(), "--query.mode=distributed"])?;
     expect(&above, "count(latency)", 2.0, "--query.replica-label")?;
     // As in Thanos, the querier's own labels replace those of the sites.

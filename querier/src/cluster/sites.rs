@@ -22,6 +22,12 @@ impl Cluster {
         endpoints.filter_map(site).collect()
     }
 
+    /// Returns a text that changes with the replica labels of any site.
+    pub(crate) fn describe_sites(&self) -> String {
+        let describe = |(site, labels): (Endpoint, ReplicaLabels)| format!("{} {labels:?}", site.address());
+        format!("{:?}", Vec::from_iter(self.sites().into_iter().map(describe)))
+    }
+
     /// The replica labels of all sites together. They are complete if each site has announced the same ones.
     pub(crate) fn site_replica_labels(&self) -> ReplicaLabels {
         let sites = self.sites();
@@ -49,9 +55,13 @@ impl SiteCheck {
         used: Arc<[String]>,
         select: impl Fn(Endpoint) -> Arc<dyn Select>,
     ) -> Arc<Self> {
-        let differing = cluster.sites().into_iter().filter_map(|(site, own)| {
-            let foreign = Vec::from_iter(used.iter().filter(|name| !own.names.contains(name)).cloned());
-            (own.is_complete && !foreign.is_empty()).then(|| (site.address().to_owned(), select(site), foreign))
+        let endpoints = cluster.sets.iter().flat_map(|set| set.endpoints());
+        let differing = endpoints.filter_map(|site| {
+            // An endpoint that evaluates no queries has no replica labels.
+            let (is_complete, own) =
+                (site.replica_labels()).map_or((true, Vec::new()), |own| (own.is_complete, own.names));
+            let foreign = Vec::from_iter(used.iter().filter(|name| !own.contains(name)).cloned());
+            (is_complete && !foreign.is_empty()).then(|| (site.address().to_owned(), select(site), foreign))
         });
         Arc::new(Self {
             differing: differing.collect(),

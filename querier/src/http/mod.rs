@@ -27,7 +27,6 @@ mod federate;
 mod time;
 mod stream;
 mod admit;
-mod grpc;
 mod search;
 mod read;
 mod admin;
@@ -37,7 +36,6 @@ mod openapi;
 pub mod proxy;
 
 pub use answer::received_error;
-pub use grpc::thanos_queries;
 pub use params::{DefaultRange, DefaultStep, WholeQuery};
 
 use crate::service::{Origins, Querier};

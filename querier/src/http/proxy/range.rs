@@ -181,6 +181,7 @@ impl Remote<'_> {
             step_ms,
             reach: Reach::of(&expr, step_ms, lookback_ms)?,
             samples_max: u64::MAX,
+            is_limited: false,
         })
     }
 
