@@ -2,7 +2,6 @@
 //!
 //! The site `eu` has an HA pair whose replicas each miss some scrapes, and only that site knows its replica label. The
 //! site `us` gets a sample late.
-#![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};
