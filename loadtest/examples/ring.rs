@@ -17,7 +17,13 @@ use loadtest::{
     workload::wire::{AnySeries, Protocol, encode_v1},
 };
 use serde_json::json;
-use std::{fs, path::Path, process::Command, thread, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
 
 const SIZES: [usize; 2] = [6, 24];
 const COPIES: usize = 3;
@@ -66,12 +72,12 @@ fn start(dir: &Path, size: usize) -> Result<Vec<Server>> {
     Ok(ring)
 }
 
-/// Returns the CPU seconds that the members use during `work`.
-fn cpu_of(ring: &[Server], work: impl FnOnce() -> Result<()>) -> Result<f64> {
+/// Returns the CPU seconds that the members use during `work`, beyond `idle` for each second that it takes.
+fn cpu_of(ring: &[Server], idle: f64, work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let total = || -> Result<Duration> { ring.iter().map(|member| cpu_time(member.pid())).sum() };
-    let before = total()?;
+    let (before, began) = (total()?, Instant::now());
     work()?;
-    Ok(total()?.saturating_sub(before).as_secs_f64())
+    Ok(total()?.saturating_sub(before).as_secs_f64() - idle * began.elapsed().as_secs_f64())
 }
 
 fn loopback_bytes() -> Result<f64> {
@@ -131,8 +137,8 @@ fn write(member: &Server, tenant: &str, request: usize, at: i64) -> Result<()> {
     Ok(())
 }
 
-/// Returns the CPU seconds of one query of a tenant with a shard of three. The members take the queries in turn.
-fn sharded_query(ring: &[Server]) -> Result<f64> {
+/// Gives the tenant `small` a shard of three, and waits until every reader must know of it.
+fn set_shard(ring: &[Server]) -> Result<()> {
     let limits = json!({"tenant": "small", "limits": {"shard_size": COPIES}}).to_string();
     let mut client = Client::new(&ring[0].launch().url, &[], TIMEOUT);
     let response = client.post(
@@ -141,13 +147,17 @@ fn sharded_query(ring: &[Server]) -> Result<f64> {
         limits.as_bytes(),
     )?;
     ensure!(response.status == 200, "{}", response.text());
-    // Members leave a shard only once every reader knows of it.
     thread::sleep(IDLE);
+    Ok(())
+}
+
+/// Returns the CPU seconds of one query of the tenant `small`. The members take the queries in turn.
+fn sharded_query(ring: &[Server], idle: f64) -> Result<f64> {
     let at = now_ms();
     write(&ring[0], "small", 0, at)?;
     let api = |member: &Server| Api::new(&member.launch().url, &header("small"), TIMEOUT);
     let mut apis = Vec::from_iter(ring.iter().map(api));
-    let cpu = cpu_of(ring, || {
+    let cpu = cpu_of(ring, idle, || {
         (0..QUERIES).try_for_each(|number| {
             let result = apis[number % ring.len()].instant(r#"count({job="web"})"#, at)?;
             let count = result.series.first().map(|series| series.samples[0].1);
@@ -162,15 +172,17 @@ fn sharded_query(ring: &[Server]) -> Result<f64> {
 fn round(size: usize) -> Result<[f64; 6]> {
     let dir = tempfile::tempdir()?;
     let ring = start(dir.path(), size)?;
-    let query = sharded_query(&ring)?;
+    set_shard(&ring)?;
 
     let (member_seconds, before) = (size as f64 * IDLE.as_secs_f64(), loopback_bytes()?);
-    let idle = cpu_of(&ring, || {
+    let idle = cpu_of(&ring, 0.0, || {
         thread::sleep(IDLE);
         Ok(())
     })?;
     let traffic = loopback_bytes()? - before;
     let sockets = ring.iter().map(sockets).sum::<Result<usize>>()?;
+    let idle = idle / IDLE.as_secs_f64();
+    let query = sharded_query(&ring, idle)?;
 
     // As behind a load balancer, each member has received every series after `size` scrapes.
     let series = size * SERIES_PER_MEMBER;
@@ -179,10 +191,10 @@ fn round(size: usize) -> Result<[f64; 6]> {
         (0..series / REQUEST_SERIES).try_for_each(|request| write(&ring[(request + turn) % size], "large", request, at))
     };
     (0..size).try_for_each(scrape)?;
-    let ingestion = cpu_of(&ring, || (size..size + MEASURED_SCRAPES).try_for_each(scrape))?;
+    let ingestion = cpu_of(&ring, idle, || (size..size + MEASURED_SCRAPES).try_for_each(scrape))?;
     let charged = metric(&ring, r#"narthex_memory_charged_bytes{consumer="series"}"#)?;
     Ok([
-        1e3 * idle / member_seconds,
+        1e3 * idle / size as f64,
         traffic / member_seconds / 1e3,
         sockets as f64 / size as f64,
         1e3 * query,
