@@ -35,7 +35,7 @@ services:
     environment: *receive-environment
     volumes: ["receive-1:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10912:10902"]
-    depends_on: [s3]
+    depends_on: {s3: {condition: service_healthy}}
 
   receive-2:
     <<: *narthex
@@ -43,7 +43,7 @@ services:
     environment: *receive-environment
     volumes: ["receive-2:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10922:10902"]
-    depends_on: [s3]
+    depends_on: {s3: {condition: service_healthy}}
 
   receive-3:
     <<: *narthex
@@ -51,20 +51,20 @@ services:
     environment: *receive-environment
     volumes: ["receive-3:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro", "./config/rules.yml:/etc/narthex/rules.yml:ro"]
     ports: ["127.0.0.1:10932:10902"]
-    depends_on: [s3]
+    depends_on: {s3: {condition: service_healthy}}
 
   store:
     <<: *narthex
     command: [store, --objstore.config-file=/etc/narthex/bucket.yml]
     volumes: ["store:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
-    depends_on: [s3]
+    depends_on: {s3: {condition: service_healthy}}
 
   compact:
     <<: *narthex
     # Add --retention=90d to expire old samples.
     command: [compact, --wait, --objstore.config-file=/etc/narthex/bucket.yml]
     volumes: ["compact:/data", "./config/bucket.yml:/etc/narthex/bucket.yml:ro"]
-    depends_on: [s3]
+    depends_on: {s3: {condition: service_healthy}}
 
   query:
     <<: *narthex
@@ -86,6 +86,8 @@ services:
       - ./config/garage.toml:/etc/garage.toml:ro
       - s3:/var/lib/garage
     restart: unless-stopped
+    # Without this, the other services start first and report bucket errors for some minutes.
+    healthcheck: {test: [CMD, /garage, bucket, info, narthex], interval: 2s, timeout: 5s, retries: 30}
 
   prometheus-a:
     <<: *prometheus
