@@ -67,6 +67,8 @@ start_influxdb() {
         influxd -config /dev/null >influx.log 2>&1 &
     eventually curl -fsS 127.0.0.1:8086/query -d 'q=CREATE DATABASE telegraf'
     curl -fsS '127.0.0.1:8086/write?db=telegraf&precision=s' -d "cpu,host=a load=0.5 $yesterday"
+    # Debian's vmctl can exit without sending the last eight series.
+    printf 'padding,number=%s value=1\n' {1..8} | curl -fsS '127.0.0.1:8086/write?db=telegraf' --data-binary @-
 }
 
 # Debian's vmctl needs a terminal for its progress bar.

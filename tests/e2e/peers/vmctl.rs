@@ -15,12 +15,16 @@ use std::{collections::BTreeMap, fs, process::Command};
 const HOSTS: [&str; 3] = ["a", "b/ü", "c]"];
 const COUNT: i64 = 1500;
 
+/// Hosts that sort last and are not compared. Before 1.85, vmctl can exit without sending the last eight series.
+const PADDING: [&str; 8] = ["z0", "z1", "z2", "z3", "z4", "z5", "z6", "z7"];
+
 type Samples = BTreeMap<String, Vec<(i64, f64)>>;
 
 /// Formats six hours of samples from three days ago for each host.
 fn history(line: impl Fn(&str, f64, i64) -> String) -> String {
     let first = now_ms() / 1000 * 1000 - 3 * 86_400_000;
-    let samples = HOSTS.iter().flat_map(|host| (0..COUNT).map(move |step| (host, step)));
+    let hosts = HOSTS.iter().chain(&PADDING);
+    let samples = hosts.flat_map(|host| (0..COUNT).map(move |step| (host, step)));
     samples
         .map(|(host, step)| {
             line(
@@ -43,10 +47,9 @@ fn by_host(read: impl Fn(&str) -> Result<Vec<(i64, f64)>>) -> Result<Samples> {
         .iter()
         .map(|host| Ok((host.to_string(), read(host)?)))
         .collect::<Result<_>>()?;
-    ensure!(
-        samples.values().all(|series| series.len() == COUNT as usize),
-        "samples are missing"
-    );
+    for (host, series) in &samples {
+        ensure!(series.len() == COUNT as usize, "{host} has {} samples", series.len());
+    }
     Ok(samples)
 }
 
