@@ -6,6 +6,7 @@
 
 use super::{Head, chunk::MARK_INACTIVE, index::Index, projection::Projection, shard::PREFETCH_SERIES};
 use model::{
+    cpu::prefetch::prefetch,
     identity::Identity,
     label::Labels,
     matcher::{Matcher, Pace, TooCostly},
@@ -129,7 +130,10 @@ impl Selection {
                     true => self.value_of(&index, *key, name),
                     false => postings.occurs((name, *key), among).then_some(*key),
                 };
-                texts.set(step.iter().filter_map(value).map(|value| index.text(value)));
+                // Separate passes let the cache misses of each overlap.
+                let values = Vec::from_iter(step.iter().filter_map(value));
+                values.iter().for_each(|value| prefetch(index.text(*value)));
+                texts.set(values.iter().map(|value| index.text(*value)));
             }
             texts.iter().try_for_each(&mut add)?;
             if pace.visit(step.len()) {

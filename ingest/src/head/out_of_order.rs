@@ -167,7 +167,7 @@ impl OooSeries {
 /// The out-of-order samples of a shard, by row.
 #[derive(Debug, Default)]
 pub(crate) struct OooSamples {
-    series: HashMap<usize, OooSeries>,
+    series: HashMap<usize, OooSeries, foldhash::fast::FixedState>,
     /// Bytes of out-of-order samples in all shards.
     total: Arc<AtomicUsize>,
 }
@@ -176,7 +176,7 @@ impl OooSamples {
     /// Returns an empty store that accounts its memory in `total`.
     pub(crate) fn counted(total: Arc<AtomicUsize>) -> Self {
         Self {
-            series: HashMap::new(),
+            series: HashMap::default(),
             total,
         }
     }

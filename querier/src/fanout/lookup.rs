@@ -73,12 +73,16 @@ impl TenantFanout {
         }
         let timeout = scans.clock().sleep(FIRST_LABELS_TIMEOUT);
         select(pin!(join_all(calls.iter_mut().flatten())), timeout).await;
-        let items = |call: &LabelCall<'_>| match call {
-            MaybeDone::Done(Ok(list)) => Some(list.items.clone()),
+        let lists = calls.iter_mut().flatten().map(|call| match call {
+            MaybeDone::Done(Ok(list)) => Some(&mut list.items),
             _ => None,
-        };
-        let lists = calls.iter().flatten().map(items).collect::<Option<Vec<_>>>();
-        let known = lists.map(|lists| LabelQuery::digest(&merge_labels(lists.concat(), query.limit)));
+        });
+        let known = lists.collect::<Option<Vec<_>>>().and_then(|mut lists| {
+            let merged = lists.pop()?;
+            lists.into_iter().for_each(|items| merged.append(items));
+            *merged = merge_labels(std::mem::take(merged), query.limit);
+            Some(LabelQuery::digest(merged))
+        });
         (calls, known)
     }
 

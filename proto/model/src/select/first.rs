@@ -1,19 +1,27 @@
 //! Collects the lexicographically first label names or values, up to a limit.
 
 use super::{LabelList, SelectError};
-use crate::quota::Hold;
-use std::collections::BTreeSet;
+use crate::{quota::Hold, slots::SlotTable};
+use std::hash::{BuildHasher as _, RandomState};
 
-/// Overhead per string in bytes: its entries in the set and the list, and allocator rounding.
+/// Overhead per string in bytes: its entries in the index and the list, and allocator rounding.
 const TEXT_BYTES: usize = 80;
 
 /// Granularity in bytes with which the memory of the collected strings is charged.
 const STEP_BYTES: usize = 8 << 10;
 
+/// Strings that agree in this many bytes are compared whole.
+const KEYED_BYTES_MAX: usize = 64;
+
 /// Keeps the smallest distinct strings that were added. Their memory is charged to the current read.
 #[derive(Debug)]
 pub struct FirstTexts {
-    items: BTreeSet<String>,
+    /// Each string with room for its sort key. They are unordered, and at most a quarter more than `limit`.
+    items: Vec<([u64; 2], Box<str>)>,
+    index: SlotTable,
+    hasher: RandomState,
+    /// Whether the first `limit` items are sorted, so that no string above the last of them is needed.
+    is_full: bool,
     limit: usize,
     bytes: usize,
     hold: Hold,
@@ -23,7 +31,10 @@ impl FirstTexts {
     /// Creates a collector that keeps at most `limit` strings; 0 for no limit.
     pub fn new(limit: usize) -> Self {
         Self {
-            items: BTreeSet::new(),
+            items: Vec::new(),
+            index: SlotTable::default(),
+            hasher: RandomState::new(),
+            is_full: false,
             limit: if limit == 0 { usize::MAX } else { limit },
             bytes: 0,
             hold: Hold::current(),
@@ -32,44 +43,82 @@ impl FirstTexts {
 
     /// Adds `text` if it is among the `limit` smallest strings so far.
     pub fn add(&mut self, text: &str) -> Result<(), SelectError> {
-        let full = self.items.len() == self.limit;
-        if full && self.items.last().is_none_or(|last| last.as_str() <= text) || self.items.contains(text) {
+        if self.is_full && *self.items[self.limit - 1].1 <= *text {
+            return Ok(());
+        }
+        let hash = self.hasher.hash_one(text) as u32;
+        let is_same = |slot: u32| *self.items[slot as usize].1 == *text;
+        if self.index.find(hash, is_same).is_some() {
             return Ok(());
         }
         self.bytes += TEXT_BYTES + text.len();
         if self.bytes > self.hold.bytes() {
             self.hold.set(self.bytes + STEP_BYTES)?;
         }
-        self.items.insert(text.to_owned());
-        if full && let Some(last) = self.items.pop_last() {
-            self.bytes -= TEXT_BYTES + last.len();
+        self.index.add(hash, self.items.len() as u32);
+        self.items.push(([0; 2], text.into()));
+        if self.items.len() > self.limit.saturating_add(self.limit / 4) {
+            self.sort_and_truncate();
+            (self.index, self.is_full) = (SlotTable::default(), true);
+            for (slot, (_, text)) in (0..).zip(&self.items) {
+                self.index.add(self.hasher.hash_one(text) as u32, slot);
+            }
         }
         Ok(())
     }
 
+    fn sort_and_truncate(&mut self) {
+        // Sort by 16 bytes at a time, which are copied into the list, so that comparisons cause no cache misses.
+        let mut tied = vec![(0, &mut self.items[..])];
+        while let Some((depth, items)) = tied.pop() {
+            if depth >= KEYED_BYTES_MAX {
+                items.sort_unstable_by(|one, other| one.1.cmp(&other.1));
+                continue;
+            }
+            for (key, text) in &mut *items {
+                *key = sort_key(text.as_bytes().get(depth..).unwrap_or_default());
+            }
+            items.sort_unstable_by_key(|([high, low], _)| u128::from(*high) << 64 | u128::from(*low));
+            let runs = items.chunk_by_mut(|one, other| one.0 == other.0);
+            tied.extend(runs.filter(|run| run.len() > 1).map(|run| (depth + 16, run)));
+        }
+        for (_, text) in self.items.drain(self.limit.min(self.items.len())..) {
+            self.bytes -= TEXT_BYTES + text.len();
+        }
+    }
+
     /// Returns the collected strings as a sorted list. Their memory stays charged until the read ends.
     pub fn into_list(mut self, warnings: Vec<String>) -> LabelList {
+        self.sort_and_truncate();
         self.hold.shrink(self.hold.bytes().saturating_sub(self.bytes));
         self.hold.keep();
         LabelList {
-            items: self.items.into_iter().collect(),
+            items: self.items.into_iter().map(|(_, text)| text.into()).collect(),
             warnings,
         }
     }
+}
+
+/// Returns the first 16 bytes, padded with zeros, as big-endian words.
+fn sort_key(bytes: &[u8]) -> [u64; 2] {
+    let (mut words, len) = ([[0; 8]; 2], bytes.len().min(16));
+    words.as_flattened_mut()[..len].copy_from_slice(&bytes[..len]);
+    words.map(u64::from_be_bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::collections::BTreeSet;
 
     proptest! {
         #[test]
-        fn keeps_the_smallest_distinct_strings_up_to_the_limit(texts in proptest::collection::vec("[a-d]{0,3}", 0..60), limit in 0usize..20) {
+        fn keeps_the_smallest_distinct_strings_up_to_the_limit(texts in proptest::collection::vec("(x{15}){0,2}[\0abé]{0,3}", 0..60), limit in 0usize..20) {
             let mut first = FirstTexts::new(limit);
             for text in &texts {
                 first.add(text).unwrap();
-                prop_assert!(limit == 0 || first.items.len() <= limit);
+                prop_assert!(limit == 0 || first.items.len() <= limit + limit / 4);
             }
             let all: BTreeSet<&String> = texts.iter().collect();
             let expected = all.into_iter().take(if limit == 0 { usize::MAX } else { limit });
