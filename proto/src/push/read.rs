@@ -9,7 +9,7 @@ use crate::{
     protobuf::{Fault, Reader, WireError, unzigzag, wire},
 };
 use model::{
-    label::{Labels, LabelsBuilder},
+    label::Labels,
     metadata::{Metadata, MetricType},
     push::{Exception, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     sample::{Exemplar, FloatSample},
@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// Longer error messages from the server are truncated to this many bytes.
 const REASON_BYTES_MAX: usize = 1 << 10;
+
+const NOT_UTF8: &str = "text that is not UTF-8";
 
 fn inside(fault: Fault) -> WireError {
     fault.within("push message")
@@ -149,11 +151,11 @@ impl Columns<'_> {
         batch.series.reserve_exact(most.min(MESSAGE_ITEMS_MAX));
         let mut number: i64 = 0;
         let mut ends = [0u64; 3];
-        let mut builder = LabelsBuilder::default();
+        let mut pairs = Vec::new();
         while !series.rest().is_empty() {
             let head = series.varint().map_err(inside)?;
             let id = if head & WITH_LABELS != 0 {
-                SeriesId::New(read_labels(&mut labels, &mut builder)?)
+                SeriesId::New(read_labels(&mut labels, &mut pairs)?)
             } else {
                 number = number.wrapping_add(unzigzag(head >> 2));
                 let number = u32::try_from(number).map_err(|_| MessageError::Column("a number out of range"))?;
@@ -215,24 +217,32 @@ fn float<'a>(bytes: &'a [u8], length: usize, first: &mut u8) -> Result<(f64, &'a
 }
 
 fn text(bytes: &[u8]) -> Result<&str, MessageError> {
-    std::str::from_utf8(bytes).map_err(|_| MessageError::Column("text that is not UTF-8"))
+    std::str::from_utf8(bytes).map_err(|_| MessageError::Column(NOT_UTF8))
 }
 
-fn read_labels(reader: &mut Reader<'_>, builder: &mut LabelsBuilder) -> Result<Labels, MessageError> {
-    let count = reader.varint().map_err(inside)?;
-    for _ in 0..count {
-        let name = text(reader.bytes().map_err(inside)?)?;
-        let value = text(reader.bytes().map_err(inside)?)?;
-        builder.push(name, value);
+/// Reads a label set. `pairs` is a buffer.
+fn read_labels<'a>(reader: &mut Reader<'a>, pairs: &mut Vec<(&'a [u8], &'a [u8])>) -> Result<Labels, MessageError> {
+    pairs.clear();
+    for _ in 0..reader.varint().map_err(inside)? {
+        let (name, value) = (reader.bytes().map_err(inside)?, reader.bytes().map_err(inside)?);
+        if !value.is_empty() {
+            pairs.push((name, value));
+        }
     }
-    Ok(builder.build()?)
+    let labels = Labels::from_pairs(pairs).ok_or(MessageError::Column(NOT_UTF8))?;
+    // Names mostly differ in their first byte, which a loop compares faster than a call does.
+    let is_sorted = pairs.is_sorted_by(|one, other| one.0.iter().lt(other.0));
+    match is_sorted && pairs.first().is_none_or(|(name, _)| !name.is_empty()) {
+        true => Ok(labels),
+        false => Ok(Labels::new(labels.iter())?),
+    }
 }
 
 fn exemplar(bytes: &[u8]) -> Result<Exemplar, MessageError> {
     let mut reader = Reader::new(bytes);
     let at = unzigzag(reader.varint().map_err(inside)?);
     let (value, rest) = float(reader.rest(), 8, &mut 0)?;
-    let labels = read_labels(&mut Reader::new(rest), &mut LabelsBuilder::default())?;
+    let labels = read_labels(&mut Reader::new(rest), &mut Vec::new())?;
     Ok(Exemplar { labels, value, at })
 }
 

@@ -362,6 +362,29 @@ proptest! {
     }
 }
 
+proptest! {
+    #[test]
+    fn labels_in_any_order_are_read_as_the_model_builds_them(
+        pairs in proptest::collection::vec(("[abé]{0,2}", "[xü]{0,2}"), 0..5),
+    ) {
+        let mut column = vec![pairs.len() as u8];
+        for text in pairs.iter().flat_map(|(name, value)| [name, value]) {
+            column.push(text.len() as u8);
+            column.extend(text.bytes());
+        }
+        let mut message = Vec::new();
+        for (number, bytes) in [(field::TENANT, &b"t"[..]), (field::SERIES, &[3, 0, 0, 0]), (field::LABELS, &column)] {
+            crate::protobuf::put_bytes(&mut message, number, bytes);
+        }
+        let found = read(&message).map(|message| match message {
+            ClientMessage::Push(request) => request.batch.series[0].id.clone(),
+            ClientMessage::Ping { .. } => panic!("the message is a push"),
+        });
+        let expected = Labels::new(pairs).map(SeriesId::New).map_err(MessageError::from);
+        prop_assert_eq!(format!("{found:?}"), format!("{expected:?}"));
+    }
+}
+
 #[test]
 fn compressed_labels_decode_like_plain_ones_and_damage_does_not_panic() {
     let mut batch = WriteBatch::default();

@@ -244,12 +244,12 @@ impl Catalog {
     pub(crate) fn key(&self, tenant: &Tenant, labels: &Labels, scratch: &mut Vec<u8>) -> u128 {
         scratch.clear();
         scratch.extend_from_slice(tenant.as_str().as_bytes());
-        for (name, value) in labels.iter() {
-            for text in [name, value] {
-                scratch.push(0xff);
-                scratch.extend_from_slice(text.as_bytes());
-            }
-        }
+        let (text, ends) = labels.raw();
+        // The separator never occurs in UTF-8.
+        scratch.push(0xff);
+        scratch.extend_from_slice(text.as_bytes());
+        scratch.push(0xff);
+        scratch.extend(ends.iter().flat_map(|end| end.to_le_bytes()));
         xxh3_128_with_secret(scratch, &self.secret[..])
     }
 
@@ -465,6 +465,16 @@ mod tests {
             });
         });
         seen
+    }
+
+    #[test]
+    fn key_depends_on_where_the_tenant_names_and_values_end() {
+        let catalog = Catalog::new(&Seven, 100, &Budget::new(1 << 30));
+        let keys = [("ab", "c", "d"), ("a", "bc", "d"), ("a", "b", "cd")].map(|(tenant, name, value)| {
+            let labels = Labels::new([(name, value)]).unwrap();
+            catalog.key(&Tenant::new(tenant).unwrap(), &labels, &mut Vec::new())
+        });
+        assert_eq!(std::collections::BTreeSet::from(keys).len(), 3);
     }
 
     #[test]

@@ -60,13 +60,15 @@ impl Identities {
     }
 
     fn labelled(&self, index: u32) -> Option<&Labelled> {
+        if self.labelled.len() == self.numbers.len() {
+            return self.labelled.get(index as usize);
+        }
         let position = self.labelled.binary_search_by_key(&index, |series| series.index);
         position.ok().map(|position| &self.labelled[position])
     }
 
     /// For series `index`, which is not in the catalog, returns a placeholder entry that holds only its ring hash.
     /// Returns `None` if the series came without labels.
-    #[cold]
     pub(super) fn unregistered(&self, index: u32) -> Option<EntryRef<'static>> {
         self.labelled(index).map(|series| EntryRef::unregistered(series.hash))
     }

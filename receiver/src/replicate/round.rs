@@ -181,6 +181,9 @@ impl<'a> Round<'a> {
         let mut index = 0;
         let everyone = self.placement.everyone();
         let mut copies_min = usize::MAX;
+        // Room for twice an even share. Room for the whole batch in each part would grow with the ring.
+        let share = self.batch.series.len() * self.view.rule.copies() / self.view.replicas.len().max(1);
+        let capacity = self.batch.series.len().min(2 * share);
         let Self {
             ballot,
             hashes,
@@ -223,7 +226,7 @@ impl<'a> Round<'a> {
                     let position = &mut part_of_node[*owner as usize];
                     if *position == usize::MAX {
                         *position = parts.len();
-                        parts.push(Part::new(*owner, batch.series.len()));
+                        parts.push(Part::new(*owner, capacity));
                     }
                     parts[*position].add(series, number);
                     ballot.add_pending(series);

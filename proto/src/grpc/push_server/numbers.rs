@@ -6,6 +6,7 @@
 //! that uses a forgotten number is told to send the labels again.
 
 use model::{
+    cpu::prefetch::prefetch,
     memory::{Budget, Charge, Consumer},
     push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     slots::SlotTable,
@@ -89,9 +90,17 @@ impl Table {
         }
     }
 
+    /// Returns the hashes of `series`, and prefetches what their lookups will read, so that the cache misses overlap.
+    fn prefetch(&self, series: impl Iterator<Item = Series>) -> Vec<u32> {
+        let hashes = series.map(|series| self.tenants.hasher().hash_one(series) as u32);
+        let hashes = Vec::from_iter(hashes.inspect(|hash| self.index.prefetch(*hash)));
+        let likely = hashes.iter().filter_map(|hash| self.index.find(*hash, |_| true));
+        likely.for_each(|index| prefetch(&self.young[index as usize]));
+        hashes
+    }
+
     /// Returns the series' number in the current generation, or `None` if it has none and no number is left.
-    fn assign(&mut self, series: Series) -> Option<usize> {
-        let hash = self.tenants.hasher().hash_one(series) as u32;
+    fn assign(&mut self, series: Series, hash: u32) -> Option<usize> {
         if let Some(index) = self.index.find(hash, |index| self.young[index as usize] == series) {
             return Some(self.first + index as usize);
         }
@@ -182,8 +191,10 @@ impl SeriesNumbers {
         let mut table = self.table.write();
         let next = table.tenants.len() as u32;
         let tenant = *table.tenants.entry(tenant.clone()).or_insert(next);
+        let series = outcome.refs.iter().map(|(_, reference)| (tenant, *reference));
+        let mut hashes = table.prefetch(series).into_iter();
         outcome.refs.retain_mut(|(_, reference)| {
-            let number = table.assign((tenant, *reference));
+            let number = hashes.next().and_then(|hash| table.assign((tenant, *reference), hash));
             number.map(|number| *reference = SeriesRef(number as u64)).is_some()
         });
         table.update_charge();
