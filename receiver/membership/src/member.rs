@@ -482,7 +482,14 @@ impl Membership {
         // Build on the blocking pool: the largest rings take up to a second.
         let (grouping_step, replica_labels) = self.grouping();
         let grouped_by = replica_labels.join(",");
-        let build = move || Ring::new(document).with_grouping(grouping_step, &replica_labels);
+        let before = self.replicator.placement();
+        let build = move || {
+            let before = match before.as_deref() {
+                Some(Placement::Document(ring)) => Some(ring),
+                Some(Placement::File(_)) | None => None,
+            };
+            Ring::after(before, document).with_grouping(grouping_step, &replica_labels)
+        };
         let built = self.env.spawn.run_blocking("ring", build).await;
         let Some(ring) = built else { return };
         let own = ring.nodes().iter().position(|node| node.id == id);

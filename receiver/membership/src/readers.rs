@@ -8,7 +8,7 @@ use crate::{
     member::{Fetched, Membership, NO_RING, STALE_RING, Shards, fetch_history, has_shards},
     roster::Roster,
 };
-use axum::{Router, middleware::map_response, response::Response};
+use axum::{Router, http::HeaderValue, middleware::map_response, response::Response};
 use cluster::{
     document::Document,
     follow::Follower,
@@ -121,8 +121,21 @@ pub fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn Sele
 /// Adds this node's list of members to the responses of the StoreAPI `routes`.
 pub fn with_roster(routes: Router, membership: Arc<Membership>) -> Router {
     let ring = Ring::Own(membership);
+    // Building the list for each response would make a query's cost grow with the square of the ring's size.
+    let last = Arc::new(RwLock::new((Arc::<Document>::default(), None)));
+    let encode = |roster: Roster| HeaderValue::try_from(roster.to_string()).ok();
     routes.layer(map_response(move |mut response: Response| {
-        if let Some(roster) = ring.roster().and_then(|roster| roster.to_string().parse().ok()) {
+        let roster = match ring.document() {
+            None => ring.roster().and_then(encode),
+            Some(document) => {
+                let (of, roster) = &mut *last.write();
+                if !Arc::ptr_eq(of, &document) {
+                    (*roster, *of) = (encode(Roster::of_document(&document)), document);
+                }
+                roster.clone()
+            }
+        };
+        if let Some(roster) = roster {
             response.headers_mut().insert(ROSTER_KEY, roster);
         }
         std::future::ready(response)

@@ -41,9 +41,9 @@ pub struct Ring {
     /// Active members, sorted by id.
     nodes: Vec<Node>,
     zones: Zones,
-    circle: Circle,
+    circle: Arc<Circle>,
     /// The precomputed owners, `stride` per token.
-    owners: Vec<NodeIndex>,
+    owners: Arc<[NodeIndex]>,
     /// Replicas per series: the replication factor, or the number of nodes if that is lower.
     stride: usize,
     pub(super) grouping: Grouping,
@@ -53,29 +53,43 @@ impl Ring {
     /// Builds the lookup table. This takes about 100 ms for 100 members, so do not call it on a thread that serves
     /// requests.
     pub fn new(document: impl Into<Arc<Document>>) -> Self {
-        let document = document.into();
+        Self::after(None, document.into())
+    }
+
+    /// Like [`Self::new`], but shares the lookup table of `before` if no token or zone has changed, as after a change
+    /// of limits or addresses.
+    pub fn after(before: Option<&Self>, document: Arc<Document>) -> Self {
         let node = |member: &cluster::member::Member| Node {
             id: Some(member.id),
             address: member.address.clone(),
             zone: member.zone.clone(),
         };
         let nodes: Vec<Node> = document.active().map(node).collect();
-        let mut ring = Self {
-            zones: Zones::of(&nodes),
-            circle: build_circle(&document),
-            owners: Vec::new(),
-            grouping: Grouping::default(),
-            stride: nodes.len().min(document.replication_factor as usize),
-            nodes,
-            document,
+        let (zones, stride) = (Zones::of(&nodes), nodes.len().min(document.replication_factor as usize));
+        let layout = |member: &cluster::member::Member| (member.id, member.weight, member.zone.clone());
+        let is_same = |before: &&Self| {
+            before.stride == stride && before.document.active().map(layout).eq(document.active().map(layout))
         };
-        let mut owners = Vec::with_capacity(ring.circle.len() * ring.stride);
-        let everyone = ring.zones.subset(|_| true);
-        for start in 0..ring.circle.len() {
-            owners.extend_from_slice(&ring.zones.spread(ring.circle.walk(start), ring.stride, &everyone));
+        let (circle, owners) = match before.filter(is_same) {
+            Some(before) => (Arc::clone(&before.circle), Arc::clone(&before.owners)),
+            None => {
+                let (circle, everyone) = (build_circle(&document), zones.subset(|_| true));
+                let mut owners = Vec::with_capacity(circle.len() * stride);
+                for start in 0..circle.len() {
+                    owners.extend_from_slice(&zones.spread(circle.walk(start), stride, &everyone));
+                }
+                (Arc::new(circle), owners.into())
+            }
+        };
+        Self {
+            document,
+            nodes,
+            zones,
+            circle,
+            owners,
+            stride,
+            grouping: Grouping::default(),
         }
-        ring.owners = owners;
-        ring
     }
 
     /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the classic histograms and HA

@@ -518,3 +518,23 @@ fn ring_costs() {
         );
     }
 }
+
+#[test]
+fn next_ring_shares_the_table_only_if_it_would_build_the_same() {
+    let before = Ring::new(document(3, &members(1, 5, &["a", "b", "c"])));
+    let shares = |change: fn(&mut Document)| {
+        let mut document = Document::clone(before.document());
+        change(&mut document);
+        let (next, fresh) = (Ring::after(Some(&before), document.clone().into()), Ring::new(document));
+        assert!(next.circle.iter().eq(fresh.circle.iter()) && next.owners == fresh.owners);
+        assert_eq!(next.nodes[0].address, fresh.nodes[0].address);
+        Arc::ptr_eq(&next.circle, &before.circle)
+    };
+    assert!(shares(|ring| ring.limits.shard_size = Some(3)));
+    assert!(shares(|ring| ring.members[0].address = "moved:1".to_owned()));
+    assert!(!shares(|ring| ring.members[0].zone = "d".to_owned()));
+    assert!(!shares(|ring| ring.members[0].weight += 1));
+    assert!(!shares(|ring| ring.members[0].id = id(99)));
+    assert!(!shares(|ring| ring.members[0].state = cluster::member::State::Leaving));
+    assert!(!shares(|ring| ring.replication_factor = 2));
+}
