@@ -112,6 +112,7 @@ fn absorb(sender: &mut Sender, other: &Sender) {
     sender.samples_per_second += other.samples_per_second;
     sender.requests += other.requests;
     sender.samples += other.samples;
+    sender.lag_ms = sender.lag_ms.or(other.lag_ms);
     if other.last_seen > sender.last_seen {
         (sender.last_seen, sender.lag_ms) = (other.last_seen, other.lag_ms.or(sender.lag_ms));
     }
@@ -133,6 +134,16 @@ fn absorb(sender: &mut Sender, other: &Sender) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_refusal_keeps_the_lag_in_either_order_of_merging() {
+        let (mut written, mut refused) = (Sender::default(), Sender::default());
+        (written.last_seen, written.lag_ms, refused.last_seen) = (1, Some(7), 2);
+        for (mut merged, other) in [(written.clone(), &refused), (refused.clone(), &written)] {
+            absorb(&mut merged, other);
+            assert_eq!((merged.last_seen, merged.lag_ms), (2, Some(7)));
+        }
+    }
 
     #[test]
     fn senders_without_a_tenant_do_not_displace_the_others_from_the_list() {

@@ -22,7 +22,14 @@ fn replace_disk(cluster: &mut Cluster, number: usize, by_consensus: bool) -> Res
         let join = format!("--cluster.join={}", other.grpc);
         cluster.nodes[number].launch.arguments.push(join);
     }
-    cluster.restart(number).map(drop)
+    cluster.restart(number)?;
+    let ring = cluster.nodes[number].ring()?;
+    let is_confused = |member: &serde_json::Value| member["state"] == "GONE" && member["reachable"] == true;
+    ensure!(
+        !ring["members"].as_array().into_iter().flatten().any(is_confused),
+        "{ring}"
+    );
+    Ok(())
 }
 
 /// A process that reads only the bucket.

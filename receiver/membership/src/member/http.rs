@@ -93,7 +93,9 @@ async fn shown_members(membership: &Membership) -> Value {
     }
     if let Some(members) = shown["members"].as_array_mut() {
         for (shown, member) in members.iter_mut().zip(&document.members) {
-            shown["reachable"] = reachable(&member.address).into();
+            // The address of a member that is gone may belong to its replacement.
+            let has_address = member.state != member::State::Gone || member.id == status.id;
+            shown["reachable"] = (has_address && reachable(&member.address)).into();
             shown["voter"] = status.voters.contains(&member.id).into();
             if let (member::State::Leaving, true) = (member.state, reachable(&member.address))
                 && let Shared::No(reason) | Shared::Unknown(reason) = membership.bucket.is_shared_of(member).await
