@@ -45,7 +45,7 @@ SEQUENCES = {
 # These pages change the machine or need a cluster.
 NOT_RUN = {"start/install", "deploy/systemd", "deploy/kubernetes"}
 # Programs from NARTHEX_PEERS, by the name under which a scenario calls them.
-PEERS = {"migrate/thanos": {"thanos": "thanos", "promtool": "promtool-3.14"}}
+PEERS = {"migrate/thanos": {"thanos": "thanos"}}
 
 STEP = re.compile(
     r"^<!-- test: (?P<hidden>[^\n]*) -->$"
