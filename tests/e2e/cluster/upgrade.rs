@@ -1,40 +1,105 @@
 //! Upgrades from the released version, and the refusal to open data of a newer one.
 
 use crate::cluster::ring::{Cluster, Load, TIMEOUT, tools_ring, under_load};
-use anyhow::{Context, Result};
-use loadtest::harness::{
-    clock::now_ms,
-    process::{Launch, narthex_binary},
+use anyhow::{Context, Result, ensure};
+use loadtest::{
+    harness::{
+        api::Api,
+        clock::now_ms,
+        http::Url,
+        probe::Probe,
+        process::{Launch, narthex_binary},
+    },
+    workload::wire::AnySeries,
+};
+use std::{
+    sync::{Mutex, mpsc},
+    thread,
+    time::Duration,
 };
 
 const SAMPLES: u64 = 10_000;
 
-#[test]
-#[ignore = "needs the released binary: make upgrade"]
-fn rolling_upgrade_under_load_neither_loses_nor_rejects_writes() -> Result<()> {
-    let released = std::env::var_os("NARTHEX_RELEASED_BIN").context("run `make upgrade`")?;
-    let mut cluster = Cluster::start(0, 3)?;
-    (0..3).try_for_each(|_| cluster.join_with((&released).into(), 3))?;
-    cluster.wait_active(3)?;
+/// More members than copies, so that no member can answer a query alone.
+const MEMBERS: usize = 6;
+const CANARY_SERIES: usize = 120;
+
+/// Writes a scrape through one member and reads all scrapes through the next, until `stop` is closed. Returns how many
+/// results had no warning, and how many had one. `members` stays locked during the requests.
+fn write_and_query(members: &Mutex<Vec<Url>>, stop: &mpsc::Receiver<()>) -> Result<[usize; 2]> {
+    let (start, mut scrapes, mut results) = (now_ms(), 0, [0; 2]);
+    while stop.recv_timeout(Duration::from_millis(100)) == Err(mpsc::RecvTimeoutError::Timeout) {
+        scrapes += 1;
+        let (members, at) = (members.lock().unwrap(), start + scrapes as i64);
+        let series = |number: usize| {
+            let (pod, le) = ((number / 4).to_string(), (number % 4).to_string());
+            AnySeries::new(&[("__name__", "canary"), ("le", &le), ("pod", &pod)], &[(at, 1.0)])
+        };
+        let [writer, reader] = [scrapes, scrapes + 1].map(|turn| &members[turn % members.len()]);
+        let response =
+            Probe::new(&writer.join("/api/v1/write")).push(&Vec::from_iter((0..CANARY_SERIES).map(series)))?;
+        ensure!(response.status == 204, "{}", response.text());
+        for query in [
+            "canary[1h]",
+            "sum by (le) (sum_over_time(canary[1h]))",
+            "sum(sum_over_time(canary[1h]) * on (pod) group_left canary{le='0'})",
+            "sum(count_over_time(canary[1h])) or vector(0)",
+        ] {
+            let result = Api::new(reader, &[], TIMEOUT).instant(query, at)?;
+            let samples = result.series.iter().flat_map(|series| &series.samples);
+            let (total, warns) = (samples.map(|sample| sample.1).sum::<f64>(), !result.warnings.is_empty());
+            ensure!(
+                warns || total == (scrapes * CANARY_SERIES) as f64,
+                "{query} on {} sums to {total} after {scrapes} scrapes",
+                reader.authority
+            );
+            results[usize::from(warns)] += 1;
+        }
+    }
+    Ok(results)
+}
+
+fn upgrade_each(cluster: &mut Cluster, queried: &Mutex<Vec<Url>>) -> Result<()> {
     let mut phases = Vec::new();
-    for number in 0..3 {
-        phases.push(under_load(&mut cluster, &Load::default(), |cluster, progress| {
+    for number in 0..MEMBERS {
+        phases.push(under_load(cluster, &Load::default(), |cluster, progress| {
             progress.wait(SAMPLES)?;
-            let node = &mut cluster.nodes[number];
+            let (node, url) = (&mut cluster.nodes[number], queried.lock().unwrap().remove(0));
             cluster.balancer.set(node.http(), false);
             node.server.take().context("the node runs")?.terminate(TIMEOUT)?;
             node.launch.binary = narthex_binary()?;
             progress.wait(SAMPLES)?;
             cluster.restart(number)?;
+            queried.lock().unwrap().push(url);
             progress.wait(SAMPLES)
         })?);
-        cluster.check(&format!("{} of 3 nodes upgraded", number + 1), &phases[number], 2)?;
+        cluster.check(&format!("{} of {MEMBERS} upgraded", number + 1), &phases[number], 2)?;
         // Old and new nodes each read the whole ring.
         for written in &phases {
             let findings = cluster.verify_whole(&written.ledger)?;
             assert!(findings.is_clean(), "{findings}\n{}", cluster.logs());
         }
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the released binary: make upgrade"]
+fn rolling_upgrade_under_load_loses_no_write_and_gives_no_wrong_result() -> Result<()> {
+    let released = std::env::var_os("NARTHEX_RELEASED_BIN").context("run `make upgrade`")?;
+    let mut cluster = Cluster::start(0, 3)?;
+    (0..MEMBERS).try_for_each(|_| cluster.join_with((&released).into(), 3))?;
+    cluster.wait_active(MEMBERS)?;
+    let queried = &Mutex::new(Vec::from_iter(cluster.nodes.iter().map(|node| node.launch.url.clone())));
+    let [complete, warned] = thread::scope(|scope| {
+        let (running, stop) = mpsc::channel();
+        let client = scope.spawn(move || write_and_query(queried, &stop));
+        upgrade_each(&mut cluster, queried)?;
+        drop(running);
+        client.join().expect("the client does not panic")
+    })?;
+    println!("{complete} complete results, {warned} with a warning");
+    assert!(complete > 10 * warned);
     Ok(())
 }
 
