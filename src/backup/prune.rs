@@ -103,7 +103,9 @@ pub(crate) async fn prune(
     let mut contents = objects::list(target, CONTENT_DIR).await?;
     let mut partial = list_blocks(target).await?;
     partial.retain(|_, listing| {
-        !listing.is_complete() && listing.modified < current.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS
+        !listing.is_complete()
+            && !listing.contains_blocks()
+            && listing.modified < current.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS
     });
     blocks.extend(partial.into_keys());
 

@@ -38,6 +38,13 @@ impl BlockListing {
         present.filter_map(|file| file.strip_suffix("-mark.json")).collect()
     }
 
+    /// Returns whether the directory is a prefix of other blocks, such as a Mimir tenant whose name is a ULID. It must
+    /// not be taken for an abandoned upload.
+    pub fn contains_blocks(&self) -> bool {
+        let mut directories = self.files.keys().flat_map(|path| path.rsplit('/').skip(1));
+        directories.any(|name| name.parse::<Ulid>().is_ok())
+    }
+
     /// Returns whether the block has its `meta.json`, which is uploaded last.
     pub fn is_complete(&self) -> bool {
         self.files.contains_key(META_FILE)

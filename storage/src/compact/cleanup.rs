@@ -48,7 +48,7 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
         (Some(at), Some(_)) => age(at) >= millis(settings.delete_delay),
         // A deletion mark without `meta.json` is left by an interrupted deletion.
         (Some(_), None) => true,
-        (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS,
+        (None, None) => age(stored.listing.modified) >= ABANDONED_AFTER_MS && !stored.listing.contains_blocks(),
         (None, Some(_)) => false,
     };
     is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))

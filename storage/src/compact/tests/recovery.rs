@@ -9,7 +9,10 @@ use crate::{
     bucket::{
         DELETION_MARK_FILE, block_object, delete_block, delete_object, list_blocks, mark_for_deletion, removed_blocks,
     },
-    compact::{BlockOverview, Outcome, Periods, Report, Rewrite, Scope, Semantics, SeriesRule, missing_successors},
+    compact::{
+        BlockOverview, Outcome, Periods, Report, Rewrite, Scope, Semantics, SeriesRule, catalog::Catalog,
+        cleanup::is_due, missing_successors,
+    },
 };
 use futures::executor::block_on;
 use model::{env::memory::MemoryFs, label::Labels, matcher::Matcher, time::TimeRange};
@@ -345,4 +348,16 @@ fn rewrite_with_thanos_semantics_relabels_first_and_keeps_series_without_the_mat
         );
         assert_eq!(left(selector, relabels, Semantics::Thanos).0, thanos);
     }
+}
+
+#[test]
+fn directory_of_blocks_with_a_ulid_as_its_name_is_no_abandoned_upload() {
+    let (world, [upload, tenant, inner]) = (World::new(), [1, 2, 3].map(|time| Ulid::from_parts(time, 0)));
+    world.put(upload, "chunks/000001", vec![0]);
+    world.put(tenant, &format!("{inner}/chunks/000001"), vec![0]);
+    let mut catalog = Catalog::default();
+    block_on(catalog.scan(&*world.bucket, 0)).unwrap();
+    let stored = [upload, tenant].map(|id| &catalog.blocks[&id]);
+    let due = stored.map(|stored| is_due(stored, &world.settings, stored.listing.modified + 3 * DAY));
+    assert_eq!(due, [true, false]);
 }
