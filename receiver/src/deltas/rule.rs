@@ -18,8 +18,7 @@ pub(super) const LOOKBACK_MS: Timestamp = 3_600_000;
 /// for one delta.
 const ADJUSTMENTS_MAX: usize = 64;
 
-/// The assumed interval of a delta that is too short for a baseline and its copies, as when a job exports just after its
-/// event. It is the SDKs' default.
+/// The assumed interval of a delta that starts at its own timestamp. It is the SDKs' default.
 const DEFAULT_INTERVAL_MS: Timestamp = 60_000;
 
 /// Copies of the baseline after a long pause. With three, `increase` extrapolates as from five regular samples.
@@ -46,8 +45,9 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
     // The start itself is the timestamp of the preceding delta, which may still arrive.
     let at = delta.at
         - match delta.at.saturating_sub(delta.start) {
-            interval if interval <= 2 * COPIES + 1 => DEFAULT_INTERVAL_MS - 1,
-            interval => (interval - 1).min(LOOKBACK_MS),
+            ..=2 => DEFAULT_INTERVAL_MS - 1,
+            // Leave room for the copies of the baseline.
+            interval => (interval - 1).clamp(2 * COPIES + 1, LOOKBACK_MS),
         };
     let follows_pause = |last: &Sample| at - last.at > if base.is_some() { (delta.at - at) / 2 } else { 0 };
     let baseline = ((1..=delta.at).contains(&delta.start) && last.is_none_or(follows_pause)).then(|| Sample {

@@ -277,6 +277,9 @@ fn delta_of_a_few_milliseconds_gets_all_copies_of_its_baseline() {
         let body = delta("a", 0, 1).replace(&nanos(-1).to_string(), &start.to_string());
         assert_eq!(send(&fixture.receiver, body), 204);
         assert_eq!(totals(&fixture), [0.0, 0.0, 0.0, 0.0, 1.0], "{milliseconds}");
+        // An earlier baseline would hide the event from short ranges.
+        let samples = fixture.floats(&[("__name__", "orders_total")]);
+        assert!(milliseconds < 3 || samples[4].0 - samples[0].0 < 10, "{samples:?}");
     }
 }
 
