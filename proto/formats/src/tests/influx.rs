@@ -46,6 +46,7 @@ fn unescaped_equals_signs_escaped_commas_and_trailing_nuls_are_accepted() {
     assert!(read("m,url=/?a=b f=1", "").unwrap()[0].contains("/?a=b"));
     assert!(read(r"m,dn=cn=a\,ou=b f=1", "").unwrap()[0].contains("cn=a,ou=b"));
     assert!(read(r"m,dn=a\,b\=c f=1", "").unwrap()[0].contains("a,b=c"));
+    assert!(read(r"m,dn=a\,b=c:\,d f=1", "").unwrap()[0].contains("a,b=c:,d"));
     assert!(read("m f=1\n\0\0", "").unwrap()[0].starts_with("m_f"));
 }
 

@@ -240,7 +240,8 @@ impl<'a> Document<'a> {
             };
             if may_hide_a_tag(value) {
                 // A doubled backslash or the root of a drive leaves no doubt.
-                if value.windows(3).any(|end| matches!(end, [b'\\' | b':', b'\\', b','])) {
+                let (before, _) = token(value, |byte| byte == b'=');
+                if before.windows(3).any(|end| matches!(end, [b'\\' | b':', b'\\', b','])) {
                     return Err(format!(
                         "invalid tag {}: escape \"=\" in a value, and do not end a value with a backslash",
                         quoted(tag)
