@@ -29,11 +29,11 @@ pub mod relabel;
 pub mod external;
 pub mod verdict;
 pub mod push;
+pub mod cpu;
+pub mod slots;
 pub mod select;
 pub mod admin;
 pub mod rules;
-pub mod cpu;
-pub mod slots;
 pub mod limits;
 pub mod admission;
 
