@@ -15,6 +15,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             "info.proto",
             "inventory.proto",
             "prometheus.proto",
+            "query.proto",
             "store.proto",
         ],
         ["interface"],

@@ -233,8 +233,7 @@ pub async fn assemble_on_bucket(
     if role.queries() {
         let (querier, routes) = build.querier(&local, &reading);
         router = router.merge(routes);
-        let announcing = querier.clone();
-        service = service.with_replica_labels(move || announcing.replica_labels());
+        service = build.with_querier(service, &querier, &reading);
         if let Some((membership, receiver)) = membership.as_ref().zip(receiver.clone()) {
             let started = build
                 .ruler(&local, querier, receiver, membership, ready.clone())

@@ -1,5 +1,5 @@
-//! Thanos's gRPC read APIs: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars`, `thanos.Metadata`, `thanos.Rules`
-//! and `thanos.Targets`.
+//! Thanos's gRPC read APIs: `thanos.Store`, `thanos.info.Info`, `thanos.Exemplars`, `thanos.Metadata`, `thanos.Rules`,
+//! `thanos.Targets` and `thanos.Query`.
 //!
 //! Processes read from each other through these APIs, and both sides are compatible with Thanos. [`routes`] serves any
 //! [`SelectTenants`](model::select::SelectTenants), and [`StoreClient`] queries a Narthex or Thanos process. Chunks are
@@ -13,6 +13,7 @@ mod convert;
 mod metered;
 pub mod inventory;
 pub mod session;
+mod query;
 mod server;
 mod client;
 mod reflect;
@@ -22,9 +23,12 @@ mod conformance;
 pub use client::{CallSession, ClientTls, EndpointInfo, ReadCall, SeriesStream, SessionStream, StoreClient};
 pub use convert::selectors_to_query;
 pub use message::ReplicaLabels;
+pub use query::QueryEncoder;
 pub use reflect::add_reflection;
 pub use series::{SeriesError, WireSeries};
-pub use server::{Description, EncodeChunks, ParseSelectors, QueueTimer, StoreService, routes};
+pub use server::{
+    CallerScope, Description, EncodeChunks, ParseSelectors, QueryCall, QueryFailure, QueueTimer, StoreService, routes,
+};
 
 /// The metadata key of the tenant, as in Thanos.
 const TENANT_KEY: &str = "thanos-tenant";

@@ -60,6 +60,7 @@ impl SelectTenants for Head {
 
 /// Presents series to a Thanos querier, optionally with the tenant label added. Thanos components expose that label,
 /// and the querier merges replicas only if their labels are equal.
+#[derive(Clone)]
 pub(super) struct ThanosView {
     pub(super) inner: Arc<dyn SelectTenants>,
     /// Whether to add the tenant label. With `None`, it is added while one of `members` is a Thanos receiver.

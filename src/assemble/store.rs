@@ -10,7 +10,7 @@ use proto::{
     grpc::{Routes, thanos_write::WriteableStore},
     thanos::{Description, StoreService},
 };
-use querier::{EndpointSet, Fanout};
+use querier::{EndpointSet, Fanout, Querier};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
@@ -65,13 +65,7 @@ impl Build<'_> {
             let bucket: Arc<dyn SelectTenants> = Arc::new(gateway.beside_receivers());
             for_thanos = Arc::new(Fanout::new(vec![("bucket".to_owned(), bucket)]).with_policy(reading.policy));
         }
-        let view = labels::ThanosView {
-            inner: for_thanos,
-            show_tenant: self.settings.store_show_tenant_label,
-            members: reading.members.clone(),
-            sees_all: self.settings.store_all_tenants.then(|| self.default_tenant.clone()),
-            cluster: (self.role == Role::Query).then(|| reading.cluster.clone()),
-        };
+        let view = self.thanos_view(for_thanos, reading);
         let (shows_tenant, members) = (view.show_tenant, view.members.clone());
         let shows_all = view.sees_all.is_some();
         let describe = move || {
@@ -93,6 +87,39 @@ impl Build<'_> {
             .with_default_tenant(self.default_tenant.clone())
             .with_concurrency(self.settings.store.store_concurrency)
             .with_chunk_encoder(storage::chunk::encode_samples)
+    }
+
+    fn thanos_view(&self, inner: Arc<dyn SelectTenants>, reading: &ReadPath) -> labels::ThanosView {
+        labels::ThanosView {
+            inner,
+            show_tenant: self.settings.store_show_tenant_label,
+            members: reading.members.clone(),
+            sees_all: self.settings.store_all_tenants.then(|| self.default_tenant.clone()),
+            cluster: (self.role == Role::Query).then(|| reading.cluster.clone()),
+        }
+    }
+
+    /// Adds what the queriers above this process need from its `querier`. Only the query role serves Thanos's Query API,
+    /// because the others show different data over gRPC than their own queries read.
+    pub(super) fn with_querier(
+        &self,
+        service: StoreService,
+        querier: &Arc<Querier>,
+        reading: &ReadPath,
+    ) -> StoreService {
+        let announcing = querier.clone();
+        let service = service.with_replica_labels(move || announcing.replica_labels());
+        if self.role != Role::Query {
+            return service;
+        }
+        let view = self.thanos_view(reading.selected.clone(), reading);
+        let view = move |inner| Arc::new(labels::ThanosView { inner, ..view.clone() }) as Arc<dyn SelectTenants>;
+        service.with_queries(querier::http::thanos_queries(
+            querier.clone(),
+            view,
+            reading.selector.clone(),
+            self.settings.thanos.has_disjoint_sites,
+        ))
     }
 }
 

@@ -3,6 +3,8 @@
 //! The site `eu` has an HA pair whose replicas each miss some scrapes, and only that site knows its replica label. The
 //! site `us` gets a sample late.
 
+mod query_api;
+
 use crate::interop::fleet::{Node, TIMEOUT};
 use anyhow::{Result, ensure};
 use loadtest::{
@@ -31,7 +33,7 @@ const PODS: i64 = 40;
 const LATE: i64 = 50;
 
 /// `$` stands for the matcher on the sites that respond.
-const QUERIES: [&str; 15] = [
+const QUERIES: [&str; 18] = [
     "requests_total{$}",
     "sum(rate(requests_total{$}[2m]))",
     "sum by (job) (increase(requests_total{$}[5m]))",
@@ -42,6 +44,9 @@ const QUERIES: [&str; 15] = [
     "quantile(0.9, requests_total{$})",
     "max by (site) (requests_total{$} offset 1m) * -2",
     "sum(requests_total{$} * on (site, job) group_left () (count by (site, job) (requests_total{$})))",
+    "sum by (team) (rate(requests_total{$}[2m]) * on (site, pod) group_left (team) pod_info{$})",
+    "sum(max_over_time(rate(requests_total{$}[2m])[5m:1m]))",
+    "sum(rate(requests_total{$}[2m])) or vector(0)",
     "max_over_time(sum(rate(requests_total{$}[2m]))[5m:1m])",
     "sum(missing{$}) or vector(0)",
     "latency{$}",
@@ -58,7 +63,8 @@ pub(crate) struct Site {
 impl Site {
     pub(crate) fn start(node_flags: &[&str], querier_flags: &[&str]) -> Result<Self> {
         let node = Node::narthex(None)?.start(node_flags)?;
-        let querier = Node::narthex(Some("query"))?.start(&[&[&*node.endpoint()], querier_flags].concat())?;
+        let querier = Node::narthex(Some("query"))?
+            .start(&[&[&*node.endpoint(), "--compat.disjoint-sites"], querier_flags].concat())?;
         Ok(Self { node, querier })
     }
 }
@@ -101,6 +107,16 @@ impl Scrapes {
             };
             add(
                 &[("__name__", "requests_total"), ("job", job), ("pod", &pod.to_string())],
+                points,
+            );
+            let ones = Vec::from_iter(floats.iter().map(|sample| FloatSample { value: 1.0, ..*sample }));
+            let points = Points {
+                floats: &ones,
+                ..Points::default()
+            };
+            let team = if pod % 3 == 0 { "red" } else { "blue" };
+            add(
+                &[("__name__", "pod_info"), ("pod", &pod.to_string()), ("team", team)],
                 points,
             );
         }

@@ -430,6 +430,8 @@ fn prost_derived_messages_keep_every_schema_field_in_a_round_trip() {
     check::<wire::LabelValuesRequest>("thanos.LabelValuesRequest");
     check::<wire::LabelValuesResponse>("thanos.LabelValuesResponse");
     check::<wire::InfoResponse>("thanos.info.InfoResponse");
+    check::<super::query::QueryRequest>("thanos.QueryRequest");
+    check::<super::query::QueryRangeRequest>("thanos.QueryRangeRequest");
     check::<wire::ExemplarsRequest>("thanos.ExemplarsRequest");
     check::<wire::ExemplarsResponse>("thanos.ExemplarsResponse");
     check::<wire::MetadataRequest>("thanos.MetricMetadataRequest");

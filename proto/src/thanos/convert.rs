@@ -60,12 +60,16 @@ pub(super) fn range_to_wire(range: TimeRange) -> (i64, i64) {
 
 /// Converts a read error to a gRPC status, with its kind in the metadata.
 pub(super) fn status_of(error: &SelectError) -> Status {
-    let mut status = match error {
+    status_with_kind(match error {
         SelectError::Limit(text) => Status::resource_exhausted(text),
         SelectError::Unavailable(text) => Status::unavailable(text),
         SelectError::Corrupt(text) => Status::data_loss(text),
         SelectError::Canceled(text) => Status::cancelled(text),
-    };
+    })
+}
+
+/// Adds the kind of the error to the metadata of `status`.
+pub(super) fn status_with_kind(mut status: Status) -> Status {
     let kind = MetadataValue::from_static(kind_id(status.message()));
     status.metadata_mut().insert(KIND_HEADER, kind);
     status

@@ -10,10 +10,12 @@ mod memory;
 mod metrics;
 mod admission;
 mod portable;
+mod query;
 mod session;
 
 pub use metrics::QueueTimer;
 pub use portable::EncodeChunks;
+pub use query::{CallerScope, QueryCall, QueryFailure};
 
 use super::{MESSAGE_BYTES_MAX, PLACEHOLDER_LABEL, convert, message as wire};
 use admission::SeriesGate;
@@ -33,6 +35,7 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status, metadata::MetadataMap, server::Grpc};
@@ -75,7 +78,10 @@ pub struct StoreService {
     versions: Option<crate::grpc::unary::UnaryHandler>,
     inventory: Option<Arc<dyn super::inventory::RulesAndTargets>>,
     memory: Option<(Arc<Quota>, Env)>,
+    evaluate: Option<query::Evaluate>,
     replica_labels: Option<Arc<dyn Fn() -> wire::ReplicaLabels + Send + Sync>>,
+    /// The label sets that a querier last announced while it knew them.
+    known_label_sets: Arc<Mutex<Vec<Labels>>>,
 }
 
 impl StoreService {
@@ -99,7 +105,9 @@ impl StoreService {
             versions: None,
             inventory: None,
             memory: None,
+            evaluate: None,
             replica_labels: None,
+            known_label_sets: Arc::default(),
         }
     }
 
@@ -107,12 +115,6 @@ impl StoreService {
     /// chunks as stored.
     pub fn with_chunk_encoder(mut self, encode: EncodeChunks) -> Self {
         self.encode = Some(encode);
-        self
-    }
-
-    /// Announces the labels by which this process's queries deduplicate, for Narthex queriers in distributed mode.
-    pub fn with_replica_labels(mut self, labels: impl Fn() -> wire::ReplicaLabels + Send + Sync + 'static) -> Self {
-        self.replica_labels = Some(Arc::new(labels));
         self
     }
 
@@ -147,14 +149,20 @@ impl StoreService {
         thanos.map_or_else(|| Caller::of(metadata, &self.default_tenant), Ok)
     }
 
+    /// Identifies the caller of a request that reads series.
+    fn reader(&self, metadata: &MetadataMap) -> Result<Caller, Status> {
+        let mut caller = self.caller(metadata)?;
+        caller.sees_all_tenants |= self.shows_all_tenants && caller.tenant == self.default_tenant;
+        Ok(caller)
+    }
+
     /// Identifies the caller of a request, and returns it with the source of the series that it may read.
     fn resolve<Q>(&self, request: &Request<Q>) -> Result<(Caller, Arc<dyn Select>), Status> {
         self.resolve_at(request, Resolution::RAW)
     }
 
     fn resolve_at<Q>(&self, request: &Request<Q>, resolution: Resolution) -> Result<(Caller, Arc<dyn Select>), Status> {
-        let mut caller = self.caller(request.metadata())?;
-        caller.sees_all_tenants |= self.shows_all_tenants && caller.tenant == self.default_tenant;
+        let caller = self.reader(request.metadata())?;
         let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
         let select = view.unwrap_or(&self.select).tenant_at(&caller.tenant, resolution);
         Ok((caller, select))
@@ -168,6 +176,15 @@ impl StoreService {
 }
 
 impl Description {
+    /// The label sets, with the placeholder instead of an empty one.
+    fn announced(&self) -> Vec<Labels> {
+        let announce = |set: &Labels| match set.is_empty() {
+            true => set.with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1),
+            false => set.clone(),
+        };
+        self.label_sets.iter().map(announce).collect()
+    }
+
     /// Adds the placeholder label to each announced label set. Use it if the process's series get a tenant label that
     /// the announced sets lack. Without the placeholder, a querier that reads this process through a Thanos querier
     /// would mistake the tenant label for a series label.
@@ -188,25 +205,17 @@ pub fn routes(service: StoreService) -> Router {
     let router = session::route(router, &service);
     let router = streaming(router, "/thanos.Exemplars/Exemplars", &service, exemplars);
     let router = inventory::routes(router, &service);
+    let router = query::routes(router, &service);
     let router = streaming(router, "/thanos.Metadata/MetricMetadata", &service, metadata);
     let router = router.route_layer(middleware::from_fn_with_state(service.clone(), memory::lease));
     // `Info` is added after the memory layer so that it is never rejected; a querier would otherwise mark this process
     // as down.
     let router = unary(router, "/thanos.info.Info/Info", &service, info);
-    let router = router.route("/thanos.Query/{method}", post(refuse_query));
     router.route_layer(middleware::map_response(async |mut response: http::Response<Body>| {
         let mark = http::HeaderValue::from_static(super::SERVER_VALUE);
         response.headers_mut().insert(super::SERVER_KEY, mark);
         response
     }))
-}
-
-/// Refuses a call of Thanos's Query API. Queriers announce that API nevertheless, because a Thanos querier in
-/// distributed mode silently omits the data of an endpoint that does not.
-async fn refuse_query() -> http::Response<Body> {
-    let advice =
-        "Narthex does not serve the Query API: give a Thanos querier --query.mode=local, and a Thanos ruler --query";
-    Status::unimplemented(advice).into_http()
 }
 
 /// Adds a unary method.
@@ -262,13 +271,12 @@ async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Re
         return Err(Status::unavailable("the process is starting"));
     };
     let (min_time, max_time) = (description.range.min, description.range.max);
-    let placeholder = Labels::empty().with(PLACEHOLDER_LABEL.0, PLACEHOLDER_LABEL.1);
-    let announce = |set: &Labels| convert::labels_to_wire(if set.is_empty() { &placeholder } else { set });
-    let label_sets: Vec<_> = description.label_sets.iter().map(announce).collect();
-    let tsdb_infos = label_sets.iter().map(|labels| wire::TsdbInfo {
-        labels: Some(labels.clone()),
-        min_time,
-        max_time,
+    let label_sets = description.announced().iter().map(convert::labels_to_wire).collect();
+    let (partitions, range) = service.tsdbs(&description);
+    let tsdb_infos = partitions.iter().map(|labels| wire::TsdbInfo {
+        labels: Some(convert::labels_to_wire(labels)),
+        min_time: range.min,
+        max_time: range.max,
     });
     Ok(wire::InfoResponse {
         component_type: description.component.to_owned(),

@@ -21,18 +21,24 @@ pub struct AllTenants {
     pub resolution: Resolution,
 }
 
+/// Lists the tenants of `source`, and those of the processes in `cluster` that respond.
+pub(crate) async fn tenants_of(source: &dyn SelectTenants, cluster: Option<&Cluster>) -> BTreeSet<Tenant> {
+    let mut tenants = BTreeSet::from_iter(source.tenants());
+    if let Some(cluster) = cluster {
+        let mut ids = Vec::from_iter(cluster.view(&Tenants).await.0.into_iter().flat_map(|(_, ids)| ids));
+        let announced = cluster.statuses().into_iter().flat_map(|status| status.label_sets);
+        ids.extend(announced.filter_map(|set| set.get(TENANT_LABEL).map(str::to_owned)));
+        tenants.extend(ids.iter().filter_map(|id| Tenant::new(id).ok()));
+    }
+    tenants
+}
+
 impl Layer for AllTenants {
     const PERMITS_PUSH_DOWN: bool = false;
 
     async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
-        let mut tenants = BTreeSet::from_iter(self.source.tenants());
+        let mut tenants = tenants_of(&*self.source, self.cluster.as_deref()).await;
         tenants.insert(self.default_tenant.clone());
-        if let Some(cluster) = &self.cluster {
-            let mut ids = Vec::from_iter(cluster.view(&Tenants).await.0.into_iter().flat_map(|(_, ids)| ids));
-            let announced = cluster.statuses().into_iter().flat_map(|status| status.label_sets);
-            ids.extend(announced.filter_map(|set| set.get(TENANT_LABEL).map(str::to_owned)));
-            tenants.extend(ids.iter().filter_map(|id| Tenant::new(id).ok()));
-        }
         Ok(labelled(
             &*self.source,
             &Vec::from_iter(tenants),

@@ -34,6 +34,15 @@ fn reads_series(call: &Call) -> bool {
         && !matches!(call.path, "/api/v1/format_query" | "/api/v1/parse_query")
 }
 
+/// Runs `work` within the timeout of the tenants, if they have one.
+pub(super) async fn within_limit<T>(env: &Env, limits: &Limits, work: impl Future<Output = T> + Send) -> ApiResult<T> {
+    let timed_out = || ApiError::new(ErrorType::Timeout, limits.timed_out().0);
+    match limits.values.timeout {
+        Some(timeout) => unless(work, env.clock.sleep(timeout)).await.ok_or_else(timed_out),
+        None => Ok(work.await),
+    }
+}
+
 pub(super) async fn admit(
     State((admission, call)): State<(Arc<Admission>, &'static Call)>,
     mut request: Request,
@@ -57,13 +66,7 @@ pub(super) async fn admit(
     }
     request.extensions_mut().insert(limits.clone());
     let respond = async {
-        let timed_out = || ApiError::new(ErrorType::Timeout, limits.timed_out().0);
-        let response = match limits.values.timeout {
-            Some(timeout) => unless(next.run(request), env.clock.sleep(timeout))
-                .await
-                .ok_or_else(timed_out)?,
-            None => next.run(request).await,
-        };
+        let response = within_limit(env, &limits, next.run(request)).await?;
         let length = response.body().size_hint().exact().unwrap_or(0);
         if length <= UNCHARGED_BYTES_MAX {
             return Ok(response);

@@ -108,6 +108,14 @@ impl<'a> Evaluation<'a> {
         })
     }
 
+    pub(super) fn times(&self) -> Times {
+        self.query.times
+    }
+
+    pub(super) fn replica_labels(&self) -> &[String] {
+        &self.read_options.replica_labels
+    }
+
     pub(super) fn read(&self) -> (u64, usize) {
         (self.read.0.load(Ordering::Relaxed), self.read.1.load(Ordering::Relaxed))
     }
@@ -117,11 +125,11 @@ impl<'a> Evaluation<'a> {
         let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
         let limits = &self.api_request.limits.metered();
         let sites = self.has_site_labels.then(|| {
-            let select = |site| self.api_request.tenants.select(&site, self.resolution);
+            let select = |site| self.api_request.visible(Arc::new(site), self.resolution);
             SiteCheck::new(querier.cluster(), self.read_options.replica_labels.clone(), select)
         });
         let source = || {
-            let source = (self.api_request.tenants).select(&*querier.sources(&self.stores), self.resolution);
+            let source = self.api_request.visible(querier.sources(&self.stores), self.resolution);
             let source = limits.source(source, |source| {
                 self.read_options.of_downsampled(source, downsampling.clone())
             });

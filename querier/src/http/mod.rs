@@ -27,6 +27,7 @@ mod federate;
 mod time;
 mod stream;
 mod admit;
+mod grpc;
 mod search;
 mod read;
 mod admin;
@@ -36,6 +37,7 @@ mod openapi;
 pub mod proxy;
 
 pub use answer::received_error;
+pub use grpc::thanos_queries;
 pub use params::{DefaultRange, DefaultStep, WholeQuery};
 
 use crate::service::{Origins, Querier};

@@ -22,7 +22,7 @@ use futures::{StreamExt as _, stream};
 use model::{
     matcher::{Matcher, compiles_quickly},
     quota,
-    select::{Listed, Resolution, Select},
+    select::{Listed, Resolution, Select, SelectTenants},
     tenant::{PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant, tenant_of},
     time::{TimeRange, Timestamp},
 };
@@ -45,6 +45,9 @@ const STORE_MATCH: &str = "storeMatch[]";
 /// Prometheus's error text for invalid UTF-8.
 const INVALID_UTF8: &str = "invalid UTF-8 rune";
 
+/// Changes how a source shows its series.
+pub(super) type View = Arc<dyn Fn(Arc<dyn SelectTenants>) -> Arc<dyn SelectTenants> + Send + Sync>;
+
 /// An API request, with the parsing and validation common to all calls done.
 pub(crate) struct ApiRequest {
     /// The parameters in Go's order of precedence: URL-encoded form, URL, multipart form.
@@ -64,6 +67,8 @@ pub(crate) struct ApiRequest {
     default_range: Option<TimeRange>,
     /// This route's entry in the table of API calls, which declares its parameters.
     call: Option<&'static Call>,
+    /// How a query over gRPC sees the sources.
+    view: Option<View>,
 }
 
 /// A request extension with the full query string of a URL too long for the HTTP library. The listener adds it.
@@ -178,7 +183,34 @@ impl ApiRequest {
                 .map(|range| range.0),
             call,
             headers: parts.headers,
+            view: None,
         })
+    }
+
+    /// Creates the request for a query that arrived over gRPC. Fails if it is blocked for the tenant.
+    pub(super) fn of_call(
+        (pairs, headers): (Vec<(String, String)>, HeaderMap),
+        tenants: TenantSet,
+        limits: Limits,
+        view: View,
+    ) -> ApiResult<Self> {
+        if pairs.len() > PARAMETERS_MAX {
+            return Err(ApiError::bad_data(format!("more than {PARAMETERS_MAX} parameters")));
+        }
+        let request = Self {
+            pairs,
+            tenant: tenants.as_slice()[0].clone(),
+            tenants,
+            if_unnamed: None,
+            headers,
+            limits,
+            default_step: None,
+            default_range: None,
+            call: None,
+            view: Some(view),
+        };
+        request.limits.check_text(request.first("query"))?;
+        Ok(request)
     }
 }
 
@@ -440,6 +472,14 @@ impl ApiRequest {
             Ok(matchers)
         };
         texts.into_iter().map(parse).collect()
+    }
+
+    /// Returns the series of `source` that a PromQL query may read, before its read options and limits apply.
+    pub(super) fn visible(&self, source: Arc<dyn SelectTenants>, resolution: Resolution) -> Arc<dyn Select> {
+        match &self.view {
+            Some(view) => self.tenants.select(&*view(source), resolution),
+            None => self.tenants.select(&*source, resolution),
+        }
     }
 
     /// Returns the source for this request, with its tenants, store selectors, read options and limits applied.

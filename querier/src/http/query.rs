@@ -122,8 +122,8 @@ fn cells_of(request: &ApiRequest, times: Times) -> ApiResult<Vec<TimeRange>> {
     cells().ok_or_else(|| ApiError::parameter(CELLS_PARAMETER, expected))
 }
 
-/// Start, end and step of a range query.
-pub(super) fn range_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp, i64)> {
+/// Start, end and step of a range query with any number of steps.
+pub(super) fn steps_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp, i64)> {
     let start = request.time("start")?;
     let end = request.time("end")?;
     if end < start {
@@ -132,16 +132,21 @@ pub(super) fn range_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp,
             "end timestamp must not be before start time",
         ));
     }
-    let step = request.step()?;
-    let step_ms = step / NANOSECONDS;
+    let step_ms = request.step()? / NANOSECONDS;
     // Timestamps are in milliseconds, so a smaller step counts as zero.
     if step_ms <= 0 {
         let text = "zero or negative query resolution step widths are not accepted. Try a positive integer";
         return Err(ApiError::parameter("step", text));
     }
+    Ok((start, end, step_ms))
+}
+
+/// Start, end and step of a range query.
+pub(super) fn range_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp, i64)> {
+    let (start, end, step_ms) = steps_of(request)?;
     // Use the unrounded step: a panel's range divided by 11,000 is seldom a whole number of milliseconds.
     let width = i128::from(end.saturating_sub(start)) * i128::from(NANOSECONDS);
-    if width / i128::from(step) > POINTS_MAX {
+    if width / i128::from(request.step()?) > POINTS_MAX {
         return Err(ApiError::bad_data(
             "exceeded maximum resolution of 11,000 points per timeseries. Try decreasing the query resolution (?step=XX)",
         ));
@@ -149,12 +154,24 @@ pub(super) fn range_of(request: &ApiRequest) -> ApiResult<(Timestamp, Timestamp,
     Ok((start, end, step_ms))
 }
 
+/// Runs `serve` as an entry in the list of running queries, where an administrator can cancel it, and in the query log.
+pub(super) async fn logged<T>(
+    querier: &Querier,
+    request: &ApiRequest,
+    evaluation: &Evaluation<'_>,
+    serve: impl Future<Output = ApiResult<T>> + Send,
+) -> ApiResult<T> {
+    let (text, times) = (request.first("query"), evaluation.times());
+    let mut running = querier.activity.begin(&request.tenants, text, times, &request.headers);
+    let canceled = || ApiError::new(ErrorType::Canceled, "the query was canceled by an administrator");
+    let served = unless(serve, running.cancel.cancelled()).await.ok_or_else(canceled)??;
+    running.read = Some(evaluation.read());
+    Ok(served)
+}
+
 async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: usize) -> ApiResult<Response> {
     let stats = Stats::of(request.first("stats"));
     let evaluation = Evaluation::new(querier, request, times, stats == Stats::ByStep)?;
-    let mut running = querier
-        .activity
-        .begin(&request.tenants, request.first("query"), times, &request.headers);
     let by_source = request.flag("source_stats", false)? && stats != Stats::None;
     let (is_analyzed, mut reads) = (request.flag("analyze", false)?, Vec::new());
     let has_layouts = !matches!(times, Times::Range { .. }) && request.flag("histogram_layout", false)?;
@@ -191,13 +208,14 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
         }
         Some(Served::Whole(evaluation.run(times).await))
     };
-    let served = unless(serve, running.cancel.cancelled()).await;
-    let served =
-        served.ok_or_else(|| ApiError::new(ErrorType::Canceled, "the query was canceled by an administrator"))?;
-    let served = served.ok_or(NotFinished::InExecution)?;
-    running.read = (!matches!(served, Served::Whole(Err(_)))).then(|| evaluation.read());
-    let Evaluated { mut result, spent, .. } = match served {
-        Served::Whole(evaluated) => evaluated?,
+    let serve = async {
+        Ok(match serve.await.ok_or(NotFinished::InExecution)? {
+            Served::Whole(evaluated) => Served::Whole(evaluated?),
+            Served::Merged(result) => Served::Merged(result),
+        })
+    };
+    let Evaluated { mut result, spent, .. } = match logged(querier, request, &evaluation, Box::pin(serve)).await? {
+        Served::Whole(evaluated) => evaluated,
         Served::Merged(result) => return Ok(merged::respond(&querier.env, querier.settings.send_timeout, result)),
     };
     if truncate(&mut result.value, limit) {

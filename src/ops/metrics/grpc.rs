@@ -26,7 +26,7 @@ pub(super) type Method = (&'static str, &'static str, &'static str);
 
 /// The methods that are measured. Replication and consensus have their own metrics. Unknown paths are left out because
 /// clients could choose arbitrary label values.
-pub(super) const METHODS: [Method; 11] = [
+pub(super) const METHODS: [Method; 13] = [
     ("thanos.Store", "Series", "server_stream"),
     ("thanos.Store", "LabelNames", "unary"),
     ("thanos.Store", "LabelValues", "unary"),
@@ -35,6 +35,8 @@ pub(super) const METHODS: [Method; 11] = [
     ("thanos.Metadata", "MetricMetadata", "server_stream"),
     ("thanos.Rules", "Rules", "server_stream"),
     ("thanos.Targets", "Targets", "server_stream"),
+    ("thanos.Query", "Query", "server_stream"),
+    ("thanos.Query", "QueryRange", "server_stream"),
     ("thanos.WriteableStore", "RemoteWrite", "unary"),
     ("narthex.v1.Reads", "Session", "bidi_stream"),
     (

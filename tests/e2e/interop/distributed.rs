@@ -1,11 +1,11 @@
-//! A Narthex querier in distributed mode above Thanos components.
+//! Thanos's distributed mode and its gRPC Query API, in both directions.
 
 use crate::{
-    interop::fleet::Node,
-    sites::{Scrapes, api, only_value},
+    interop::{fleet::Node, swap},
+    sites::{Scene, Scrapes, Site, api, only_value},
 };
 use anyhow::{Result, ensure};
-use loadtest::harness::wait::eventually;
+use loadtest::harness::{clock::now_ms, wait::eventually};
 
 /// Waits for a result with one value, and for a warning that contains `warning`, or none if that is empty.
 fn expect(root: &Node, (query, at): (&str, i64), value: f64, warning: &str) -> Result<()> {
@@ -16,6 +16,107 @@ fn expect(root: &Node, (query, at): (&str, i64), value: f64, warning: &str) -> R
         ensure!(only_value(&result) == Some(value) && is_warned, "{query}: {result:?}");
         Ok(())
     })
+}
+
+fn thanos_root(sites: &[&Site], flags: &[&str]) -> Result<Node> {
+    let endpoints = Vec::from_iter(sites.iter().map(|site| site.querier.endpoint()));
+    let endpoints = Vec::from_iter(endpoints.iter().map(String::as_str));
+    Node::thanos("query")?.start(&[&endpoints, flags, &["--query.mode=distributed"]].concat())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_querier_in_distributed_mode_over_narthex_sites_matches_prometheus() -> Result<()> {
+    let scene = Scene::start()?;
+    scene.check(&scene.start_root(Node::thanos("query")?, "--query.mode=distributed")?)?;
+    let metrics = api(&scene.eu.querier).get("/metrics")?.text();
+    for method in ["Query", "QueryRange"] {
+        ensure!(metrics.contains(&format!(r#"service="thanos.Query",method="{method}",code="OK""#)));
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_keeps_sites_apart_while_their_endpoints_fail_and_warns_of_sites_without_labels() -> Result<()> {
+    let scrapes = Scrapes::new();
+    let count = ("count(latency)", scrapes.end);
+    let start = |node_flags: &[&str], querier_flags: &[&str]| {
+        let site = Site::start(node_flags, querier_flags)?;
+        scrapes.write(&site.node.write, &[], 1, |_| true).map(|()| site)
+    };
+    let spare = Node::narthex(None)?.start(&["--label=site=spare"])?;
+    let eu = start(&["--label=site=eu"], &[&spare.endpoint()])?;
+    let us = start(&["--label=site=us"], &[&spare.endpoint()])?;
+    let root = thanos_root(&[&eu, &us], &["--query.partial-response"])?;
+    expect(&root, count, 2.0, "")?;
+    let failed = spare.grpc.clone();
+    drop(spare);
+    eventually(|| {
+        let stores = api(&root).get("/api/v1/stores")?.text();
+        ensure!(stores.matches("__store__").count() == 2, "{stores}");
+        Ok(())
+    })?;
+    expect(&root, count, 2.0, &failed)?;
+
+    let (one, other) = (start(&[], &["--compat.thanos"])?, start(&[], &["--compat.thanos"])?);
+    expect(&thanos_root(&[&one], &[])?, count, 1.0, "")?;
+    expect(&thanos_root(&[&one, &other], &[])?, count, 1.0, "external label")
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_in_distributed_mode_enforces_tenancy_or_is_refused() -> Result<()> {
+    for (flag, is_complete) in [
+        ("--store.all-tenants", true),
+        ("--compat.thanos", true),
+        ("--store.all-tenants=false", false),
+    ] {
+        let (site, now) = (Site::start(&["--label=site=eu"], &[flag])?, now_ms() - 10_000);
+        swap::send(&site.node.write, None, "orders", 5.0, &[now])?;
+        swap::send(&site.node.write, Some("team"), "orders", 7.0, &[now])?;
+        let root = thanos_root(&[&site], &["--query.enforce-tenancy"])?;
+        for (tenant, value) in [("default-tenant", "5"), ("team", "7")] {
+            eventually(|| {
+                let headers = [("THANOS-TENANT", tenant)];
+                let result = swap::data(&root.launch.url, &headers, "query", &[("query", "sum(orders)")]);
+                match is_complete {
+                    true => ensure!(result?[0]["value"][1] == value),
+                    false => ensure!(format!("{result:?}").contains("--store.all-tenants"), "{result:?}"),
+                }
+                Ok(())
+            })?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_asks_a_site_that_is_younger_than_the_window() -> Result<()> {
+    let (old, new) = (
+        Site::start(&["--label=site=eu"], &[])?,
+        Site::start(&["--label=site=us"], &[])?,
+    );
+    let (root, now) = (thanos_root(&[&old, &new], &[])?, now_ms() - 10_000);
+    swap::send(&old.node.write, None, "orders", 5.0, &[now - 1_800_000, now])?;
+    swap::send(&new.node.write, None, "orders", 7.0, &[now])?;
+    expect(&root, ("sum(sum_over_time(orders[1h]))", now + 1000), 17.0, "")
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_ruler_queries_a_narthex_querier_over_grpc() -> Result<()> {
+    let site = Site::start(&[], &[])?;
+    swap::send(&site.node.write, None, "orders", 5.0, &[now_ms()])?;
+    let rules = "groups: [{name: g, interval: 1s, rules: [{record: total, expr: sum without (job) (orders)}]}]";
+    let ruler = Node::thanos("rule")?.start(&[
+        &format!("--rule-file={}", site.node.file("rules.yml", rules)?),
+        &format!("--grpc-query-endpoint={}", site.querier.grpc),
+        "--label=ruler=\"a\"",
+    ])?;
+    let results = Node::narthex(Some("query"))?.start(&[&ruler.endpoint()])?;
+    expect(&results, ("total", now_ms() + 120_000), 5.0, "")
 }
 
 #[test]

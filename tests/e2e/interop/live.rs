@@ -4,7 +4,6 @@ use crate::interop::{
     data::Data,
     fleet::{Node, TIMEOUT, bucket},
     replay::{self, RECORDED, Recorder},
-    swap,
 };
 use crate::long_term::downsampled;
 use anyhow::{Result, ensure};
@@ -420,22 +419,4 @@ fn conflicting_samples_are_rejected_permanently_and_a_replication_factor_mismatc
     );
     assert_eq!(status(&ours("--cluster.replication-factor=3")?, 1.0)?, 503);
     Ok(())
-}
-
-#[test]
-#[ignore = "needs Thanos: make interop"]
-fn thanos_querier_in_distributed_mode_reports_a_narthex_querier_instead_of_omitting_it() -> Result<()> {
-    let node = Node::narthex(None)?.start(&[])?;
-    swap::send(&node.write, None, "orders", 5.0, &[now_ms() - HOUR_MS, now_ms()])?;
-    let leaf = Node::narthex(Some("query"))?.start(&[&node.endpoint(), "--compat.thanos"])?;
-    let root = Node::thanos("query")?.start(&[
-        &leaf.endpoint(),
-        "--query.mode=distributed",
-        "--query.promql-engine=thanos",
-    ])?;
-    eventually(|| {
-        let result = swap::data(&root.launch.url, &[], "query", &[("query", "sum(orders)")]);
-        ensure!(format!("{result:?}").contains("--query.mode=local"), "{result:?}");
-        Ok(())
-    })
 }

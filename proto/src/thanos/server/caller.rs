@@ -8,6 +8,7 @@ use model::{
 };
 use tonic::{Status, metadata::MetadataMap};
 
+#[derive(Clone)]
 pub(super) struct Caller {
     pub(super) tenant: Tenant,
     /// Whether the caller is a Narthex process. Unlike Thanos, such a caller adds no matchers to select the tenant or

@@ -1,0 +1,90 @@
+//! Warns when a Thanos querier in distributed mode cannot keep this site's result apart from those of other sites.
+//!
+//! Thanos adds the labels that its sites announce to the grouping of each aggregation that it sends them. Of results with
+//! equal labels it keeps only one, so a result that has none of those labels may replace that of another site. If only
+//! one site matches, Thanos sends the query unchanged, and nothing can be lost.
+
+use crate::{
+    http::{answer::ApiResult, params::ApiRequest},
+    service::{Querier, evaluate::hold_syntax},
+};
+use model::label::Labels;
+use promql::{
+    ast::{Expr, ParserOptions},
+    value::MatrixSeries,
+};
+use proto::thanos::QueryCall;
+use std::collections::BTreeSet;
+
+const WARNING: &str = "this site has series without an external label, so Thanos may have kept the result of only one \
+                       such site; give each site an external label of its own";
+
+/// The labels of this querier.
+pub(super) struct Site<'a> {
+    pub(super) announced: &'a [Labels],
+    /// Announced labels that series do not have.
+    pub(super) selector: &'a Labels,
+    /// The labels that the query's deduplication has removed.
+    pub(super) replica_labels: &'a [String],
+}
+
+impl Site<'_> {
+    /// Returns the warning for a request with the result `series`, if it needs one.
+    pub(super) async fn warning(
+        &self,
+        querier: &Querier,
+        request: &ApiRequest,
+        series: &[MatrixSeries],
+    ) -> ApiResult<Option<String>> {
+        let text = request.first("query");
+        let is_shown = |name: &str| {
+            name != QueryCall::PLACEHOLDER
+                && self.selector.get(name).is_none()
+                && !self.replica_labels.iter().any(|label| label == name)
+        };
+        let is_bare = |set: &Labels| !set.iter().any(|(name, _)| is_shown(name));
+        // The text has the placeholder if Thanos planned it from an earlier announcement.
+        if !self.announced.iter().any(is_bare) && !text.contains(QueryCall::PLACEHOLDER) {
+            return Ok(None);
+        }
+        let names = self.announced.iter().flat_map(|set| set.iter().map(|(name, _)| name));
+        let mut names = BTreeSet::from_iter(names.map(str::to_owned));
+        let is_kept_apart = |one: &MatrixSeries| one.labels.iter().any(|(name, _)| names.contains(name));
+        // An empty result of a site without labels may lack matches with the series of another.
+        if series.iter().all(is_kept_apart) && !(series.is_empty() && self.announced.iter().all(is_bare)) {
+            return Ok(None);
+        }
+        // Thanos does not group by its own replica labels.
+        names.retain(|name| !request.all("replicaLabels[]").any(|label| label == name));
+        names.extend(
+            text.contains(QueryCall::PLACEHOLDER)
+                .then(|| QueryCall::PLACEHOLDER.to_owned()),
+        );
+        let (syntax, text, is_empty) = (hold_syntax(text)?, text.to_owned(), series.is_empty());
+        let is_at_risk = querier.compute("parse", move || {
+            let _syntax = syntax;
+            let expr = promql::parse::parse(&text, ParserOptions::ALL);
+            expr.map_or(true, |expr| depends_on_partition(&expr, &names, is_empty))
+        });
+        Ok(is_at_risk.await.unwrap_or(true).then(|| WARNING.to_owned()))
+    }
+}
+
+/// Whether `expr` combines series, and may be a part of a query that Thanos has divided by the labels `partition`.
+fn depends_on_partition(expr: &Expr, partition: &BTreeSet<String>, is_empty: bool) -> bool {
+    let (mut combines, mut is_whole) = (false, false);
+    expr.walk(&mut |node| {
+        let (labels, keeps_them, matters) = match node {
+            Expr::Aggregate(node) => (&node.grouping, !node.without, !is_empty),
+            Expr::Binary(node) => match &node.matching {
+                Some(matching) => (&matching.labels, matching.on, true),
+                None => return,
+            },
+            _ => return,
+        };
+        combines |= matters;
+        // Every operation in a part keeps the partition's labels.
+        is_whole |= !partition.is_empty() && labels.iter().any(|name| partition.contains(name)) != keeps_them;
+    });
+    combines && !is_whole
+}
