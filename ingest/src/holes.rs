@@ -3,9 +3,10 @@
 //! Series are compared a page at a time by the digests of their chunks, and peers return the chunks that differ. A
 //! sample is inserted only if a write quorum of the peers have it with the same value. It is then durable without this
 //! replica, and inserting it cannot change which value has the majority. If those peers are a majority,
-//! their value also replaces a different one, which the quorum has refused. No series is created.
+//! their value also replaces a different one, unless a [stand-in may have that too](disputes). No series is created.
 
 pub(crate) mod messages;
+pub(crate) mod disputes;
 
 use crate::{
     codec::Cursor,
@@ -17,6 +18,7 @@ use crate::{
     state::Core,
 };
 use bytes::Bytes;
+use disputes::{Cleared, Dispute};
 use futures::future::BoxFuture;
 use messages::{ChunkData, RESPONSE_BYTES_MAX, Request, chunks_since, digest_of, read_chunks};
 use model::{
@@ -49,8 +51,8 @@ pub trait Replicas: Send + Sync {
     /// Returns how many replicas make a write quorum, or `None` if fewer peers than that are left.
     fn quorum(&self) -> Option<usize>;
 
-    /// Returns the time from which a tenant's samples can have been written only to their present owners. An older value is
-    /// never replaced, since it may have been acknowledged together with a former owner or a stand-in.
+    /// Returns the time from which a tenant's samples were written under the present placement. An older value is
+    /// never replaced, since it may have been acknowledged together with a former owner.
     fn owners_since(&self, _tenant: &Tenant) -> Timestamp {
         Timestamp::MAX
     }
@@ -60,6 +62,16 @@ pub trait Replicas: Send + Sync {
 
     /// Passes a request to a peer's [`Ingester::differing_chunks`](crate::Ingester::differing_chunks), with a timeout.
     fn send(&self, peer: usize, request: Vec<u8>) -> BoxFuture<'_, Option<Bytes>>;
+
+    /// Returns all peers that may store a tenant's series, as owners or as stand-ins.
+    fn shard(&self, _tenant: &Tenant) -> Vec<usize> {
+        Vec::new()
+    }
+
+    /// Passes a request to a peer's [`Ingester::newest_held`](crate::Ingester::newest_held), with a timeout.
+    fn newest_held(&self, _peer: usize, _request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async { None })
+    }
 }
 
 /// Series that refused a second value for a timestamp, and so may hold another value than their replicas.
@@ -77,8 +89,9 @@ impl Conflicts {
 pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
-    /// The time from which the value of the peers replaces another.
+    /// The time from which the value of the peers may replace another.
     replaces_from: Timestamp,
+    pub(crate) cleared: Cleared,
     series: Vec<Compared>,
     /// How many of the series slots passed to `Page::new`, counted from the first, belong to this page.
     slots: usize,
@@ -101,6 +114,7 @@ pub(crate) struct Filled {
     /// response.
     pub(crate) slots: usize,
     pub(crate) samples: u64,
+    pub(crate) disputes: Vec<Dispute>,
 }
 
 /// Returns the oldest timestamp at which a missed sample of the tenant may be inserted.
@@ -184,6 +198,7 @@ impl Page {
                 Timestamp::MAX
             },
             tenant,
+            cleared: Cleared::new(),
             series: compared,
             slots: covered,
             requests: requests.collect(),
@@ -200,7 +215,11 @@ impl Page {
             Ok(())
         });
         let slots = slots.ok().filter(|_| is_unchanged)?;
-        Some(Filled { slots, samples: 0 })
+        Some(Filled {
+            slots,
+            samples: 0,
+            disputes: Vec::new(),
+        })
     }
 
     /// Calls `visit` for each series for which a quorum of peers sent chunks. Returns how many of the page's series
@@ -233,7 +252,7 @@ impl Page {
     pub(crate) fn fill(&self, core: &Core, responses: &BTreeMap<usize, Bytes>) -> Result<Filled, String> {
         let from = oldest_fillable(core, &self.tenant).unwrap_or(Timestamp::MAX);
         let deletions = deletions(core, &self.tenant, from)?;
-        let mut filler = Filler::new(core, &self.tenant);
+        let (mut filler, mut disputes) = (Filler::new(core, &self.tenant), Vec::new());
         let slots = self.walk(responses, |series, copies| {
             let Some((own, newest)) = own_chunks(core, (series.slot, series.number), from) else {
                 return Ok(());
@@ -247,12 +266,21 @@ impl Page {
             let deleted = Vec::from_iter(deleted.map(|(_, range)| *range));
             let mut missed = agreed(copies, self.quorum);
             missed.retain(|(at, _)| *at >= from && !deleted.iter().any(|range| range.contains(*at)));
-            filler.insert(series, missed, newest, self.replaces_from);
+            let cleared = self.cleared.get(&series.labels).copied().unwrap_or(Timestamp::MAX);
+            let kept = filler.insert(series, missed, newest, cleared.max(self.replaces_from));
+            if let Some(at) = kept.filter(|at| *at >= self.replaces_from) {
+                let (labels, owners) = (series.labels.clone(), series.peers.clone());
+                disputes.push(Dispute { labels, owners, at });
+            }
             Ok(())
         });
         let samples = filler.finish();
         core.metrics.samples_filled.inc_by(samples);
-        slots.map(|slots| Filled { slots, samples })
+        slots.map(|slots| Filled {
+            slots,
+            samples,
+            disputes,
+        })
     }
 }
 
@@ -352,13 +380,17 @@ impl<'a> Filler<'a> {
         }
     }
 
-    fn insert(&mut self, series: &Compared, mut missed: Vec<Sample>, newest: Timestamp, replaces_from: Timestamp) {
+    /// Returns the last time at which the series kept another value.
+    fn insert(
+        &mut self,
+        series: &Compared,
+        mut missed: Vec<Sample>,
+        newest: Timestamp,
+        replaces_from: Timestamp,
+    ) -> Option<Timestamp> {
         let newer = missed.split_off(missed.partition_point(|(at, _)| *at <= newest));
-        if let Some(shard) = self.core.head.shard(series.slot) {
-            shard
-                .lock_fair()
-                .splice(row_of(series.slot), &mut missed, replaces_from);
-        }
+        let (shard, row) = (self.core.head.shard(series.slot), row_of(series.slot));
+        let kept = shard.and_then(|shard| shard.lock_fair().splice(row, &mut missed, replaces_from));
         self.samples += missed.len() as u64;
         for (at, _) in missed {
             let oldest = self.windows.entry(block_start(at)).or_insert(at);
@@ -392,6 +424,7 @@ impl<'a> Filler<'a> {
         if self.batch.series.is_empty() {
             self.charge.set(0);
         }
+        kept
     }
 
     fn commit(&mut self) {

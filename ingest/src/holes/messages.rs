@@ -96,7 +96,7 @@ pub(crate) fn respond(core: &Core, request: &[u8]) -> Result<Vec<u8>, Damage> {
     Ok(response)
 }
 
-fn find_chunks(core: &Core, tenant: u32, labels: &Labels, from: Timestamp) -> Option<Chunks> {
+pub(super) fn find_chunks(core: &Core, tenant: u32, labels: &Labels, from: Timestamp) -> Option<Chunks> {
     let index = core.head.index.read();
     let slot = index.find(tenant, labels)?;
     let number = index.number(slot);

@@ -4,6 +4,7 @@
 use super::Ingester;
 use crate::holes::{
     Conflicts, Page, Replicas,
+    disputes::{self, Cleared, Dispute},
     messages::{RESPONSE_BYTES_MAX, respond},
 };
 use bytes::Bytes;
@@ -91,13 +92,15 @@ impl Ingester {
             }
         };
         let (slots, mut done, mut samples) = (Arc::new(slots.map_err(|error| error.to_string())?), 0, 0);
+        let mut cleared = Cleared::new();
         while done < slots.len() {
             let (quorum, inputs) = (quorum()?, (tenant.clone(), Arc::clone(&slots), Arc::clone(replicas)));
             let page = self.maintenance.blocking(move |core| {
                 let (tenant, slots, replicas) = inputs;
                 Page::new(core, tenant, &slots[done..], (&*replicas, quorum))
             });
-            let mut page = page.await?;
+            let (mut page, is_repeated) = (page.await?, !cleared.is_empty());
+            page.cleared = std::mem::take(&mut cleared);
             let send = async |(peer, request)| Some((peer, replicas.send(peer, request).await?));
             let sent = Vec::from_iter(std::mem::take(&mut page.requests).into_iter().map(send));
             let responses = BTreeMap::from_iter(join_all(sent).await.into_iter().flatten());
@@ -108,9 +111,28 @@ impl Ingester {
                     self.maintenance.fill(page, responses).await?
                 }
             };
-            (done, samples) = (done + filled.slots, samples + filled.samples);
+            samples += filled.samples;
+            if !is_repeated && !filled.disputes.is_empty() {
+                cleared = ask_stand_ins(&**replicas, tenant, filled.disputes)
+                    .await
+                    .unwrap_or_default();
+            }
+            // A page with values to replace is compared once more.
+            done += if cleared.is_empty() { filled.slots } else { 0 };
         }
         Ok(samples)
+    }
+
+    /// Tells a replica that is about to replace values how new this node's samples of those series can be.
+    pub async fn newest_held(&self, request: Bytes) -> Result<Vec<u8>, String> {
+        self.core.serving_wal().ok_or_else(|| self.core.not_ready())?;
+        let charge = self.core.env.memory().charge(Consumer::Reads);
+        let grown = charge.try_grow(Demand::LargeRead, 32 * request.len());
+        grown.map_err(|error| error.to_string())?;
+        let response = self.maintenance.blocking(move |core| {
+            disputes::respond(core, &request).map_err(|damage| format!("invalid request: {damage}"))
+        });
+        response.await
     }
 
     /// Responds to a request of another replica's [`Self::fill_holes`], once the samples in the response are durable.
@@ -130,4 +152,13 @@ impl Ingester {
         wal.wait(sequence).await.map_err(|reason| reason.to_string())?;
         Ok(response)
     }
+}
+
+/// Returns `None` unless every peer that could be a stand-in responds.
+async fn ask_stand_ins(replicas: &dyn Replicas, tenant: &Tenant, disputes: Vec<Dispute>) -> Option<Cleared> {
+    let (mut peers, request) = (replicas.shard(tenant), disputes::request(tenant, &disputes));
+    peers.retain(|peer| disputes.iter().any(|dispute| !dispute.owners.contains(peer)));
+    let asked = Vec::from_iter(peers.iter().map(|peer| replicas.newest_held(*peer, request.clone())));
+    let responses = Option::<Vec<_>>::from_iter(join_all(asked).await)?;
+    disputes::clear(disputes, &Vec::from_iter(peers.into_iter().zip(responses)))
 }

@@ -24,10 +24,19 @@ use storage::bucket::DeletionRequest;
 
 const TENANT: &str = "default-tenant";
 
-/// Two peers that own every series except number 99. A peer that is `None` does not respond.
-struct Peers([Option<Arc<Ingester>>; 2]);
+/// Two peers that own every series except number 99. A peer that is `None` does not respond. Further peers may be
+/// stand-ins.
+struct Peers<const N: usize>([Option<Arc<Ingester>>; N]);
 
-impl Replicas for Peers {
+impl<const N: usize> Replicas for Peers<N> {
+    fn shard(&self, _: &Tenant) -> Vec<usize> {
+        (0..N).collect()
+    }
+
+    fn newest_held(&self, peer: usize, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move { self.0[peer].as_ref()?.newest_held(request).await.ok().map(Bytes::from) })
+    }
+
     fn quorum(&self) -> Option<usize> {
         Some(2)
     }
@@ -202,6 +211,31 @@ async fn value_that_the_quorum_refused_is_replaced_and_later_writes_survive_a_re
     a.cut_now().await.unwrap();
     for tenant in [TENANT, "second"] {
         assert_eq!(content(&a, tenant).await, content(&b, tenant).await);
+    }
+}
+
+#[tokio::test]
+async fn value_is_kept_while_a_stand_in_may_have_acknowledged_it() {
+    for is_cut in [false, true] {
+        let (a, b, c, stand_in) = (replica().await, replica().await, replica().await, replica().await);
+        let of = |tenant, scrape, value| batch_of(tenant, &[(series(1), &[(at(scrape), value)][..])]);
+        for (ingester, value) in [(&a, 9.5), (&b, 1.5), (&c, 1.5)] {
+            for (tenant, scrape) in [(TENANT, 5), (TENANT, 6), ("second", 5)] {
+                push(ingester, &of(tenant, scrape, value)).await;
+            }
+        }
+        push(&stand_in, &of(TENANT, 5, 9.5)).await;
+        if is_cut {
+            stand_in.cut_now().await.unwrap();
+        }
+        let fill = |third| a.fill_holes(Arc::new(Peers([Some(b.clone()), Some(c.clone()), third])));
+        assert_eq!(fill(None).await, Ok(0));
+        assert_eq!(fill(Some(stand_in)).await, Ok(2));
+        assert_eq!(content(&a, "second").await, content(&b, "second").await);
+        let expected = replica().await;
+        push(&expected, &of(TENANT, 5, 9.5)).await;
+        push(&expected, &of(TENANT, 6, 1.5)).await;
+        assert_eq!(content(&a, TENANT).await, content(&expected, TENANT).await);
     }
 }
 

@@ -313,6 +313,7 @@ impl Membership {
                 Ok(node.gossip.respond(report, node.founder()))
             });
             handlers.serve_bytes(holes::METHOD, self, holes::respond);
+            handlers.serve_bytes(holes::NEWEST_HELD, self, holes::newest_held);
         }
     }
 

@@ -39,9 +39,16 @@ impl Shard {
     /// Inserts the ascending samples in `missed` into the series, and leaves only the inserted ones in `missed`. Skips
     /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
     /// that was written to a block. From `replaces_from` on, a sample takes the place of an in-order one with another value.
-    pub(crate) fn splice(&mut self, row: usize, missed: &mut Vec<Sample>, replaces_from: Timestamp) {
+    /// Returns the last time at which the series kept another value.
+    pub(crate) fn splice(
+        &mut self,
+        row: usize,
+        missed: &mut Vec<Sample>,
+        replaces_from: Timestamp,
+    ) -> Option<Timestamp> {
         let Some(open) = self.open_chunk(row).filter(|_| self.hot[row].flags & FLAG_CLOSED == 0) else {
-            return missed.clear();
+            missed.clear();
+            return None;
         };
         let sealed = &self.cold[row].sealed;
         let uncut = sealed
@@ -52,7 +59,7 @@ impl Shard {
         missed.retain(|(at, _)| {
             Some(*at) > cut_until && *at <= open.max_time && self.ooo.lookup(row, *at, &self.sealed).is_none()
         });
-        let Some(&(oldest, _)) = missed.first() else { return };
+        let oldest = missed.first()?.0;
         // Re-encode the last chunk that starts before the oldest missed sample, and all later chunks. Chunks that were
         // already cut are left alone.
         let begun = sealed.partition_point(|chunk| chunk.min_time < oldest) + usize::from(open.min_time < oldest);
@@ -65,21 +72,28 @@ impl Shard {
         for (encoding, data) in chunks.chain([(open.encoding, &open_data[..])]) {
             header = header.or(data.get(RESET_HEADER).copied());
             if decode_samples(encoding, data, &mut samples).is_err() {
-                return missed.clear();
+                missed.clear();
+                return None;
             }
         }
+        let mut kept = None;
         missed.retain(|(at, value)| match samples.binary_search_by_key(at, |(at, _)| *at) {
-            Ok(own) => *at >= replaces_from && !is_same_value(&samples[own].1, value),
-            Err(_) => true,
+            Ok(own) if is_same_value(&samples[own].1, value) => false,
+            Ok(_) if *at < replaces_from => {
+                kept = Some(*at);
+                false
+            }
+            _ => true,
         });
         if missed.is_empty() {
-            return;
+            return kept;
         }
         let header = header.filter(|_| samples.first().is_some_and(|(at, _)| *at < missed[0].0));
         samples.retain(|(at, _)| missed.binary_search_by_key(at, |(at, _)| *at).is_err());
         samples.extend_from_slice(missed);
         samples.sort_by_key(|(at, _)| *at);
         self.encode_again(row, first, &samples, header);
+        kept
     }
 
     /// Replaces the series' chunks from index `first` on with chunks encoded from `samples`. If the first sample is a

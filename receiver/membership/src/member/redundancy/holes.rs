@@ -15,9 +15,9 @@ use ingest::{Conflicts, Replicas};
 use model::{backoff::Backoff, label::Labels, tenant::Tenant, time::Timestamp};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use proto::peer::{Client, Method};
+use proto::peer::{Client, Error, Method};
 use receiver::{
-    replicate::quorum::Rule,
+    replicate::{quorum::Rule, transport::GrpcPeers},
     ring::{NodeIndex, Placement},
 };
 use std::{
@@ -28,6 +28,7 @@ use std::{
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const METHOD: Method = Method::new("holes");
+pub(crate) const NEWEST_HELD: Method = Method::new("newest-held");
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -59,6 +60,13 @@ pub(crate) async fn respond(node: Arc<Membership>, request: Bytes) -> Result<Byt
     }
     let chunks = node.ingester.differing_chunks(request).await?;
     Ok([&node.replicator.process().to_le_bytes()[..], &chunks].concat().into())
+}
+
+pub(crate) async fn newest_held(node: Arc<Membership>, request: Bytes) -> Result<Bytes, String> {
+    match node.gate.refusal() {
+        Some(reason) => Err(reason.to_owned()),
+        None => node.ingester.newest_held(request).await.map(Bytes::from),
+    }
 }
 
 /// Decides when this member next fetches the writes that it missed from its peers (a hole-filling pass). All times are
@@ -143,13 +151,28 @@ impl Replicas for Owners {
         (self.state.lock().available.len() >= quorum).then_some(quorum)
     }
 
-    fn owners_since(&self, tenant: &Tenant) -> Timestamp {
-        // In a larger shard, any write may have gone to a stand-in.
-        let shard = self.placement.nodes().len() - self.placement.outside_shard(tenant).len();
-        let after = self
-            .settled_after
-            .filter(|_| shard <= self.placement.replication_factor());
-        after.map_or(Timestamp::MAX, |after| after.saturating_add(1))
+    fn owners_since(&self, _: &Tenant) -> Timestamp {
+        self.settled_after
+            .map_or(Timestamp::MAX, |after| after.saturating_add(1))
+    }
+
+    fn shard(&self, tenant: &Tenant) -> Vec<usize> {
+        let (nodes, outside) = (self.placement.nodes(), self.placement.outside_shard(tenant));
+        let is_inside = |peer: &usize| outside.iter().all(|node| node.address != nodes[*peer].address);
+        let peers = (0..nodes.len()).filter(|peer| *peer != usize::from(self.own));
+        peers.filter(is_inside).collect()
+    }
+
+    fn newest_held(&self, peer: usize, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let address = &self.placement.nodes()[peer].address;
+            let response = match self.state.lock().available.contains(&peer) {
+                true => Ok(self.client.send(address, NEWEST_HELD, request)),
+                false => Err(Error::Unreachable("it is down".to_owned())),
+            };
+            let fail = |error| self.state.lock().failure = Some(format!("member {address}: {error}"));
+            async { response?.await }.await.map_err(fail).ok()
+        })
     }
 
     fn peers_of(&self, tenant: &Tenant, series: &[Labels]) -> Vec<Vec<usize>> {
@@ -191,13 +214,7 @@ impl Membership {
         registry.register("narthex_ring_fill_failures", help, failures.clone());
         let node = Arc::clone(self);
         let task = async move {
-            // Responses are large, so they get connections of their own and do not delay other requests.
-            let peers = receiver::replicate::transport::GrpcPeers::verified(node.security.clone(), node.verifier());
-            let client = cluster::peers::client(Arc::new(peers), node.env.clock.clone());
-            let work = join(
-                node.fill_when_due(&client, &passes, &failures),
-                node.repair_conflicts(&client),
-            );
+            let work = join(node.fill_when_due(&passes, &failures), node.repair_conflicts());
             stop.run_until_cancelled(work).await;
         };
         self.env.spawn.service("ring-holes", Box::pin(task));
@@ -205,7 +222,7 @@ impl Membership {
 
     /// Compares the series with conflicting values. A member that kept a value which the quorum refused has itself
     /// refused the acknowledged one, unless it missed that write.
-    async fn repair_conflicts(&self, client: &Client) {
+    async fn repair_conflicts(self: &Arc<Self>) {
         let (mut conflicts, mut failures) = (Conflicts::default(), 0);
         loop {
             self.ingester.take_conflicts(&mut conflicts);
@@ -214,7 +231,7 @@ impl Membership {
             if conflicts.is_empty() || !self.is_storing() {
                 continue;
             }
-            let Some(owners) = self.owners(client) else { continue };
+            let Some(owners) = self.owners() else { continue };
             let began = self.monotonic();
             let repaired = self.ingester.repair_conflicts(&conflicts, owners.clone()).await;
             let repaired = owners.state.lock().failure.take().map_or(repaired, Err);
@@ -231,7 +248,7 @@ impl Membership {
         }
     }
 
-    async fn fill_when_due(&self, client: &Client, passes: &Counter, failures: &Counter) {
+    async fn fill_when_due(self: &Arc<Self>, passes: &Counter, failures: &Counter) {
         let (mut schedule, mut handled) = (Schedule::default(), Handled::new());
         let (mut last_damage, mut own_damage) = (0, 0);
         loop {
@@ -248,7 +265,7 @@ impl Membership {
             {
                 continue;
             }
-            let Some(owners) = self.owners(client).filter(|owners| owners.quorum().is_some()) else {
+            let Some(owners) = self.owners().filter(|owners| owners.quorum().is_some()) else {
                 continue;
             };
             let filled = self.ingester.fill_holes(owners.clone()).await;
@@ -269,7 +286,7 @@ impl Membership {
     }
 
     /// Returns the peers to fill holes from, or `None` if this node is not a member or the replication factor is 1.
-    fn owners(&self, client: &Client) -> Option<Arc<Owners>> {
+    fn owners(self: &Arc<Self>) -> Option<Arc<Owners>> {
         let (placement, own) = self.replicator.own_placement()?;
         let peers = BTreeMap::from_iter(self.replicator.peers());
         let nodes = placement.nodes().iter().enumerate();
@@ -279,12 +296,14 @@ impl Membership {
             processes: BTreeMap::from([(self.replicator.process(), usize::from(own))]),
             failure: None,
         });
+        // Responses are large, so each pass has connections of its own and does not delay other requests.
+        let transport = GrpcPeers::verified(self.security.clone(), self.verifier());
         (placement.replication_factor() > 1).then(|| {
             Arc::new(Owners {
                 settled_after: self.settled_after(&placement),
                 placement,
                 own,
-                client: client.clone(),
+                client: cluster::peers::client(Arc::new(transport), self.env.clock.clone()),
                 state,
             })
         })
@@ -343,11 +362,7 @@ mod tests {
                 failure: None,
             }),
         };
-        assert_eq!(
-            owners.owners_since(&Tenant::default()),
-            Timestamp::MAX,
-            "a stand-in is possible"
-        );
+        assert_eq!(owners.shard(&Tenant::default()), [1, 2, 3], "each may be a stand-in");
         let series = Vec::from_iter((0..40).map(|number| Labels::new([("n", number.to_string())]).unwrap()));
         let peers = || BTreeSet::from_iter(owners.peers_of(&Tenant::default(), &series));
         assert_eq!(peers(), [vec![], vec![1, 2], vec![2, 3], vec![3, 1]].into());
