@@ -420,7 +420,7 @@ impl TenantFanout {
             true => Some(
                 self.fetch_catalogs(
                     request,
-                    self.likely_scan(read, work),
+                    self.likely_scans(read, work),
                     work.and_then(aggregation).is_some(),
                     &mut failures,
                 )
@@ -528,16 +528,35 @@ impl TenantFanout {
     }
 
     /// Returns a sort key that ranks replicas: first this process, then replicas in its zone. Ties are broken by a hash
-    /// of the selector and the source's name, which spreads the load.
+    /// of the selector and the source's zone and name, which spreads the load.
     fn preference(&self, source: usize, matchers: &[Matcher]) -> impl Ord + use<> {
         let (zones, name) = (self.options.zones.read(), &*self.sources[source].name);
         let own = zones.own.as_ref().map(Zone::name).or(self.options.zone.as_deref());
-        let is_in_zone = own.is_some() && zones.by_name.get(name).map(Zone::name) == own;
+        let zone = zones.by_name.get(name).map(Zone::name);
+        let is_in_zone = own.is_some() && zone == own;
         let seed = matchers
             .iter()
             .fold(0, |seed, matcher| seed ^ xxh3_64(matcher.value.as_bytes()));
         let is_remote = source >= self.topology.local_count;
-        (is_remote, !is_in_zone, xxh3_64_with_seed(name.as_bytes(), seed))
+        let hash = |text: &str| xxh3_64_with_seed(text.as_bytes(), seed);
+        (is_remote, !is_in_zone, zone.map(hash), hash(name))
+    }
+
+    /// Returns for each source whether a read normally needs all its series. That holds for the most preferred replica,
+    /// and for the rest of its zone if there are enough zones for each to have at most one copy.
+    fn preferred_replicas(&self, matchers: &[Matcher]) -> Vec<bool> {
+        let sources = 0..self.sources.len();
+        let replicas = sources.clone().filter(|source| self.sources[*source].replicated);
+        let first = replicas.min_by_key(|source| self.preference(*source, matchers));
+        let copies = (2 * self.options.tolerance.read().now + 1).max(2);
+        let zones = self.options.zones.read();
+        let zone_of = |source: usize| match source < self.topology.local_count {
+            true => zones.own.as_ref().map(Zone::name),
+            false => zones.by_name.get(&*self.sources[source].name).map(Zone::name),
+        };
+        let count = BTreeSet::from_iter(sources.clone().filter_map(zone_of)).len();
+        let zone = first.and_then(zone_of).filter(|_| count >= copies);
+        Vec::from_iter(sources.map(|source| Some(source) == first || (zone.is_some() && zone_of(source) == zone)))
     }
 
     /// Counts a read that failed and is repeated with a simpler plan.

@@ -411,6 +411,18 @@ pub struct JoinSides {
     pub encoded: Bytes,
 }
 
+/// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first [`Page`].
+#[derive(Message)]
+#[non_exhaustive]
+pub struct Prefetch {
+    /// The size of the largest scan for which to respond.
+    #[prost(uint32, tag = "1007")]
+    pub bytes_max: u32,
+    /// The response to a [`Fetch`] that lets the process aggregate all its series.
+    #[prost(message, optional, tag = "1008")]
+    pub fetched: Option<Fetched>,
+}
+
 /// The response to a [`Fetch`].
 #[derive(Message)]
 pub struct Fetched {

@@ -12,17 +12,17 @@ use model::select::{SelectError, SelectRequest, Session};
 pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
 
 impl TenantFanout {
-    /// `next` is the request that ring members will probably get afterwards.
+    /// `next` holds, by source, the request that a ring member will probably get afterwards.
     pub(super) async fn fetch_catalogs(
         &self,
         request: &SelectRequest,
-        next: Option<Bytes>,
+        next: Option<Vec<Bytes>>,
         aggregates: bool,
         failures: &mut Failures,
     ) -> Result<(Catalogs, Sessions), SelectError> {
         let offer = |source: usize| {
             let select = &self.selects[source];
-            let offer = match select.distributed().zip(next.clone()) {
+            let offer = match select.distributed().zip(next.as_ref().map(|next| next[source].clone())) {
                 Some((member, next)) if self.sources[source].replicated => member.offer_before(request, next),
                 _ => select.catalog_with_session(request),
             };

@@ -3,6 +3,7 @@
 
 mod calls;
 mod cluster;
+mod inventory;
 mod joins;
 
 use cluster::{Cluster, Data, Fault, Node};
@@ -101,6 +102,26 @@ async fn identical_copies_of_a_series_are_sent_or_aggregated_only_once() {
     check(&cluster, "sum by (group) (rate(m_total[1m]))", &plain()).await;
     assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (200, 200));
     assert_eq!(cluster.count("fallbacks"), 0);
+}
+
+#[tokio::test]
+async fn a_small_read_needs_no_fetch_unless_copies_differ() {
+    let member = |_| Node::member(counters(200, 0..10)).with_inventory(true);
+    let cluster = Cluster::start((0..3).map(member).collect()).await;
+    for node in &cluster.nodes {
+        *node.fault.lock() = Some(Fault::FailsFetch);
+    }
+    let counts = || ["sent", "aggregated", "fallbacks"].map(|name| cluster.count(name));
+    check(&cluster, "m_total", &plain()).await;
+    check(&cluster, "sum(m_total)", &plain()).await;
+    assert_eq!(counts(), [200, 200, 0]);
+    for (number, node) in cluster.nodes.iter().enumerate() {
+        *node.fault.lock() = None;
+        node.head.lock()[number].1.push_float(10 * STEP, 10.0);
+    }
+    check(&cluster, "m_total", &plain()).await;
+    assert_eq!(last_value(&check(&cluster, "sum(m_total)", &plain()).await), 1803.0);
+    assert_eq!(counts()[2], 0);
 }
 
 #[tokio::test]
@@ -468,10 +489,11 @@ proptest! {
         members in proptest::collection::vec(holdings(), 1..5),
         bucket in proptest::option::of(holdings()),
         is_member: bool,
+        has_inventory: bool,
     ) {
         runtime().block_on(async {
             let bucket = Vec::from_iter(bucket.map(|data| ("a".to_owned(), 0, data)));
-            let mut nodes: Vec<_> = members.into_iter().map(|data| Node::member(data).with_bucket(&bucket)).collect();
+            let mut nodes: Vec<_> = members.into_iter().map(|data| Node::member(data).with_bucket(&bucket).with_inventory(has_inventory)).collect();
             nodes[0].is_local = is_member;
             let cluster = Cluster::start(nodes).await;
             let deduplicated = |dedup| ReadOptions { replica_labels: ["replica".to_owned()].into(), dedup, ..plain() };
@@ -528,7 +550,11 @@ impl Target for Ring {
 #[test]
 fn promql_test_scripts_pass_with_push_down() {
     let runtime = runtime();
-    let cluster = runtime.block_on(Cluster::start((0..4).map(|_| Node::member(Vec::new())).collect()));
+    let cluster = runtime.block_on(Cluster::start(
+        (0..4)
+            .map(|number| Node::member(Vec::new()).with_inventory(number > 0))
+            .collect(),
+    ));
     let mut ring = Ring {
         runtime,
         cluster,

@@ -7,7 +7,7 @@
 
 use super::{
     coverage::{self, Candidate},
-    holder::{Holder, Scan, SeriesCopy},
+    holder::{Holder, Scan, SeriesCopy, with_prefetch},
     worker::{HeldScan, Replicas, Scans, held_bytes_max},
 };
 use crate::{
@@ -31,7 +31,7 @@ use model::{
     time::TimeRange,
 };
 use promql::engine::PartialAggregation;
-use proto::thanos::session::{Command, HashSpans, Open, Page, Read, decode, malformed};
+use proto::thanos::session::{Command, HashSpans, Open, Page, Prefetch, Read, decode, malformed};
 use std::{sync::Arc, time::Duration};
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
@@ -108,31 +108,38 @@ impl TenantFanout {
         }
     }
 
-    /// Returns the request that opens a ring member's scan, unless the catalogs are likely to call for another.
-    pub(in crate::fanout) fn likely_scan(&self, read: plan::Read<'_>, work: Option<&PushDown>) -> Option<Bytes> {
+    /// Returns for each source the request that opens a ring member's scan, unless the catalogs are likely to call for
+    /// another.
+    pub(in crate::fanout) fn likely_scans(&self, read: plan::Read<'_>, work: Option<&PushDown>) -> Option<Vec<Bytes>> {
         let (work, scans) = work.zip(self.options.scans.as_ref())?;
         let remote = &self.topology.peers[self.topology.local_count..];
         let is_ring = remote.iter().all(|peer| peer.is_replica || peer.is_store);
         (is_ring && read.resolution.preferred_ms() == 0 && !self.trace.is_plan_only()).then(|| {
             let mut request = read.request.clone();
             request.blocks.push(Origin::Local.matcher());
-            self.open_command(&request, work, scans)
+            let commands = [false, true].map(|prefetches| self.open_command(&request, work, scans, prefetches));
+            let preferred = self.preferred_replicas(&request.matchers).into_iter();
+            preferred
+                .map(|prefetches| commands[usize::from(prefetches)].clone())
+                .collect()
         })
     }
 
-    fn open_command(&self, request: &SelectRequest, work: &PushDown, scans: &Scans) -> Bytes {
+    fn open_command(&self, request: &SelectRequest, work: &PushDown, scans: &Scans, prefetches: bool) -> Bytes {
         let (how, task) = (
             work.deduplication.as_ref(),
             aggregation(work).and_then(|work| work.task()),
         );
+        let (task, sides) = PartialAggregation::split(task.unwrap_or_default());
         let open = Open {
             read: Read::new(request, self.resolution),
             key: scans.key,
             replica_labels: grouped_labels(work),
             deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
-            task: PartialAggregation::split(task.unwrap_or_default()).0.to_vec(),
+            task: task.to_vec(),
         };
-        Command::Open(open).into_bytes()
+        let open = Command::Open(open).into_bytes();
+        if prefetches { with_prefetch(open, sides) } else { open }
     }
 
     async fn open_scans(
@@ -145,10 +152,12 @@ impl TenantFanout {
         let scans = self.options.scans.as_ref().ok_or_else(malformed)?;
         let (shares, mut voters): (Vec<_>, Vec<_>) = assignment.inputs.iter().partition(|input| input.is_share);
         voters.sort_by_cached_key(|input| self.preference(input.source, &request.matchers));
+        let preferred = self.preferred_replicas(&request.matchers);
         // A source's first request reuses the session over which its list of blocks was fetched.
         let mut open = |input| {
-            let &Input { source, .. } = input;
-            let scan = self.open_scan(input, sessions[source].take(), input.request(request), work, scans);
+            let &Input { source, is_share, .. } = input;
+            let (session, prefetches) = (sessions[source].take(), preferred[source] && !is_share);
+            let scan = self.open_scan(input, session, input.request(request), (work, prefetches), scans);
             self.trace.source(source).run(Box::pin(scan))
         };
         let calls = Vec::from_iter(voters.iter().map(|input| (input.source, open(*input))));
@@ -203,10 +212,10 @@ impl TenantFanout {
         input: &Input,
         session: Option<Box<dyn Session>>,
         request: SelectRequest,
-        work: &PushDown,
+        (work, prefetches): (&PushDown, bool),
         scans: &Scans,
     ) -> Result<Opened, SelectError> {
-        let (select, mut hashes_spans) = (&self.selects[input.source], true);
+        let (select, mut hashes_spans, mut prefetched) = (&self.selects[input.source], true, None);
         let session = match input.is_whole() {
             true => session.filter(|_| aggregation(work).is_some()),
             false => session.or_else(|| select.session()),
@@ -214,7 +223,7 @@ impl TenantFanout {
         let opened = match session {
             Some(mut session) => {
                 let name: Arc<str> = format!("endpoint {}", self.sources[input.source].name).into();
-                let response = session.exchange(self.open_command(&request, work, scans));
+                let response = session.exchange(self.open_command(&request, work, scans, prefetches));
                 let response = match input.is_whole() {
                     false => response.await,
                     true => match within(scans.clock(), SITE_TIMEOUT, response).await {
@@ -224,6 +233,8 @@ impl TenantFanout {
                 };
                 let page = response.and_then(|response| {
                     hashes_spans = decode::<HashSpans>(response.clone())?.is_supported;
+                    let fetched = decode::<Prefetch>(response.clone())?.fetched;
+                    prefetched = fetched.and_then(|all| Some((all, Hold::of(response.len()).ok()?)));
                     decode::<Page>(response)
                 });
                 page.map(|mut page| {
@@ -255,7 +266,7 @@ impl TenantFanout {
         input.verify(&page.blocks)?;
         let (warnings, probe) = (std::mem::take(&mut page.warnings), self.trace.source(input.source));
         let mut holder = Holder::new(scan, input.is_share, probe, page)?;
-        holder.hashes_spans = hashes_spans;
+        (holder.hashes_spans, holder.prefetched) = (hashes_spans, prefetched);
         holder.is_other_process = input.source >= self.topology.local_count;
         Ok(Some((holder, warnings)))
     }

@@ -10,7 +10,9 @@ use model::{
     quota::Hold,
     select::{SelectError, Series, Session},
 };
-use proto::thanos::session::{Command, Fetch, Fetched, HashSpans, JoinSides, Page, Span, decode, encode, malformed};
+use proto::thanos::session::{
+    Command, Fetch, Fetched, HashSpans, JoinSides, Page, Prefetch, Span, decode, encode, malformed,
+};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The next page of series summaries is requested when fewer than this many remain, so that the querier always has a
@@ -19,6 +21,20 @@ const REFILL_ENTRIES: usize = 1 << 12;
 
 /// The sides of joins are sent if they take less than this, or less than the series that they save.
 const SMALL_SIDES_BYTES: usize = 8 << 10;
+
+/// The largest scan whose data comes with its summaries. In a larger one, a second request costs little in comparison,
+/// and a write in flight would more often make a partial result useless.
+const PREFETCH_BYTES: u32 = 256 << 10;
+
+/// Extends the request that opens a scan, so that no fetch has to follow if all its series are needed.
+pub(super) fn with_prefetch(open: Bytes, sides: &[u8]) -> Bytes {
+    if sides.len() >= SMALL_SIDES_BYTES {
+        return open;
+    }
+    let (mut prefetch, mut appended) = (Prefetch::default(), JoinSides::default());
+    (prefetch.bytes_max, appended.encoded) = (PREFETCH_BYTES, Bytes::copy_from_slice(sides));
+    [open, encode(&prefetch), encode(&appended)].concat().into()
+}
 
 /// A copy of a series.
 #[derive(Clone, Copy)]
@@ -65,6 +81,8 @@ pub(super) struct Holder {
     /// The size of all series that the source was asked to aggregate.
     pub(super) offered_bytes: usize,
     has_sides: bool,
+    /// All series of the scan or their partial result, if they came with the summaries, and their memory charge.
+    pub(super) prefetched: Option<(Fetched, Hold)>,
 }
 
 /// The response to one fetch of a push-down: the series that the source sent, and its partial result for those that it
@@ -89,6 +107,7 @@ impl Holder {
             wanted: Fetch::default(),
             offered_bytes: 0,
             has_sides: false,
+            prefetched: None,
         };
         holder.add(first).map(|()| holder)
     }
@@ -152,6 +171,10 @@ impl Holder {
     pub(super) async fn hash_spans(&mut self, spans: Vec<Span>) -> Result<Vec<Span>, SelectError> {
         let (count, mut request) = (spans.len(), HashSpans::default());
         (request.spans, request.first_needed) = (spans, self.first_needed);
+        if count > 0 {
+            // A fetch must return exactly what was compared.
+            self.prefetched = None;
+        }
         let response = match &mut self.scan {
             _ if count == 0 => request,
             Scan::Local(scan) => scan.hash_spans(request).await?,
@@ -167,8 +190,20 @@ impl Holder {
         self.first_needed = self.position;
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
-        let (series, partial) = match &mut self.scan {
-            Scan::Remote(session, name) if sent + aggregated > 0 => {
+        let is_whole = self.listed.is_empty() && aggregated == self.position as usize;
+        let prefetched = self
+            .prefetched
+            .take()
+            .filter(|(all, _)| all.partial.is_none() || is_whole);
+        let (series, partial) = match (&mut self.scan, prefetched) {
+            (Scan::Remote(_, name), Some((all, _hold))) => {
+                let series = read_series(&all.series, name).ok_or_else(malformed)?;
+                let mut series = Vec::from_iter(series.into_iter().map(Some));
+                let positions = wanted.send.iter().chain(&wanted.aggregate);
+                let series = positions.map_while(|position| series.get_mut(*position as usize)?.take());
+                (series.collect(), all.partial)
+            }
+            (Scan::Remote(session, name), None) if sent + aggregated > 0 => {
                 let mut request = Command::Fetch(wanted).into_bytes();
                 let is_worthwhile =
                     aggregated > 0 && (1..SMALL_SIDES_BYTES.max(self.offered_bytes)).contains(&sides.len());
@@ -182,8 +217,8 @@ impl Holder {
                 let series = read_series(&fetched.series, name).ok_or_else(malformed)?;
                 (series, fetched.partial)
             }
-            Scan::Remote(..) => (Vec::new(), None),
-            Scan::Local(scan) => {
+            (Scan::Remote(..), None) => (Vec::new(), None),
+            (Scan::Local(scan), _) => {
                 let positions = [wanted.send, wanted.aggregate].concat();
                 (
                     self.probe.run(Box::pin(scan.load(&positions))).await?.into_requested(),

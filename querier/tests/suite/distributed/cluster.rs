@@ -9,8 +9,8 @@ use model::{
     matcher::Matcher,
     sample::SampleBuffer,
     select::{
-        BucketView, Catalog, CatalogBlock, LabelList, Origin, Select, SelectError, SelectRequest, SelectTenants,
-        Series, SeriesSet, Session,
+        BucketView, Catalog, CatalogBlock, IdentifiedSet, LabelList, Origin, Pending, Select, SelectError,
+        SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -64,6 +64,8 @@ pub(super) struct Node {
     /// Whether it is the querier's own process. Only the first node may be.
     pub is_local: bool,
     pub serves_sessions: bool,
+    /// Whether push-downs load its series on demand, which lets the first response carry the data.
+    has_inventory: bool,
     pub view: AtomicU64,
     pub fault: Mutex<Option<Fault>>,
     block_reads: Mutex<Vec<String>>,
@@ -93,6 +95,11 @@ impl Node {
 
     pub(super) fn with_bucket(mut self, bucket: &[Block]) -> Self {
         self.bucket = bucket.to_vec();
+        self
+    }
+
+    pub(super) fn with_inventory(mut self, has_inventory: bool) -> Self {
+        self.has_inventory = has_inventory;
         self
     }
 
@@ -190,6 +197,11 @@ impl SeriesSet for Batches {
 impl Select for Part {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
         Box::pin(std::future::ready(self.read(&request)))
+    }
+
+    fn select_identified(&self, request: &SelectRequest, _: u64) -> Option<Pending<'_, Box<dyn IdentifiedSet>>> {
+        let set = (self.0.has_inventory && request.origin() == Some(Origin::Local)).then(|| self.read(request))?;
+        Some(Box::pin(async { super::inventory::with_inventory(set?).await }))
     }
 
     fn catalog<'a>(&'a self, _: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {

@@ -85,6 +85,8 @@ pub(in crate::fanout) struct HeldScan {
     /// The series whose samples were hashed, by position, and their charge. A fetch gets exactly what was compared.
     hashed: BTreeMap<u32, Series>,
     hashed_bytes: usize,
+    /// Whether each series can be loaded more than once.
+    is_reloadable: bool,
 }
 
 fn too_large() -> SelectError {
@@ -121,6 +123,7 @@ impl HeldScan {
             key,
             hashed: BTreeMap::new(),
             hashed_bytes: 0,
+            is_reloadable: false,
         };
         for inventory in set.inventories(&listing) {
             scan.list(inventory).await?;
@@ -128,6 +131,7 @@ impl HeldScan {
         let is_local = request.origin() == Some(Origin::Local);
         let bytes_max = if is_local { usize::MAX } else { held_bytes_max() };
         let held = HeldSeries::read(&mut *set, &listing, &*scan.account, bytes_max).await?;
+        scan.is_reloadable = held.series.is_empty();
         scan.list(Box::new(held)).await?;
         (scan.blocks, scan.warnings) = (set.blocks(), set.warnings());
         scan.sort();
@@ -210,6 +214,13 @@ impl HeldScan {
         })
     }
 
+    /// Returns the positions of the listed series, if the scan is small and loading it does not prevent a later fetch.
+    pub(super) fn positions_within(&self, bytes_max: u32) -> Option<Vec<u32>> {
+        let mut sizes = self.parts.iter().map(|part| part.contents.bytes);
+        sizes.try_fold(bytes_max.checked_sub(1)?, u32::checked_sub)?;
+        (self.is_reloadable && !self.parts.is_empty()).then(|| (0..self.starts.len() as u32 - 1).collect())
+    }
+
     /// Returns the numbers of the parts that make up the series at `position` in the list sent to the querier.
     fn numbers(&self, position: u32) -> Result<&[u32], SelectError> {
         let [start, end] = *(self.starts.get(position as usize..))
@@ -284,9 +295,10 @@ impl HeldScan {
             bytes: wanted.iter().map(|word| contents(word).bytes as usize).sum(),
             has_other_than_floats: wanted.iter().any(|word| contents(word).has_other_than_floats),
         };
-        self.account.release(self.loaded_bytes);
-        self.loaded_bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
-        self.account.hold(self.loaded_bytes)?;
+        self.account.release(take(&mut self.loaded_bytes));
+        let bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
+        self.account.hold(bytes)?;
+        self.loaded_bytes = bytes;
         if !self.hashed.is_empty() {
             for (position, index) in positions.iter().zip(&mut loaded.indices) {
                 if let Some(series) = self.hashed.remove(position) {

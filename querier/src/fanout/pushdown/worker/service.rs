@@ -18,8 +18,8 @@ use prometheus_client::{
 };
 use promql::engine::{Cancel, PartialAggregation, Pool};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Read, Request, decode, encode,
-    malformed, with_usage,
+    CatalogResponse, Command, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Prefetch, Read, Request, decode,
+    encode, malformed, with_usage,
 };
 use std::sync::Arc;
 
@@ -137,18 +137,26 @@ impl Served {
                 ))
             }
             (Command::Open(open), None) => {
-                let (mut page, mut announcement) = (Vec::from(encode(&self.open(open).await?)), HashSpans::default());
+                let (page, mut announcement) = (self.open(open).await?, HashSpans::default());
                 announcement.is_supported = true;
-                page.extend_from_slice(&encode(&announcement));
-                page.into()
+                let mut prefetch = decode::<Prefetch>(request.clone())?;
+                if let Some(scan) = self.open.as_mut().filter(|_| page.is_last)
+                    && let Some(aggregate) = scan.held.positions_within(prefetch.bytes_max)
+                {
+                    // An error that matters recurs in the fetch that then follows.
+                    let fetch = Fetch {
+                        send: Vec::new(),
+                        aggregate,
+                    };
+                    prefetch.fetched = scan.fetch(&fetch, request, &self.scans).await.ok();
+                }
+                let mut response = Vec::from(encode(&page));
+                response.extend_from_slice(&encode(&announcement));
+                response.extend_from_slice(&encode(&prefetch));
+                response.into()
             }
             (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
-            (Command::Fetch(fetch), Some(scan)) => {
-                let sides = decode::<JoinSides>(request)?.encoded;
-                scan.sides.grow(sides.len())?;
-                scan.aggregation.iter().for_each(|task| task.add_sides(&sides));
-                encode(&scan.fetch(&fetch, &self.scans).await?)
-            }
+            (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, request, &self.scans).await?),
             _ => return Err(malformed()),
         })
     }
@@ -187,7 +195,11 @@ impl Served {
 }
 
 impl OpenScan {
-    async fn fetch(&mut self, fetch: &Fetch, scans: &Scans) -> Result<Fetched, SelectError> {
+    /// `request` is the whole message, to which the sides of joins may be appended.
+    async fn fetch(&mut self, fetch: &Fetch, request: Bytes, scans: &Scans) -> Result<Fetched, SelectError> {
+        let sides = decode::<JoinSides>(request)?.encoded;
+        self.sides.grow(sides.len())?;
+        self.aggregation.iter().for_each(|task| task.add_sides(&sides));
         let mut series = self.held.load(&fetch.send).await?.into_requested();
         let loaded = self.held.load(&fetch.aggregate).await?;
         let labels = loaded.series.iter().map(|series| &series.labels);
