@@ -3,7 +3,9 @@
 
 pub mod network;
 mod lookup;
+mod standing;
 pub mod security;
+pub(crate) mod link;
 pub mod trace_context;
 pub mod unary;
 mod topic;
@@ -29,7 +31,7 @@ use std::{error::Error as StdError, future::Future, io, net::SocketAddr, time::D
 use tokio::net::TcpListener;
 use tonic::{
     Status,
-    transport::{Channel, Endpoint, Error, Server, server::Connected as _},
+    transport::{Endpoint, Error, Server, server::Connected as _},
 };
 
 /// Timeout for a client's response to an HTTP/2 ping, after which its connection is closed.
@@ -145,11 +147,6 @@ fn endpoint(address: &str) -> Result<Endpoint, String> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE))
-}
-
-/// Returns a channel to `address` that connects on first use.
-fn channel(address: &str, security: &Security) -> Result<Channel, String> {
-    Ok(endpoint(address)?.connect_with_connector_lazy(security.connector()))
 }
 
 /// Formats an error with its chain of causes, because tonic's own message is only "transport error".

@@ -13,6 +13,7 @@ pub use crate::grpc::unary::MESSAGE_BYTES_MAX;
 pub use client::Client;
 pub use server::Handlers;
 
+use crate::grpc::unary::Kind;
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;
@@ -31,6 +32,11 @@ pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
     const METHOD: Method = Method::new(Self::NAME);
     /// The reply of one process.
     type Reply: Serialize + DeserializeOwned + Send;
+
+    /// How this request is sent, if that depends on its content.
+    fn method(&self) -> Method {
+        Self::METHOD
+    }
 }
 
 /// The name and options of a request. Components with an encoding of their own use it without a [`Topic`].
@@ -38,7 +44,7 @@ pub trait Topic: Serialize + DeserializeOwned + Send + Sync + 'static {
 pub struct Method {
     name: &'static str,
     timeout: Duration,
-    is_destructive: bool,
+    kind: Kind,
 }
 
 impl Method {
@@ -47,7 +53,7 @@ impl Method {
         Self {
             name,
             timeout: TIMEOUT,
-            is_destructive: false,
+            kind: Kind::Plain,
         }
     }
 
@@ -58,7 +64,13 @@ impl Method {
 
     /// Makes a client with a verifier check the recipient's identity before it sends the request.
     pub const fn destructive(mut self) -> Self {
-        self.is_destructive = true;
+        self.kind = Kind::Destructive;
+        self
+    }
+
+    /// Marks a request that idle members send too, and for which no connection stays open.
+    pub const fn periodic(mut self) -> Self {
+        self.kind = Kind::Periodic;
         self
     }
 }

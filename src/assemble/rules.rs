@@ -287,7 +287,7 @@ impl Sink for ReceiverSink {
     }
 }
 
-const RULE_GROUPS: Method = Method::new("rule-groups");
+const RULE_GROUPS: Method = Method::new("rule-groups").periodic();
 
 struct RingPeers {
     membership: Arc<Membership>,

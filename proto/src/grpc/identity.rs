@@ -3,7 +3,7 @@
 //! Another process may take over an address. A ring member therefore sends its identity with every response, and the
 //! caller's [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
 
-use super::{causes, describe_status, raw::Raw, topic::Topic};
+use super::{causes, describe_status, link::Link, raw::Raw, topic::Topic};
 use bytes::Bytes;
 use futures::future::{BoxFuture, poll_fn};
 use http::{HeaderValue, header::CONTENT_TYPE, uri::PathAndQuery};
@@ -43,14 +43,20 @@ pub trait Verifier: fmt::Debug + Send + Sync {
 /// A gRPC channel that checks the sender's identity in each response, if it has a verifier.
 #[derive(Debug, Clone)]
 pub(crate) struct Verified {
-    channel: Channel,
+    link: Arc<Link>,
+    /// The channel that is being prepared for the next call.
+    next: Option<Channel>,
+    /// Whether calls may use the [standing connection](super::link).
+    pub(crate) is_periodic: bool,
     expected: Option<(Arc<str>, Arc<dyn Verifier>)>,
 }
 
 impl Verified {
-    pub(crate) fn new(channel: Channel) -> Self {
+    pub(crate) fn new(link: Link) -> Self {
         Self {
-            channel,
+            link: Arc::new(link),
+            next: None,
+            is_periodic: false,
             expected: None,
         }
     }
@@ -84,15 +90,16 @@ impl Service<http::Request<Body>> for Verified {
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.channel.poll_ready(context)
+        let next = self.next.get_or_insert_with(|| self.link.channel(self.is_periodic));
+        next.poll_ready(context)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let response = self.channel.call(request);
+        let mut channel = self.next.take().expect("a service is called only when it is ready");
+        let response = channel.call(request);
         let Some((address, verifier)) = self.expected.clone() else {
             return Box::pin(response);
         };
-        let channel = self.channel.clone();
         Box::pin(async move {
             let response = response.await?;
             let identity = response.headers().get(IDENTITY_KEY).map(HeaderValue::as_bytes);

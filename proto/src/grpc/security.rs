@@ -6,6 +6,7 @@
 use super::{
     lookup::Lookups,
     network::{self, Socket},
+    standing::StandingConnections,
 };
 use futures::{Stream, StreamExt, future::Either, stream};
 use http::Uri;
@@ -87,7 +88,12 @@ struct Substitution {
 
 /// The TLS settings for connections between nodes, shared between clones.
 #[derive(Clone, Default)]
-pub struct Security(Arc<RwLock<Keys>>, Option<Arc<Substitution>>, Arc<Lookups>);
+pub struct Security(
+    Arc<RwLock<Keys>>,
+    Option<Arc<Substitution>>,
+    Arc<Lookups>,
+    Arc<StandingConnections>,
+);
 
 impl fmt::Debug for Security {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -108,7 +114,16 @@ impl Security {
     /// tries `tls` first and then plaintext.
     #[must_use]
     pub fn replacing_protocol(self, ports: Vec<u16>, grpc_port: u16, tls: Arc<ClientConfig>) -> Self {
-        Self(self.0, Some(Arc::new(Substitution { ports, grpc_port, tls })), self.2)
+        Self(
+            self.0,
+            Some(Arc::new(Substitution { ports, grpc_port, tls })),
+            self.2,
+            self.3,
+        )
+    }
+
+    pub(super) fn standing(&self) -> &StandingConnections {
+        &self.3
     }
 
     /// Returns a connector that dials the host and port of a URI.

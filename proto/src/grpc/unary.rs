@@ -2,6 +2,7 @@
 
 use super::{
     identity::{Verified, Verifier},
+    link::Link,
     raw::{Raw, RawResponse, unary, unimplemented},
     security::Security,
 };
@@ -24,6 +25,19 @@ pub const MESSAGE_BYTES_MAX: usize = 17 << 20;
 
 /// Maximum number of cached channels. It is larger than the number of members of any ring.
 const CHANNELS_MAX: usize = 1_000;
+
+/// The largest request that may share a connection with writes.
+const PERIODIC_BYTES_MAX: usize = 256 << 10;
+
+/// How a request is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Plain,
+    /// The verifier must first accept the response to a ping.
+    Destructive,
+    /// It keeps no connection open.
+    Periodic,
+}
 
 /// An error from a unary call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,17 +85,23 @@ impl UnaryClient {
 
     /// Sends a request to the node at `address`. There is no timeout; drop the future to cancel.
     pub async fn request(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
-        let response = self.post(address, topic.path(), payload, topic == Topic::Deletion);
+        let kind = if topic == Topic::Deletion {
+            Kind::Destructive
+        } else {
+            Kind::Plain
+        };
+        let response = self.post(address, topic.path(), payload, kind);
         response.await.map_err(|status| match status.code() {
             Code::InvalidArgument => UnaryError::Refused(status.message().to_owned()),
             _ => UnaryError::Unreachable(super::describe_status(&status)),
         })
     }
 
-    /// Calls the method at `path`. With `pings`, the verifier must first accept the response to a ping.
-    pub(crate) async fn post(&self, address: &str, path: &str, payload: Bytes, pings: bool) -> Result<Bytes, Status> {
-        let channel = self.channel(address).map_err(Status::unavailable)?;
-        if pings && self.verifier.is_some() {
+    /// Calls the method at `path`.
+    pub(crate) async fn post(&self, address: &str, path: &str, payload: Bytes, kind: Kind) -> Result<Bytes, Status> {
+        let mut channel = self.channel(address).map_err(Status::unavailable)?;
+        channel.is_periodic = kind == Kind::Periodic && payload.len() <= PERIODIC_BYTES_MAX;
+        if kind == Kind::Destructive && self.verifier.is_some() {
             channel.clone().ping().await.flatten().map_err(Status::unavailable)?;
         }
         Ok(call(channel, path, payload, self.message_bytes_max).await?.into_inner())
@@ -104,7 +124,7 @@ impl UnaryClient {
             channels.clear();
             self.older.lock().clear();
         }
-        let channel = Verified::new(super::channel(address, &self.security)?);
+        let channel = Verified::new(Link::new(address, super::endpoint(address)?, &self.security));
         channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -42,8 +42,8 @@ impl Client {
         request: &T,
         timeout: Duration,
     ) -> Result<T::Reply, Error> {
-        let request = encode(request).map_err(Error::Refused)?;
-        let reply = self.send(address, T::METHOD.with_timeout(timeout), request).await?;
+        let (method, request) = (request.method(), encode(request).map_err(Error::Refused)?);
+        let reply = self.send(address, method.with_timeout(timeout), request).await?;
         serde_json::from_slice(&reply).map_err(|error| Error::Unreachable(format!("invalid reply: {error}")))
     }
 
@@ -58,7 +58,7 @@ impl Client {
 impl UnaryClient {
     /// The gRPC transport of a [`Client`]. An earlier release gets the request in the form that it knows.
     pub async fn send(&self, address: &str, method: Method, request: Bytes) -> Result<Bytes, Error> {
-        let post = async |path: String, request| self.post(address, &path, request, method.is_destructive).await;
+        let post = async |path: String, request| self.post(address, &path, request, method.kind).await;
         let form = legacy::Form::of(method);
         if form.is_none() || !self.older.lock().contains(address) {
             match post([SERVICE, method.name].concat(), request.clone()).await {

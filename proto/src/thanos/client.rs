@@ -19,6 +19,7 @@ use super::{
 };
 use crate::grpc::causes;
 use crate::grpc::identity::{Verified, Verifier};
+use crate::grpc::link::Link;
 use crate::grpc::security::Security;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -142,7 +143,7 @@ impl StoreClient {
                 .map_err(|error| format!("certificates for {address}: {error}"))?,
         };
         Ok(Self {
-            channel: Verified::new(endpoint.connect_lazy()),
+            channel: Verified::new(Link::fixed(endpoint.connect_lazy())),
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
@@ -153,7 +154,7 @@ impl StoreClient {
     /// Creates a client for another node of the same cluster.
     pub fn of_node(address: &str, security: &Security) -> Result<Self, String> {
         Ok(Self {
-            channel: Verified::new(endpoint("http", address)?.connect_with_connector_lazy(security.connector())),
+            channel: Verified::new(Link::new(address, endpoint("http", address)?, security)),
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
@@ -165,6 +166,13 @@ impl StoreClient {
     pub fn with_verifier(self, address: &str, verifier: Arc<dyn Verifier>) -> Self {
         let channel = self.channel.by(address, verifier);
         Self { channel, ..self }
+    }
+
+    /// Returns a client whose calls keep no connection open.
+    fn periodic(&self) -> Self {
+        let mut client = self.clone();
+        client.channel.is_periodic = true;
+        client
     }
 
     /// Waits until the endpoint responds or the connection fails. The ping does not queue behind reads. Returns an
@@ -214,7 +222,7 @@ impl StoreClient {
 
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
     pub async fn inspect(&self, payload: Bytes) -> Result<Bytes, crate::grpc::inspect::InspectError> {
-        let response = crate::grpc::inspect::call(self.channel.clone(), payload).await?;
+        let response = crate::grpc::inspect::call(self.periodic().channel, payload).await?;
         // Releases up to 0.3.0 list the ring only in their other responses.
         if response.metadata().contains_key(ROSTER_KEY) {
             self.note_roster(&response);
@@ -231,7 +239,7 @@ impl StoreClient {
     /// Calls the Info API.
     pub async fn info(&self) -> Result<EndpointInfo, SelectError> {
         let request = Request::new(wire::InfoRequest {});
-        let response: Response<wire::InfoResponse> = self.unary(request, INFO_PATH).await?;
+        let response: Response<wire::InfoResponse> = self.periodic().unary(request, INFO_PATH).await?;
         if !response.metadata().contains_key(SERVER_KEY) {
             let is_thanos = response.get_ref().narthex.is_none();
             *self.program.lock() = if is_thanos { Program::Thanos } else { Program::Unknown };

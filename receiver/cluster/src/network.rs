@@ -67,12 +67,16 @@ impl Network {
             to.address = address;
         }
         let ring = self.document.borrow().founder;
+        let method = match request {
+            Request::Document { .. } => CONSENSUS.periodic(),
+            _ => CONSENSUS,
+        };
         let envelope = encode(&Envelope {
             to: to.id,
             ring,
             request,
         })?;
-        match within(&*self.clock, limit, self.peers.call(to, CONSENSUS, envelope)).await {
+        match within(&*self.clock, limit, self.peers.call(to, method, envelope)).await {
             Some(Ok(reply)) => decode(&reply),
             Some(Err(proto::peer::Error::Refused(reason))) => Err(PeerError::Refused(reason)),
             Some(Err(error)) => Err(PeerError::Unreachable(error.to_string())),

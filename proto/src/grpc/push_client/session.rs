@@ -7,6 +7,7 @@ use crate::{
         identity::{Check, IDENTITY_KEY},
         push_server::{PATH, RING},
         raw::Raw,
+        standing::Standing,
     },
     push::{
         COMPRESSED_LABELS_VERSION, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message,
@@ -36,7 +37,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
         let Some(shared) = weak.upgrade() else { return };
         let backoff = Backoff::new(shared.settings.pause_first, shared.settings.pause_last);
         let reason = match open(&shared).await {
-            Ok((session, messages)) => {
+            Ok((session, messages, standing)) => {
                 tracing::info!(peer = shared.address, "push session opened");
                 shared.counts.sessions.fetch_add(1, Ordering::Relaxed);
                 shared.silent.store(false, Ordering::Relaxed);
@@ -47,7 +48,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
                 retry = 0;
                 let settings = shared.settings.clone();
                 drop(shared);
-                listen(&weak, &*clock, &settings, messages, send).await
+                listen(&weak, &*clock, &settings, messages, send, &standing).await
             }
             Err(reason) => {
                 drop(shared);
@@ -73,7 +74,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
 }
 
 /// Connects to the peer, opens a push session and waits for the server's hello message.
-async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
+async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Arc<Standing>), String> {
     let opening = async {
         let connector = shared.settings.security.connector();
         // The session has pings of its own.
@@ -81,7 +82,7 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
         let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| causes(&error))?;
         let (send, outgoing) = unbounded();
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| causes(&error))?;
         let path = PathAndQuery::from_static(PATH);
         let mut request = Request::new(outgoing);
@@ -130,6 +131,7 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>), String> {
                 send,
             },
             messages,
+            shared.settings.security.standing().share(&shared.address, channel),
         ))
     };
     let limit = shared.settings.open_time_max;
@@ -154,6 +156,7 @@ async fn listen(
     settings: &super::PushClientSettings,
     mut messages: Streaming<Bytes>,
     send: UnboundedSender<Bytes>,
+    standing: &Standing,
 ) -> String {
     let mut last_received = clock.monotonic();
     let mut last_check = last_received;
@@ -191,6 +194,10 @@ async fn listen(
         if let Some(time) = pending.filter(|time| *time > settings.unanswered_max) {
             return format!("did not respond to a push for {time:?}");
         }
+        let waited = pending.max(ping_sent.map(|sent| now.saturating_sub(sent)));
+        standing
+            .is_congested
+            .store(waited > Some(PING_AFTER), Ordering::Relaxed);
         let ping_at = last_received + pending.map_or_else(|| shared.idle_ping_interval(), |_| PING_AFTER);
         tick = clock.sleep(TICK);
         match ping_sent {

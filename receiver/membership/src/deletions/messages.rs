@@ -57,6 +57,13 @@ impl Topic for Message {
     const NAME: &'static str = WITH_ID;
     const METHOD: Method = Method::new(Self::NAME).destructive();
     type Reply = Outcome;
+
+    fn method(&self) -> Method {
+        match self {
+            Self::List { .. } => Method::new(Self::NAME).periodic(),
+            _ => Self::METHOD,
+        }
+    }
 }
 
 impl Deletions {

@@ -57,7 +57,7 @@ pub(crate) struct Message {
 
 impl Topic for Message {
     const NAME: &'static str = "limits";
-    const METHOD: Method = Method::new(Self::NAME).with_timeout(POLL_INTERVAL);
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(POLL_INTERVAL).periodic();
     type Reply = Self;
 }
 

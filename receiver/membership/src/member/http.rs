@@ -175,8 +175,8 @@ pub fn text(shown: &Value) -> String {
             jiff::Timestamp::from_millisecond(until).map_or_else(|_| until.to_string(), |until| until.to_string());
         let _ = writeln!(
             text,
-            "data before {until} is under-replicated: queries may be incomplete while more than {spare} members \
-             are down\n"
+            "data before {until} is under-replicated: queries may be incomplete while {} or more members are down\n",
+            spare + 1
         );
     }
     for member in shown["members"].as_array().into_iter().flatten() {

@@ -28,7 +28,7 @@ struct HoldsMark {
 impl Topic for HoldsMark {
     const NAME: &'static str = "bucket-mark";
     // Shorter than the timeout of `IsShared`, whose handler sends this.
-    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(3));
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(3)).periodic();
     type Reply = bool;
 }
 

@@ -71,7 +71,7 @@ pub(crate) struct Heartbeat {
 
 impl Topic for Heartbeat {
     const NAME: &'static str = "heartbeat";
-    const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT);
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT).periodic();
     /// `None` from a node of another ring.
     type Reply = Option<Reply>;
 }

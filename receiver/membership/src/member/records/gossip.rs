@@ -62,7 +62,7 @@ enum Detail {
 
 impl Topic for Report {
     const NAME: &'static str = "disks";
-    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2));
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2)).periodic();
     type Reply = Self;
 }
 

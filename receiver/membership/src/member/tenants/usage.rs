@@ -23,7 +23,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of tenants tracked at once.
 const TENANTS_MAX: usize = 10_000;
 
-const METHOD: Method = Method::new("rates").with_timeout(POLL_INTERVAL);
+const METHOD: Method = Method::new("rates").with_timeout(POLL_INTERVAL).periodic();
 
 /// Interval between rate requests to an owner, and the timeout of each.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

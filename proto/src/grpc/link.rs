@@ -1,0 +1,100 @@
+//! Connections on demand. The only standing connection to a member is that of the push session.
+//!
+//! Reads and control requests open connections of their own, so that they and writes cannot delay each other. Periodic
+//! requests do not keep those open: they move to the standing connection once nothing else needs one.
+
+use super::security::Security;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::transport::{Channel, Endpoint};
+
+/// How long a connection outlasts its last request that was not periodic. It exceeds the usual interval of rules.
+const IDLE_MAX: Duration = Duration::from_secs(90);
+
+/// One client's connection to an address.
+#[derive(Debug)]
+pub(crate) struct Link {
+    /// How to connect again; `None` if the channel is never closed.
+    target: Option<(String, Endpoint, Security)>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    channel: Channel,
+    is_used: bool,
+    needed_until: Option<Instant>,
+}
+
+impl State {
+    fn new(channel: Channel) -> Self {
+        Self {
+            channel,
+            is_used: false,
+            needed_until: None,
+        }
+    }
+}
+
+impl Link {
+    /// Creates a link to another node, without connecting.
+    pub(crate) fn new(address: &str, endpoint: Endpoint, security: &Security) -> Self {
+        Self {
+            state: Mutex::new(State::new(endpoint.connect_with_connector_lazy(security.connector()))),
+            target: Some((address.to_owned(), endpoint, security.clone())),
+        }
+    }
+
+    /// Creates a link that sends everything over `channel`.
+    pub(crate) fn fixed(channel: Channel) -> Self {
+        let state = Mutex::new(State::new(channel));
+        Self { target: None, state }
+    }
+
+    /// Returns the channel for one request.
+    pub(super) fn channel(&self, is_periodic: bool) -> Channel {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        if !is_periodic {
+            state.needed_until = Some(now + IDLE_MAX);
+        } else if state.needed_until < Some(now)
+            && let Some((address, endpoint, security)) = &self.target
+            && let Some(standing) = security.standing().get(address)
+        {
+            // The replaced connection closes when its calls have ended.
+            if state.is_used {
+                *state = State::new(endpoint.connect_with_connector_lazy(security.connector()));
+            }
+            return standing;
+        }
+        state.is_used = true;
+        state.channel.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::Ordering::Relaxed;
+
+    #[tokio::test(start_paused = true)]
+    async fn periodic_requests_need_no_connection_beside_a_prompt_push_session() {
+        let (security, address) = (Security::default(), "127.0.0.1:1");
+        let endpoint = Endpoint::from_static("http://127.0.0.1:1");
+        let link = Link::new(address, endpoint.clone(), &security);
+        let connects = |is_periodic| {
+            link.channel(is_periodic);
+            link.state.lock().is_used
+        };
+        assert!(connects(true), "there is no session");
+        let standing = security.standing().share(address, endpoint.connect_lazy());
+        assert_eq!([true, false, true].map(connects), [false, true, true]);
+        tokio::time::advance(2 * IDLE_MAX).await;
+        for is_congested in [false, true, false] {
+            standing.is_congested.store(is_congested, Relaxed);
+            assert_eq!(connects(true), is_congested);
+        }
+        drop(standing);
+        assert!(connects(true), "the session has ended");
+    }
+}
