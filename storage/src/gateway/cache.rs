@@ -41,14 +41,14 @@ const SHRINK_CAPACITY_MIN: usize = 4096;
 /// Maximum size of a cached part. Larger parts are not cached.
 const PART_BYTES_MAX: usize = 256 << 10;
 
-/// The cache key of a part: a series entry, a chunk, or a piece of an exemplars or metadata file. Kept small because
-/// there are many.
+/// The cache key of a part: a series entry, a chunk, a stripe of chunks, or a piece of an exemplars or metadata file.
+/// Kept small because there are many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Part {
     /// The ULID of the block, in bytes.
     block: [u8; 16],
-    /// 0 for the index, otherwise the one-based segment number. The highest values denote the exemplars and metadata
-    /// files.
+    /// 0 for the index, otherwise the one-based segment number, with the top bit set for a stripe. The highest values
+    /// denote the exemplars and metadata files.
     file: u32,
     /// The series ID, or the byte offset in the file.
     at: u32,
@@ -81,6 +81,11 @@ impl Part {
             file: segment.saturating_add(1),
             at: offset,
         }
+    }
+
+    /// Returns the key of the stripe of chunks at `offset` in the zero-based `segment`.
+    pub(super) fn stripe(block: Ulid, (segment, offset): (u32, u32)) -> Self {
+        Self::chunk(block, segment | 1 << 31, offset)
     }
 }
 

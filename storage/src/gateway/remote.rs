@@ -38,6 +38,11 @@ const CHUNK_BYTES_GUESS: u64 = 16_000;
 /// Size of the CRC32C after a chunk's data.
 const CHECKSUM_BYTES: usize = 4;
 
+/// Segments are divided into stripes of this size. If one series fills a stripe, the chunks that start in it are cached
+/// as one part, because a cache lookup costs as much as decoding a chunk. With the rest of its last chunk, a stripe
+/// usually fits an allocation of 5 KiB.
+const STRIPE_BYTES: u32 = 4608;
+
 /// Maximum rereads of a chunk that is longer than estimated: one for its length and one for its data.
 const REREADS_MAX: usize = 2;
 
@@ -445,26 +450,72 @@ impl RemoteBlock {
         caching: Caching,
     ) -> (Vec<(usize, Chunk)>, Vec<Fetch>) {
         let (mut found, mut missing) = (Vec::new(), Vec::new());
-        for (number, want) in wants.iter().enumerate() {
-            let part = self.chunk_part(&want.chunk);
-            let cached = match caching {
-                Caching::On => shared.cache.get_intact(&part, |bytes| read_frame(bytes, 0).ok()),
-                Caching::Bypass => None,
-            };
-            match cached {
-                Some((_, frame)) => {
-                    shared.metrics.cache_hits.inc();
-                    found.push((want.series, chunk_of(&want.chunk, frame.encoding, frame.data)));
+        let mut first = 0;
+        for group in wants.chunk_by(|a, b| stripe_of(a) == stripe_of(b)) {
+            let numbers = first..;
+            first += group.len();
+            if caching == Caching::On
+                && let Some(chunks) = self.cached_stripe(shared, group)
+            {
+                found.extend(chunks);
+                continue;
+            }
+            for (number, want) in numbers.zip(group) {
+                let part = self.chunk_part(&want.chunk);
+                let cached = match caching {
+                    Caching::On => shared.cache.get_intact(&part, |bytes| read_frame(bytes, 0).ok()),
+                    Caching::Bypass => None,
+                };
+                match cached {
+                    Some((_, frame)) => found.push((want.series, chunk_of(&want.chunk, frame.encoding, frame.data))),
+                    None => missing.push(Want {
+                        file: want.chunk.segment(),
+                        begin: u64::from(want.chunk.offset()),
+                        end: want.end,
+                        number,
+                    }),
                 }
-                None => missing.push(Want {
-                    file: want.chunk.segment(),
-                    begin: u64::from(want.chunk.offset()),
-                    end: want.end,
-                    number,
-                }),
             }
         }
+        shared.metrics.cache_hits.inc_by(found.len() as u64);
         (found, plan(missing, &shared.settings.plan_bounds(streams)))
+    }
+
+    /// Returns the chunks of `group`, which all start in one stripe, if that stripe is cached.
+    fn cached_stripe(&self, shared: &Shared, group: &[ChunkWant]) -> Option<Vec<(usize, Chunk)>> {
+        let part = Part::stripe(self.ulid(), stripe_of(group.first()?));
+        let (stripe, (mut chunks, needed)) = shared
+            .cache
+            .get_intact(&part, |stripe| read_stripe(stripe, group.iter()))?;
+        if needed < stripe.len() / 4 * 3 {
+            // The query is charged only for its chunks, so they must not keep the stripe allocated.
+            for (_, chunk) in &mut chunks {
+                chunk.data = Bytes::copy_from_slice(&chunk.data);
+            }
+        }
+        Some(chunks)
+    }
+
+    /// Caches the stripe in which the chunks of `group` start, if they are intact, of one series, and fill it. `run`
+    /// holds the segment from the offset `start` on. Returns the result of [`read_stripe`].
+    fn cache_stripe(
+        &self,
+        shared: &Shared,
+        wants: &[ChunkWant],
+        group: &[Want],
+        (start, run): (u64, &Bytes),
+    ) -> Option<(Vec<(usize, Chunk)>, usize)> {
+        let [first, .., last] = group else { return None };
+        if wants[first.number].series != wants[last.number].series {
+            return None;
+        }
+        let (position, last) = (stripe_of(&wants[first.number]), (last.begin - start) as usize);
+        let begin = u64::from(position.1).checked_sub(start)? as usize;
+        let stripe = run.get(begin..last + read_frame(run, last).ok()?.len)?;
+        let stripe = (stripe.len() >= STRIPE_BYTES as usize).then(|| Bytes::copy_from_slice(stripe))?;
+        let read = read_stripe(&stripe, group.iter().map(|want| &wants[want.number]))?;
+        shared.cache.put(Part::stripe(self.ulid(), position), stripe);
+        Some(read)
     }
 
     /// Executes one fetch and returns its chunks, each with its series index. Corrupt chunks are skipped and recorded
@@ -489,28 +540,37 @@ impl RemoteBlock {
             // Slice out this run, so that a chunk that is longer than estimated is reported as truncated instead of
             // continuing into the next run's bytes.
             let run = bytes.slice(position);
-            for want in inside {
-                let ChunkWant { chunk, series, .. } = wants[want.number];
-                let offset = (want.begin - start) as usize;
-                match read_frame(&run, offset) {
-                    // Nothing is cached and the buffer holds only wanted bytes, so the chunks can share it without
-                    // copying.
-                    Ok(frame) if caching == Caching::Bypass => {
-                        needed += frame.len;
-                        chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
+            for group in inside.chunk_by(|a, b| stripe_of(&wants[a.number]) == stripe_of(&wants[b.number])) {
+                if caching == Caching::On
+                    && let Some((found, length)) = self.cache_stripe(shared, wants, group, (start, &run))
+                {
+                    needed += length;
+                    chunks.extend(found);
+                    continue;
+                }
+                for want in group {
+                    let ChunkWant { chunk, series, .. } = wants[want.number];
+                    let offset = (want.begin - start) as usize;
+                    match read_frame(&run, offset) {
+                        // Nothing is cached and the buffer holds only wanted bytes, so the chunks can share it without
+                        // copying.
+                        Ok(frame) if caching == Caching::Bypass => {
+                            needed += frame.len;
+                            chunks.push((series, chunk_of(&chunk, frame.encoding, frame.data)));
+                        }
+                        Ok(frame) => {
+                            needed += frame.len;
+                            // Copy the chunk, because caching a slice would keep the whole buffer alive.
+                            let whole = Bytes::copy_from_slice(&run[offset..offset + frame.len]);
+                            // The checksum follows the data.
+                            let end = whole.len() - CHECKSUM_BYTES;
+                            let data = whole.slice(end - frame.data.len()..end);
+                            shared.cache.put(self.chunk_part(&chunk), whole);
+                            chunks.push((series, chunk_of(&chunk, frame.encoding, data)));
+                        }
+                        Err(FrameError::Truncated { needed }) => longer.push((series, chunk, needed)),
+                        Err(error) => gaps.note(A_CHUNK, &self.damaged(&chunk, &error)),
                     }
-                    Ok(frame) => {
-                        needed += frame.len;
-                        // Copy the chunk, because caching a slice would keep the whole buffer alive.
-                        let whole = Bytes::copy_from_slice(&run[offset..offset + frame.len]);
-                        // The checksum follows the data.
-                        let end = whole.len() - CHECKSUM_BYTES;
-                        let data = whole.slice(end - frame.data.len()..end);
-                        shared.cache.put(self.chunk_part(&chunk), whole);
-                        chunks.push((series, chunk_of(&chunk, frame.encoding, data)));
-                    }
-                    Err(FrameError::Truncated { needed }) => longer.push((series, chunk, needed)),
-                    Err(error) => gaps.note(A_CHUNK, &self.damaged(&chunk, &error)),
                 }
             }
         }
@@ -555,6 +615,25 @@ impl RemoteBlock {
         let (segment, offset) = (chunk.segment() + 1, chunk.offset());
         self.corrupt(format_args!("chunk at {offset} of segment {segment}: {error}"))
     }
+}
+
+/// Returns the segment and offset of the stripe in which a chunk starts.
+fn stripe_of(want: &ChunkWant) -> (u32, u32) {
+    (want.chunk.segment(), want.chunk.offset() / STRIPE_BYTES * STRIPE_BYTES)
+}
+
+/// Returns chunks of a stripe, each with its series index, and their stored bytes. Returns `None` if one is corrupt.
+fn read_stripe<'a>(
+    stripe: &Bytes,
+    wants: impl ExactSizeIterator<Item = &'a ChunkWant>,
+) -> Option<(Vec<(usize, Chunk)>, usize)> {
+    let (mut chunks, mut bytes) = (Vec::with_capacity(wants.len()), 0);
+    for want in wants {
+        let frame = read_frame(stripe, (want.chunk.offset() % STRIPE_BYTES) as usize).ok()?;
+        bytes += frame.len;
+        chunks.push((want.series, chunk_of(&want.chunk, frame.encoding, frame.data)));
+    }
+    Some((chunks, bytes))
 }
 
 fn chunk_of(chunk: &ChunkRef, encoding: u8, data: Bytes) -> Chunk {

@@ -8,6 +8,7 @@ mod headers;
 mod joined;
 mod lifecycle;
 mod steps;
+mod stripes;
 
 use super::*;
 use crate::{

@@ -173,10 +173,7 @@ impl WindowCache {
             Sweep::First => self.pick(|run| run.from, values, &mut cells),
             Sweep::Count => self.fill(|run| (run.to - run.from) as f64, &mut cells),
             Sweep::Present => self.fill(|_| 1.0, &mut cells),
-            Sweep::Folded(fold) => self
-                .runs
-                .iter()
-                .for_each(|run| fold::fold(*run, values, fold, &mut cells)),
+            Sweep::Folded(fold) => fold::fold_runs(&self.runs, values, fold, &mut cells),
         }
         (cells, self.stats)
     }
@@ -417,9 +414,12 @@ fn count_until(times: &[Timestamp], bound: Timestamp, guess: usize) -> usize {
     if let Some(&[a, b, c, _]) = times.first_chunk().filter(|[_, _, _, d]| *d > bound) {
         return usize::from(a <= bound) + usize::from(b <= bound) + usize::from(c <= bound);
     }
+    let scan = |times: &[Timestamp]| times.iter().take_while(|&&time| time <= bound).count();
     match times.get(guess.wrapping_sub(1)..=guess) {
         Some(&[last, next]) if last <= bound && next > bound => guess,
-        _ => times.iter().take_while(|&&time| time <= bound).count(),
+        // Jitter moves a sample across either edge of a window, so scan from just before the guess.
+        Some(_) if guess > 2 && times[guess - 3] <= bound => guess - 2 + scan(&times[guess - 2..]),
+        _ => scan(times),
     }
 }
 
@@ -583,7 +583,7 @@ mod tests {
             gaps in prop::collection::vec(prop_oneof![Just(15_000i64), 14_998i64..15_003, 1i64..60_000], 0..60),
             steps in prop::collection::vec(-5i64..50, 60),
             begin in 0.0f64..1e4,
-            (step_ms, range_ms) in (prop_oneof![Just(15_000i64), Just(30_000), 0i64..40_000], prop_oneof![Just(60_000i64), 1i64..200_000]),
+            (step_ms, range_ms) in (prop_oneof![Just(15_000i64), Just(30_000), 0i64..40_000, 0i64..200_000], prop_oneof![Just(60_000i64), 1i64..200_000, 600_000i64..900_000]),
         ) {
             // Half of the series have no resets.
             let steps: Vec<i64> = steps.iter().map(|step| if gaps.len() % 2 == 0 { step.abs() } else { *step }).collect();

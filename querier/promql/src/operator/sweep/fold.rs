@@ -4,7 +4,7 @@
 //! of different windows are independent and run in parallel, whereas within one window each depends on the last. Every
 //! window still sees its samples in order, so results are bit-identical to those of [`crate::function::over_time`].
 
-use super::Run;
+use super::{RUN_WINDOWS_MIN, Run};
 use crate::{function::over_time::Mean, operator::column::Cells};
 use model::{cpu::with_cpu_features, histogram::compensated::kahan_add};
 
@@ -20,11 +20,77 @@ pub(crate) enum Fold {
 /// Number of windows processed in lockstep; few enough that their state stays in the L1 cache.
 const TILE: usize = 64;
 
-/// Number of windows summed together in `accumulate_wide`; few enough that their sums fit in registers.
+/// Number of windows summed together in `accumulate_group`; few enough that their sums fit in registers.
 const GROUP: usize = 8;
 
+/// Minimum number of samples in a window for summing in groups to pay off.
+const WIDTH_MIN: usize = 4 * GROUP;
+
+/// Computes the aggregate `kind` for the windows of all `runs`, and appends the results to `cells`.
+#[inline(never)]
+pub(super) fn fold_runs(runs: &[Run], values: &[f64], kind: Fold, cells: &mut Cells) {
+    let is_uneven = |run: &Run| run.count < RUN_WINDOWS_MIN && run.to - run.from >= WIDTH_MIN;
+    for runs in runs.chunk_by(|a, b| is_uneven(a) && is_uneven(b)) {
+        match kind {
+            Fold::Sum | Fold::Mean if runs.len() > 1 => sum_uneven(runs, values, kind == Fold::Mean, cells),
+            _ => runs.iter().for_each(|run| fold(*run, values, kind, cells)),
+        }
+    }
+}
+
+/// Sums or averages long windows whose lengths differ because of jitter or missed scrapes.
+fn sum_uneven(runs: &[Run], values: &[f64], is_mean: bool, cells: &mut Cells) {
+    for group in Vec::from_iter(runs.iter().flat_map(Run::windows)).chunks(GROUP) {
+        let bounds: [_; GROUP] = std::array::from_fn(|lane| group[lane.min(group.len() - 1)]);
+        let mut sums = bounds.map(|(_, from, _)| if is_mean { values[from] } else { 0.0 });
+        let windows = bounds.map(|(_, from, to)| &values[from + usize::from(is_mean)..to]);
+        let shortest = windows.iter().map(|window| window.len()).min().unwrap_or(0);
+        let errors = with_cpu_features(
+            #[inline(always)]
+            || accumulate_group(windows, shortest, &mut sums),
+        );
+        for (lane, &(step, from, to)) in group.iter().enumerate() {
+            let (mut sum, mut error) = (sums[lane], errors[lane]);
+            for value in &windows[lane][shortest..] {
+                kahan_add(*value, &mut sum, &mut error);
+            }
+            let count = (to - from) as f64;
+            let result = match is_mean {
+                false => sum + error,
+                true if sum.is_finite() => sum / count + error / count,
+                true => mean_of(&values[from..to]),
+            };
+            cells.push_float(step, result);
+        }
+    }
+}
+
+/// Adds the first `length` samples of each window to its sum. Returns the Kahan compensation terms.
+#[inline(always)]
+fn accumulate_group(mut windows: [&[f64]; GROUP], length: usize, sums: &mut [f64; GROUP]) -> [f64; GROUP] {
+    for window in &mut windows {
+        *window = &window[..length];
+    }
+    let (mut sum, mut error) = (*sums, [0.0; GROUP]);
+    for index in 0..length {
+        for ((window, sum), error) in windows.iter().zip(&mut sum).zip(&mut error) {
+            kahan_add(window[index], sum, error);
+        }
+    }
+    *sums = sum;
+    error
+}
+
+/// Computes the mean of a window whose sum is not finite.
+#[cold]
+fn mean_of(values: &[f64]) -> f64 {
+    let mut mean = Mean::new(values[0]);
+    values[1..].iter().for_each(|value| mean.add(*value));
+    mean.finish()
+}
+
 /// Computes the aggregate `fold` for each of the evenly spaced windows in `run`, and appends the results to `cells`.
-pub(super) fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
+fn fold(run: Run, values: &[f64], fold: Fold, cells: &mut Cells) {
     let width = run.to - run.from;
     // With a stride of 0, all windows of the run are identical.
     let windows = if run.stride == 0 { 1 } else { run.count };
@@ -80,7 +146,7 @@ impl Samples<'_> {
 
     /// Adds each window's samples from index `first` on to its sum. Returns the Kahan compensation terms.
     fn accumulate(self, first: usize, sums: &mut [f64; TILE]) -> [f64; TILE] {
-        if self.stride > 1 && self.count >= GROUP && self.width >= 4 * GROUP {
+        if self.stride > 1 && self.count >= GROUP && self.width >= WIDTH_MIN {
             return with_cpu_features(
                 #[inline(always)]
                 || self.accumulate_wide(first, sums),
@@ -121,15 +187,9 @@ impl Samples<'_> {
             let mut windows = [self.values; GROUP];
             for (lane, window) in windows.iter_mut().enumerate() {
                 // Unused SIMD lanes repeat the last window.
-                *window = &self.values[(begin + lane).min(self.count - 1) * self.stride + first..][..length];
+                *window = &self.values[(begin + lane).min(self.count - 1) * self.stride + first..];
             }
-            let (mut sum, mut error) = (*sums, [0.0; GROUP]);
-            for index in 0..length {
-                for ((window, sum), error) in windows.iter().zip(&mut sum).zip(&mut error) {
-                    kahan_add(window[index], sum, error);
-                }
-            }
-            (*sums, *errors) = (sum, error);
+            *errors = accumulate_group(windows, length, sums);
         }
         errors
     }
@@ -148,18 +208,9 @@ impl Samples<'_> {
             *result = if sum.is_finite() {
                 sum / count + error / count
             } else {
-                self.mean_of(window)
+                mean_of(&self.values[window * self.stride..][..self.width])
             };
         }
-    }
-
-    /// Computes the mean of one window whose sum is not finite.
-    #[cold]
-    fn mean_of(self, window: usize) -> f64 {
-        let values = &self.values[window * self.stride..][..self.width];
-        let mut mean = Mean::new(values[0]);
-        values[1..].iter().for_each(|value| mean.add(*value));
-        mean.finish()
     }
 
     fn extreme(self, results: &mut [f64; TILE], better: impl Fn(f64, f64) -> bool + Copy) {
