@@ -119,8 +119,8 @@ buckets: peers ## SeaweedFS, moto, Azurite and fake-gcs-server (needs npm and Go
 compaction: build ## CPU and memory of `narthex compact` beside Thanos's compactor (NARTHEX_PEERS names a folder with thanos; minutes, 15 GB of disk)
 	$(CARGO) run --release -p loadtest --example compaction -- $(NARTHEX_PEERS)/thanos
 
-graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a newer one below NARTHEX_PEERS, or Debian's; minutes)
-	$(CARGO) run --release -p loadtest --example graphs
+graphs: build ## CPU of 30-day and one-year graphs beside VictoriaMetrics (a newer one below NARTHEX_PEERS, or Debian's; minutes, 5 GB of disk; GRAPHS=--raw runs only the raw year and uneven samples)
+	$(CARGO) run --release -p loadtest --example graphs -- $(GRAPHS)
 
 protocols: build ## CPU and memory of OTLP and text ingestion beside VictoriaMetrics (a newer one below NARTHEX_PEERS; minutes)
 	$(CARGO) run --release -p loadtest --example protocols

@@ -51,11 +51,6 @@ impl History {
     }
 
     pub(crate) fn write(&self, bucket: &Path) -> Result<()> {
-        self.write_late(bucket, |_, _| 0)
-    }
-
-    /// Like [`Self::write`]; `delay` says how many milliseconds late a series is in a scrape.
-    pub(crate) fn write_late(&self, bucket: &Path, delay: impl Fn(usize, i64) -> i64) -> Result<()> {
         std::fs::create_dir_all(bucket)?;
         let mut series: Vec<_> = (0..self.series)
             .map(|number| (self.labels(number), Some(number)))
@@ -84,7 +79,7 @@ impl History {
                 for scrape in (window * scrapes..(window + 1) * scrapes).filter(is_stored) {
                     let (at, value) = self.sample(number.unwrap_or(0), scrape);
                     match number {
-                        Some(number) => samples.push_float(at + delay(*number, scrape), value),
+                        Some(_) => samples.push_float(at, value),
                         None => samples.histograms.push(latency(at, scrape)),
                     }
                 }
