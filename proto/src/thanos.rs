@@ -13,6 +13,7 @@ mod convert;
 mod metered;
 pub mod inventory;
 pub mod session;
+mod plan;
 mod query;
 mod server;
 mod client;

@@ -7,7 +7,7 @@ use model::{
     select::{Resolution, Select, SelectTenants},
     tenant::{Tenant, TenantError},
 };
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 use storage::merge::external_labels::WithExternalLabels;
 
 /// The label that names the tenant in the result of a query over several, as in Mimir and Cortex.
@@ -66,6 +66,11 @@ impl TenantSet {
         tenants.sort();
         tenants.dedup();
         Ok(Self(tenants.into(), None, None))
+    }
+
+    /// Returns `None` if `tenants` is empty.
+    pub(crate) fn of(tenants: BTreeSet<Tenant>) -> Option<Self> {
+        (!tenants.is_empty()).then(|| Self(tenants.into_iter().collect(), None, None))
     }
 
     /// The tenants.

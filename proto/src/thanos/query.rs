@@ -122,7 +122,7 @@ pub(super) struct StoreMatchers {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct QueryPlan {
     #[prost(bytes = "bytes", tag = "1")]
-    json: Bytes,
+    pub(super) json: Bytes,
 }
 
 /// Encodes the messages of a response.

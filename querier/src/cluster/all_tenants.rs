@@ -1,10 +1,12 @@
 //! Every tenant's series under the label `tenant_id`, as Thanos's components show them.
 
 use super::{Cluster, topics::Tenants};
-use crate::tenants::labelled;
+use crate::{endpoint::EndpointStatus, tenants::labelled};
+use futures::future::try_join4;
 use model::{
-    external::TENANT_LABEL,
-    select::{Layer, Resolution, Select, SelectResult, SelectTenants},
+    external::{TENANT_LABEL, is_hidden},
+    matcher::Matcher,
+    select::{LabelList, Layer, PushDown, Resolution, Select, SelectRequest, SelectResult, SelectTenants, SeriesSet},
     tenant::Tenant,
 };
 use std::{collections::BTreeSet, sync::Arc};
@@ -33,8 +35,47 @@ pub(crate) async fn tenants_of(source: &dyn SelectTenants, cluster: Option<&Clus
     tenants
 }
 
+impl AllTenants {
+    /// Whether `stored`, a read of [`Tenant::all`], gives the series of `request` the same labels as this source. It does
+    /// not if an endpoint shows copy labels, or if data of the default tenant was stored without the tenant label.
+    async fn has_same_labels(&self, stored: &dyn Select, request: &SelectRequest) -> SelectResult<bool> {
+        let may_differ = |status: &EndpointStatus| {
+            let mut labels = status.label_sets.iter().flat_map(|set| set.iter());
+            status.component == "query" || labels.any(|(name, _)| is_hidden(name))
+        };
+        if (self.cluster.as_ref()).is_none_or(|cluster| cluster.statuses().iter().any(may_differ)) {
+            return Ok(false);
+        }
+        let with = |matcher| {
+            let others = request.matchers.iter().filter(|one| *one.name != *TENANT_LABEL);
+            Vec::from_iter(others.cloned().chain([matcher]))
+        };
+        let (default, range) = (
+            self.source.tenant_at(&self.default_tenant, self.resolution),
+            request.range,
+        );
+        let (unlabelled, self_labelled, stored_names, names) = try_join4(
+            stored.label_names(with(Matcher::equal(TENANT_LABEL, "")), range, 1),
+            default.label_names(with(Matcher::not_equal(TENANT_LABEL, "")), range, 1),
+            stored.label_names(request.matchers.clone(), range, 0),
+            self.label_names(request.matchers.clone(), range, 0),
+        )
+        .await?;
+        let none = LabelList::default();
+        Ok(unlabelled == none && self_labelled == none && stored_names == names)
+    }
+}
+
 impl Layer for AllTenants {
-    const PERMITS_PUSH_DOWN: bool = false;
+    const PERMITS_PUSH_DOWN: bool = true;
+
+    async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
+        let stored = self.source.tenant_at(&Tenant::all(), self.resolution);
+        match self.has_same_labels(&*stored, request).await {
+            Ok(true) => stored.select_distributed(request, work).await,
+            Ok(false) | Err(_) => Ok(None),
+        }
+    }
 
     async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
         let mut tenants = tenants_of(&*self.source, self.cluster.as_deref()).await;

@@ -112,6 +112,14 @@ impl<'a> Evaluation<'a> {
         self.query.times
     }
 
+    /// Deduplicates by the querier's replica labels as well as by those of the request.
+    pub(super) fn add_own_replica_labels(&mut self) {
+        let (querier, mut own) = (self.querier, self.querier.replica_labels().names);
+        own.retain(|name| !self.replica_labels().contains(name));
+        self.has_site_labels |= !own.is_empty() && querier.settings.replica_labels.is_empty();
+        self.read_options.replica_labels = [self.replica_labels(), &own].concat().into();
+    }
+
     pub(super) fn replica_labels(&self) -> &[String] {
         &self.read_options.replica_labels
     }

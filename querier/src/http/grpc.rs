@@ -21,7 +21,7 @@ use futures::future::BoxFuture;
 use model::{
     external::TENANT_LABEL,
     label::Labels,
-    matcher::{MatchOp, Matcher},
+    matcher::MatchOp,
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
@@ -93,20 +93,29 @@ async fn charged_tenants(querier: &Querier, call: &QueryCall) -> ApiResult<Tenan
         .await
         .ok_or_else(|| ApiError::new(ErrorType::Internal, "the query could not be parsed"))?;
     let selectors = selectors.map_err(|error| ApiError::bad_data(error.to_string()))?;
-    let tenant_of = |matchers: &Vec<Matcher>| {
-        let named = matchers
-            .iter()
-            .find(|one| *one.name == *TENANT_LABEL && one.op == MatchOp::Equal);
-        named
-            .and_then(|one| Tenant::new(&one.value).ok())
-            .unwrap_or_else(|| call.tenant.clone())
-    };
-    let tenants = BTreeSet::from_iter(selectors.iter().map(tenant_of));
-    if tenants.is_empty() {
-        return Ok(own);
+    let (mut tenants, mut known) = (BTreeSet::new(), None);
+    for matchers in &selectors {
+        let on_tenant = Vec::from_iter(matchers.iter().filter(|one| *one.name == *TENANT_LABEL));
+        if on_tenant.is_empty() {
+            tenants.insert(call.tenant.clone());
+        } else if let Some(named) = on_tenant.iter().find(|one| one.op == MatchOp::Equal) {
+            tenants.insert(Tenant::new(&named.value).unwrap_or_else(|_| call.tenant.clone()));
+        } else {
+            if known.is_none() {
+                known = Some(tenants_of(&*querier.sources(&[]), Some(querier.cluster())).await);
+            }
+            let is_selected = |tenant: &&Tenant| on_tenant.iter().all(|one| one.matches(tenant.as_str()));
+            tenants.extend(
+                known
+                    .iter()
+                    .flatten()
+                    .chain([&call.tenant])
+                    .filter(is_selected)
+                    .cloned(),
+            );
+        }
     }
-    let ids = Vec::from_iter(tenants.iter().map(Tenant::as_str)).join("|");
-    TenantSet::parse(&ids).map_err(|error| ApiError::bad_data(error.to_string()))
+    Ok(TenantSet::of(tenants).unwrap_or(own))
 }
 
 async fn serve(
@@ -132,7 +141,11 @@ async fn serve(
         }
         false => Times::Instant(request.time_or("time", now)?),
     };
-    let evaluation = Evaluation::new(querier, &request, times, false)?;
+    let mut evaluation = Evaluation::new(querier, &request, times, false)?;
+    if call.is_distributed && request.deduplicates()? {
+        // Thanos sends its own replica labels, and does not know those of this site's HA pairs.
+        evaluation.add_own_replica_labels();
+    }
     let run = async { Ok(Box::pin(evaluation.run(times)).await?) };
     let run = logged(querier, &request, &evaluation, run);
     let mut result = within_limit(&querier.env, &request.limits, run).await??.result;

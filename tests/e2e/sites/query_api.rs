@@ -1,5 +1,8 @@
 //! Thanos's gRPC Query API, called without Thanos.
-#![expect(clippy::disallowed_methods, reason = "the client runs outside a simulated environment")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the client runs outside a simulated environment"
+)]
 
 use super::{PODS, Scrapes, api};
 use crate::interop::{fleet::Node, swap};
@@ -120,6 +123,8 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     expect("count(latency)", &[dedup], &[1.0])?;
     expect("count(requests_total)", &[dedup, Bytes(5, b"pod")], &[4.0])?;
     expect("count(latency{tenant_id='default-tenant'})", &[], &[2.0])?;
+    expect("count(latency)", &[dedup, plan, Bytes(5, b"other")], &[1.0])?;
+    expect("count(latency)", &[plan, Bytes(5, b"other")], &[2.0])?;
     expect("time()", &[], &[end as f64])?;
     expect("count(latency offset -10m)", &[], &[])?;
     expect("count(latency offset -10m)", &[Number(12, 900)], &[2.0])?;
@@ -170,7 +175,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
         reply.kinds == [2, 3] && !last.integer && last.positive_buckets == [80.0, 160.0],
         "{reply:?}"
     );
-    ensure!(range("latency", 0, 0)?.status.starts_with("3 "));
+    ensure!(range("latency", 0, 0)?.status.starts_with("3 the step is 0"));
 
     // This site has no external label, so a distributed querier cannot keep a part apart from that of another site.
     for (query, is_part) in [
@@ -210,12 +215,24 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     })?;
     for (query, status) in [
         ("{job='shop', tenant_id='team'}", "query_series_max"),
+        ("{job='shop', tenant_id=~'team'}", "query_series_max"),
+        ("secret{tenant_id=~'other|te.*'}", "blocked_queries"),
         ("latency or secret{tenant_id='team'}", "blocked_queries"),
     ] {
         let reply = ask_all(query)?;
         ensure!(reply.status.contains(status), "{query}: {reply:?}");
     }
     ensure!(ask_all("latency{tenant_id='default-tenant'}")?.series.len() == 2);
+    ensure!(ask_all("secret{tenant_id!='team'}")?.status == "0 ");
+    let aggregated = || -> Result<Option<String>> {
+        let metrics = api(&node).get("/metrics")?.text();
+        let name = r#"narthex_scan_series_total{outcome="aggregated"}"#;
+        Ok(metrics.lines().find(|line| line.starts_with(name)).map(str::to_owned))
+    };
+    let before = aggregated()?;
+    let reply = ask_all("sum by (tenant_id) (rate(requests_total{tenant_id='default-tenant'}[20m]))")?;
+    ensure!(reply.series[0].labels == [("tenant_id".to_owned(), "default-tenant".to_owned())]);
+    ensure!(aggregated()? != before, "the sum was not pushed down");
     let metrics = api(&querier).get("/metrics")?.text();
     ensure!(
         metrics.contains(r#"service="thanos.Query",method="QueryRange",code="OK"} 2"#),

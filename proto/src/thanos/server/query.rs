@@ -3,6 +3,7 @@
 use super::{Description, ResponseStream, StoreService, caller::Caller, streaming};
 use crate::thanos::{
     PLACEHOLDER_LABEL, ReplicaLabels, convert,
+    plan::lacks_parentheses,
     query::{QueryEncoder, QueryRangeRequest, QueryRequest, QueryResponse},
 };
 use axum::{Router, body::Body};
@@ -246,6 +247,17 @@ async fn parameters(
     }
     if !(0..=2).contains(&request.engine) {
         return Err(Status::invalid_argument(format!("unknown engine {}", request.engine)));
+    }
+    if is_range && request.interval_seconds == 0 {
+        return Err(Status::invalid_argument(
+            "the step is 0, because Thanos rounds it down to whole seconds; use at least 1s, also in subqueries",
+        ));
+    }
+    if request.plan.is_some_and(|plan| lacks_parentheses(&plan.json)) {
+        return Err(Status::invalid_argument(
+            "Thanos has dropped parentheses that this query needs; move sort functions to the outside of the query, \
+             and write a negative base of ^ like scalar(vector(-2))",
+        ));
     }
     let mut pairs = vec![
         ("query", request.query),
