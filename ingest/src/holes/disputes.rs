@@ -14,7 +14,7 @@ use bytes::Bytes;
 use model::{
     label::Labels,
     tenant::Tenant,
-    time::{TimeRange, Timestamp},
+    time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
 };
 use std::collections::BTreeMap;
 
@@ -51,8 +51,14 @@ pub(crate) fn respond(core: &Core, request: &[u8]) -> Result<Vec<u8>, Damage> {
     let in_blocks = blocks.iter().map(|block| block.range().max).max();
     let committer = core.committer.lock_fair();
     let state = committer.tenants.iter().find(|state| state.tenant == tenant);
-    let cut = in_blocks.max(state.and_then(|state| state.cut_until));
+    let last_window = state.and_then(|state| {
+        let whole = state.cut_until.map(|until| until.saturating_sub(BLOCK_RANGE_MS));
+        whole.max(state.partly_cut.last().copied())
+    });
     drop(committer);
+    // Once the newest block has left this disk, only its window is known.
+    let gone = last_window.filter(|window| in_blocks < Some(*window));
+    let cut = gone.map(|window| window + BLOCK_RANGE_MS).or(in_blocks);
     let mut response = Vec::new();
     for newest in in_head {
         put_varint(&mut response, newest.max(cut).unwrap_or(Timestamp::MIN));

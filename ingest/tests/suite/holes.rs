@@ -217,7 +217,9 @@ async fn value_that_the_quorum_refused_is_replaced_and_later_writes_survive_a_re
 #[tokio::test]
 async fn value_is_kept_while_a_stand_in_may_have_acknowledged_it() {
     for is_cut in [false, true] {
-        let (a, b, c, stand_in) = (replica().await, replica().await, replica().await, replica().await);
+        let (fs, a, b, c) = (MemoryFs::new(), replica().await, replica().await, replica().await);
+        let mut world = World::in_memory(&fs);
+        let mut stand_in = open(&world).await;
         let of = |tenant, scrape, value| batch_of(tenant, &[(series(1), &[(at(scrape), value)][..])]);
         for (ingester, value) in [(&a, 9.5), (&b, 1.5), (&c, 1.5)] {
             for (tenant, scrape) in [(TENANT, 5), (TENANT, 6), ("second", 5)] {
@@ -227,6 +229,9 @@ async fn value_is_kept_while_a_stand_in_may_have_acknowledged_it() {
         push(&stand_in, &of(TENANT, 5, 9.5)).await;
         if is_cut {
             stand_in.cut_now().await.unwrap();
+            stand_in.shutdown().await;
+            world.next_process(&fs);
+            stand_in = open(&world).await;
         }
         let fill = |third| a.fill_holes(Arc::new(Peers([Some(b.clone()), Some(c.clone()), third])));
         assert_eq!(fill(None).await, Ok(0));
