@@ -10,7 +10,7 @@ use hashbrown::{HashMap, hash_map::Entry};
 use model::{
     cpu::with_cpu_features,
     histogram::Histogram,
-    label::{Labels, METRIC_NAME},
+    label::{Labels, LabelsBuilder, METRIC_NAME},
     quota::Hold,
     sample::STALE_NAN_BITS,
 };
@@ -368,10 +368,18 @@ pub(crate) struct Matrix {
 impl Matrix {
     /// Returns, for each of `count` steps, whether any series has a value.
     pub(crate) fn presence(&self, count: usize) -> Vec<bool> {
-        let mut present = vec![false; count];
+        // All steps in `known` are present. Most columns lie within those of the first.
+        let (mut present, mut known) = (vec![false; count], 0..0);
         for column in &self.columns {
+            let steps = column.cells.steps();
+            if known.start <= steps.start && steps.end <= known.end {
+                continue;
+            }
             for (present, value) in present[column.cells.steps()].iter_mut().zip(&column.cells.values) {
                 *present |= value.to_bits() != ABSENT;
+            }
+            if steps.len() > known.len() && !present[steps.clone()].contains(&false) {
+                known = steps;
             }
         }
         present
@@ -386,11 +394,14 @@ pub(crate) fn is_metadata(name: &str) -> bool {
 
 /// Returns `labels` without name, type and unit.
 pub(crate) fn without_metadata(labels: &Labels) -> Labels {
-    if labels.iter().any(|(name, _)| is_metadata(name)) {
-        labels.without(is_metadata)
-    } else {
-        labels.clone()
+    if metadata(labels).next().is_none() {
+        return labels.clone();
     }
+    let mut builder = LabelsBuilder::with_capacity(labels.text_len(), labels.len());
+    for (name, value) in labels.iter().filter(|(name, _)| !is_metadata(name)) {
+        builder.push(name, value);
+    }
+    builder.build_sorted()
 }
 
 /// Iterates over the name, type and unit labels.

@@ -7,7 +7,7 @@ use crate::{
         window::{Samples, Window},
     },
     operator::{
-        Evaluator, Scratch,
+        Evaluator, PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, Scratch,
         budget::Budget,
         column::{Cell, Column, Matrix, histogram_samples, join_same_labels, same_labelset, without_metadata},
         range::for_each_window,
@@ -18,6 +18,7 @@ use crate::{
 };
 use hashbrown::HashSet;
 use model::{cpu::yield_in_loop, histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
+use rayon::prelude::*;
 use std::sync::Arc;
 
 type TimedHistogram = (Timestamp, Arc<Histogram>);
@@ -123,27 +124,29 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     let mut columns = matrix.columns;
     drop_marked_names(&mut columns);
     let columns = join_same_labels(columns)?;
-    let mut series: Vec<MatrixSeries> = columns
-        .into_iter()
-        .map(|column| {
-            yield_in_loop();
-            let mut series = MatrixSeries {
-                labels: column.labels,
-                ..MatrixSeries::default()
-            };
-            if !column.cells.has_histograms() {
-                series.floats.reserve_exact(column.cells.samples());
+    let convert = |column: Column| {
+        yield_in_loop();
+        let mut series = MatrixSeries {
+            labels: column.labels,
+            ..MatrixSeries::default()
+        };
+        if !column.cells.has_histograms() {
+            series.floats.reserve_exact(column.cells.samples());
+        }
+        for (step, cell) in column.cells.iter() {
+            match cell {
+                Cell::Float(value) => series.floats.push((grid.at(step), value)),
+                Cell::Histogram(histogram) => series.histograms.push((grid.at(step), histogram.clone())),
+                Cell::Absent => {}
             }
-            for (step, cell) in column.cells.iter() {
-                match cell {
-                    Cell::Float(value) => series.floats.push((grid.at(step), value)),
-                    Cell::Histogram(histogram) => series.histograms.push((grid.at(step), histogram.clone())),
-                    Cell::Absent => {}
-                }
-            }
-            series
-        })
-        .collect();
+        }
+        series
+    };
+    let (mut series, mut columns) = (Vec::<MatrixSeries>::with_capacity(columns.len()), columns.into_iter());
+    while columns.len() > 0 {
+        let round = Vec::from_iter(columns.by_ref().take(PARALLEL_SERIES_PER_ROUND)).into_par_iter();
+        series.par_extend(round.with_min_len(PARALLEL_LABELS_CHUNK).map(convert));
+    }
     series.sort_by(|a, b| a.labels.cmp(&b.labels));
     Ok(Value::Matrix(series))
 }

@@ -91,7 +91,7 @@ fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
     } else {
         many.clone()
     };
-    if matching.cardinality == Cardinality::OneToOne {
+    if matching.cardinality == Cardinality::OneToOne && (matching.on || !matching.labels.is_empty()) {
         let named = |name: &str| matching.labels.iter().any(|label| label == name);
         labels = if matching.on {
             labels.filtered(named)
@@ -100,7 +100,10 @@ fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
         };
     }
     for name in &matching.include {
-        labels = labels.with(name, one.get(name).unwrap_or(""));
+        let value = one.get(name);
+        if labels.get(name) != value {
+            labels = labels.with(name, value.unwrap_or(""));
+        }
     }
     labels
 }
@@ -149,11 +152,11 @@ impl Evaluator<'_> {
         sides.drops_names_now = binary.return_bool && !self.shared.settings.delayed_name_removal;
         if let Some(ambiguity) = sides.duplicates_on_side_one() {
             let earlier = sides
-                .ambiguous_matches(&self.shared)?
+                .ambiguous_matches(self)?
                 .filter(|other| other.step < ambiguity.step);
             return Err(QueryError::Execution(earlier.unwrap_or(ambiguity).text));
         }
-        if let Some(ambiguity) = sides.ambiguous_matches(&self.shared)? {
+        if let Some(ambiguity) = sides.ambiguous_matches(self)? {
             return Err(QueryError::Execution(ambiguity.text));
         }
         let many = Vec::from_iter(sides.many.iter().zip(&sides.many_groups));
@@ -274,7 +277,7 @@ impl<'a> Sides<'a> {
     /// that is not allowed.
     ///
     /// A pair counts as a match even if a comparison filters it out, but not if its operands have incompatible types.
-    fn ambiguous_matches(&self, shared: &Shared<'_>) -> Result<Option<Ambiguity>, QueryError> {
+    fn ambiguous_matches(&self, evaluator: &mut Evaluator<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
         // The series of one metric keep distinct labels unless the join overwrites some.
         let is_kept = |column: &Column| {
@@ -284,8 +287,8 @@ impl<'a> Sides<'a> {
         if explicit && same_metadata(self.many) && self.many.iter().all(is_kept) {
             return Ok(None);
         }
-        let mut first: Option<usize> = None;
-        for group in self.groups.iter().filter(|group| group.many.len() > 1) {
+        let groups = Vec::from_iter(self.groups.iter().filter(|group| group.many.len() > 1));
+        let steps = evaluator.par_map(&groups, |shared, &group, _| {
             let matched = self.matched_steps(group);
             let is_matched = |many: usize, step: usize| matched[step] && self.has_result(group, many, step);
             let step = if explicit {
@@ -296,14 +299,14 @@ impl<'a> Sides<'a> {
             } else {
                 first_overlap(self.many, &group.many, is_matched).map(|(step, ..)| step)
             };
-            first = first.into_iter().chain(step).min();
-        }
+            Ok(step)
+        })?;
         let text = if explicit {
             "multiple matches for labels: grouping labels must ensure unique matches"
         } else {
             "multiple matches for labels: many-to-one matching must be explicit (group_left/group_right)"
         };
-        Ok(first.map(|step| Ambiguity {
+        Ok(steps.into_iter().flatten().min().map(|step| Ambiguity {
             step,
             text: text.to_owned(),
         }))
