@@ -94,6 +94,21 @@ fn measure(deployments: &[Deployment<'_>], request: &str) -> anyhow::Result<Vec<
     Ok(rounds.into_iter().map(median).collect())
 }
 
+/// Returns the bytes of the pushes that the members of `ring` have sent to each other.
+fn forwarded_bytes(ring: &Deployment<'_>) -> anyhow::Result<f64> {
+    let mut bytes = 0.0;
+    for server in &ring.servers {
+        let page = server.api().get("/metrics")?.text();
+        for line in page
+            .lines()
+            .filter(|line| line.starts_with("narthex_receiver_peer_sent_bytes"))
+        {
+            bytes += line.rsplit(' ').next().unwrap_or_default().parse::<f64>()?;
+        }
+    }
+    Ok(bytes)
+}
+
 /// Runs the benchmark in temporary directories below `dir`, and returns the report.
 pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -> anyhow::Result<String> {
     let needed = 14 * MISSED_SCRAPES;
@@ -142,7 +157,9 @@ pub(crate) fn run(dir: &Path, plan: &Plan, fleet: &Fleet, binaries: &Binaries) -
     }
     row("geometric mean", &means);
     let (table, ingestion) = (aligned(&table), ingestion.join(", "));
+    let forwarded = forwarded_bytes(&deployments[2])? / millions / 1e6;
     Ok(format!(
-        "{table}\n\nIngestion, CPU seconds per million samples: {ingestion}"
+        "{table}\n\nIngestion, CPU seconds per million samples: {ingestion}\n\
+         Bytes between members per sample, for both other copies: {forwarded:.1}"
     ))
 }

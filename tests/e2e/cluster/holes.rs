@@ -13,6 +13,7 @@ use loadtest::harness::{
 use std::ops::Range;
 
 pub(super) const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
+const SENT: &str = "narthex_scan_series_total{outcome=\"sent\"}";
 const FILLED: &str = "narthex_ingest_samples_filled_total";
 
 pub(super) fn headers(tenant: &str) -> [(String, String); 1] {
@@ -73,9 +74,11 @@ fn push_down_aggregation_resumes_after_a_rolling_restart_fills_missed_writes() -
         value(querier.launch(), "default-tenant", query)
     };
     eventually(|| {
-        let before = total(&cluster.nodes, AGGREGATED)?;
+        let (before, sent) = (total(&cluster.nodes, AGGREGATED)?, total(&cluster.nodes, SENT)?);
         assert_eq!(samples()?, written.outcome.samples as f64);
         let aggregated = total(&cluster.nodes, AGGREGATED)? - before;
+        // The first count includes a partial result that the querier could not use.
+        ensure!(total(&cluster.nodes, SENT)? - sent <= 40.0, "copies still differ");
         ensure!(aggregated >= 380.0, "{aggregated} of 400 series\n{}", cluster.logs());
         Ok(())
     })?;

@@ -116,6 +116,9 @@ impl Holder {
         if !page.entries.len().is_multiple_of(Entry::BYTES) || (page.entries.is_empty() && !page.is_last) {
             return Err(malformed());
         }
+        if let Scan::Remote(..) = self.scan {
+            self.probe.update(|cost| cost.bytes += page.entries.len() as u64);
+        }
         self.is_listed = page.is_last;
         self.listed
             .extend(Some(page.entries).filter(|entries| !entries.is_empty()));
