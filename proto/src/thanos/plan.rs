@@ -1,5 +1,5 @@
 //! Finds queries whose text differs from Thanos's plan. Thanos prints the text from the plan after it has removed
-//! `sort(…)` and folded constants, and does not put back the parentheses that went with them.
+//! `sort(…)`, and does not put back the parentheses that went with it.
 
 use serde_json::Value;
 
@@ -37,11 +37,7 @@ fn printed(node: &Value) -> &Value {
 }
 
 fn is_negated(node: &Value) -> bool {
-    match node["type"].as_str() {
-        Some("unary") => node["data"]["Op"] == "-",
-        Some("number_literal") => node["data"]["Val"].as_f64().is_some_and(|value| value < 0.0),
-        _ => false,
-    }
+    node["type"] == "unary" && node["data"]["Op"] == "-"
 }
 
 fn precedence(node: &Value) -> Option<u8> {
@@ -74,7 +70,8 @@ mod tests {
             (binary(within("step_invariant", pair("+")), "*", x()), true),
             (within("aggregation", minus(pair("+"))), true),
             (binary(pair("^"), "^", x()), true),
-            (binary(negative(), "^", x()), true),
+            (binary(minus(x()), "^", x()), true),
+            (binary(negative(), "^", x()), false),
             (binary(x(), "/", within("parens", pair("/"))), false),
             (binary(pair("-"), "-", pair("*")), false),
             (binary(x(), "^", pair("^")), false),

@@ -255,8 +255,7 @@ async fn parameters(
     }
     if request.plan.is_some_and(|plan| lacks_parentheses(&plan.json)) {
         return Err(Status::invalid_argument(
-            "Thanos has dropped parentheses that this query needs; move sort functions to the outside of the query, \
-             and write a negative base of ^ like scalar(vector(-2))",
+            "Thanos has dropped parentheses that this query needs; move sort functions to the outside of the query",
         ));
     }
     let mut pairs = vec![
