@@ -168,6 +168,27 @@ async fn count_succeeds_on_more_series_than_fit_in_memory_but_quantile_fails() {
 }
 
 #[tokio::test]
+async fn a_few_long_series_are_aggregated_although_they_do_not_fit_in_memory() {
+    // Padding takes the place of a long history.
+    let padding = "x".repeat(1 << 20);
+    let one = |id: i32| {
+        series(
+            &[("__name__", "m"), ("id", &id.to_string()), ("z", &padding)],
+            [(10, 1.0)],
+        )
+    };
+    let cluster = Cluster::start(vec![Node::member((0..60).map(one).collect())]).await;
+    let engine = Engine::new(EngineOptions {
+        bytes_max: 40 << 20,
+        ..EngineOptions::default()
+    });
+    let result = cluster
+        .evaluate(&engine, &graph("sum without (id, z) (m)"), &plain(), false)
+        .await;
+    assert_eq!(last_value(&result.unwrap()), 60.0);
+}
+
+#[tokio::test]
 async fn duplicate_labelset_error_is_detected_across_members() {
     let gauge = |kind| {
         series(

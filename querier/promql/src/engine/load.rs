@@ -181,7 +181,17 @@ impl Loader<'_> {
                 continue;
             };
             // Aggregate only whole batches, so that the result does not depend on when the buffer filled up.
-            let whole = series.len() - series.len() % operator::batch_series(reduction.grid);
+            let mut whole = series.len() - series.len() % operator::batch_series(reduction.grid);
+            // A batch of very long series ends early, so that two fit in the query's memory.
+            let batch_bytes_max = self.prepared.options.bytes_max / 4;
+            if whole == 0 && buffered_bytes > batch_bytes_max {
+                let mut bytes = 0;
+                let exceeds = |one| {
+                    bytes += bytes_of(one);
+                    bytes > batch_bytes_max
+                };
+                whole = series.chunks(1).position(exceeds).map_or(0, |last| last + 1);
+            }
             if whole > 0 && (series.len() >= BUFFERED_SERIES_MAX || buffered_bytes >= BUFFERED_BYTES_MAX) {
                 let mut rest = Vec::with_capacity(series.len());
                 rest.extend(series.drain(whole..));
