@@ -21,6 +21,8 @@ pub(crate) struct Ballot {
     open: usize,
     /// Whether one replica's refusal of a series decides when another accepts it and the third is missing.
     pub(super) trusts_lone_refusal: bool,
+    /// Whether a series is refused only if all its owners, or a stand-in too, refuse it.
+    pub(super) doubts_majority: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -64,6 +66,7 @@ impl Ballot {
             diverging: HashMap::new(),
             open: series,
             trusts_lone_refusal: false,
+            doubts_majority: false,
         }
     }
 
@@ -201,6 +204,16 @@ impl Ballot {
                 Decision::Open => return None,
                 Decision::Unavailable if self.trusts_lone_refusal && sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
+                Decision::Rejected(Reason::SeriesLimit)
+                    if self.doubts_majority && usize::from(sample.rejected) < self.rule.copies() =>
+                {
+                    if pending > 0 {
+                        return None;
+                    }
+                    if sample.rejected < judged {
+                        whole = Decision::Unavailable;
+                    }
+                }
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
         }
@@ -445,6 +458,26 @@ mod tests {
         ballot.add_verdicts(&[0, 1], &duplicate);
         ballot.add_verdicts(&[0, 1], &duplicate);
         assert_eq!(ballot.close(), Some(duplicate));
+    }
+
+    #[test]
+    fn owners_that_may_have_missed_writes_do_not_outvote_one_that_has_room() {
+        let refusal = outcome(&[exception(0, 0, Verdict::Rejected(Reason::SeriesLimit))]);
+        let written = WriteOutcome::default();
+        for (doubts, further, expected) in [
+            (false, &[&written][..], Some(&refusal)),
+            (true, &[&written], None),
+            (true, &[&refusal], Some(&refusal)),
+            (true, &[&written, &refusal], Some(&refusal)),
+            (true, &[&written, &written], Some(&written)),
+        ] {
+            let mut ballot = Ballot::new(Rule::new(3), 1);
+            ballot.doubts_majority = doubts;
+            let votes = [&[&refusal, &refusal], further].concat();
+            votes.iter().for_each(|_| ballot.add_pending(0));
+            votes.iter().for_each(|vote| ballot.add_verdicts(&[0], vote));
+            assert_eq!(ballot.close().as_ref(), expected);
+        }
     }
 
     #[test]

@@ -3,7 +3,10 @@
 //! The owner that refuses may have missed stale markers, and cannot fetch them without the missing one, so the sender
 //! retries at first. Those series stop counting after five minutes. From then on the refusal stands, because replicas
 //! reach a limit at different moments, and retrying would hold back the sender's other series for the whole outage.
+//!
+//! If two owners cannot reach each other, both miss markers, and this node learns of the outage only from their reports.
 
+use model::tenant::Tenant;
 use parking_lot::Mutex;
 use std::time::Duration;
 
@@ -13,14 +16,31 @@ const DISTRUSTED_FOR: Duration = Duration::from_secs(5 * 60 + 15);
 /// A pause after which refusals belong to another outage.
 const PAUSE: Duration = Duration::from_secs(2 * 60);
 
-/// The first and the latest time at which an owner refused series while another was missing.
+/// How long after the last report of missed writes the owners are assumed to have fetched them.
+const FILLED_AFTER: Duration = Duration::from_secs(15);
+
+type IsAffected = Box<dyn Fn(&Tenant) -> bool + Send>;
+
 #[derive(Default)]
-pub(super) struct LoneRefusals(Mutex<Option<(Duration, Duration)>>);
+pub(super) struct LoneRefusals {
+    /// The first and the latest time at which an owner refused series while another was missing.
+    times: Mutex<Option<(Duration, Duration)>>,
+    /// When a node last reported missed writes, and of which tenants.
+    reported: Mutex<Option<(Duration, IsAffected)>>,
+}
 
 impl LoneRefusals {
+    pub(super) fn note_report(&self, now: Duration, is_affected: IsAffected) {
+        *self.reported.lock() = Some((now, is_affected));
+    }
+
+    pub(super) fn is_reported(&self, tenant: &Tenant, now: Duration) -> bool {
+        (self.reported.lock().as_ref()).is_some_and(|(at, is_affected)| now < *at + FILLED_AFTER && is_affected(tenant))
+    }
+
     /// Records a refusal while an owner is missing.
     pub(super) fn note(&self, now: Duration) {
-        let mut times = self.0.lock();
+        let mut times = self.times.lock();
         let first = times
             .filter(|(_, latest)| now < *latest + PAUSE)
             .map_or(now, |(first, _)| first);
@@ -28,7 +48,7 @@ impl LoneRefusals {
     }
 
     pub(super) fn are_trusted(&self, now: Duration) -> bool {
-        (self.0.lock()).is_some_and(|(first, latest)| now < latest + PAUSE && now >= first + DISTRUSTED_FOR)
+        (self.times.lock()).is_some_and(|(first, latest)| now < latest + PAUSE && now >= first + DISTRUSTED_FOR)
     }
 }
 

@@ -393,8 +393,16 @@ impl<'a> Round<'a> {
     #[cold]
     fn note_refusal(&mut self, node: NodeIndex) {
         self.has_refusal = true;
-        self.ballot.trusts_lone_refusal = self.shared.lone_refusals.are_trusted(self.shared.env.clock.monotonic());
-        let tenant = &self.batch.tenant;
+        let (tenant, refusals, now) = (
+            &self.batch.tenant,
+            &self.shared.lone_refusals,
+            self.shared.env.clock.monotonic(),
+        );
+        self.ballot.trusts_lone_refusal = refusals.are_trusted(now);
+        if self.availability.unusable() == 0 && refusals.is_reported(tenant, now) {
+            refusals.note(now);
+            self.ballot.doubts_majority = !self.ballot.trusts_lone_refusal;
+        }
         let note = match &self.view.replicas[node as usize] {
             Replica::Local => self.shared.local.explain_refusal(tenant),
             Replica::Remote(peer) => peer.explain_refusal(tenant),
@@ -543,6 +551,7 @@ impl<'a> Round<'a> {
         };
         let what = match nodes < usize::from(rule.accept_at()) {
             true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
+            false if self.ballot.doubts_majority => "members disagree on a series limit after missed writes".to_owned(),
             false => format!("{unreachable} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {

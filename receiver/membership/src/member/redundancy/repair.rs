@@ -135,7 +135,9 @@ impl Membership {
     }
 
     async fn watch_copies(&self) {
+        let mut relayed = Handled::new();
         loop {
+            self.relay_reports(&mut relayed);
             let tenants = self.replicator.take_missed_tenants();
             if !tenants.is_empty() && self.copies_and_nodes().0 > 1 {
                 self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&tenants)));
