@@ -57,6 +57,9 @@ const SETTLED_MS: i64 = 60_000;
 /// After its parts could not be joined, a query is evaluated whole for this long.
 const WHOLE_PERIOD: Duration = Duration::from_secs(300);
 
+/// The same if the data versions were unknown, since an outage is then the likely cause.
+const OUTAGE_WHOLE_PERIOD: Duration = Duration::from_secs(60);
+
 /// The memory limit of the set that remembers which queries cannot be split.
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 
@@ -355,7 +358,12 @@ impl Frontend {
                 served = None;
             } else if is_leader && served.is_none() {
                 self.metrics.fallbacks.inc();
-                let until = (self.env.clock.monotonic() + WHOLE_PERIOD).as_secs();
+                let period = if plan.versions.is_empty() {
+                    OUTAGE_WHOLE_PERIOD
+                } else {
+                    WHOLE_PERIOD
+                };
+                let until = (self.env.clock.monotonic() + period).as_secs();
                 self.whole.lock().insert(plan.id, until.to_be_bytes().to_vec().into());
             }
         }
