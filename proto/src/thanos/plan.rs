@@ -1,47 +1,67 @@
 //! Finds queries whose text differs from Thanos's plan. Thanos prints the text from the plan after it has removed
 //! `sort(…)`, and does not put back the parentheses that went with it.
 
-use serde_json::Value;
-
-/// Larger plans are not checked, because parsing them is not charged to the query.
-const PLAN_BYTES_MAX: usize = 256 << 10;
+use serde::Deserialize;
+use serde_json::value::RawValue;
 
 const PRODUCT: u8 = 5;
 const POWER: u8 = 6;
 
 /// Whether an operand in the JSON `plan` needs parentheses and has none. False if the format is unknown.
 pub(super) fn lacks_parentheses(plan: &[u8]) -> bool {
-    plan.len() <= PLAN_BYTES_MAX && serde_json::from_slice(plan).is_ok_and(|root| is_misprinted(&root))
+    serde_json::from_slice(plan).is_ok_and(|root: Printed| root.is_wrong)
 }
 
-fn is_misprinted(node: &Value) -> bool {
-    let children = node["children"].as_array().map_or(&[][..], Vec::as_slice);
-    let is_below = |operand, least| precedence(printed(operand)).is_some_and(|own| own < least);
-    let is_wrong = match (precedence(node), children) {
-        (Some(POWER), [left, right]) => {
-            is_negated(printed(left)) || is_below(left, POWER + 1) || is_below(right, POWER)
+#[derive(Deserialize)]
+struct Node<'a> {
+    r#type: &'a str,
+    data: Option<&'a RawValue>,
+    children: Option<Vec<Printed>>,
+}
+
+#[derive(Deserialize)]
+struct Operator {
+    #[serde(rename = "Op")]
+    text: String,
+}
+
+/// How a node is printed. Parsing reduces each node to this, so a plan takes less memory than its text.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(from = "Node")]
+struct Printed {
+    precedence: Option<u8>,
+    is_negated: bool,
+    is_wrong: bool,
+}
+
+impl From<Node<'_>> for Printed {
+    fn from(node: Node<'_>) -> Self {
+        let children = node.children.unwrap_or_default();
+        // These nodes have no text of their own.
+        if let ("step_invariant" | "check_duplicate", [only]) = (node.r#type, &children[..]) {
+            return *only;
         }
-        (Some(own), [left, right]) => is_below(left, own) || is_below(right, own + 1),
-        (None, [operand]) => is_negated(node) && is_below(operand, PRODUCT),
-        _ => false,
-    };
-    is_wrong || children.iter().any(is_misprinted)
-}
-
-/// Skips the nodes that have no text of their own.
-fn printed(node: &Value) -> &Value {
-    match node["type"].as_str() {
-        Some("step_invariant" | "check_duplicate") => printed(&node["children"][0]),
-        _ => node,
+        let operator =
+            |kind: &str| serde_json::from_str::<Operator>(node.data.filter(|_| node.r#type == kind)?.get()).ok();
+        let precedence = operator("binary").and_then(|operator| precedence(&operator.text));
+        let is_negated = operator("unary").is_some_and(|operator| operator.text == "-");
+        let is_below = |operand: &Self, least: u8| operand.precedence.is_some_and(|own| own < least);
+        let is_wrong = match (precedence, &children[..]) {
+            (Some(POWER), [left, right]) => left.is_negated || is_below(left, POWER + 1) || is_below(right, POWER),
+            (Some(own), [left, right]) => is_below(left, own) || is_below(right, own + 1),
+            (None, [operand]) => is_negated && is_below(operand, PRODUCT),
+            _ => false,
+        };
+        Self {
+            precedence,
+            is_negated,
+            is_wrong: is_wrong || children.iter().any(|child| child.is_wrong),
+        }
     }
 }
 
-fn is_negated(node: &Value) -> bool {
-    node["type"] == "unary" && node["data"]["Op"] == "-"
-}
-
-fn precedence(node: &Value) -> Option<u8> {
-    match node["data"]["Op"].as_str().filter(|_| node["type"] == "binary")? {
+fn precedence(operator: &str) -> Option<u8> {
+    match operator {
         "or" => Some(1),
         "and" | "unless" => Some(2),
         "==" | "!=" | "<" | "<=" | ">" | ">=" => Some(3),
@@ -55,7 +75,7 @@ fn precedence(node: &Value) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     #[test]
     fn only_operands_that_need_parentheses_are_reported() {
@@ -78,6 +98,14 @@ mod tests {
             (binary(x(), "^", minus(pair("^"))), false),
             (binary(negative(), "*", minus(x())), false),
             (binary(x(), "*", pair("unknown")), false),
+            (
+                binary(
+                    json!({"type": "number_literal", "data": "9".repeat(1 << 20)}),
+                    "/",
+                    pair("/"),
+                ),
+                true,
+            ),
             (json!([1]), false),
         ] {
             assert_eq!(lacks_parentheses(plan.to_string().as_bytes()), is_wrong, "{plan}");
