@@ -389,6 +389,18 @@ pub struct Page {
     pub warnings: Vec<String>,
 }
 
+/// Lets a [`Page`] state once what all its entries have in common. It is appended to the request and to the page.
+#[derive(Message)]
+#[non_exhaustive]
+pub struct ShortEntries {
+    /// Whether the querier can read such a page.
+    #[prost(bool, tag = "1009")]
+    pub is_accepted: bool,
+    /// The hash of the replica labels, if the entries omit it.
+    #[prost(fixed64, optional, tag = "1010")]
+    pub member: Option<u64>,
+}
+
 /// Requests series by the positions of their entries in the scan.
 #[derive(Message)]
 pub struct Fetch {

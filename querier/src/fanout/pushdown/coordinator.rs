@@ -7,8 +7,8 @@
 
 use super::{
     coverage::{self, Candidate},
-    holder::{Holder, Scan, SeriesCopy, with_prefetch},
-    worker::{HeldScan, Replicas, Scans, held_bytes_max},
+    holder::{Holder, Scan, SeriesCopy, received_page, with_prefetch},
+    worker::{HeldScan, Replicas, Scans, held_bytes_max, packed::accepting_short_entries},
 };
 use crate::{
     fanout::{
@@ -31,7 +31,7 @@ use model::{
     time::TimeRange,
 };
 use promql::engine::PartialAggregation;
-use proto::thanos::session::{Command, HashSpans, Open, Page, Prefetch, Read, decode, malformed};
+use proto::thanos::session::{Command, HashSpans, Open, Prefetch, Read, decode, malformed};
 use std::{sync::Arc, time::Duration};
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
@@ -138,7 +138,7 @@ impl TenantFanout {
             deduplication: how.map_or(Dedup::Gaps.name(), |how| how.algorithm).to_owned(),
             task: task.to_vec(),
         };
-        let open = Command::Open(open).into_bytes();
+        let open = accepting_short_entries(Command::Open(open).into_bytes());
         if prefetches { with_prefetch(open, sides) } else { open }
     }
 
@@ -235,7 +235,7 @@ impl TenantFanout {
                     hashes_spans = decode::<HashSpans>(response.clone())?.is_supported;
                     let fetched = decode::<Prefetch>(response.clone())?.fetched;
                     prefetched = fetched.and_then(|all| Some((all, Hold::of(response.len()).ok()?)));
-                    decode::<Page>(response)
+                    received_page(response, &self.trace.source(input.source))
                 });
                 page.map(|mut page| {
                     (page.warnings.iter_mut()).for_each(|warning| *warning = format!("{name}: {warning}"));

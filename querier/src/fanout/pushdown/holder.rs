@@ -2,7 +2,7 @@
 
 use super::worker::{
     HeldScan,
-    packed::{Entry, read_series},
+    packed::{Entry, accepting_short_entries, read_page, read_series},
 };
 use crate::fanout::{observed::Probe, obstacles};
 use bytes::{Buf as _, Bytes};
@@ -34,6 +34,13 @@ pub(super) fn with_prefetch(open: Bytes, sides: &[u8]) -> Bytes {
     let (mut prefetch, mut appended) = (Prefetch::default(), JoinSides::default());
     (prefetch.bytes_max, appended.encoded) = (PREFETCH_BYTES, Bytes::copy_from_slice(sides));
     [open, encode(&prefetch), encode(&appended)].concat().into()
+}
+
+/// Decodes a page from another process, and counts its bytes.
+pub(super) fn received_page(response: Bytes, probe: &Probe) -> Result<Page, SelectError> {
+    let (page, bytes) = read_page(response)?;
+    probe.update(|cost| cost.bytes += bytes as u64);
+    Ok(page)
 }
 
 /// A copy of a series.
@@ -116,9 +123,6 @@ impl Holder {
         if !page.entries.len().is_multiple_of(Entry::BYTES) || (page.entries.is_empty() && !page.is_last) {
             return Err(malformed());
         }
-        if let Scan::Remote(..) = self.scan {
-            self.probe.update(|cost| cost.bytes += page.entries.len() as u64);
-        }
         self.is_listed = page.is_last;
         self.listed
             .extend(Some(page.entries).filter(|entries| !entries.is_empty()));
@@ -133,7 +137,8 @@ impl Holder {
         let page = match &mut self.scan {
             Scan::Local(scan) => scan.page()?,
             Scan::Remote(session, _) => {
-                decode(self.probe.run(session.exchange(Command::List(()).into_bytes())).await?)?
+                let request = accepting_short_entries(Command::List(()).into_bytes());
+                received_page(self.probe.run(session.exchange(request)).await?, &self.probe)?
             }
         };
         self.add(page)

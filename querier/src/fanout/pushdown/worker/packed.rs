@@ -6,7 +6,8 @@ use model::{
     label::Labels,
     select::{Chunk, SelectError, Series},
 };
-use std::sync::Arc;
+use proto::thanos::session::{Page, ShortEntries, decode, encode, malformed};
+use std::{ops::Range, sync::Arc};
 use storage::{
     chunk::{ChunkSamples, Chunks},
     cursor::{Cursor, put_uvarint, put_varint},
@@ -34,7 +35,7 @@ impl Entry {
     pub(in crate::fanout) fn write(&self, out: &mut Vec<u8>) {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.group.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.member.to_le_bytes());
+        bytes[MEMBER].copy_from_slice(&self.member.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.digest.to_le_bytes());
         bytes[32..].copy_from_slice(&(self.bytes << 1 | u32::from(self.is_plain)).to_le_bytes());
         out.extend_from_slice(&bytes);
@@ -55,6 +56,50 @@ impl Entry {
             is_plain: size & 1 == 1,
         })
     }
+}
+
+/// The position of [`Entry::member`] in an encoded entry.
+const MEMBER: Range<usize> = 16..24;
+
+/// Extends a request for a page, whose response must then be read with [`read_page`].
+pub(in crate::fanout) fn accepting_short_entries(request: Bytes) -> Bytes {
+    let mut short = ShortEntries::default();
+    short.is_accepted = true;
+    [request, encode(&short)].concat().into()
+}
+
+/// Encodes `page` in the shortest form that the sender of `request` can read.
+pub(super) fn write_page(mut page: Page, request: Bytes) -> Result<Vec<u8>, SelectError> {
+    let (entries, mut short) = (page.entries.as_chunks::<{ Entry::BYTES }>().0, ShortEntries::default());
+    if decode::<ShortEntries>(request)?.is_accepted && entries.iter().all(|entry| entry[MEMBER] == entries[0][MEMBER]) {
+        short.member = Entry::read(&page.entries).map(|first| first.member);
+        let mut out = Vec::with_capacity(page.entries.len());
+        for entry in entries {
+            out.extend_from_slice(&entry[..MEMBER.start]);
+            out.extend_from_slice(&entry[MEMBER.end..]);
+        }
+        page.entries = out.into();
+    }
+    Ok([encode(&page), encode(&short)].concat())
+}
+
+/// Decodes a page, and returns it with the size of its entries as they were sent.
+pub(in crate::fanout) fn read_page(response: Bytes) -> Result<(Page, usize), SelectError> {
+    let mut page = decode::<Page>(response.clone())?;
+    let sent_bytes = page.entries.len();
+    if let Some(member) = decode::<ShortEntries>(response)?.member {
+        let (entries, []) = page.entries.as_chunks::<{ Entry::BYTES - size_of::<u64>() }>() else {
+            return Err(malformed());
+        };
+        let mut out = Vec::with_capacity(entries.len() * Entry::BYTES);
+        for entry in entries {
+            out.extend_from_slice(&entry[..MEMBER.start]);
+            out.extend_from_slice(&member.to_le_bytes());
+            out.extend_from_slice(&entry[MEMBER.start..]);
+        }
+        page.entries = out.into();
+    }
+    Ok((page, sent_bytes))
 }
 
 /// Encodes series: for each, the end offsets and text of its labels, then its chunks.
@@ -114,6 +159,22 @@ mod tests {
     use storage::chunk::encode_floats;
 
     proptest! {
+        #[test]
+        fn pages_round_trip_and_are_short_only_for_a_querier_that_asks(
+            all in proptest::collection::vec((any::<u128>(), 7u64..9, any::<u64>()), 0..4),
+        ) {
+            let mut entries = Vec::new();
+            for &(group, member, digest) in &all {
+                Entry { group, member, digest, bytes: 5, is_plain: true }.write(&mut entries);
+            }
+            let page = || Page { entries: entries.clone().into(), ..Page::default() };
+            prop_assert_eq!(write_page(page(), Bytes::new()).unwrap(), encode(&page()));
+            let response = write_page(page(), accepting_short_entries(Bytes::new())).unwrap();
+            let (read, sent) = read_page(response.into()).unwrap();
+            let each = if all.iter().all(|entry| entry.1 == all[0].1) { 28 } else { 36 };
+            prop_assert_eq!((&read.entries[..], sent), (&entries[..], each * all.len()));
+        }
+
         #[test]
         fn series_round_trip_through_the_binary_encoding_and_truncation_is_detected(
             pairs in proptest::collection::btree_map("[a-cé]{1,3}", "[x-zü]{1,3}", 0..4),

@@ -1,6 +1,9 @@
 //! Answers the requests that a querier sends in a read session, such as for the list of blocks or for a push-down.
 
-use super::{HeldScan, Replicas, packed::write_series};
+use super::{
+    HeldScan, Replicas,
+    packed::{write_page, write_series},
+};
 use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedup};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -148,14 +151,14 @@ impl Served {
                         send: Vec::new(),
                         aggregate,
                     };
-                    prefetch.fetched = scan.fetch(&fetch, request, &self.scans).await.ok();
+                    prefetch.fetched = scan.fetch(&fetch, request.clone(), &self.scans).await.ok();
                 }
-                let mut response = Vec::from(encode(&page));
+                let mut response = write_page(page, request)?;
                 response.extend_from_slice(&encode(&announcement));
                 response.extend_from_slice(&encode(&prefetch));
                 response.into()
             }
-            (Command::List(()), Some(scan)) => encode(&scan.held.page()?),
+            (Command::List(()), Some(scan)) => write_page(scan.held.page()?, request)?.into(),
             (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, request, &self.scans).await?),
             _ => return Err(malformed()),
         })
