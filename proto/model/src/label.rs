@@ -140,7 +140,7 @@ impl Labels {
 
     /// Returns a copy with only the labels whose names satisfy `keep`.
     pub fn filtered(&self, keep: impl Fn(&str) -> bool) -> Self {
-        let mut builder = LabelsBuilder::default();
+        let mut builder = LabelsBuilder::with_capacity(self.text_len(), self.len());
         for (name, value) in self.iter().filter(|(name, _)| keep(name)) {
             builder.push(name, value);
         }

@@ -138,6 +138,9 @@ impl Scratch {
     }
 }
 
+/// Number of samples that a thread may produce before it charges them to the budget, for which all threads contend.
+const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
+
 /// Fewer series than this are processed on the calling thread, because waking others costs more than it saves.
 const PARALLEL_SERIES_MIN: usize = 64;
 
@@ -240,6 +243,33 @@ impl Evaluator<'_> {
         Ok(parts.into_iter().flatten().collect())
     }
 
+    /// Like [`Self::par_map`], for `work` that returns columns; empty ones are left out. The limits apply while they are
+    /// collected, and the caller must charge them again by building a matrix.
+    fn par_columns<T: Sync>(
+        &mut self,
+        items: &[T],
+        work: impl Fn(&Shared<'_>, &T, &mut Scratch) -> Result<column::Column, QueryError> + Sync,
+    ) -> Result<Vec<column::Column>, QueryError> {
+        let parts = self.par_map_chunks(items, PARALLEL_SERIES_CHUNK, |shared, part, scratch| {
+            let (mut columns, mut charge, mut uncharged) =
+                (Vec::with_capacity(part.len()), shared.budget.empty_charge(), 0);
+            for item in part {
+                let column = work(shared, item, scratch)?;
+                if !column.cells.is_empty() {
+                    uncharged += column.cells.weight();
+                    columns.push(column);
+                }
+                if uncharged >= UNCHARGED_SAMPLES_MAX {
+                    charge.grow(std::mem::take(&mut uncharged))?;
+                }
+            }
+            charge.grow(uncharged).map(|()| (columns, charge))
+        })?;
+        let mut all = Vec::with_capacity(parts.iter().map(|(columns, _)| columns.len()).sum());
+        parts.into_iter().for_each(|(columns, _)| all.extend(columns));
+        Ok(all)
+    }
+
     /// Like [`Self::par_map`], but applies `work` to chunks of items. Items are submitted to the thread pool in rounds,
     /// and each chunk except the last of a round has at least `chunk_min` items. Chunk boundaries do not depend on the
     /// number of threads.
@@ -333,24 +363,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns the columns and releases their temporary memory charges. The caller must charge the columns again by
-/// building a matrix from them.
-pub(crate) fn uncharged(columns: Vec<Option<(column::Column, Charge)>>) -> Vec<column::Column> {
-    columns.into_iter().flatten().map(|(column, _)| column).collect()
-}
-
 impl Shared<'_> {
-    /// Charges a new column to the query's budget, so that the limits apply while columns are being collected and not
-    /// only once they form a matrix.
-    pub(crate) fn charged(
-        &self,
-        column: Option<column::Column>,
-    ) -> Result<Option<(column::Column, Charge)>, QueryError> {
-        let Some(column) = column else { return Ok(None) };
-        let charge = self.budget.charge_samples(column.cells.weight())?;
-        Ok(Some((column, charge)))
-    }
-
     /// Reads the samples of a series into `buffer` and prepares them for evaluation. Returns whether they may include
     /// stale markers.
     pub(crate) fn read(

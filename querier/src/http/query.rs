@@ -359,23 +359,22 @@ fn respond(querier: &Arc<Querier>, mut json: Json, value: (ValueWriter, Held), i
 }
 
 /// Returns a body that is encoded piece by piece as the client reads it.
-fn stream_body(querier: &Arc<Querier>, mut json: Json, mut writer: ValueWriter, held: Held) -> Body {
+fn stream_body(querier: &Arc<Querier>, json: Json, mut writer: ValueWriter, held: Held) -> Body {
     let encoder = querier.clone();
     stream::body(querier, async move |pieces| {
         let _held = held;
-        loop {
-            let last = writer.finished();
-            pieces.send(std::mem::take(&mut json.out)).await?;
-            if last {
-                return Ok(());
+        pieces.send(json.out).await?;
+        while !writer.finished() {
+            let encoded = encoder
+                .compute("encode", move || (writer.write_in_parallel(), writer))
+                .await;
+            let parts;
+            (parts, writer) = encoded.ok_or_else(|| stream::Aborted::Failed("the encoder panicked".to_owned()))?;
+            for part in parts {
+                pieces.send(part).await?;
             }
-            let encode = move || {
-                writer.write_in_parallel(&mut json);
-                (writer, json)
-            };
-            let encoded = encoder.compute("encode", encode).await;
-            (writer, json) = encoded.ok_or_else(|| stream::Aborted::Failed("the encoder panicked".to_owned()))?;
         }
+        Ok(())
     })
 }
 

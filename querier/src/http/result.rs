@@ -20,8 +20,10 @@ pub(super) const PIECE_BYTES: usize = 512 << 10;
 /// The number of points that one task of the thread pool encodes.
 pub(super) const TASK_POINTS: usize = 8192;
 
-/// The typical size of a float point, and of a histogram point, in JSON.
-const POINT_BYTES: [usize; 2] = [32, 2048];
+/// Estimates the size of a series in JSON.
+fn text_bytes(series: &MatrixSeries) -> usize {
+    36 * series.floats.len() + 2048 * series.histograms.len() + series.labels.text_len() + 6 * series.labels.len() + 32
+}
 
 pub(super) fn points_of(series: &MatrixSeries) -> usize {
     series.floats.len() + series.histograms.len()
@@ -112,28 +114,31 @@ impl ValueWriter {
         true
     }
 
-    /// Like [`Self::write`], but a matrix is encoded on the thread pool, which the caller waits for.
-    pub(super) fn write_in_parallel(&mut self, json: &mut Json) {
+    /// Like [`Self::write`], but a matrix is encoded on the thread pool, which the caller waits for. Returns the text in
+    /// parts.
+    pub(super) fn write_in_parallel(&mut self) -> Vec<Vec<u8>> {
+        let serially = |writer: &mut Self| {
+            let mut json = Json::new();
+            writer.write(&mut json);
+            vec![json.out]
+        };
         let Rest::Matrix(rest, steps) = &mut self.rest else {
-            self.write(json);
-            return;
+            return serially(self);
         };
         let mut bytes = 0;
         let fits = |series: &&MatrixSeries| {
-            bytes += series.floats.len() * POINT_BYTES[0] + series.histograms.len() * POINT_BYTES[1];
-            bytes += series.labels.text_len();
+            bytes += text_bytes(series);
             bytes <= 2 * PIECE_BYTES
         };
         // The last series is left to `write`, which ends the list.
         let count = rest.as_slice().iter().take_while(fits).count();
         let count = count.min(rest.len().saturating_sub(1));
         if count < 2 {
-            self.write(json);
-            return;
+            return serially(self);
         }
         let encode = |series: &[MatrixSeries]| {
             let mut json = Json::new();
-            json.out.reserve(TASK_POINTS * POINT_BYTES[0]);
+            json.out.reserve(series.iter().map(text_bytes).sum());
             for series in series {
                 write_series(&mut json, series, steps);
                 json.raw(",");
@@ -141,9 +146,8 @@ impl ValueWriter {
             json.out
         };
         let parts: Vec<_> = tasks(&rest.as_slice()[..count]).into_par_iter().map(encode).collect();
-        json.out.reserve(parts.iter().map(Vec::len).sum());
-        parts.iter().for_each(|part| json.out.extend_from_slice(part));
         rest.nth(count - 1);
+        parts
     }
 
     /// Returns whether everything has been written.
@@ -451,7 +455,7 @@ mod tests {
             let (value, mut json) = (|| Value::Matrix((0..count).map(series).collect()), Json::new());
             let mut writer = ValueWriter::new(&mut json, value(), b"}".to_vec());
             while !writer.finished() {
-                writer.write_in_parallel(&mut json);
+                json.out.extend(writer.write_in_parallel().concat());
             }
             assert!(
                 json.out == text(value()).into_bytes(),

@@ -23,7 +23,9 @@ const SERIES_BYTES: usize = 160;
 const PREALLOCATED_SERIES_MAX: usize = 1 << 20;
 
 /// Number of buffered series at which an aggregation that runs during loading consumes them. It also does so once they
-/// take `BUFFERED_BYTES_MAX` bytes.
+/// take `BUFFERED_BYTES_MAX` bytes. A small buffer stays in the CPU cache and lets evaluation start early, but each one
+/// indexes the sides of joins again, so it grows with them.
+const BUFFERED_SERIES_MIN: usize = 2048;
 const BUFFERED_SERIES_MAX: usize = 8192;
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 
@@ -161,9 +163,9 @@ impl Loader<'_> {
             let bytes = |one: &Series| SERIES_BYTES + one.labels.text_len() + one.samples.held_bytes();
             series.iter().map(bytes).sum()
         };
-        let room = running
-            .as_ref()
-            .map_or(PREALLOCATED_SERIES_MAX, |_| BUFFERED_SERIES_MAX);
+        let side_series: usize = self.sides.all.iter().map(|side| side.series()).sum();
+        let buffered_series = (4 * side_series).clamp(BUFFERED_SERIES_MIN, BUFFERED_SERIES_MAX);
+        let room = running.as_ref().map_or(PREALLOCATED_SERIES_MAX, |_| buffered_series);
         let mut series = Vec::with_capacity(set.series_max().min(room));
         let (mut charge, mut buffered_bytes) = (self.budget.empty_charge(), 0);
         // The aggregation of the previous buffer, which runs while the next one fills.
@@ -192,7 +194,7 @@ impl Loader<'_> {
                 };
                 whole = series.chunks(1).position(exceeds).map_or(0, |last| last + 1);
             }
-            if whole > 0 && (series.len() >= BUFFERED_SERIES_MAX || buffered_bytes >= BUFFERED_BYTES_MAX) {
+            if whole > 0 && (series.len() >= buffered_series || buffered_bytes >= BUFFERED_BYTES_MAX) {
                 let mut rest = Vec::with_capacity(series.len());
                 rest.extend(series.drain(whole..));
                 OptionFuture::from(previous.take()).await.transpose()?;

@@ -7,12 +7,12 @@ use model::time::Timestamp;
 #[inline]
 pub fn write_value(out: &mut Vec<u8>, value: f64) {
     // Fast path: most values are integers, such as counters, byte gauges, 0 and 1.
-    if value.abs() < 9e15 && value == value.trunc() && (value != 0.0 || value.is_sign_positive()) {
+    if value.abs() < 9e15 && value == value as i64 as f64 && (value != 0.0 || value.is_sign_positive()) {
         return write_int(out, value as i64);
     }
-    // In this range `ryu` writes no exponent and matches Go, except that it appends `.0` to integers.
+    // In this range `zmij` writes no exponent and matches Go, except that it appends `.0` to integers.
     if (1e-5..1e15).contains(&value.abs()) {
-        let mut buffer = ryu::Buffer::new();
+        let mut buffer = zmij::Buffer::new();
         let text = buffer.format_finite(value);
         return out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
     }
@@ -128,7 +128,7 @@ struct Digits {
 impl Digits {
     /// Returns the digits of a positive finite number and the decimal exponent of the first digit.
     fn of(abs: f64) -> (Self, i32) {
-        let mut buffer = ryu::Buffer::new();
+        let mut buffer = zmij::Buffer::new();
         let text = buffer.format_finite(abs);
         let (mantissa, shift) = match text.split_once('e') {
             Some((mantissa, exponent)) => (mantissa, exponent.parse().unwrap_or(0)),

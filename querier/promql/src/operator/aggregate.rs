@@ -9,7 +9,7 @@ use crate::{
     ast::{AggregateOp, Span},
     function::math::{self, quantile},
     operator::{
-        Evaluator, Scratch, Shared,
+        Evaluator, Scratch, Shared, UNCHARGED_SAMPLES_MAX,
         accumulation::Accumulation,
         column::{Cell, Cells, Column, Matrix, is_metadata, metadata},
         grouping::groups,
@@ -28,9 +28,6 @@ use model::{cpu::yield_in_loop, label::Labels, select::Series};
 pub(crate) fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
-
-/// Number of samples by which a thread's `Part` may grow before the growth is charged to the query's budget.
-const UNCHARGED_SAMPLES_MAX: usize = 1 << 14;
 
 /// Target number of cells per batch, 2 MiB of floats.
 const BATCH_CELLS: usize = 1 << 18;

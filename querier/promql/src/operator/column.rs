@@ -10,10 +10,11 @@ use hashbrown::{HashMap, hash_map::Entry};
 use model::{
     cpu::with_cpu_features,
     histogram::Histogram,
-    label::{Labels, LabelsBuilder, METRIC_NAME},
+    label::{Labels, METRIC_NAME},
     quota::Hold,
     sample::STALE_NAN_BITS,
 };
+use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// Marker for a cell without a value.
@@ -65,6 +66,8 @@ pub(crate) struct Cells {
     first: usize,
     /// One entry per step: its float, or the marker `ABSENT` or `HISTOGRAM`.
     values: Vec<f64>,
+    /// The number of `ABSENT` markers in `values`.
+    gaps: usize,
     /// The histogram at each position of `values`, or `None` where there is none. Empty if the series has no
     /// histograms.
     histograms: Vec<Option<Arc<Histogram>>>,
@@ -74,15 +77,14 @@ impl Cells {
     /// Returns empty cells with capacity for `count`.
     pub(crate) fn with_capacity(count: usize) -> Self {
         Self {
-            first: 0,
             values: Vec::with_capacity(count),
-            histograms: Vec::new(),
+            ..Self::default()
         }
     }
 
     /// Removes all cells and keeps the allocation.
     pub(crate) fn clear(&mut self) {
-        self.first = 0;
+        (self.first, self.gaps) = (0, 0);
         self.values.clear();
         self.histograms.clear();
     }
@@ -90,9 +92,8 @@ impl Cells {
     /// Returns cells with `value` at steps `0..count`.
     pub(crate) fn constant(value: f64, count: usize) -> Self {
         Self {
-            first: 0,
             values: vec![quieted(value); count],
-            histograms: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -144,6 +145,7 @@ impl Cells {
         }
         let index = step - self.first;
         if index > self.values.len() {
+            self.gaps += index - self.values.len();
             self.values.resize(index, f64::from_bits(ABSENT));
             if !self.histograms.is_empty() {
                 self.histograms.resize(index, None);
@@ -265,6 +267,7 @@ impl Cells {
         let leading = self.values.iter().position(is_present).unwrap_or(0);
         self.values.drain(..leading);
         self.first += leading;
+        self.gaps = self.count_gaps();
         // Free unused capacity, because the memory budget counts only the cells in use.
         if self.values.len() < self.values.capacity() / 2 {
             self.values.shrink_to_fit();
@@ -276,9 +279,14 @@ impl Cells {
         let (mine, theirs) = (self.steps(), other.steps());
         let (first, end) = (mine.start.max(theirs.start), mine.end.min(theirs.end));
         let mut cells = Cells::with_capacity(end.saturating_sub(first));
-        if let Some((left, right)) = self.plain_floats().zip(other.plain_floats()).filter(|_| first < end) {
-            let pairs = left[first - self.first..].iter().zip(&right[first - other.first..]);
-            cells.extend_floats(first, pairs.map(|(left, right)| combine(*left, *right)));
+        if self.gaps + other.gaps == 0 && first < end {
+            let pairs = self.values[first - self.first..]
+                .iter()
+                .zip(&other.values[first - other.first..]);
+            with_cpu_features(
+                #[inline(always)]
+                || cells.extend_floats(first, pairs.map(|(left, right)| combine(*left, *right))),
+            );
             return cells;
         }
         for step in first..end {
@@ -305,12 +313,17 @@ impl Cells {
     /// Returns how many samples these cells count as against the sample limit; see [`histogram_samples`].
     pub(crate) fn samples(&self) -> usize {
         if self.histograms.is_empty() {
-            return with_cpu_features(
-                #[inline(always)]
-                || self.values.iter().filter(|value| value.to_bits() != ABSENT).count(),
-            );
+            debug_assert_eq!(self.gaps, self.count_gaps());
+            return self.values.len() - self.gaps;
         }
         self.iter().map(|(_, cell)| cell_samples(cell)).sum()
+    }
+
+    fn count_gaps(&self) -> usize {
+        with_cpu_features(
+            #[inline(always)]
+            || self.values.iter().filter(|value| value.to_bits() == ABSENT).count(),
+        )
     }
 }
 
@@ -394,14 +407,20 @@ pub(crate) fn is_metadata(name: &str) -> bool {
 
 /// Returns `labels` without name, type and unit.
 pub(crate) fn without_metadata(labels: &Labels) -> Labels {
-    if metadata(labels).next().is_none() {
+    let count = metadata(labels).count();
+    if count == 0 {
         return labels.clone();
     }
-    let mut builder = LabelsBuilder::with_capacity(labels.text_len(), labels.len());
-    for (name, value) in labels.iter().filter(|(name, _)| !is_metadata(name)) {
-        builder.push(name, value);
+    // These labels nearly always come first, so that the others can be copied as one piece.
+    if labels.iter().take(count).all(|(name, _)| is_metadata(name)) {
+        let (text, ends) = labels.raw();
+        let start = ends[2 * count - 1];
+        let ends = SmallVec::<[u32; 64]>::from_iter(ends[2 * count..].iter().map(|end| end - start));
+        if let Some(rest) = Labels::from_raw(&text.as_bytes()[start as usize..], &ends) {
+            return rest;
+        }
     }
-    builder.build_sorted()
+    labels.without(is_metadata)
 }
 
 /// Iterates over the name, type and unit labels.
@@ -543,6 +562,11 @@ mod tests {
     fn metadata_labels_are_stripped_from_series_and_compared_between_columns() {
         let labels = Labels::new([("__name__", "up"), ("__type__", "gauge"), ("job", "x")]).unwrap();
         assert_eq!(without_metadata(&labels).to_string(), "{job=\"x\"}");
+        assert_eq!(
+            without_metadata(&labels.with("Zone", "é")).to_string(),
+            "{Zone=\"é\", job=\"x\"}"
+        );
+        assert_eq!(without_metadata(&labels.with("job", "")), Labels::empty());
         let of = |name| column(&[("__name__", name), ("job", "x")], &[(0, 1.0)]);
         assert!(same_metadata(&[of("a"), of("a")]) && same_metadata(&[]));
         assert!(!same_metadata(&[of("a"), of("a"), of("b")]));

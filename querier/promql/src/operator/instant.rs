@@ -9,7 +9,6 @@ use crate::{
         column::{Cells, Column, Matrix, cell_samples},
         remove_stale,
         sweep::{self, Sweep, SweepSpec},
-        uncharged,
         windowed::{Reach, append_run},
     },
     plan::{Grid, Instant, Yield},
@@ -29,12 +28,10 @@ impl Evaluator<'_> {
             return Ok(Matrix::default());
         }
         let selected = &self.shared.selected[instant.selection];
-        let columns = self.par_map(&selected.series, |shared, series, scratch: &mut Scratch| {
+        let columns = self.par_columns(&selected.series, |shared, series, scratch: &mut Scratch| {
             let cells = series_cells(shared, selected, series, instant, span, grid, scratch)?;
-            let column = (!cells.is_empty()).then(|| Column::new(series.labels.clone(), cells));
-            shared.charged(column)
+            Ok(Column::new(series.labels.clone(), cells))
         })?;
-        let columns = uncharged(columns);
         match instant.yields {
             Yield::Value => self.matrix_of_selected(columns),
             Yield::Timestamp | Yield::Start => self.without_names(columns),

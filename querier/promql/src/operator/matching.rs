@@ -5,7 +5,7 @@
 
 use crate::{
     annotation::Note,
-    ast::{Cardinality, Matching, Span},
+    ast::{BinaryOp, Cardinality, Matching, Span},
     operator::{
         Evaluator, PARALLEL_SERIES_CHUNK, Shared,
         binary::{drops_name, element},
@@ -19,6 +19,10 @@ use crate::{
 };
 use hashbrown::HashMap;
 use model::label::{Labels, METRIC_NAME};
+use smallvec::SmallVec;
+
+/// The size of the results that a thread may produce before it charges them.
+const UNCHARGED_BYTES_MAX: usize = 128 << 10;
 
 /// The match group id of each column on both sides. Columns with the same id can match.
 pub(super) struct Signatures {
@@ -111,8 +115,8 @@ fn result_labels(sides: &Sides<'_>, many: &Labels, one: &Labels) -> Labels {
 /// A match group: the column indexes, on each side, that share their matching labels.
 #[derive(Default)]
 struct Group {
-    many: Vec<usize>,
-    one: Vec<usize>,
+    many: SmallVec<[usize; 2]>,
+    one: SmallVec<[usize; 2]>,
 }
 
 /// The two operands of a vector match. The "one" side is the right operand, except with `group_right`.
@@ -171,17 +175,15 @@ impl Evaluator<'_> {
         let filled = sides.results((&[], sides.one), (self.shared.cancel, &mut working), &mut |note| {
             notes.add(note, span)
         })?;
-        let matched = parts.into_iter().flat_map(|(columns, charge)| {
+        let mut columns = Vec::with_capacity(parts.iter().map(|(part, _)| part.len()).sum());
+        for (part, charge) in parts {
             working.join(charge);
-            columns
-        });
-        let columns: Vec<Column> = matched
-            .chain(filled)
-            .map(|mut column| {
-                column.drop_name |= binary.return_bool && !sides.drops_names_now;
-                column
-            })
-            .collect();
+            columns.extend(part);
+        }
+        columns.extend(filled);
+        if binary.return_bool && !sides.drops_names_now {
+            columns.iter_mut().for_each(|column| column.drop_name = true);
+        }
         let columns = join_same_labels(columns)?;
         drop((left, right, working));
         let (matrix, is_swapped) = (
@@ -369,18 +371,21 @@ impl<'a> Sides<'a> {
         (cancel, working): (&Cancel, &mut Charge),
         note: &mut dyn FnMut(Note<'_>),
     ) -> Result<Vec<Column>, QueryError> {
-        let (mut columns, mut charged) = (Vec::new(), 0);
-        let mut check = |columns: &[Column]| {
-            let new = &columns[std::mem::replace(&mut charged, columns.len())..];
-            working.grow_working(new.iter().map(Column::bytes).sum())?;
+        let (mut columns, mut counted, mut uncharged) = (Vec::with_capacity(many.len()), 0, 0);
+        let mut charge = |columns: &[Column], uncharged_max: usize| {
+            let new = &columns[std::mem::replace(&mut counted, columns.len())..];
+            uncharged += new.iter().map(Column::bytes).sum::<usize>();
+            if uncharged > uncharged_max {
+                working.grow_working(std::mem::take(&mut uncharged))?;
+            }
             cancel.check()
         };
         for &(many, &group) in many {
-            check(&columns)?;
+            charge(&columns, UNCHARGED_BYTES_MAX)?;
             let partners = &self.groups[group as usize].one;
             for (index, &partner) in partners.iter().enumerate() {
                 if index > 0 {
-                    check(&columns)?;
+                    charge(&columns, UNCHARGED_BYTES_MAX)?;
                 }
                 let one = &self.one[partner];
                 if let Some(cells) = self.floats(&many.cells, &one.cells) {
@@ -416,10 +421,10 @@ impl<'a> Sides<'a> {
                 ));
             }
         }
-        check(&columns)?;
+        charge(&columns, 0)?;
         let Some(fill) = self.fill_many else { return Ok(columns) };
         for (one, &group) in one.iter().zip(&self.one_groups) {
-            check(&columns)?;
+            charge(&columns, UNCHARGED_BYTES_MAX)?;
             let partners = &self.groups[group as usize].many;
             // If the matching series on the "many" side has an incompatible sample type, treat it as missing, so that
             // the fill value applies.
@@ -443,7 +448,14 @@ impl<'a> Sides<'a> {
             return None;
         }
         let (left, right) = if self.is_swapped() { (one, many) } else { (many, one) };
-        Some(left.combine_floats(right, |left, right| arithmetic(op, left, right)))
+        // Each common operator gets its own loop, which vectorises.
+        Some(match op {
+            BinaryOp::Add => left.combine_floats(right, |left, right| left + right),
+            BinaryOp::Sub => left.combine_floats(right, |left, right| left - right),
+            BinaryOp::Mul => left.combine_floats(right, |left, right| left * right),
+            BinaryOp::Div => left.combine_floats(right, |left, right| left / right),
+            _ => left.combine_floats(right, |left, right| arithmetic(op, left, right)),
+        })
     }
 
     /// Returns whether the result for a pair of series is marked for delayed name removal. The result inherits the mark

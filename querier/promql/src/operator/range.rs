@@ -13,7 +13,6 @@ use crate::{
         remove_stale,
         scalar::Scalars,
         sweep::{self, Fold, Sweep, SweepSpec},
-        uncharged,
         windowed::{Reach, append_run, usage_of},
     },
     plan::{self, Call, Grid, Kind, Node, Shift, Subquery},
@@ -353,17 +352,13 @@ impl<'a> Evaluator<'a> {
     /// Applies a prepared range function to every series.
     pub(super) fn range_columns(&mut self, call: &RangeCall<'_>, grid: Grid) -> Result<Matrix, QueryError> {
         let items = call.source.items();
-        let columns = self.par_map(&items, |shared, item, scratch: &mut Scratch| {
-            let cells = call.cells(shared, item, grid, scratch)?;
-            let drop_name = item.drop_name();
-            let column = (!cells.is_empty()).then(|| Column {
+        let columns = self.par_columns(&items, |shared, item, scratch: &mut Scratch| {
+            Ok(Column {
                 labels: item.labels().clone(),
-                drop_name,
-                cells,
-            });
-            shared.charged(column)
+                drop_name: item.drop_name(),
+                cells: call.cells(shared, item, grid, scratch)?,
+            })
         })?;
-        let columns = uncharged(columns);
         if call.keeps_name() {
             return self.matrix(columns);
         }
