@@ -151,10 +151,9 @@ impl Replicator {
         self.shared.missed.take()
     }
 
-    /// Records that a node has just reported missed writes, so that owners may count series that have ended.
-    pub fn note_reported_misses(&self, is_affected: impl Fn(&Tenant) -> bool + Send + 'static) {
-        let now = self.shared.env.clock.monotonic();
-        self.shared.lone_refusals.note_report(now, Box::new(is_affected));
+    /// Sets the tenants with writes that some owner lacks, so that it may count series that have ended.
+    pub fn set_undelivered(&self, is_affected: impl Fn(&Tenant) -> bool + Send + 'static) {
+        *self.shared.lone_refusals.reported.lock() = Some(Box::new(is_affected));
     }
 
     /// Returns whether every copy that this node has sent was stored or counted as missed.

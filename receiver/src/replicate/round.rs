@@ -398,9 +398,9 @@ impl<'a> Round<'a> {
             &self.shared.lone_refusals,
             self.shared.env.clock.monotonic(),
         );
-        self.ballot.trusts_lone_refusal = refusals.are_trusted(now);
-        if self.availability.unusable() == 0 && refusals.is_reported(tenant, now) {
-            refusals.note(now);
+        self.ballot.trusts_lone_refusal = refusals.are_trusted(tenant, now);
+        if self.availability.unusable() == 0 && refusals.is_reported(tenant) {
+            refusals.note(tenant, now);
             self.ballot.doubts_majority = !self.ballot.trusts_lone_refusal;
         }
         let note = match &self.view.replicas[node as usize] {
@@ -569,7 +569,9 @@ impl Drop for Round<'_> {
     /// Moves outstanding pushes to a background task, whether the request completed or was cancelled.
     fn drop(&mut self) {
         if self.has_refusal && (self.last_failure.is_some() || self.availability.unusable() > 0) {
-            self.shared.lone_refusals.note(self.shared.env.clock.monotonic());
+            self.shared
+                .lone_refusals
+                .note(&self.batch.tenant, self.shared.env.clock.monotonic());
         }
         let mut rest = mem::take(&mut self.responses);
         if !rest.is_empty() {

@@ -5,3 +5,4 @@ mod settled;
 pub(super) mod custody;
 pub(super) mod repair;
 pub(super) mod holes;
+mod undelivered;

@@ -110,6 +110,9 @@ pub(crate) struct Progress {
     /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
+    /// The [keys](MissedScope::key) of the tenants whose owners may not have fetched recent such writes yet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) undelivered: BTreeSet<u32>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
@@ -130,7 +133,7 @@ pub(crate) struct MissedScope {
 }
 
 impl MissedScope {
-    const TENANTS_MAX: usize = 64;
+    pub(crate) const TENANTS_MAX: usize = 64;
 
     pub(crate) fn key(tenant: &Tenant) -> u32 {
         xxh3_64(tenant.as_str().as_bytes()) as u32

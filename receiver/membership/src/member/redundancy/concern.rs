@@ -46,23 +46,6 @@ impl Membership {
         )
     }
 
-    /// Tells the replicator of the reports that were not `seen` yet.
-    pub(super) fn relay_reports(&self, seen: &mut Handled) {
-        let records = &self.gossip.disks.read().records;
-        let reports = records
-            .iter()
-            .filter_map(|(id, disk)| Some((*id, disk.repair.missed_at?)));
-        let before = std::mem::replace(seen, reports.collect());
-        let news = seen.iter().filter(|(id, at)| before.get(id) != Some(at));
-        let scopes = Vec::from_iter(news.map(|(id, _)| records[id].repair.scope.clone()));
-        if !scopes.is_empty() {
-            self.replicator.note_reported_misses(move |tenant| {
-                let lists = |scope: &MissedScope| scope.tenants.contains(&MissedScope::key(tenant));
-                scopes.iter().any(|scope| scope.as_ref().is_none_or(lists))
-            });
-        }
-    }
-
     /// Returns how many of the members that may share series with this one are unreachable.
     pub(super) fn unreachable_partners(&self) -> usize {
         let Some(placement) = self.replicator.placement().filter(|_| self.unreachable_count() > 0) else {

@@ -6,6 +6,7 @@
 use super::{
     concern::Handled,
     settled::{PROPAGATION, Settled},
+    undelivered::Undelivered,
 };
 use crate::member::{
     Membership,
@@ -75,13 +76,15 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         state.is_dirty |= state.saved.stopped.is_some();
         state.saved.stopped.take()
     };
+    let mut undelivered = Undelivered::default();
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
+        undelivered.note(stopped.clone(), node.monotonic());
         node.note_missed_copies(stopped);
     }
     let task = async move {
         let work = async {
             tokio::join!(
-                node.watch_copies(),
+                node.watch_copies(undelivered),
                 node.watch_placement(),
                 node.repair_when_due(sync_interval)
             )
@@ -134,14 +137,14 @@ impl Membership {
         within(&*self.env.clock, SHUTDOWN_WAIT, record).await;
     }
 
-    async fn watch_copies(&self) {
-        let mut relayed = Handled::new();
+    async fn watch_copies(&self, mut undelivered: Undelivered) {
         loop {
-            self.relay_reports(&mut relayed);
             let tenants = self.replicator.take_missed_tenants();
             if !tenants.is_empty() && self.copies_and_nodes().0 > 1 {
                 self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&tenants)));
+                undelivered.note(MissedScope::default().with(&tenants), self.monotonic());
             }
+            self.exchange_undelivered(&mut undelivered);
             let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
             self.repair.under_replicated.set(is_under_replicated.into());
             self.env.clock.sleep(INTERVAL).await;
