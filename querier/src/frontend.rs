@@ -272,6 +272,8 @@ struct Plan<'a> {
     /// The current TTL period, included in the cache keys so that they expire. Empty unless a source cannot report
     /// changes.
     period: String,
+    /// Whether a source failed to report its versions.
+    is_outage: bool,
 }
 
 impl Plan<'_> {
@@ -358,7 +360,7 @@ impl Frontend {
                 served = None;
             } else if is_leader && served.is_none() {
                 self.metrics.fallbacks.inc();
-                let period = if plan.versions.is_empty() {
+                let period = if plan.is_outage {
                     OUTAGE_WHOLE_PERIOD
                 } else {
                     WHOLE_PERIOD
@@ -386,7 +388,9 @@ impl Frontend {
         let cells = Vec::from_iter((0..grid.cells()).map(|index| grid.cell(index)));
         let (now, ttl) = (self.env.clock.now(), millis(self.settings.foreign_ttl));
         let mut period = String::new();
-        let (versions, age_min) = match backend.versions(&cells).await {
+        let versions = backend.versions(&cells).await;
+        let is_outage = matches!(versions, Versions::Unavailable);
+        let (versions, age_min) = match versions {
             Versions::Exact(versions) if versions.len() == cells.len() => (Some(versions), Some(SETTLED_MS)),
             Versions::Foreign(versions) if versions.len() == cells.len() && ttl > 0 => {
                 // This part of the cache key changes once per TTL. Jitter makes different queries expire at different
@@ -406,6 +410,7 @@ impl Frontend {
             keys: Vec::new(),
             versions: versions.unwrap_or_default(),
             period,
+            is_outage,
         };
         let key = |(index, cell): (usize, &TimeRange)| {
             let is_settled = query.reach.data(*cell).max < now.saturating_sub(age_min?);
