@@ -358,7 +358,8 @@ impl Index {
     /// Returns the labels of the series in `slot`.
     pub(crate) fn labels(&self, slot: u32) -> Option<Labels> {
         let record = self.records.get(slot as usize).filter(|record| record.number != 0)?;
-        let mut builder = LabelsBuilder::default();
+        // Room for typical labels, because growing costs more than copying them.
+        let mut builder = LabelsBuilder::with_capacity(512, 16);
         for (name, value) in record.pairs() {
             builder.push(self.symbols.text(name), self.symbols.text(value));
         }

@@ -29,6 +29,7 @@ mod rank;
 mod scalar;
 mod set;
 pub(crate) mod side;
+mod signatures;
 mod sort;
 mod sweep;
 mod windowed;
@@ -378,6 +379,23 @@ impl Shared<'_> {
         }
         series.samples.read(selected.range, buffer)?;
         Ok(clean(selected, buffer))
+    }
+}
+
+/// Returns the least number of columns over `grid` for a task that makes one cheap pass over their cells.
+fn columns_per_task(grid: Grid) -> usize {
+    ((1 << 15) / grid.count.max(1)).clamp(1, PARALLEL_LABELS_CHUNK)
+}
+
+/// Frees a matrix on the thread pool if it is large, because each column then causes cache misses.
+fn free(mut matrix: Matrix) {
+    while matrix.columns.len() >= 2 * PARALLEL_LABELS_CHUNK {
+        let start = matrix.columns.len().saturating_sub(PARALLEL_SERIES_PER_ROUND);
+        matrix
+            .columns
+            .par_drain(start..)
+            .with_min_len(PARALLEL_LABELS_CHUNK)
+            .for_each(drop);
     }
 }
 

@@ -4,10 +4,12 @@ use crate::{
     annotation::{Annotations, Note},
     ast::{AggregateOp, Span},
     operator::{
+        PARALLEL_SERIES_PER_ROUND,
         accumulate::Accumulator,
         budget::{Budget, Charge},
         column::{Cells, Column, Matrix},
         encoding::{Reader, Writer, malformed},
+        free,
         grouping::GroupFinder,
         part::{Part, Share},
     },
@@ -15,7 +17,11 @@ use crate::{
     query::QueryError,
 };
 use model::{cpu::yield_in_loop, label::Labels};
+use rayon::prelude::*;
 use std::sync::Arc;
+
+/// Fewer cells than this are added on the calling thread.
+const PARALLEL_CELLS_MIN: usize = 1 << 17;
 
 /// The running state of all groups of an aggregation.
 pub(super) struct Accumulation {
@@ -93,12 +99,38 @@ impl Accumulation {
         Ok(())
     }
 
+    /// Adds all series of `matrix`. Groups are summed in parallel, each in the order of its series.
     #[inline(never)]
-    pub(super) fn add_all(&mut self, matrix: &Matrix, notes: &mut Annotations) -> Result<(), QueryError> {
-        matrix
-            .columns
-            .iter()
-            .try_for_each(|column| self.add(&column.labels, column.drop_name, &column.cells, notes))
+    pub(super) fn add_all(&mut self, matrix: Matrix, notes: &mut Annotations) -> Result<(), QueryError> {
+        for round in matrix.columns.chunks(PARALLEL_SERIES_PER_ROUND) {
+            // Histograms raise notes, which must keep their order.
+            let is_small = round.len() * self.grid.count < PARALLEL_CELLS_MIN;
+            if is_small || round.iter().any(|column| column.cells.has_histograms()) {
+                (round.iter())
+                    .try_for_each(|column| self.add(&column.labels, column.drop_name, &column.cells, notes))?;
+                continue;
+            }
+            let mut members = Vec::with_capacity(round.len());
+            for column in round.iter().filter(|column| !column.cells.is_empty()) {
+                let group_index = self.group_index(&column.labels, column.drop_name)?;
+                self.total(group_index)?;
+                members.push((group_index, &column.cells));
+            }
+            members.sort_by_key(|(group_index, _)| *group_index);
+            let (mut groups, mut next) = (self.groups.iter_mut(), 0);
+            let tasks = members.chunk_by(|a, b| a.0 == b.0).filter_map(|members| {
+                let skipped = members[0].0 - std::mem::replace(&mut next, members[0].0 + 1);
+                Some((groups.nth(skipped)?.total.as_mut()?, members))
+            });
+            Vec::from_iter(tasks).into_par_iter().for_each(|(total, members)| {
+                for (_, cells) in members {
+                    yield_in_loop();
+                    total.add_floats(cells);
+                }
+            });
+        }
+        free(matrix);
+        Ok(())
     }
 
     /// Merges into the groups the partial result that one thread computed.

@@ -94,7 +94,7 @@ impl Evaluator<'_> {
                 if drops_name && !delayed && !names_do_not_matter(aggregate, labels) {
                     drop(items);
                     let matrix = self.range_columns(&call, grid)?;
-                    groups.add_all(&matrix, &mut self.notes)?;
+                    groups.add_all(matrix, &mut self.notes)?;
                 } else {
                     if drops_name && !delayed {
                         // The input series still carry the name, type and unit labels that the function would drop, so
@@ -113,7 +113,7 @@ impl Evaluator<'_> {
             }
             _ => {
                 let matrix = self.vector(&aggregate.inner, grid)?;
-                groups.add_all(&matrix, &mut self.notes)?;
+                groups.add_all(matrix, &mut self.notes)?;
             }
         }
         Ok(())

@@ -5,8 +5,12 @@
 //! plain array of floats. A real value never has those patterns: signalling NaNs are made quiet when samples are read
 //! ([`quieted`]), and arithmetic produces none.
 
-use crate::{operator::budget::Charge, query::QueryError, value::Point};
-use hashbrown::{HashMap, hash_map::Entry};
+use crate::{
+    operator::{PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, budget::Charge},
+    query::QueryError,
+    value::Point,
+};
+use hashbrown::{HashMap, HashSet, hash_map::Entry};
 use model::{
     cpu::with_cpu_features,
     histogram::Histogram,
@@ -14,8 +18,9 @@ use model::{
     quota::Hold,
     sample::STALE_NAN_BITS,
 };
+use rayon::prelude::*;
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::{hash::BuildHasher as _, sync::Arc};
 
 /// Marker for a cell without a value.
 const ABSENT: u64 = STALE_NAN_BITS;
@@ -441,6 +446,9 @@ pub(crate) fn same_metadata(columns: &[Column]) -> bool {
 ///
 /// A merged column has `drop_name` set if any of its inputs does.
 pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, QueryError> {
+    if have_distinct_hashes(&columns) {
+        return Ok(columns);
+    }
     let mut indexes: HashMap<Labels, usize, foldhash::fast::RandomState> =
         HashMap::with_capacity_and_hasher(columns.len(), Default::default());
     let mut joined: Vec<Column> = Vec::with_capacity(columns.len());
@@ -463,6 +471,17 @@ pub(crate) fn join_same_labels(columns: Vec<Column>) -> Result<Vec<Column>, Quer
         }
     }
     Ok(joined)
+}
+
+/// Returns true only if no two columns have the same labels.
+fn have_distinct_hashes(columns: &[Column]) -> bool {
+    let hashing = foldhash::fast::RandomState::default();
+    let mut seen = HashSet::with_capacity_and_hasher(columns.len(), hashing.clone());
+    columns.chunks(PARALLEL_SERIES_PER_ROUND).all(|round| {
+        let round = round.par_iter().with_min_len(PARALLEL_LABELS_CHUNK);
+        let hashes: Vec<u64> = round.map(|column| hashing.hash_one(column.labels.raw())).collect();
+        hashes.into_iter().all(|hash| seen.insert(hash))
+    })
 }
 
 /// Returns the error for a vector with duplicate label sets.

@@ -7,9 +7,10 @@ use crate::{
         window::{Samples, Window},
     },
     operator::{
-        Evaluator, PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, Scratch,
+        Evaluator, PARALLEL_SERIES_PER_ROUND, Scratch,
         budget::Budget,
         column::{Cell, Column, Matrix, histogram_samples, join_same_labels, same_labelset, without_metadata},
+        columns_per_task,
         range::for_each_window,
     },
     plan::{Grid, Kind, Node, Plan},
@@ -130,6 +131,16 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
             labels: column.labels,
             ..MatrixSeries::default()
         };
+        if let Some(values) = column.cells.plain_floats() {
+            series.floats.extend(
+                column
+                    .cells
+                    .steps()
+                    .zip(values)
+                    .map(|(step, value)| (grid.at(step), *value)),
+            );
+            return series;
+        }
         if !column.cells.has_histograms() {
             series.floats.reserve_exact(column.cells.samples());
         }
@@ -145,7 +156,7 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
     let (mut series, mut columns) = (Vec::<MatrixSeries>::with_capacity(columns.len()), columns.into_iter());
     while columns.len() > 0 {
         let round = Vec::from_iter(columns.by_ref().take(PARALLEL_SERIES_PER_ROUND)).into_par_iter();
-        series.par_extend(round.with_min_len(PARALLEL_LABELS_CHUNK).map(convert));
+        series.par_extend(round.with_min_len(columns_per_task(grid)).map(convert));
     }
     series.sort_by(|a, b| a.labels.cmp(&b.labels));
     Ok(Value::Matrix(series))

@@ -11,7 +11,9 @@ use crate::{
         binary::{drops_name, element},
         budget::Charge,
         column::{Cell, Cells, Column, Matrix, join_same_labels, same_metadata, without_metadata},
+        free,
         scalar::arithmetic,
+        signatures::{Signatures, signatures},
     },
     plan::{Binary, Grid},
     query::{Cancel, QueryError},
@@ -20,57 +22,10 @@ use crate::{
 use hashbrown::HashMap;
 use model::label::{Labels, METRIC_NAME};
 use smallvec::SmallVec;
+use std::sync::Arc;
 
 /// The size of the results that a thread may produce before it charges them.
 const UNCHARGED_BYTES_MAX: usize = 128 << 10;
-
-/// The match group id of each column on both sides. Columns with the same id can match.
-pub(super) struct Signatures {
-    pub(super) left: Vec<u32>,
-    pub(super) right: Vec<u32>,
-    /// Number of distinct match group ids.
-    pub(super) count: usize,
-}
-
-/// Assigns an id to each distinct combination of matching label values. `keys` is charged for the temporary keys.
-pub(super) fn signatures(
-    matching: &Matching,
-    left: &Matrix,
-    right: &Matrix,
-    mut keys: Charge,
-) -> Result<Signatures, QueryError> {
-    let mut numbers: HashMap<Box<[u8]>, u32, foldhash::fast::RandomState> = HashMap::default();
-    let mut key = Vec::new();
-    let mut number = |column: &Column| -> Result<u32, QueryError> {
-        key.clear();
-        for (name, value) in column.labels.iter().filter(|(name, _)| is_matched(matching, name)) {
-            for text in [name, value] {
-                key.extend_from_slice(&(text.len() as u32).to_le_bytes());
-                key.extend_from_slice(text.as_bytes());
-            }
-        }
-        if let Some(&number) = numbers.get(key.as_slice()) {
-            return Ok(number);
-        }
-        keys.grow_labels(key.len())?;
-        let number = numbers.len() as u32;
-        numbers.insert(key.as_slice().into(), number);
-        Ok(number)
-    };
-    let mut side = |matrix: &Matrix| {
-        let mut side = Vec::with_capacity(matrix.columns.len());
-        for column in &matrix.columns {
-            side.push(number(column)?);
-        }
-        Ok::<_, QueryError>(side)
-    };
-    let (left, right) = (side(left)?, side(right)?);
-    Ok(Signatures {
-        left,
-        right,
-        count: numbers.len(),
-    })
-}
 
 /// Returns whether the label `name` takes part in matching.
 pub(super) fn is_matched(matching: &Matching, name: &str) -> bool {
@@ -151,7 +106,7 @@ impl Evaluator<'_> {
     pub(super) fn match_vectors(&mut self, binary: &Binary, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.operand(&binary.left, grid)?;
         let right = self.operand(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
+        let signatures = signatures(&binary.matching, &left, &right);
         let mut sides = Sides::new(binary, &left, &right, signatures, grid);
         sides.drops_names_now = binary.return_bool && !self.shared.settings.delayed_name_removal;
         if let Some(ambiguity) = sides.duplicates_on_side_one() {
@@ -185,7 +140,8 @@ impl Evaluator<'_> {
             columns.iter_mut().for_each(|column| column.drop_name = true);
         }
         let columns = join_same_labels(columns)?;
-        drop((left, right, working));
+        [left, right].into_iter().filter_map(Arc::into_inner).for_each(free);
+        drop(working);
         let (matrix, is_swapped) = (
             self.matrix(columns)?,
             binary.matching.cardinality == Cardinality::OneToMany,

@@ -5,7 +5,7 @@ use crate::{
     operator::{
         Evaluator,
         column::{Cells, Column, Matrix, join_same_labels},
-        matching::signatures,
+        signatures::signatures,
     },
     plan::{Binary, Grid},
     query::QueryError,
@@ -25,7 +25,7 @@ impl Evaluator<'_> {
             return Ok(left);
         }
         let right = self.operand(&binary.right, grid)?;
-        let signatures = signatures(&binary.matching, &left, &right, self.shared.budget.empty_charge())?;
+        let signatures = signatures(&binary.matching, &left, &right);
         let (marked, sides): (_, &[&Matrix]) = match binary.op {
             BinaryOp::Or => (left.columns.len(), &[&left, &right]),
             _ => (right.columns.len(), &[&left]),

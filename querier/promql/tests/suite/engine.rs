@@ -312,6 +312,57 @@ fn parallel_evaluation_keeps_all_series_and_their_order() {
     assert_eq!(vector[0].value, Point::Float((0..500).sum::<i32>() as f64));
 }
 
+#[test]
+fn large_joins_match_direct_computation_on_any_number_of_threads() {
+    const SERIES: usize = 9000;
+    let mut memory = Memory::new();
+    let value = |index: usize, step: i64| ((index * 37 + step as usize * 11) % 101) as f64 / 7.0;
+    for (name, count) in [("left", SERIES), ("right", SERIES), ("info", 50)] {
+        for index in 0..count {
+            let pairs = [
+                ("__name__", name.to_owned()),
+                ("group", format!("{:02}", index % 50)),
+                ("i", index.to_string()),
+            ];
+            let (labels, mut samples) = (Labels::new(pairs).unwrap(), SampleBuffer::default());
+            (0..80).for_each(|step| samples.push_float(step * 1000, value(index, step)));
+            memory.load(LoadedSeries { labels, samples }).unwrap();
+        }
+    }
+    let times = Times::Range {
+        start: 0,
+        end: 79_000,
+        step_ms: 1000,
+    };
+    for (join, partners) in [("right", SERIES), ("on (group) group_left info", 50)] {
+        let text = format!("sum by (group) ((left > 3) * {join})");
+        let [one, several] = [1, 4].map(|threads| {
+            let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build().unwrap();
+            match pool
+                .install(|| run(&Engine::default(), &memory, &query(&text, times)))
+                .unwrap()
+                .value
+            {
+                Value::Matrix(series) => Vec::from_iter(series.into_iter().map(|series| series.floats)),
+                other => panic!("{text}: {other:?}"),
+            }
+        });
+        assert!(
+            one == several && one.len() == 50 && one.iter().all(|floats| floats.len() == 80),
+            "{text}"
+        );
+        for (group, floats) in one.into_iter().enumerate() {
+            for (step, (_, found)) in (0..).zip(floats) {
+                let members = (group..SERIES).step_by(50).filter(|index| value(*index, step) > 3.0);
+                let expected: f64 = members
+                    .map(|index| value(index, step) * value(index % partners, step))
+                    .sum();
+                assert!((found - expected).abs() < 1e-8, "{text}: {found}, expected {expected}");
+            }
+        }
+    }
+}
+
 /// Uses enough series that several threads compute partial results, which are then merged.
 #[test]
 fn parallel_aggregation_matches_direct_computation() {
