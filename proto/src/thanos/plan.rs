@@ -7,9 +7,10 @@ use serde_json::value::RawValue;
 const PRODUCT: u8 = 5;
 const POWER: u8 = 6;
 
-/// Whether an operand in the JSON `plan` needs parentheses and has none. False if the format is unknown.
-pub(super) fn lacks_parentheses(plan: &[u8]) -> bool {
-    serde_json::from_slice(plan).is_ok_and(|root: Printed| root.is_wrong)
+/// Whether an operand in the JSON `plan` needs parentheses and has none. `None` if the plan is nested too
+/// deeply or its format is unknown.
+pub(super) fn lacks_parentheses(plan: &[u8]) -> Option<bool> {
+    serde_json::from_slice(plan).ok().map(|root: Printed| root.is_wrong)
 }
 
 #[derive(Deserialize)]
@@ -51,6 +52,11 @@ impl From<Node<'_>> for Printed {
             (Some(own), [left, right]) => is_below(left, own) || is_below(right, own + 1),
             (None, [operand]) => is_negated && is_below(operand, PRODUCT),
             _ => false,
+        };
+        // A sign does not enclose its operand.
+        let precedence = match (node.r#type, &children[..]) {
+            ("unary", [operand]) => operand.precedence,
+            _ => precedence,
         };
         Self {
             precedence,
@@ -106,10 +112,13 @@ mod tests {
                 ),
                 true,
             ),
-            (json!([1]), false),
+            (binary(x(), "/", minus(pair("/"))), true),
         ] {
-            assert_eq!(lacks_parentheses(plan.to_string().as_bytes()), is_wrong, "{plan}");
+            assert_eq!(lacks_parentheses(plan.to_string().as_bytes()), Some(is_wrong), "{plan}");
         }
-        assert!(!lacks_parentheses(b"not JSON"));
+        let deep = (0..70).fold(x(), |sum, _| binary(sum, "+", x())).to_string();
+        for unread in ["not JSON", "[1]", &deep] {
+            assert_eq!(lacks_parentheses(unread.as_bytes()), None);
+        }
     }
 }

@@ -213,6 +213,7 @@ async fn serve(
     let description = (service.describe)().ok_or_else(|| Status::unavailable("the process is starting"))?;
     let (metadata, _, request) = request.into_parts();
     let named = Caller::of(&metadata, &service.default_tenant)?.tenant;
+    let warning = check_plan(&request)?.map(|text| Ok(QueryEncoder::warning(text).into()));
     let call = QueryCall {
         is_range,
         is_distributed: request.plan.is_some(),
@@ -229,11 +230,26 @@ async fn serve(
         parameters: parameters(&service, request, is_range).await?,
     };
     // A failure is an error even if partial responses are allowed. Thanos then turns it into a warning itself.
-    let messages = evaluate(call).await?.into_data_stream().map(|message| {
+    let messages = futures::stream::iter(warning).chain(evaluate(call).await?.into_data_stream());
+    let messages = messages.map(|message| {
         let message = message.map_err(|error| Status::unavailable(error.to_string()))?;
         QueryResponse::decode(message).map_err(|error| Status::internal(error.to_string()))
     });
     Ok(messages.boxed())
+}
+
+/// Refuses a query whose text differs from its plan. Returns a warning if that cannot be checked.
+fn check_plan(request: &QueryRangeRequest) -> Result<Option<&'static str>, Status> {
+    let plan = request.plan.as_ref().filter(|plan| !plan.json.is_empty());
+    match plan.map_or(Some(false), |plan| lacks_parentheses(&plan.json)) {
+        Some(false) => Ok(None),
+        Some(true) => Err(Status::invalid_argument(
+            "Thanos has dropped parentheses that this query needs; move sort functions to the outside of the query",
+        )),
+        None => Ok(Some(
+            "the query plan could not be checked; the result may be wrong if an operand is a sort function",
+        )),
+    }
 }
 
 /// Translates a request into the parameters of the HTTP API, or refuses it if that has none for one of its fields.
@@ -251,11 +267,6 @@ async fn parameters(
     if is_range && request.interval_seconds == 0 {
         return Err(Status::invalid_argument(
             "the step is 0, because Thanos rounds it down to whole seconds; use at least 1s, also in subqueries",
-        ));
-    }
-    if request.plan.is_some_and(|plan| lacks_parentheses(&plan.json)) {
-        return Err(Status::invalid_argument(
-            "Thanos has dropped parentheses that this query needs; move sort functions to the outside of the query",
         ));
     }
     let mut pairs = vec![
