@@ -401,14 +401,10 @@ impl Hot {
             return;
         }
         let mut block = first;
-        for _ in 0..self.open_blocks() {
-            block = blocks.prefetch_and_follow(block);
+        for _ in 0..usize::from(self.words).div_ceil(WORDS_PER_BLOCK) {
+            blocks.prefetch(block);
+            block = blocks.next[block as usize];
         }
-    }
-
-    /// Returns the number of blocks of the open chunk, which must exist.
-    pub(crate) fn open_blocks(&self) -> u32 {
-        u32::from(self.words).div_ceil(WORDS_PER_BLOCK as u32)
     }
 
     /// Appends the open chunk, whose first block is `first`, to `out` in the format used by TSDB blocks and the

@@ -330,16 +330,14 @@ impl Wanted {
     /// Returns the time range of the chunks needed from each series, if any, and prefetches them: first all chunk
     /// lists, then the chunks, so that the cache misses overlap.
     fn prefetch_ranges(&self, shard: &Shard, group: &[Found]) -> [Option<TimeRange>; PREFETCH_SERIES] {
-        let (mut ranges, mut chains, mut count) = ([None; PREFETCH_SERIES], [(0, 0); PREFETCH_SERIES], 0);
+        let mut ranges = [None; PREFETCH_SERIES];
         let rows = group.iter().map(|found| row_of(found.slot));
         for (row, range) in rows.clone().zip(&mut ranges) {
             if !self.labels_only && self.newest(shard, row).is_none() {
-                chains[count] = shard.prefetch_in(row, self.range);
-                count += 1;
+                shard.prefetch_in(row, self.range);
                 *range = Some(self.range);
             }
         }
-        shard.prefetch_chains(&mut chains[..count]);
         let has_spilled = shard.has_spilled();
         for (row, range) in rows.zip(&mut ranges) {
             let Some(range) = range else { continue };

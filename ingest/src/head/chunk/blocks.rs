@@ -26,12 +26,6 @@ pub(crate) struct Blocks {
 }
 
 impl Blocks {
-    /// Prefetches a block, and returns the next one of its chain.
-    pub(crate) fn prefetch_and_follow(&self, block: u32) -> u32 {
-        self.prefetch(block);
-        self.next[block as usize]
-    }
-
     pub(crate) fn new() -> Self {
         Self {
             pages: Vec::new(),

@@ -54,23 +54,12 @@ impl Shard {
         begun.filter(move |chunk| chunk.overlaps(range))
     }
 
-    /// Prefetches a series' list of sealed chunks. Returns the first block of its open chunk, and how many blocks a read
-    /// of `range` copies.
-    pub(crate) fn prefetch_in(&self, row: usize, range: TimeRange) -> (u32, u32) {
+    /// Prefetches a series' list of sealed chunks, and its open chunk if that overlaps `range`.
+    pub(crate) fn prefetch_in(&self, row: usize, range: TimeRange) {
         let cold = &self.cold[row];
         cold.sealed.first().inspect(|sealed| prefetch(*sealed));
-        (
-            cold.first_block,
-            self.open_in(row, range).map_or(0, |_| self.hot[row].open_blocks()),
-        )
-    }
-
-    /// Prefetches the blocks that [`Self::prefetch_in`] returned. Each link is a cache miss, so all chains advance together.
-    pub(crate) fn prefetch_chains(&self, chains: &mut [(u32, u32)]) {
-        for depth in 0..chains.iter().map(|(_, count)| *count).max().unwrap_or(0) {
-            for (block, _) in chains.iter_mut().filter(|(_, count)| depth < *count) {
-                *block = self.blocks.prefetch_and_follow(*block);
-            }
+        if self.open_in(row, range).is_some() {
+            self.hot[row].prefetch_open(&self.blocks, cold.first_block);
         }
     }
 
