@@ -13,7 +13,7 @@ use crate::{
         column::{Cell, Cells, Column, Matrix, join_same_labels, same_metadata, without_metadata},
         free,
         scalar::arithmetic,
-        signatures::{Signatures, signatures},
+        signatures::{Signatures, is_matched, signatures},
     },
     plan::{Binary, Grid},
     query::{Cancel, QueryError},
@@ -26,16 +26,6 @@ use std::sync::Arc;
 
 /// The size of the results that a thread may produce before it charges them.
 const UNCHARGED_BYTES_MAX: usize = 128 << 10;
-
-/// Returns whether the label `name` takes part in matching.
-pub(super) fn is_matched(matching: &Matching, name: &str) -> bool {
-    let named = matching.labels.iter().any(|label| label == name);
-    if matching.on {
-        named
-    } else {
-        !named && name != METRIC_NAME
-    }
-}
 
 /// Returns the subset of `labels` that takes part in matching.
 fn matched_labels(matching: &Matching, labels: &Labels) -> Labels {

@@ -12,7 +12,7 @@ use crate::{
         counts::Counts,
         encoding::{Reader, Writer, malformed},
         grouping::GroupFinder,
-        matching::is_matched,
+        signatures::is_matched,
     },
     plan::{Aggregate, Grid, Join, Node},
     query::QueryError,

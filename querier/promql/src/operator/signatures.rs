@@ -2,11 +2,14 @@
 
 use crate::{
     ast::Matching,
-    operator::{PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, column::Matrix, matching::is_matched},
+    operator::{PARALLEL_LABELS_CHUNK, PARALLEL_SERIES_PER_ROUND, column::Matrix},
 };
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
-use model::{cpu::yield_in_loop, label::Labels};
+use model::{
+    cpu::yield_in_loop,
+    label::{Labels, METRIC_NAME},
+};
 use rayon::prelude::*;
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 
@@ -16,6 +19,16 @@ pub(super) struct Signatures {
     pub(super) right: Vec<u32>,
     /// Number of distinct match group ids.
     pub(super) count: usize,
+}
+
+/// Returns whether the label `name` takes part in matching.
+pub(super) fn is_matched(matching: &Matching, name: &str) -> bool {
+    let named = matching.labels.iter().any(|label| label == name);
+    if matching.on {
+        named
+    } else {
+        !named && name != METRIC_NAME
+    }
 }
 
 fn matched<'a>(matching: &Matching, labels: &'a Labels) -> impl Iterator<Item = (&'a str, &'a str)> {
