@@ -398,7 +398,7 @@ impl Ring {
     }
 
     /// Returns a warning if this process does not know the ring's members yet.
-    fn unknown_ring_warning(&self) -> Option<&'static str> {
+    pub(crate) fn unknown_ring_warning(&self) -> Option<&'static str> {
         match self {
             Ring::Own(membership) => {
                 let document = membership.document()?;
