@@ -98,6 +98,9 @@ fn every_shipped_alert_has_a_scenario() {
 #[test]
 fn every_working_alert_of_the_mixin_has_a_scenario() {
     let rows = include_str!("../../docs/reference/thanos-alerts.md").lines();
-    let working = rows.filter_map(|row| Some(row.strip_prefix("| ")?.split_once(" | Works |")?.0));
+    // The note of an alert that does not work begins with its status in bold.
+    let rows = rows.filter(|row| row.starts_with("| Thanos") && !row.contains("| **"));
+    let cells = rows.filter_map(|row| Some(row.strip_prefix("| ")?.split_once(" | ")?.0));
+    let working = cells.flat_map(|cell| cell.split(", "));
     assert_eq!(BTreeSet::from_iter(working), covered("Thanos"));
 }

@@ -25,6 +25,25 @@ const SECTIONS: [(Permission, &str); 7] = [
     (Permission::Public, "No credential"),
 ];
 
+/// Routes whose summary tells a user of Prometheus nothing new.
+const AS_IN_PROMETHEUS: [&str; 15] = [
+    "/-/healthy",
+    "/-/ready",
+    "/api/v1/alertmanagers",
+    "/api/v1/alerts",
+    "/api/v1/format_query",
+    "/api/v1/label/{name}/values",
+    "/api/v1/labels",
+    "/api/v1/metadata",
+    "/api/v1/parse_query",
+    "/api/v1/query",
+    "/api/v1/query_exemplars",
+    "/api/v1/query_range",
+    "/api/v1/scrape_pools",
+    "/api/v1/series",
+    "/api/v1/status/runtimeinfo",
+];
+
 #[derive(Deserialize)]
 struct Document {
     /// The operations by path and method.
@@ -56,7 +75,12 @@ fn page(document: &Document) -> Result<String> {
                 .push(method.to_uppercase());
         }
         for (summary, methods) in methods {
-            let cells = format!("{} | {}", methods.join(", "), summary.replace('|', "\\|"));
+            let summary = if AS_IN_PROMETHEUS.contains(&path.as_str()) {
+                "As in Prometheus.".to_owned()
+            } else {
+                summary.replace('|', "\\|")
+            };
+            let cells = (methods.join(", "), summary);
             rows.entry((section, cells)).or_default().push(path.as_str());
         }
     }
@@ -65,8 +89,12 @@ fn page(document: &Document) -> Result<String> {
     let mut text = HEAD.to_owned();
     for (index, (_, heading)) in SECTIONS.iter().enumerate() {
         writeln!(text, "\n## {heading}\n\n| Path | Methods | Purpose |\n|---|---|---|")?;
-        for ((_, cells), paths) in rows.iter().filter(|((section, _), _)| *section == index) {
-            writeln!(text, "| `{}` | {cells} |", paths.join("`, `"))?;
+        let mut previous = "";
+        for ((_, (methods, summary)), paths) in rows.iter().filter(|((section, _), _)| *section == index) {
+            let is_repeated = summary == previous && !AS_IN_PROMETHEUS.contains(&paths[0]);
+            let purpose = if is_repeated { "The same." } else { summary.as_str() };
+            writeln!(text, "| `{}` | {methods} | {purpose} |", paths.join("`, `"))?;
+            previous = summary.as_str();
         }
     }
     Ok(text)

@@ -174,12 +174,20 @@ fn every_flag_of_thanos_is_native_or_translated() -> Result<()> {
         let (native, theirs) = (flags(narthex_binary()?)?, flags(thanos.clone())?);
         ensure!(theirs.len() > 8, "{command:?}: {theirs:?}");
         let names = ["all", command[0], command[command.len() - 1]];
-        let rows = page
-            .lines()
-            .map(|row| row.split(" | ").collect::<Vec<_>>())
-            .filter(|row| row.len() == 3);
-        let rows = rows.filter(|row| row[0].split([' ', ',']).any(|name| names.contains(&name)));
-        let translated: String = rows.map(|row| row[1]).collect();
+        let (mut heading, mut translated) = ("", String::new());
+        for line in page.lines() {
+            // A row without a column of commands is for the command in its heading.
+            heading = line.strip_prefix("### ").unwrap_or(heading);
+            let cells = Vec::from_iter(line.split(" | "));
+            let (commands, listed) = match cells[..] {
+                [listed, _] => (heading, listed),
+                [commands, listed, _] => (commands, listed),
+                _ => continue,
+            };
+            if commands.split([' ', ',']).any(|name| names.contains(&name)) {
+                translated += listed;
+            }
+        }
         let is_known =
             |flag: &String| flag == "--version" || native.contains(flag) || translated.contains(&format!("`{flag}`"));
         missing.extend(
