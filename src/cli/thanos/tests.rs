@@ -316,7 +316,7 @@ fn meaning(action: &Action) -> String {
         Action::Custom(text, _) => text.to_owned(),
         Action::Unnecessary(_) => "Unnecessary".to_owned(),
         Action::Warn(harmless, consequence) => format!("**Warning**{}: {consequence}", unless(harmless)),
-        Action::Refuse(harmless, alternative) => format!("**Refused**{}: {alternative}", unless(harmless)),
+        Action::Refuse(harmless, _) => format!("**Refused**{}", unless(harmless)),
     }
 }
 
