@@ -58,6 +58,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// the cause.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// An owner begins its [explanation](Push::explain_refusal) with this text if the series that it refused may fit their
+/// limit. Its refusal then counts as no vote.
+pub const UNCERTAIN_REFUSAL: &str = "a member at a series limit may have missed stale markers";
+
 /// A [`Push`] that replicates writes across the ring.
 pub struct Replicator {
     shared: Arc<Shared>,
@@ -151,9 +155,10 @@ impl Replicator {
         self.shared.missed.take()
     }
 
-    /// Sets the tenants with writes that some owner lacks, so that it may count series that have ended.
-    pub fn set_undelivered(&self, is_affected: impl Fn(&Tenant) -> bool + Send + 'static) {
-        *self.shared.lone_refusals.reported.lock() = Some(Box::new(is_affected));
+    /// Returns the tenants of the writes that some owner was not given since the last call, and the addresses of those
+    /// owners.
+    pub fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeSet<String>) {
+        self.shared.missed.take_undelivered()
     }
 
     /// Returns whether every copy that this node has sent was stored or counted as missed.

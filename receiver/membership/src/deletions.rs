@@ -419,13 +419,11 @@ impl Administer for Deletions {
         range: TimeRange,
         purge: bool,
     ) -> BoxFuture<'a, Result<DeletionReceipt, AdminError>> {
-        // A member that the request does not name never applies it.
-        if let Some(reason) = Ring::Own(self.membership.clone()).unknown_ring_warning() {
-            return Box::pin(std::future::ready(Err(AdminError::Unavailable(reason.to_owned()))));
-        }
-        let request = self.new_request(tenant, &selectors, range, purge);
         let tenant = tenant.clone();
-        Box::pin(self.detached(async move |this| this.delete_everywhere(&tenant, request).await))
+        Box::pin(self.detached(async move |this| {
+            let request = this.new_request(&tenant, &selectors, range, purge);
+            this.delete_everywhere(&tenant, request).await
+        }))
     }
 
     fn cancel_deletion<'a>(

@@ -175,6 +175,7 @@ impl Membership {
             held: AtomicBool::new(false),
             has_remote_writes: AtomicBool::new(false),
             histogram_tenants: Default::default(),
+            refusals: (has_group || settings.ring_file.is_some()).then(Default::default),
             confinement: has_group.then(|| Confinement::new(env.clock.clone())),
         });
         let verifier = MemberVerifier::new(registry);
@@ -262,6 +263,9 @@ impl Membership {
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
+        if let Some(refusals) = &membership.gate.refusals {
+            refusals.attach(&membership);
+        }
         membership.serve_ring();
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
@@ -312,6 +316,7 @@ impl Membership {
             handlers.serve(self, async |node, report| {
                 Ok(node.gossip.respond(report, node.founder()))
             });
+            handlers.serve(self, async |node, writes| Ok(node.exchange_undelivered(writes)));
             handlers.serve_bytes(holes::METHOD, self, holes::respond);
             handlers.serve_bytes(holes::NEWEST_HELD, self, holes::newest_held);
         }
@@ -471,9 +476,14 @@ impl Membership {
         self.group.as_ref().map(Group::id)
     }
 
-    /// Builds the placement for `document` and installs it. Does nothing before the ring is bootstrapped.
+    pub(crate) fn may_be_outdated(&self, document: &Document) -> bool {
+        may_be_outdated(document, self.id().filter(|_| !self.is_out()))
+    }
+
+    /// Builds the placement for `document` and installs it. Until a document is known to be current, this node has
+    /// no placement, and so is [unavailable](Self::unavailable_reason).
     async fn apply_placement(&self, document: Arc<Document>, id: Option<MemberId>) {
-        if document.epoch == 0 {
+        if self.may_be_outdated(&document) {
             return;
         }
         if self.has_ring() {
@@ -521,6 +531,11 @@ impl Membership {
             group.shutdown().await;
         }
     }
+}
+
+/// A new member replays the ring's history, so a document that does not list it yet may be of any age.
+fn may_be_outdated(document: &Document, member: Option<MemberId>) -> bool {
+    document.epoch == 0 || member.is_some_and(|id| document.member(id).is_none())
 }
 
 /// Replaces a file atomically, in a blocking task called `name`.
@@ -625,6 +640,17 @@ fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_does_not_trust_a_document_from_before_its_join() {
+        let earlier = Document {
+            epoch: 3,
+            ..Document::default()
+        };
+        assert!(may_be_outdated(&earlier, Some(MemberId::FIRST)));
+        assert!(!may_be_outdated(&earlier, None), "a removed member follows the ring");
+        assert!(may_be_outdated(&Document::default(), None));
+    }
 
     #[test]
     fn ignored_replication_factor_flag_produces_a_warning() {

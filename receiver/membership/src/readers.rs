@@ -9,11 +9,7 @@ use crate::{
     roster::Roster,
 };
 use axum::{Router, http::HeaderValue, middleware::map_response, response::Response};
-use cluster::{
-    document::Document,
-    follow::Follower,
-    member::{MemberId, State},
-};
+use cluster::{document::Document, follow::Follower, member::State};
 use futures::FutureExt as _;
 use model::{
     env::Env,
@@ -398,21 +394,16 @@ impl Ring {
     }
 
     /// Returns a warning if this process does not know the ring's members yet.
-    pub(crate) fn unknown_ring_warning(&self) -> Option<&'static str> {
+    fn unknown_ring_warning(&self) -> Option<&'static str> {
         match self {
             Ring::Own(membership) => {
                 let document = membership.document()?;
-                may_be_outdated(&document, membership.id().filter(|_| !membership.is_out())).then_some(NO_RING)
+                membership.may_be_outdated(&document).then_some(NO_RING)
             }
             Ring::Other(follower) => (follower.document().epoch == 0)
                 .then_some("this process has not discovered the members of its ring yet, so it queried none of them"),
         }
     }
-}
-
-/// A new member replays the ring's history, so a document that does not list it yet may be of any age.
-fn may_be_outdated(document: &Document, member: Option<MemberId>) -> bool {
-    document.epoch == 0 || member.is_some_and(|id| document.member(id).is_none())
 }
 
 /// Returns the addresses of the members that may hold samples.
@@ -458,19 +449,6 @@ impl Changes {
 
 #[cfg(test)]
 mod tests {
-    use super::{Document, MemberId, may_be_outdated};
-
-    #[test]
-    fn member_does_not_trust_a_document_from_before_its_join() {
-        let earlier = Document {
-            epoch: 3,
-            ..Document::default()
-        };
-        assert!(may_be_outdated(&earlier, Some(MemberId::FIRST)));
-        assert!(!may_be_outdated(&earlier, None), "a removed member follows the ring");
-        assert!(may_be_outdated(&Document::default(), None));
-    }
-
     #[test]
     fn tolerated_failures_are_replication_factor_minus_quorum() {
         let cases = [

@@ -8,7 +8,7 @@ use model::{
     push::{Exception, SampleKind, WriteOutcome},
     verdict::{Reason, Verdict},
 };
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// The votes on one batch.
 #[derive(Debug)]
@@ -21,8 +21,6 @@ pub(crate) struct Ballot {
     open: usize,
     /// Whether one replica's refusal of a series decides when another accepts it and the third is missing.
     pub(super) trusts_lone_refusal: bool,
-    /// Whether a series is refused only if all its owners, or a stand-in too, refuse it.
-    pub(super) doubts_majority: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -66,7 +64,6 @@ impl Ballot {
             diverging: HashMap::new(),
             open: series,
             trusts_lone_refusal: false,
-            doubts_majority: false,
         }
     }
 
@@ -152,6 +149,18 @@ impl Ballot {
         }
     }
 
+    /// Like [`Self::add_verdicts`], but the replica abstains on the series that it refused because of a limit.
+    #[cold]
+    pub(crate) fn add_verdicts_without_refusals(&mut self, series: &[u32], outcome: &WriteOutcome) {
+        let mut rest = outcome.clone();
+        let is_refusal = |exception: &&Exception| exception.verdict == Verdict::Rejected(Reason::SeriesLimit);
+        let refused = BTreeSet::from_iter(outcome.exceptions.iter().filter(is_refusal).map(|one| one.series));
+        rest.exceptions.retain(|exception| !refused.contains(&exception.series));
+        let judged = Vec::from_iter(series.iter().copied().filter(|series| !refused.contains(series)));
+        self.add_verdicts(&judged, &rest);
+        refused.into_iter().for_each(|series| self.add_failure(series));
+    }
+
     /// Records that a replica that was sent the series will not vote on it.
     pub(crate) fn add_failure(&mut self, series: u32) {
         let votes = &mut self.series[series as usize];
@@ -204,16 +213,6 @@ impl Ballot {
                 Decision::Open => return None,
                 Decision::Unavailable if self.trusts_lone_refusal && sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
-                Decision::Rejected(Reason::SeriesLimit)
-                    if self.doubts_majority && usize::from(sample.rejected) < self.rule.copies() =>
-                {
-                    if pending > 0 {
-                        return None;
-                    }
-                    if sample.rejected < judged {
-                        whole = Decision::Unavailable;
-                    }
-                }
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
         }
@@ -461,22 +460,27 @@ mod tests {
     }
 
     #[test]
-    fn owners_that_may_have_missed_writes_do_not_outvote_one_that_has_room() {
-        let refusal = outcome(&[exception(0, 0, Verdict::Rejected(Reason::SeriesLimit))]);
-        let written = WriteOutcome::default();
-        for (doubts, further, expected) in [
-            (false, &[&written][..], Some(&refusal)),
-            (true, &[&written], None),
-            (true, &[&refusal], Some(&refusal)),
-            (true, &[&written, &refusal], Some(&refusal)),
-            (true, &[&written, &written], Some(&written)),
+    fn an_uncertain_refusal_is_no_vote_but_the_other_verdicts_of_its_replica_are() {
+        let too_old = exception(1, 1, REFUSED);
+        let refusal = outcome(&[exception(0, 0, Verdict::Rejected(Reason::SeriesLimit)), too_old]);
+        let admission = outcome(&[too_old]);
+        for (uncertain, certain, expected) in [
+            (0, &[&refusal, &refusal, &admission][..], Some(&refusal)),
+            (1, &[&refusal, &refusal], Some(&refusal)),
+            (1, &[&admission, &admission], Some(&admission)),
+            (1, &[&refusal, &admission], None),
+            (2, &[&admission], None),
+            (3, &[], None),
         ] {
-            let mut ballot = Ballot::new(Rule::new(3), 1);
-            ballot.doubts_majority = doubts;
-            let votes = [&[&refusal, &refusal], further].concat();
-            votes.iter().for_each(|_| ballot.add_pending(0));
-            votes.iter().for_each(|vote| ballot.add_verdicts(&[0], vote));
-            assert_eq!(ballot.close().as_ref(), expected);
+            let mut ballot = ballot();
+            (0..uncertain).for_each(|_| ballot.add_verdicts_without_refusals(&[0, 1], &refusal));
+            certain.iter().for_each(|vote| ballot.add_verdicts(&[0, 1], vote));
+            assert!(ballot.is_series_settled(1));
+            let mut closed = ballot.close();
+            closed
+                .iter_mut()
+                .for_each(|all| all.exceptions.sort_by_key(|one| one.series));
+            assert_eq!(closed.as_ref(), expected);
         }
     }
 

@@ -3,8 +3,6 @@
 //! The owner that refuses may have missed stale markers, and cannot fetch them without the missing one, so the sender
 //! retries at first. Those series stop counting after five minutes. From then on the refusal stands, because replicas
 //! reach a limit at different moments, and retrying would hold back the sender's other series for the whole outage.
-//!
-//! If two owners cannot reach each other, both miss markers, and this node learns of the outage only from their reports.
 
 use model::tenant::Tenant;
 use parking_lot::Mutex;
@@ -16,21 +14,13 @@ const DISTRUSTED_FOR: Duration = Duration::from_secs(5 * 60 + 15);
 /// A pause after which refusals belong to another outage.
 const PAUSE: Duration = Duration::from_secs(2 * 60);
 
-type IsAffected = Box<dyn Fn(&Tenant) -> bool + Send>;
-
 #[derive(Default)]
 pub(super) struct LoneRefusals {
     /// The first and the latest time at which an owner refused a tenant's series while another was missing.
     times: Mutex<BTreeMap<Tenant, (Duration, Duration)>>,
-    /// Selects the tenants with writes that some owner is reported to lack.
-    pub(super) reported: Mutex<Option<IsAffected>>,
 }
 
 impl LoneRefusals {
-    pub(super) fn is_reported(&self, tenant: &Tenant) -> bool {
-        (self.reported.lock().as_ref()).is_some_and(|is_affected| is_affected(tenant))
-    }
-
     /// Records a refusal while an owner is missing.
     pub(super) fn note(&self, tenant: &Tenant, now: Duration) {
         let mut times = self.times.lock();

@@ -9,7 +9,7 @@
 //! query the whole shard.
 
 use super::{
-    LOCAL_TIMEOUT, RETRY_AFTER,
+    LOCAL_TIMEOUT, RETRY_AFTER, UNCERTAIN_REFUSAL,
     ballot::Ballot,
     catalog::{EntryRef, Side},
     identities::Identities,
@@ -236,6 +236,9 @@ impl<'a> Round<'a> {
         if copies_min < self.view.rule.copies() {
             self.shared.missed.note(&self.batch.tenant);
         }
+        for node in self.availability.passed_over(self.view.rule.copies()) {
+            (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, node);
+        }
         parts
     }
 
@@ -262,6 +265,7 @@ impl<'a> Round<'a> {
         // and one may open or close during the push.
         let before = process(&shared);
         let (pushed, tenant) = (self.push(&part), self.batch.tenant.clone());
+        let placement = Arc::clone(&self.view.placement);
         let side = match &self.view.replicas[part.node as usize] {
             Replica::Local => Side::Local,
             Replica::Remote(_) => Side::Remote,
@@ -273,6 +277,7 @@ impl<'a> Round<'a> {
             let process = before.or_else(|| process(&shared));
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
                 shared.missed.note(&tenant);
+                shared.missed.note_undelivered(&tenant, &placement, part.node);
             }
             // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;
@@ -351,10 +356,10 @@ impl<'a> Round<'a> {
         };
         match outcome {
             Some(outcome) => {
-                if outcome.has_refused_series() {
-                    self.note_refusal(node);
+                match outcome.has_refused_series() {
+                    true => self.record_refusal(node, series, &outcome),
+                    false => self.ballot.add_verdicts(series, &outcome),
                 }
-                self.ballot.add_verdicts(series, &outcome);
                 if outcome.unknown.is_empty() && self.ballot.clean_write_cannot_fail() {
                     return Ok(());
                 }
@@ -390,23 +395,21 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
+    /// Records a response in which `node` refused series because of a limit.
     #[cold]
-    fn note_refusal(&mut self, node: NodeIndex) {
+    fn record_refusal(&mut self, node: NodeIndex, series: &[u32], outcome: &WriteOutcome) {
+        let (tenant, now) = (&self.batch.tenant, self.shared.env.clock.monotonic());
         self.has_refusal = true;
-        let (tenant, refusals, now) = (
-            &self.batch.tenant,
-            &self.shared.lone_refusals,
-            self.shared.env.clock.monotonic(),
-        );
-        self.ballot.trusts_lone_refusal = refusals.are_trusted(tenant, now);
-        if self.availability.unusable() == 0 && refusals.is_reported(tenant) {
-            refusals.note(tenant, now);
-            self.ballot.doubts_majority = !self.ballot.trusts_lone_refusal;
-        }
+        self.ballot.trusts_lone_refusal = self.shared.lone_refusals.are_trusted(tenant, now);
         let note = match &self.view.replicas[node as usize] {
             Replica::Local => self.shared.local.explain_refusal(tenant),
             Replica::Remote(peer) => peer.explain_refusal(tenant),
         };
+        if let Some(note) = note.as_ref().filter(|note| note.starts_with(UNCERTAIN_REFUSAL)) {
+            self.last_failure = Some(note.to_string());
+            return self.ballot.add_verdicts_without_refusals(series, outcome);
+        }
+        self.ballot.add_verdicts(series, outcome);
         // An older member gives no explanation for refusing series. Do not let that erase an explanation from another
         // member.
         if note.is_some() || !self.is_explained {
@@ -551,7 +554,6 @@ impl<'a> Round<'a> {
         };
         let what = match nodes < usize::from(rule.accept_at()) {
             true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
-            false if self.ballot.doubts_majority => "members disagree on a series limit after missed writes".to_owned(),
             false => format!("{unreachable} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {

@@ -128,6 +128,40 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
 }
 
 #[tokio::test]
+async fn a_series_limit_is_final_only_once_no_member_can_have_undelivered_stale_markers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, copies) = (dir.path(), "--cluster.replication-factor=3");
+    let first = Node::start(dir, "first", None, &[copies]);
+    let join = format!("--cluster.join={}", first.grpc);
+    let [second, third] = ["second", "third"].map(|name| Node::start(dir, name, None, &[copies, &join]));
+    until_async("the ring has three members", || async { first.reached().await == 3 }).await;
+    let limits = json!({"active_series_max": 10});
+    assert_eq!(
+        first.set_limits(json!({"tenant": "acme", "limits": limits})).await.0,
+        200
+    );
+    until_async("the limit applies and series fit it", || async {
+        second.limits().await == limits && first.write_series("up", "pod", 0..5).await.0 == 204
+    })
+    .await;
+
+    // The others cannot tell whether the third member is dead, or acknowledges writes that one of them misses.
+    drop(third);
+    let (status, text) = first.write_series("up", "pod", 0..50).await;
+    assert!(
+        status == 503 && text.contains("may have missed stale markers"),
+        "{status} {text}"
+    );
+    assert_eq!(first.write_series("up", "pod", 0..5).await.0, 204);
+    // Only the third member misses the retries, so they do not prolong the doubt.
+    until_async("the refusal stands", || async {
+        let (status, text) = first.write_series("up", "pod", 0..50).await;
+        status == 400 && text.contains("series_limit") && !text.contains("stale markers")
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn limits_that_an_earlier_release_stored_move_into_the_ring_document() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, limits) = (dir.path(), json!({"query_series_max": 7, "of_a_later_release": 1}));

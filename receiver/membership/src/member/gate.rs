@@ -2,9 +2,10 @@
 
 use super::{
     UNCHECKED,
+    redundancy::refusals::Refusals,
     tenants::{grouping::HistogramTenants, shards::Confinement, usage::Usage},
 };
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{
     env::Clock,
@@ -12,6 +13,7 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
+use receiver::replicate::UNCERTAIN_REFUSAL;
 use std::{
     sync::{
         Arc,
@@ -32,6 +34,8 @@ pub(super) struct Gate {
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
     pub(super) histogram_tenants: HistogramTenants,
+    /// `None` outside a ring.
+    pub(super) refusals: Option<Refusals>,
 }
 
 impl Gate {
@@ -49,6 +53,26 @@ impl Gate {
         } else {
             None
         }
+    }
+
+    fn store<'a>(
+        &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+        fence: impl Send + 'a,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        let stored = self.ingester.push(batch, received);
+        let Some(refusals) = &self.refusals else {
+            return stored;
+        };
+        Box::pin(async move {
+            let outcome = stored.await?;
+            drop(fence);
+            if outcome.has_refused_series() {
+                Box::pin(refusals.note(&batch.tenant)).await;
+            }
+            Ok(outcome)
+        })
     }
 }
 
@@ -69,11 +93,11 @@ impl Push for Gate {
         }
         // Any member may keep metadata, because readers ask all for it.
         let Some(confinement) = self.confinement.as_ref().filter(|_| !batch.series.is_empty()) else {
-            return self.ingester.push(batch, received);
+            return self.store(batch, received, ());
         };
         self.histogram_tenants.note(batch);
         match confinement.admit(&batch.tenant) {
-            Some(fence) => Box::pin(self.ingester.push(batch, received).inspect(|_| drop(fence))),
+            Some(fence) => self.store(batch, received, fence),
             None => Box::pin(async move {
                 match confinement.wait_for_entry(&batch.tenant).await {
                     true => self.push(batch, received).await,
@@ -84,7 +108,13 @@ impl Push for Gate {
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
-        self.ingester.explain_refusal(tenant)
+        let note = self.ingester.explain_refusal(tenant);
+        if !self.refusals.as_ref().is_some_and(|all| all.are_uncertain(tenant)) {
+            return note;
+        }
+        Some(note.map_or(UNCERTAIN_REFUSAL.into(), |note| {
+            format!("{UNCERTAIN_REFUSAL}: {note}").into()
+        }))
     }
 }
 

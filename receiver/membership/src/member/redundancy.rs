@@ -5,4 +5,5 @@ mod settled;
 pub(super) mod custody;
 pub(super) mod repair;
 pub(super) mod holes;
-mod undelivered;
+pub(super) mod undelivered;
+pub(super) mod refusals;

@@ -110,9 +110,12 @@ pub(crate) struct Progress {
     /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
-    /// The [keys](MissedScope::key) of the tenants whose owners may not have fetched recent such writes yet.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub(crate) undelivered: BTreeSet<u32>,
+    /// The recent writes that their owners may not have fetched yet.
+    #[serde(default, skip_serializing_if = "Undelivered::is_empty")]
+    pub(crate) undelivered_writes: Undelivered,
+    /// The minute since 1970 in which that last held, because a member that is down cannot withdraw its report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) undelivered_minute: Option<i64>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
@@ -121,6 +124,20 @@ pub(crate) struct Progress {
     pub(crate) uploaded: Uploaded,
     /// Whether the member's last upload attempt failed.
     pub(crate) has_failed: bool,
+}
+
+/// Writes that did not reach all their owners, by the hashes of their tenants and of those owners' addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Undelivered {
+    pub(crate) tenants: BTreeSet<u32>,
+    pub(crate) owners: BTreeSet<u32>,
+}
+
+impl Undelivered {
+    fn is_empty(&self) -> bool {
+        self.owners.is_empty()
+    }
 }
 
 /// The writes that may lack a copy, as far as one member knows.
@@ -133,7 +150,7 @@ pub(crate) struct MissedScope {
 }
 
 impl MissedScope {
-    pub(crate) const TENANTS_MAX: usize = 64;
+    const TENANTS_MAX: usize = 64;
 
     pub(crate) fn key(tenant: &Tenant) -> u32 {
         xxh3_64(tenant.as_str().as_bytes()) as u32

@@ -6,7 +6,7 @@
 use super::{
     concern::Handled,
     settled::{PROPAGATION, Settled},
-    undelivered::Undelivered,
+    undelivered::Record,
 };
 use crate::member::{
     Membership,
@@ -49,6 +49,7 @@ pub(crate) struct Repair {
     /// [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
     pub(crate) uploaded_thin: Mutex<Option<UnderReplication>>,
     pub(super) settled: Settled,
+    pub(super) undelivered: Mutex<Record>,
     under_replicated: Gauge,
 }
 
@@ -61,6 +62,7 @@ impl Repair {
             progress: Mutex::default(),
             uploaded_thin: Mutex::default(),
             settled: Settled::default(),
+            undelivered: Mutex::default(),
             under_replicated,
         }
     }
@@ -76,15 +78,15 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         state.is_dirty |= state.saved.stopped.is_some();
         state.saved.stopped.take()
     };
-    let mut undelivered = Undelivered::default();
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        undelivered.note(stopped.clone(), node.monotonic());
+        node.note_undelivered_before_start(stopped.as_ref());
         node.note_missed_copies(stopped);
     }
     let task = async move {
         let work = async {
             tokio::join!(
-                node.watch_copies(undelivered),
+                node.watch_copies(),
+                node.report_undelivered(),
                 node.watch_placement(),
                 node.repair_when_due(sync_interval)
             )
@@ -137,14 +139,12 @@ impl Membership {
         within(&*self.env.clock, SHUTDOWN_WAIT, record).await;
     }
 
-    async fn watch_copies(&self, mut undelivered: Undelivered) {
+    async fn watch_copies(&self) {
         loop {
             let tenants = self.replicator.take_missed_tenants();
             if !tenants.is_empty() && self.copies_and_nodes().0 > 1 {
                 self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&tenants)));
-                undelivered.note(MissedScope::default().with(&tenants), self.monotonic());
             }
-            self.exchange_undelivered(&mut undelivered);
             let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
             self.repair.under_replicated.set(is_under_replicated.into());
             self.env.clock.sleep(INTERVAL).await;
