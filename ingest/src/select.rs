@@ -183,15 +183,20 @@ impl TenantSelect {
         if self.head_overlaps(range) {
             let emptied = self.core.head.emptied_series(&self.tenant);
             let head = &self.core.head;
-            let selection = head.search_bounded(&self.tenant, &matchers).await?;
-            let among = (matchers.is_empty(), &emptied);
-            selection.values(head, &name, among, |value| items.add(value)).await?;
+            let mut selection = head.search_bounded(&self.tenant, &matchers).await?;
+            selection.exclude(&emptied);
+            if matchers.is_empty() {
+                let budget = self.core.env.memory();
+                selection.all_values((head, budget), &name, limit, &mut items).await?;
+            } else {
+                selection.values(head, &name, |value| items.add(value)).await?;
+            }
         }
         let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, range);
         for local in self.core.blocks.served(&self.tenant, range) {
             let list = local.block.label_values(name.clone(), matchers.clone(), range, limit);
             match list.await {
-                Ok(list) => list.items.iter().try_for_each(|item| items.add(item))?,
+                Ok(list) => items.add_sorted(list.items.iter().map(String::as_str))?,
                 Err(error) => warnings.push(damaged(error)?),
             }
             yield_now().await;

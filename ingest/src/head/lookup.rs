@@ -4,6 +4,10 @@
 //! Matchers with literal values are looked up directly. Regular expressions run outside the lock on copies of the
 //! values: all values of the label, or those of the remaining series if there are fewer of these.
 
+mod sorted;
+
+pub(super) use sorted::SortedValues;
+
 use super::{Head, chunk::MARK_INACTIVE, index::Index, projection::Projection, shard::PREFETCH_SERIES};
 use model::{
     cpu::prefetch::prefetch,
@@ -55,6 +59,11 @@ impl Selection {
         self.slots = head.filter(&self.slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
     }
 
+    /// Removes the series in `slots`.
+    pub(crate) fn exclude(&mut self, slots: &RoaringBitmap) {
+        self.slots -= slots;
+    }
+
     /// How many candidates there are.
     pub(crate) fn len(&self) -> usize {
         self.slots.len() as usize
@@ -100,35 +109,32 @@ impl Selection {
         (slots, index)
     }
 
-    /// Calls `add` with each value of the label `name` among the selected series, skipping the series in `except`.
-    /// Values may repeat. `is_all` means that all series of the tenant are selected.
+    /// Calls `add` with each value of the label `name` among the selected series. Values may repeat.
     pub(crate) async fn values<E>(
         &self,
         head: &Head,
         name: &str,
-        (is_all, except): (bool, &RoaringBitmap),
         mut add: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (mut slots, mut dropped) = (&self.slots - except, self.dropped);
+        let (mut slots, mut dropped) = (self.slots.clone(), self.dropped);
         if slots.is_empty() {
             return Ok(());
         }
-        let (is_all, tenant) = (is_all && except.is_empty(), self.tenant as usize);
         let (mut texts, mut pace) = (Texts::default(), Pace::default());
         let (by_series, keys) = self.keys(head, name, &slots);
         for step in keys.chunks(STEP) {
             {
                 let index = head.index.read();
                 let Some(name) = index.symbol(name) else { break };
-                if !by_series && !is_all && std::mem::replace(&mut dropped, index.dropped()) != index.dropped() {
+                if !by_series && std::mem::replace(&mut dropped, index.dropped()) != index.dropped() {
                     slots = slots.iter().filter(|slot| self.holds(&index, *slot)).collect();
                 }
                 // Check that the value still occurs: since the keys were listed, its symbol may have been reused for
                 // another text, even by another tenant.
-                let (postings, among) = (&index.tenants()[tenant].postings, (!is_all).then_some(&slots));
+                let postings = &index.tenants()[self.tenant as usize].postings;
                 let value = |key: &u32| match by_series {
                     true => self.value_of(&index, *key, name),
-                    false => postings.occurs((name, *key), among).then_some(*key),
+                    false => postings.occurs((name, *key), &slots).then_some(*key),
                 };
                 // Separate passes let the cache misses of each overlap.
                 let values = Vec::from_iter(step.iter().filter_map(value));
@@ -155,6 +161,12 @@ impl Selection {
             Some(_) => (true, slots.iter().collect()),
             None => (false, Vec::new()),
         }
+    }
+
+    /// Returns how many values the label `name` has in all series of the tenant.
+    fn value_count(&self, index: &Index, name: &str) -> usize {
+        let postings = &index.tenants()[self.tenant as usize].postings;
+        index.symbol(name).map_or(0, |name| postings.value_count(name))
     }
 
     fn value_of(&self, index: &Index, slot: u32, name: u32) -> Option<u32> {
@@ -215,13 +227,15 @@ impl Texts {
     fn set<'t>(&mut self, texts: impl Iterator<Item = &'t str>) {
         self.bytes.clear();
         self.ends.clear();
-        for text in texts {
-            self.bytes.push_str(text);
-            self.ends.push(self.bytes.len());
-        }
+        texts.for_each(|text| self.push(text));
     }
 
-    fn iter(&self) -> impl Iterator<Item = &str> {
+    fn push(&mut self, text: &str) {
+        self.bytes.push_str(text);
+        self.ends.push(self.bytes.len());
+    }
+
+    fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
         let mut start = 0;
         (self.ends.iter()).map(move |end| &self.bytes[std::mem::replace(&mut start, *end)..*end])
     }
@@ -338,9 +352,9 @@ mod tests {
             prop_assert!(slots.iter().eq(expected_slots));
             drop(index);
             for name in ["a", "b", "c"] {
-                let (mut values, none) = (BTreeSet::new(), RoaringBitmap::new());
+                let mut values = BTreeSet::new();
                 let add = |value: &str| Ok::<_, ()>(_ = values.insert(value.to_owned()));
-                futures::executor::block_on(selection.values(&head, name, (matchers.is_empty(), &none), add)).unwrap();
+                futures::executor::block_on(selection.values(&head, name, add)).unwrap();
                 let expected = expected.iter().filter_map(|(_, labels)| labels.get(name)).map(str::to_owned);
                 prop_assert_eq!(values, expected.collect::<BTreeSet<_>>());
             }

@@ -55,6 +55,7 @@ pub(crate) struct Head {
     /// The slots of series that a deletion may have left without samples. A tenant has an entry only after its first
     /// label lookup.
     emptied: Mutex<HashMap<Tenant, RoaringBitmap>>,
+    sorted_values: Arc<lookup::SortedValues>,
 }
 
 impl Head {
@@ -65,6 +66,7 @@ impl Head {
             shards: RwLock::new(Vec::new()),
             ooo_bytes: Arc::default(),
             emptied: Mutex::default(),
+            sorted_values: Arc::default(),
         }
     }
 

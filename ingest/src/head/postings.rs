@@ -234,10 +234,10 @@ impl Postings {
             .map(|(&name, _)| name)
     }
 
-    /// Returns whether one of `ids`, or any series if `ids` is `None`, has this label pair.
-    pub(crate) fn occurs(&self, (name, value): (u32, u32), ids: Option<&RoaringBitmap>) -> bool {
+    /// Returns whether one of `ids` has this label pair.
+    pub(crate) fn occurs(&self, (name, value): (u32, u32), ids: &RoaringBitmap) -> bool {
         let posting = self.names.get(&name).and_then(|index| index.values.get(&value));
-        posting.is_some_and(|posting| ids.is_none_or(|ids| posting.intersects(ids)))
+        posting.is_some_and(|posting| posting.intersects(ids))
     }
 
     /// Returns how many of `ids`, or of all series if `ids` is `None`, have this label pair.

@@ -104,7 +104,8 @@ pub(super) fn labels_from_wire(set: &wire::LabelSet) -> Result<Labels, Status> {
 
 /// Converts a label response, escaping entries that are not valid UTF-8.
 pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
-    let items = list.items.iter().map(|item| escape_invalid_utf8(item).into_owned());
+    let escaped = |error: std::string::FromUtf8Error| escape_invalid_utf8(error.as_bytes()).into_owned();
+    let items = (list.items.into_iter()).map(|item| String::from_utf8(item).unwrap_or_else(escaped));
     LabelList {
         items: items.collect(),
         warnings: list.warnings,

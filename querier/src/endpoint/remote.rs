@@ -450,8 +450,10 @@ impl RemoteSelect {
 
     /// Sorts and deduplicates a list, in case the endpoint did not, and names the endpoint in its warnings.
     fn in_order(&self, mut list: LabelList) -> LabelList {
-        list.items.sort();
-        list.items.dedup();
+        if !list.items.is_sorted_by(|one, next| one < next) {
+            list.items.sort();
+            list.items.dedup();
+        }
         self.with_origin(list)
     }
 

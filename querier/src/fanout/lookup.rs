@@ -34,7 +34,7 @@ impl TenantFanout {
             (known.filter(|_| is_replica).and_then(unless)).unwrap_or_else(|| query.clone().run(select))
         };
         let lists = self.call_all(&mut failures, call).await?;
-        let mut list = merge(lists, &failures, |items| merge_labels(items, query.limit));
+        let mut list = merge(lists, &failures, |lists| merge_labels(lists, query.limit));
         // A label lookup fetches the sources' block lists for one purpose: to drop the warnings about a failing bucket
         // whose data other sources also have.
         let request = SelectRequest {
@@ -78,9 +78,9 @@ impl TenantFanout {
             _ => None,
         });
         let known = lists.collect::<Option<Vec<_>>>().and_then(|mut lists| {
+            let taken = lists.iter_mut().map(|items| std::mem::take(*items)).collect();
             let merged = lists.pop()?;
-            lists.into_iter().for_each(|items| merged.append(items));
-            *merged = merge_labels(std::mem::take(merged), query.limit);
+            *merged = merge_labels(taken, query.limit);
             Some(LabelQuery::digest(merged))
         });
         (calls, known)
@@ -94,22 +94,22 @@ impl TenantFanout {
         let mut failures = self.failures(range)?;
         let call = |source: usize| self.selects[source].exemplars(selectors.clone(), range);
         let lists = self.call_all(&mut failures, call).await?;
-        Ok(merge(lists, &failures, merge_exemplars))
+        Ok(merge(lists, &failures, |lists| merge_exemplars(joined(lists))))
     }
 
     pub(super) async fn all_metadata(&self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
         let mut failures = self.failures(TimeRange::ALL)?;
         let call = |source: usize| self.selects[source].metadata(family.clone());
         let lists = self.call_all(&mut failures, call).await?;
-        Ok(merge(lists, &failures, merge_metadata))
+        Ok(merge(lists, &failures, |lists| merge_metadata(joined(lists))))
     }
 }
 
 /// Merges lists, combining their items with `fold`. The result has the warnings of the lists and of the failed sources.
-fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnce(Vec<T>) -> Vec<T>) -> Listed<T> {
+fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnce(Vec<Vec<T>>) -> Vec<T>) -> Listed<T> {
     let (mut items, mut warnings) = (Vec::new(), failures.warnings());
     for list in lists.into_iter().flatten() {
-        items.extend(list.items);
+        items.push(list.items);
         warnings.extend(list.warnings);
     }
     warnings.sort();
@@ -120,11 +120,23 @@ fn merge<T>(lists: Vec<Option<Listed<T>>>, failures: &Failures, fold: impl FnOnc
     }
 }
 
-/// Sorts and deduplicates label names or values, and keeps at most `limit`; 0 means all.
-fn merge_labels(mut items: Vec<String>, limit: usize) -> Vec<String> {
-    // The stable sort detects sorted runs, so this is a merge.
-    items.sort();
-    items.dedup();
+fn joined<T>(lists: Vec<Vec<T>>) -> Vec<T> {
+    let join = |mut all: Vec<T>, mut list: Vec<T>| {
+        all.append(&mut list);
+        all
+    };
+    lists.into_iter().reduce(join).unwrap_or_default()
+}
+
+/// Merges sorted lists of label names or values, and keeps at most `limit`; 0 means all.
+fn merge_labels(mut lists: Vec<Vec<String>>, limit: usize) -> Vec<String> {
+    lists.retain(|list| !list.is_empty());
+    let (are_several, mut items) = (lists.len() > 1, joined(lists));
+    if are_several {
+        // The stable sort detects sorted runs, so this is a merge.
+        items.sort();
+        items.dedup();
+    }
     if limit > 0 {
         items.truncate(limit);
     }

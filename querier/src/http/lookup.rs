@@ -156,8 +156,10 @@ async fn list(querier: &Querier, request: &ApiRequest, name: Option<String>) -> 
     } = querier.lookup(&request.tenant, names).await??;
     warnings.extend(bound.warning(items.len()).into_iter().chain(narrowed));
     items.truncate(bound.wanted);
-    let _json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
+    let json = quota::Hold::of(items.iter().map(|item| item.len() + 3).sum())?;
     let mut response = ApiResponse::new().warned(warnings);
+    // The extra bytes are for the end of the response.
+    response.json.out.reserve(json.bytes() + 64);
     response.json.strings(items);
     Ok(response)
 }

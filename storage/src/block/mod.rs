@@ -41,7 +41,7 @@ pub use writer::{
     BlockWriteError, BlockWriter, SummedChunk, UnnamedBlock, name_blocks, remove_block, remove_leftovers, sync_folders,
 };
 
-pub(crate) use select::{label_list, outside, select_error};
+pub(crate) use select::{outside, select_error};
 pub use tombstones::add_interval;
 pub(crate) use tombstones::is_covered;
 

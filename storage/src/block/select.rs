@@ -138,7 +138,7 @@ impl Block {
 
 /// Copies up to `limit` items (0 for all) into a list. Fails if the copies would exceed the current query's memory
 /// quota. They are charged only during this call, so the caller must charge what it keeps.
-pub(crate) fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList, SelectError> {
+fn label_list(mut items: Vec<&str>, limit: usize) -> Result<LabelList, SelectError> {
     if limit > 0 {
         items.truncate(limit);
     }

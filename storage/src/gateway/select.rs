@@ -19,7 +19,6 @@ use super::{
     view::View,
 };
 use crate::{
-    block::label_list,
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
     index::{Index, IndexError},
     merge::external_labels::rewrite_matchers,
@@ -175,11 +174,10 @@ impl TenantBlocks {
                 let texts = labels_of((block, index, deleted), name, &own, &mut pace).await;
                 pace.check()?;
                 let texts = gaps.tolerate(A_BLOCK, texts.map_err(|error| block.suspect_index(error)))?;
-                for text in label_list(texts.unwrap_or_default(), limit)?.items {
-                    found.add(&text)?;
-                    if pace.visit(1) {
-                        pace.pause().await;
-                    }
+                let texts = texts.unwrap_or_default();
+                found.add_sorted(texts.iter().copied())?;
+                if pace.visit(texts.len()) {
+                    pace.pause().await;
                 }
             }
         }

@@ -238,11 +238,18 @@ impl LabelQuery {
     /// them.
     pub fn digest(items: &[String]) -> u128 {
         let mut hasher = Xxh3::new();
+        // An update costs more than copying a short string.
+        let mut buffer = Vec::new();
         for item in items {
-            hasher.update(item.as_bytes());
+            buffer.extend_from_slice(item.as_bytes());
             // A separator that never occurs in UTF-8.
-            hasher.update(&[0xff]);
+            buffer.push(0xff);
+            if buffer.len() >= 4096 {
+                hasher.update(&buffer);
+                buffer.clear();
+            }
         }
+        hasher.update(&buffer);
         hasher.digest128()
     }
 }

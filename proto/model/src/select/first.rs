@@ -2,7 +2,10 @@
 
 use super::{LabelList, SelectError};
 use crate::{quota::Hold, slots::SlotTable};
-use std::hash::{BuildHasher as _, RandomState};
+use std::{
+    cmp::Ordering,
+    hash::{BuildHasher as _, RandomState},
+};
 
 /// Overhead per string in bytes: its entries in the index and the list, and allocator rounding.
 const TEXT_BYTES: usize = 80;
@@ -13,10 +16,16 @@ const STEP_BYTES: usize = 8 << 10;
 /// Strings that agree in this many bytes are compared whole.
 const KEYED_BYTES_MAX: usize = 64;
 
+/// A sorted list is merged if it has at least this fraction of the strings merged so far. Hashing a shorter one is
+/// cheaper.
+const MERGED_FRACTION_MIN: usize = 8;
+
 /// Keeps the smallest distinct strings that were added. Their memory is charged to the current read.
 #[derive(Debug)]
 pub struct FirstTexts {
-    /// Each string with room for its sort key. They are unordered, and at most a quarter more than `limit`.
+    /// The union of the merged lists, up to `limit`.
+    merged: Vec<String>,
+    /// Each other string with room for its sort key. They are unordered, and at most a quarter more than `limit`.
     items: Vec<([u64; 2], Box<str>)>,
     index: SlotTable,
     hasher: RandomState,
@@ -31,6 +40,7 @@ impl FirstTexts {
     /// Creates a collector that keeps at most `limit` strings; 0 for no limit.
     pub fn new(limit: usize) -> Self {
         Self {
+            merged: Vec::new(),
             items: Vec::new(),
             index: SlotTable::default(),
             hasher: RandomState::new(),
@@ -48,13 +58,10 @@ impl FirstTexts {
         }
         let hash = self.hasher.hash_one(text) as u32;
         let is_same = |slot: u32| *self.items[slot as usize].1 == *text;
-        if self.index.find(hash, is_same).is_some() {
+        if self.index.find(hash, is_same).is_some() || self.merged.binary_search_by(|one| (**one).cmp(text)).is_ok() {
             return Ok(());
         }
-        self.bytes += TEXT_BYTES + text.len();
-        if self.bytes > self.hold.bytes() {
-            self.hold.set(self.bytes + STEP_BYTES)?;
-        }
+        self.charge(text)?;
         self.index.add(hash, self.items.len() as u32);
         self.items.push(([0; 2], text.into()));
         if self.items.len() > self.limit.saturating_add(self.limit / 4) {
@@ -65,6 +72,47 @@ impl FirstTexts {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::add`] for each of `texts`, which must be sorted and distinct, but several times cheaper.
+    pub fn add_sorted<'t>(&mut self, mut texts: impl ExactSizeIterator<Item = &'t str>) -> Result<(), SelectError> {
+        if texts.len() < self.merged.len() / MERGED_FRACTION_MIN {
+            return texts.try_for_each(|text| self.add(text));
+        }
+        let room = Vec::with_capacity(texts.len().max(self.merged.len()).min(self.limit));
+        let mut earlier = std::mem::replace(&mut self.merged, room).into_iter();
+        for text in texts.take(self.limit) {
+            let order = loop {
+                let order = earlier.as_slice().first().map(|one| one.as_str().cmp(text));
+                if order != Some(Ordering::Less) {
+                    break order;
+                }
+                self.merged.extend(earlier.next());
+            };
+            if order == Some(Ordering::Equal) {
+                self.merged.extend(earlier.next());
+            } else if self.merged.len() < self.limit {
+                self.charge(text)?;
+                self.merged.push(text.to_owned());
+            }
+        }
+        self.merged.extend(earlier);
+        self.truncate_merged();
+        Ok(())
+    }
+
+    fn charge(&mut self, text: &str) -> Result<(), SelectError> {
+        self.bytes += TEXT_BYTES + text.len();
+        if self.bytes > self.hold.bytes() {
+            self.hold.set(self.bytes + STEP_BYTES)?;
+        }
+        Ok(())
+    }
+
+    fn truncate_merged(&mut self) {
+        for text in self.merged.drain(self.limit.min(self.merged.len())..) {
+            self.bytes -= TEXT_BYTES + text.len();
+        }
     }
 
     fn sort_and_truncate(&mut self) {
@@ -90,10 +138,19 @@ impl FirstTexts {
     /// Returns the collected strings as a sorted list. Their memory stays charged until the read ends.
     pub fn into_list(mut self, warnings: Vec<String>) -> LabelList {
         self.sort_and_truncate();
+        let are_mixed = !self.merged.is_empty() && !self.items.is_empty();
+        self.merged
+            .extend(self.items.drain(..).map(|(_, text)| String::from(text)));
+        if are_mixed {
+            // The stable sort detects the two sorted runs, so this is a merge.
+            self.merged.sort();
+            self.merged.dedup();
+            self.truncate_merged();
+        }
         self.hold.shrink(self.hold.bytes().saturating_sub(self.bytes));
         self.hold.keep();
         LabelList {
-            items: self.items.into_iter().map(|(_, text)| text.into()).collect(),
+            items: self.merged,
             warnings,
         }
     }
@@ -121,6 +178,25 @@ mod tests {
                 prop_assert!(limit == 0 || first.items.len() <= limit + limit / 4);
             }
             let all: BTreeSet<&String> = texts.iter().collect();
+            let expected = all.into_iter().take(if limit == 0 { usize::MAX } else { limit });
+            prop_assert_eq!(first.into_list(Vec::new()).items, expected.cloned().collect::<Vec<_>>());
+        }
+
+        #[test]
+        fn sorted_lists_and_single_strings_give_their_union(
+            lists in proptest::collection::vec((any::<bool>(), proptest::collection::btree_set("[a-e]{0,3}", 0..50)), 0..6),
+            limit in prop_oneof![Just(0usize), 1usize..80],
+        ) {
+            let mut first = FirstTexts::new(limit);
+            for (is_merged, list) in &lists {
+                match is_merged {
+                    true => first.add_sorted(list.iter().map(String::as_str)).unwrap(),
+                    false => list.iter().rev().for_each(|text| first.add(text).unwrap()),
+                }
+                let texts = first.merged.iter().map(String::len).chain(first.items.iter().map(|item| item.1.len()));
+                prop_assert_eq!(first.bytes, texts.map(|len| TEXT_BYTES + len).sum::<usize>());
+            }
+            let all: BTreeSet<&String> = lists.iter().flat_map(|(_, list)| list).collect();
             let expected = all.into_iter().take(if limit == 0 { usize::MAX } else { limit });
             prop_assert_eq!(first.into_list(Vec::new()).items, expected.cloned().collect::<Vec<_>>());
         }
