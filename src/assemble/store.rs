@@ -118,7 +118,6 @@ impl Build<'_> {
             querier.clone(),
             view,
             reading.selector.clone(),
-            self.settings.thanos.has_disjoint_sites,
         ))
     }
 }

@@ -63,8 +63,7 @@ pub(crate) struct Site {
 impl Site {
     pub(crate) fn start(node_flags: &[&str], querier_flags: &[&str]) -> Result<Self> {
         let node = Node::narthex(None)?.start(node_flags)?;
-        let querier = Node::narthex(Some("query"))?
-            .start(&[&[&*node.endpoint(), "--compat.disjoint-sites"], querier_flags].concat())?;
+        let querier = Node::narthex(Some("query"))?.start(&[&[&*node.endpoint()], querier_flags].concat())?;
         Ok(Self { node, querier })
     }
 }
@@ -178,10 +177,22 @@ pub(crate) fn only_value(result: &QueryResult) -> Option<f64> {
     Some(series.samples.first()?.1)
 }
 
+/// Returns the warnings that contain none of `known`.
+pub(crate) fn other_warnings(result: &QueryResult, known: &[&str]) -> String {
+    let is_other = |warning: &&String| !known.iter().any(|part| warning.contains(part));
+    result.warnings.iter().filter(is_other).cloned().collect()
+}
+
+/// Parts of the warnings about what Thanos does not tell a site: which other sites it has, and its lookback.
+pub(crate) const UNKNOWN_SITES: &str = "cannot see the other sites";
+pub(crate) const UNKNOWN_LOOKBACK: &str = "used its own lookback";
+
 /// The two sites, and the Prometheus that has the samples of both.
 pub(crate) struct Scene {
     pub(crate) scrapes: Scrapes,
     pub(crate) eu: Site,
+    /// Parts of the warnings that the root has even if all sites run.
+    pub(crate) standing_warnings: &'static [&'static str],
     us: Option<Site>,
     prometheus: Server,
     _dir: tempfile::TempDir,
@@ -202,6 +213,7 @@ impl Scene {
         Ok(Self {
             scrapes,
             eu,
+            standing_warnings: &[],
             us: Some(us),
             prometheus,
             _dir: dir,
@@ -215,7 +227,8 @@ impl Scene {
         eventually(|| {
             let count = self.scrapes.instant(&root, "count(requests_total)")?;
             ensure!(
-                only_value(&count) == Some(2.0 * PODS as f64) && count.warnings.is_empty(),
+                only_value(&count) == Some(2.0 * PODS as f64)
+                    && other_warnings(&count, self.standing_warnings).is_empty(),
                 "{count:?}"
             );
             Ok(())
@@ -244,7 +257,7 @@ impl Scene {
             let expected = run(self.prometheus.api(), &query.replace('$', running))?;
             for (found, expected) in run(api(root), &query.replace('$', ""))?.into_iter().zip(expected) {
                 ensure!(
-                    found.warnings.is_empty() == self.us.is_some(),
+                    other_warnings(&found, self.standing_warnings).is_empty() == self.us.is_some(),
                     "{query}: {:?}",
                     found.warnings
                 );

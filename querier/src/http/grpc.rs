@@ -1,6 +1,6 @@
 //! Thanos's gRPC Query API. A call arrives as parameters of the HTTP API, and is evaluated like a request to it.
 
-mod partition;
+mod risks;
 
 use super::{
     admit::within_limit,
@@ -36,19 +36,12 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The most steps in a range query. It is higher than over HTTP, because Thanos sends a subquery as a range query.
 const STEPS_MAX: i64 = 1_000_000;
 
-/// Thanos does not tell a site about the others, so only the operator can rule these cases out.
-const UNKNOWN_SITES: &str = "Thanos may have left out or replaced results, because this site announces all times; if all \
-                             sites are Narthex queriers and no two have the same external labels, set \
-                             --compat.disjoint-sites on each, and otherwise give Thanos --query.mode=local";
-
 /// Returns the function that evaluates the calls of Thanos's Query API. `view` shows a source as the StoreAPI shows it to
-/// Thanos, and `selector` has the labels that the querier announces although its series lack them. Without
-/// `has_disjoint_sites`, every result for a querier in distributed mode has a warning.
+/// Thanos, and `selector` has the labels that the querier announces although its series lack them.
 pub fn thanos_queries(
     querier: Arc<Querier>,
     view: impl Fn(Arc<dyn SelectTenants>) -> Arc<dyn SelectTenants> + Send + Sync + 'static,
     selector: Labels,
-    has_disjoint_sites: bool,
 ) -> impl Fn(QueryCall) -> BoxFuture<'static, Result<Body, QueryFailure>> + Send + Sync + 'static {
     let view: View = Arc::new(view);
     move |call| {
@@ -56,7 +49,7 @@ pub fn thanos_queries(
         Box::pin(async move {
             let tenants = charged_tenants(&querier, &call).await.map_err(failure)?;
             let lease = querier.limits().quota.lease(&tenants.as_slice()[0]);
-            let served = serve(&querier, call, tenants, view, (&selector, has_disjoint_sites));
+            let served = serve(&querier, call, tenants, view, &selector);
             lease.scope(Box::pin(served)).await.map_err(failure)
         })
     }
@@ -123,7 +116,7 @@ async fn serve(
     mut call: QueryCall,
     tenants: TenantSet,
     view: View,
-    (selector, has_disjoint_sites): (&Labels, bool),
+    selector: &Labels,
 ) -> ApiResult<Body> {
     let (now, scope) = (querier.env.clock.now(), call.scope.clone());
     let tenants = tenants.showing(scope.sees_all_tenants().then_some(StoredLabels::AllTenants));
@@ -157,15 +150,12 @@ async fn serve(
     let memory = |one: &MatrixSeries| QueryEncoder::memory_bytes(&one.labels, one.floats.len(), &one.histograms);
     model::quota::hold(series.iter().map(memory).max().unwrap_or(0))?;
     if call.is_distributed {
-        result
-            .warnings
-            .extend((!has_disjoint_sites).then(|| UNKNOWN_SITES.to_owned()));
-        let site = partition::Site {
+        let site = risks::Site {
             announced: &call.partitions,
             selector,
             replica_labels: evaluation.replica_labels(),
         };
-        result.warnings.extend(site.warning(querier, &request, &series).await?);
+        result.warnings.extend(site.warnings(querier, &request, &series).await?);
     }
     if !result.warnings.is_empty() {
         querier.metrics.warned.inc();

@@ -1,18 +1,26 @@
 //! Thanos's distributed mode and its gRPC Query API, in both directions.
 
 use crate::{
-    interop::{fleet::Node, swap},
-    sites::{Scene, Scrapes, Site, api, only_value},
+    interop::{
+        fleet::{Node, TIMEOUT},
+        swap,
+    },
+    sites::{Scene, Scrapes, Site, UNKNOWN_LOOKBACK, UNKNOWN_SITES, api, only_value, other_warnings},
 };
 use anyhow::{Result, ensure};
-use loadtest::harness::{clock::now_ms, wait::eventually};
+use loadtest::harness::{api::Api, clock::now_ms, wait::eventually};
 
-/// Waits for a result with one value, and for a warning that contains `warning`, or none if that is empty.
+const STANDING_WARNINGS: &[&str] = &[UNKNOWN_SITES, UNKNOWN_LOOKBACK];
+
+/// Waits for a result with one value, and for a warning that contains `warning`. If that is empty, the result may have
+/// only the standing warnings.
 fn expect(root: &Node, (query, at): (&str, i64), value: f64, warning: &str) -> Result<()> {
     eventually(|| {
         let result = api(root).instant(query, at)?;
-        let warnings = result.warnings.concat();
-        let is_warned = warnings.contains(warning) && warnings.is_empty() == warning.is_empty();
+        let is_warned = match warning {
+            "" => other_warnings(&result, STANDING_WARNINGS).is_empty(),
+            _ => result.warnings.concat().contains(warning),
+        };
         ensure!(only_value(&result) == Some(value) && is_warned, "{query}: {result:?}");
         Ok(())
     })
@@ -27,7 +35,8 @@ fn thanos_root(sites: &[&Site], flags: &[&str]) -> Result<Node> {
 #[test]
 #[ignore = "needs Thanos: make interop"]
 fn thanos_querier_in_distributed_mode_over_narthex_sites_matches_prometheus() -> Result<()> {
-    let scene = Scene::start()?;
+    let mut scene = Scene::start()?;
+    scene.standing_warnings = STANDING_WARNINGS;
     scene.check(&scene.start_root(Node::thanos("query")?, "--query.mode=distributed")?)?;
     let metrics = api(&scene.eu.querier).get("/metrics")?.text();
     for method in ["Query", "QueryRange"] {
@@ -61,7 +70,12 @@ fn thanos_keeps_sites_apart_while_their_endpoints_fail_and_warns_of_sites_withou
 
     let (one, other) = (start(&[], &["--compat.thanos"])?, start(&[], &["--compat.thanos"])?);
     expect(&thanos_root(&[&one], &[])?, count, 1.0, "")?;
-    expect(&thanos_root(&[&one, &other], &[])?, count, 1.0, "external label")
+    expect(
+        &thanos_root(&[&one, &other], &[])?,
+        count,
+        1.0,
+        "without an external label",
+    )
 }
 
 #[test]
@@ -76,12 +90,16 @@ fn thanos_in_distributed_mode_enforces_tenancy_or_is_refused() -> Result<()> {
         swap::send(&site.node.write, None, "orders", 5.0, &[now])?;
         swap::send(&site.node.write, Some("team"), "orders", 7.0, &[now])?;
         let root = thanos_root(&[&site], &["--query.enforce-tenancy"])?;
-        for (tenant, value) in [("default-tenant", "5"), ("team", "7")] {
+        for (tenant, value) in [("default-tenant", 5.0), ("team", 7.0)] {
             eventually(|| {
-                let headers = [("THANOS-TENANT", tenant)];
-                let result = swap::data(&root.launch.url, &headers, "query", &[("query", "sum(orders)")]);
+                let headers = [("THANOS-TENANT".to_owned(), tenant.to_owned())];
+                let result = Api::new(&root.launch.url, &headers, TIMEOUT).instant("sum(orders)", now_ms());
                 match is_complete {
-                    true => ensure!(result?[0]["value"][1] == value),
+                    true => {
+                        let result = result?;
+                        let warnings = other_warnings(&result, STANDING_WARNINGS);
+                        ensure!(only_value(&result) == Some(value) && warnings.is_empty(), "{result:?}");
+                    }
                     false => ensure!(format!("{result:?}").contains("--store.all-tenants"), "{result:?}"),
                 }
                 Ok(())
@@ -102,6 +120,48 @@ fn thanos_asks_a_site_that_is_younger_than_the_window() -> Result<()> {
     swap::send(&old.node.write, None, "orders", 5.0, &[now - 1_800_000, now])?;
     swap::send(&new.node.write, None, "orders", 7.0, &[now])?;
     expect(&root, ("sum(sum_over_time(orders[1h]))", now + 1000), 17.0, "")
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn results_that_thanos_gets_wrong_in_distributed_mode_have_a_warning() -> Result<()> {
+    let now = now_ms() - 10_000;
+    let start = |label: &str, name: &str, value: f64| {
+        let site = Site::start(&[label], &[])?;
+        swap::send(&site.node.write, None, name, value, &[now - 1_800_000, now]).map(|()| site)
+    };
+    let (eu, twin) = (
+        start("--label=site=eu", "orders", 5.0)?,
+        start("--label=site=eu", "refunds", 5.0)?,
+    );
+    // One site's sum replaces that of the other.
+    let root = thanos_root(&[&eu, &twin], &["--query.lookback-delta=20m"])?;
+    expect(&root, ("sum({job='shop'})", now + 1000), 5.0, UNKNOWN_SITES)?;
+    // The sample is within Thanos's lookback, but not within that of the site.
+    expect(
+        &root,
+        ("sum(orders) or vector(0)", now - 1_200_000),
+        0.0,
+        UNKNOWN_LOOKBACK,
+    )?;
+
+    // The Thanos site is left out once the window starts before its data.
+    let us = Node::thanos("receive")?.start(&["--label=site=\"us\""])?;
+    swap::send(&us.write, None, "orders", 7.0, &[now - 1_800_000, now])?;
+    let us_querier = Node::thanos("query")?.start(&[&us.endpoint()])?;
+    let root = thanos_root(&[&eu], &[&us_querier.endpoint()])?;
+    expect(
+        &root,
+        ("sum(sum_over_time(orders[1m]))", now + 1000),
+        12.0,
+        UNKNOWN_SITES,
+    )?;
+    expect(
+        &root,
+        ("sum(sum_over_time(orders[30d]))", now + 1000),
+        10.0,
+        UNKNOWN_SITES,
+    )
 }
 
 #[test]

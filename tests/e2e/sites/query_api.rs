@@ -4,7 +4,7 @@
     reason = "the client runs outside a simulated environment"
 )]
 
-use super::{PODS, Scrapes, api};
+use super::{PODS, Scrapes, UNKNOWN_LOOKBACK, UNKNOWN_SITES, api};
 use crate::interop::{fleet::Node, swap};
 use anyhow::{Result, ensure};
 use axum::{body::Body, extract::Request};
@@ -101,12 +101,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     let limits = "tenants: {team: {query_series_max: 1, blocked_queries: [{pattern: secret}]}}";
     let limits = format!("--limits.file={}", querier.file("limits.yml", limits)?);
     let node = Node::narthex(None)?.start(&[])?;
-    let querier = querier.start(&[
-        &node.endpoint(),
-        &limits,
-        "--compat.disjoint-sites",
-        "--query.replica-label=replica",
-    ])?;
+    let querier = querier.start(&[&node.endpoint(), &limits, "--query.replica-label=replica"])?;
     scrapes.write_pair(&node)?;
     let end = scrapes.end / 1000;
     let ask = |tenant, query: &str, more: &[Field<'_>]| {
@@ -123,8 +118,37 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     expect("count(latency)", &[dedup], &[1.0])?;
     expect("count(requests_total)", &[dedup, Bytes(5, b"pod")], &[4.0])?;
     expect("count(latency{tenant_id='default-tenant'})", &[], &[2.0])?;
-    expect("count(latency)", &[dedup, plan, Bytes(5, b"other")], &[1.0])?;
-    expect("count(latency)", &[plan, Bytes(5, b"other")], &[2.0])?;
+    let distributed = |tenant, query: &str, more: &[Field<'_>], values: &[f64], warnings: &[&str]| {
+        let reply = ask(tenant, query, &[&[plan], more].concat())?;
+        let is_warned = reply.kinds.iter().filter(|kind| **kind == 1).count() == warnings.len()
+            && warnings.iter().all(|part| reply.warnings.contains(part));
+        let found = Vec::from_iter(reply.series.iter().map(|series| series.floats[0].1));
+        ensure!(
+            reply.status == "0 " && is_warned && found == values,
+            "{query}: {reply:?}"
+        );
+        Ok(())
+    };
+    let both = [UNKNOWN_SITES, UNKNOWN_LOOKBACK];
+    distributed(None, "count(latency)", &[dedup, Bytes(5, b"other")], &[1.0], &both)?;
+    distributed(None, "count(latency)", &[Bytes(5, b"other")], &[2.0], &both)?;
+    distributed(
+        None,
+        "count(latency offset -10m)",
+        &[],
+        &[],
+        &[UNKNOWN_SITES, "lookback of 5m"],
+    )?;
+    distributed(
+        None,
+        "count(latency offset -10m)",
+        &[Number(12, 900)],
+        &[2.0],
+        &both[..1],
+    )?;
+    distributed(None, "count(last_over_time(latency[1m]))", &[], &[2.0], &both[..1])?;
+    distributed(None, "count(last_over_time(latency[2m:1m]))", &[], &[2.0], &both)?;
+    distributed(None, "vector(3)", &[], &[3.0], &[])?;
     expect("time()", &[], &[end as f64])?;
     expect("count(latency offset -10m)", &[], &[])?;
     expect("count(latency offset -10m)", &[Number(12, 900)], &[2.0])?;
@@ -197,7 +221,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     }
     expect("orders", &[], &[])?;
     ensure!(ask(None, "orders", &[plan])?.status.contains("--store.all-tenants"));
-    ensure!(ask(Some("team"), "orders", &[plan])?.values() == Some(vec![5.0]));
+    distributed(Some("team"), "orders", &[], &[5.0], &both)?;
     let reply = ask(Some("team"), "{job='shop'}", &[])?;
     ensure!(
         reply.status.starts_with("10 ") && reply.status.contains("query_series_max"),
@@ -208,7 +232,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     eventually(|| {
         let reply = ask_all("orders{tenant_id='team'}")?;
         ensure!(
-            reply.series.len() == 1 && reply.warnings.contains("--compat.disjoint-sites"),
+            reply.series.len() == 1 && reply.warnings.contains(UNKNOWN_SITES),
             "{reply:?}"
         );
         Ok(())

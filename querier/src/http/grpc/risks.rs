@@ -1,4 +1,8 @@
-//! Warns when a Thanos querier in distributed mode cannot keep this site's result apart from those of other sites.
+//! Warns of the ways in which a Thanos querier in distributed mode can return a wrong result.
+//!
+//! Thanos tells a site neither its other sites nor its lookback, so a site warns whenever either could matter. No
+//! announcement makes the result exact. With the times of its data, Thanos would silently leave out a young site. With all
+//! times, the site is always asked, but Thanos then leaves out its oldest Thanos site in the same way.
 //!
 //! Thanos adds the labels that its sites announce to the grouping of each aggregation that it sends them. Of results with
 //! equal labels it keeps only one, so a result that has none of those labels may replace that of another site. If only
@@ -16,8 +20,11 @@ use promql::{
 use proto::thanos::QueryCall;
 use std::collections::BTreeSet;
 
-const WARNING: &str = "this site has series without an external label, so Thanos may have kept the result of only one \
-                       such site; give each site an external label of its own";
+const UNKNOWN_SITES: &str = "this site cannot see the other sites; the result may be incomplete if one is a Thanos \
+                             querier or two have the same labels; for an exact result, give Thanos --query.mode=local";
+
+const UNLABELLED: &str = "this site has series without an external label, so Thanos may have kept the result of only \
+                          one such site; give each site an external label of its own";
 
 /// The labels of this querier.
 pub(super) struct Site<'a> {
@@ -29,13 +36,42 @@ pub(super) struct Site<'a> {
 }
 
 impl Site<'_> {
-    /// Returns the warning for a request with the result `series`, if it needs one.
-    pub(super) async fn warning(
+    /// Returns the warnings for a request with the result `series`.
+    pub(super) async fn warnings(
         &self,
         querier: &Querier,
         request: &ApiRequest,
         series: &[MatrixSeries],
-    ) -> ApiResult<Option<String>> {
+    ) -> ApiResult<Vec<String>> {
+        let (text, partition) = (request.first("query"), self.partition_at_risk(request, series));
+        let (syntax, text, is_empty) = (hold_syntax(text)?, text.to_owned(), series.is_empty());
+        let risks = querier.compute("parse", move || {
+            let _syntax = syntax;
+            let expr = promql::parse::parse(&text, ParserOptions::ALL).ok()?;
+            let (mut selects, mut looks_back) = (false, false);
+            expr.walk(&mut |node| {
+                selects |= matches!(node, Expr::Vector(_) | Expr::Matrix(_));
+                looks_back |= matches!(node, Expr::Vector(_))
+                    || matches!(node, Expr::Matrix(matrix) if matrix.selector.extension.is_some());
+            });
+            let is_unlabelled = partition.is_some_and(|names| depends_on_partition(&expr, &names, is_empty));
+            Some((selects, looks_back, is_unlabelled))
+        });
+        let (selects, looks_back, is_unlabelled) = risks.await.flatten().unwrap_or((true, true, true));
+        let mut warnings = Vec::from_iter(selects.then(|| UNKNOWN_SITES.to_owned()));
+        warnings.extend(is_unlabelled.then(|| UNLABELLED.to_owned()));
+        if looks_back && request.lookback()?.is_none() {
+            let own = promql::format::duration(querier.settings.lookback.as_millis() as i64);
+            warnings.push(format!(
+                "this site used its own lookback of {own}, because Thanos sends none; for another lookback, set \
+                 --query.lookback-delta on the site or give Thanos --query.mode=local"
+            ));
+        }
+        Ok(warnings)
+    }
+
+    /// Returns the labels by which Thanos keeps sites apart, if the result may lack them.
+    fn partition_at_risk(&self, request: &ApiRequest, series: &[MatrixSeries]) -> Option<BTreeSet<String>> {
         let text = request.first("query");
         let is_shown = |name: &str| {
             name != QueryCall::PLACEHOLDER
@@ -45,14 +81,14 @@ impl Site<'_> {
         let is_bare = |set: &Labels| !set.iter().any(|(name, _)| is_shown(name));
         // The text has the placeholder if Thanos planned it from an earlier announcement.
         if !self.announced.iter().any(is_bare) && !text.contains(QueryCall::PLACEHOLDER) {
-            return Ok(None);
+            return None;
         }
         let names = self.announced.iter().flat_map(|set| set.iter().map(|(name, _)| name));
         let mut names = BTreeSet::from_iter(names.map(str::to_owned));
         let is_kept_apart = |one: &MatrixSeries| one.labels.iter().any(|(name, _)| names.contains(name));
         // An empty result of a site without labels may lack matches with the series of another.
         if series.iter().all(is_kept_apart) && !(series.is_empty() && self.announced.iter().all(is_bare)) {
-            return Ok(None);
+            return None;
         }
         // Thanos does not group by its own replica labels.
         names.retain(|name| !request.all("replicaLabels[]").any(|label| label == name));
@@ -60,13 +96,7 @@ impl Site<'_> {
             text.contains(QueryCall::PLACEHOLDER)
                 .then(|| QueryCall::PLACEHOLDER.to_owned()),
         );
-        let (syntax, text, is_empty) = (hold_syntax(text)?, text.to_owned(), series.is_empty());
-        let is_at_risk = querier.compute("parse", move || {
-            let _syntax = syntax;
-            let expr = promql::parse::parse(&text, ParserOptions::ALL);
-            expr.map_or(true, |expr| depends_on_partition(&expr, &names, is_empty))
-        });
-        Ok(is_at_risk.await.unwrap_or(true).then(|| WARNING.to_owned()))
+        Some(names)
     }
 }
 
