@@ -49,9 +49,16 @@ impl Json {
     /// Appends a quoted, escaped string. Like Go, it also escapes `<`, `>` and `&`, so that a response is safe to embed
     /// in HTML.
     pub(crate) fn string(&mut self, text: &str) -> &mut Self {
-        self.escaped(text, |byte| {
-            byte < b' ' || matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
-        })
+        // Comparisons would branch between digits and letters, which is unpredictable in identifiers.
+        static IS_SPECIAL: [bool; 256] = {
+            let (mut table, mut byte) = ([false; 256], 0);
+            while byte < 0x80 {
+                table[byte as usize] = needs_escape(byte) || matches!(byte, b'<' | b'>' | b'&');
+                byte += 1;
+            }
+            table
+        };
+        self.escaped(text, |byte| IS_SPECIAL[usize::from(byte)])
     }
 
     /// Appends a quoted string with only the escapes that JSON requires, the form used for labels.
@@ -137,7 +144,7 @@ impl Json {
 
 /// Whether JSON demands an escape for this byte of a string.
 #[inline]
-fn needs_escape(byte: u8) -> bool {
+const fn needs_escape(byte: u8) -> bool {
     (byte < b' ') | (byte == b'"') | (byte == b'\\')
 }
 
