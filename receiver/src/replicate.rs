@@ -42,7 +42,7 @@ use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize},
@@ -59,7 +59,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// An owner begins its [explanation](Push::explain_refusal) with this text if the series that it refused may fit their
-/// limit. Its refusal then counts as no vote.
+/// limit. Such refusals stand only beside a certain one.
 pub const UNCERTAIN_REFUSAL: &str = "a member at a series limit may have missed stale markers";
 
 /// A [`Push`] that replicates writes across the ring.
@@ -155,9 +155,9 @@ impl Replicator {
         self.shared.missed.take()
     }
 
-    /// Returns the tenants of the writes that some owner was not given since the last call, and the addresses of those
-    /// owners.
-    pub fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeSet<String>) {
+    /// Returns the tenants of the writes with stale markers that some owner was not given since the last call, and the
+    /// addresses of those owners. The flag says that stand-ins made up a quorum, so that hole filling cannot help.
+    pub fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeMap<String, bool>) {
         self.shared.missed.take_undelivered()
     }
 

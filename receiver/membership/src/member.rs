@@ -175,7 +175,8 @@ impl Membership {
             held: AtomicBool::new(false),
             has_remote_writes: AtomicBool::new(false),
             histogram_tenants: Default::default(),
-            refusals: (has_group || settings.ring_file.is_some()).then(Default::default),
+            has_ring: has_group || settings.ring_file.is_some(),
+            refusals: Default::default(),
             confinement: has_group.then(|| Confinement::new(env.clock.clone())),
         });
         let verifier = MemberVerifier::new(registry);
@@ -263,9 +264,7 @@ impl Membership {
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
-        if let Some(refusals) = &membership.gate.refusals {
-            refusals.attach(&membership);
-        }
+        membership.gate.refusals.attach(&membership);
         membership.serve_ring();
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
@@ -310,13 +309,13 @@ impl Membership {
             let group = node.group.as_ref().ok_or(node.no_group_reason())?;
             group.respond(&request).await.map_err(|error| error.to_string())
         });
+        self.serve_undelivered();
         if self.has_ring() {
             self.bucket.serve(handlers);
             handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
             handlers.serve(self, async |node, report| {
                 Ok(node.gossip.respond(report, node.founder()))
             });
-            handlers.serve(self, async |node, writes| Ok(node.exchange_undelivered(writes)));
             handlers.serve_bytes(holes::METHOD, self, holes::respond);
             handlers.serve_bytes(holes::NEWEST_HELD, self, holes::newest_held);
         }

@@ -8,7 +8,7 @@ use model::{
     push::{Exception, SampleKind, WriteOutcome},
     verdict::{Reason, Verdict},
 };
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 /// The votes on one batch.
 #[derive(Debug)]
@@ -40,6 +40,8 @@ struct Diverging {
     sample: u32,
     duplicates: u8,
     rejected: u8,
+    /// How many of the rejections are uncertain. A sample is rejected only if one is certain.
+    uncertain: u8,
     reason: Option<Reason>,
 }
 
@@ -149,16 +151,13 @@ impl Ballot {
         }
     }
 
-    /// Like [`Self::add_verdicts`], but the replica abstains on the series that it refused because of a limit.
+    /// Like [`Self::add_verdicts`], but the series that the replica refused because of a limit may fit it.
     #[cold]
-    pub(crate) fn add_verdicts_without_refusals(&mut self, series: &[u32], outcome: &WriteOutcome) {
-        let mut rest = outcome.clone();
+    pub(crate) fn add_uncertain_verdicts(&mut self, series: &[u32], outcome: &WriteOutcome) {
         let is_refusal = |exception: &&Exception| exception.verdict == Verdict::Rejected(Reason::SeriesLimit);
-        let refused = BTreeSet::from_iter(outcome.exceptions.iter().filter(is_refusal).map(|one| one.series));
-        rest.exceptions.retain(|exception| !refused.contains(&exception.series));
-        let judged = Vec::from_iter(series.iter().copied().filter(|series| !refused.contains(series)));
-        self.add_verdicts(&judged, &rest);
-        refused.into_iter().for_each(|series| self.add_failure(series));
+        let refusals = outcome.exceptions.iter().filter(is_refusal);
+        refusals.for_each(|refusal| self.diverging_sample(refusal).uncertain += 1);
+        self.add_verdicts(series, outcome);
     }
 
     /// Records that a replica that was sent the series will not vote on it.
@@ -169,7 +168,7 @@ impl Ballot {
         self.settle(series);
     }
 
-    fn note(&mut self, exception: &Exception) {
+    fn diverging_sample(&mut self, exception: &Exception) -> &mut Diverging {
         let samples = self.diverging.entry(exception.series).or_default();
         let key = (exception.kind as u8, exception.sample);
         let found = samples.binary_search_by_key(&key, |sample| (sample.kind as u8, sample.sample));
@@ -179,12 +178,17 @@ impl Ballot {
                 sample: exception.sample,
                 duplicates: 0,
                 rejected: 0,
+                uncertain: 0,
                 reason: None,
             };
             samples.insert(position, sample);
             position
         });
-        let sample = &mut samples[position];
+        &mut samples[position]
+    }
+
+    fn note(&mut self, exception: &Exception) {
+        let sample = self.diverging_sample(exception);
         match exception.verdict {
             Verdict::Written => {}
             Verdict::Duplicate => sample.duplicates += 1,
@@ -211,6 +215,14 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
+                Decision::Rejected(_) | Decision::Unavailable
+                    if sample.uncertain > 0 && sample.uncertain >= sample.rejected =>
+                {
+                    if pending > 0 {
+                        return None;
+                    }
+                    whole = Decision::Unavailable;
+                }
                 Decision::Unavailable if self.trusts_lone_refusal && sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
@@ -460,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn an_uncertain_refusal_is_no_vote_but_the_other_verdicts_of_its_replica_are() {
+    fn uncertain_refusals_stand_only_beside_a_certain_one_and_affect_no_other_series() {
         let too_old = exception(1, 1, REFUSED);
         let refusal = outcome(&[exception(0, 0, Verdict::Rejected(Reason::SeriesLimit)), too_old]);
         let admission = outcome(&[too_old]);
@@ -468,12 +480,13 @@ mod tests {
             (0, &[&refusal, &refusal, &admission][..], Some(&refusal)),
             (1, &[&refusal, &refusal], Some(&refusal)),
             (1, &[&admission, &admission], Some(&admission)),
-            (1, &[&refusal, &admission], None),
+            (1, &[&refusal, &admission], Some(&refusal)),
+            (2, &[&refusal], Some(&refusal)),
             (2, &[&admission], None),
             (3, &[], None),
         ] {
             let mut ballot = ballot();
-            (0..uncertain).for_each(|_| ballot.add_verdicts_without_refusals(&[0, 1], &refusal));
+            (0..uncertain).for_each(|_| ballot.add_uncertain_verdicts(&[0, 1], &refusal));
             certain.iter().for_each(|vote| ballot.add_verdicts(&[0, 1], vote));
             assert!(ballot.is_series_settled(1));
             let mut closed = ballot.close();

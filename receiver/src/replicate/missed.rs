@@ -1,9 +1,9 @@
-//! Collects the writes that reached fewer nodes than the replication factor, or did not reach an owner.
+//! Collects the writes that reached fewer nodes than the replication factor, and the stale markers that owners lack.
 
 use crate::ring::{NodeIndex, Placement};
 use model::tenant::Tenant;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Further tenants are recorded as [`Tenant::all`].
 const TENANTS_MAX: usize = 64;
@@ -12,8 +12,8 @@ const TENANTS_MAX: usize = 64;
 pub(super) struct Missed {
     /// The tenants of writes that lack a copy.
     tenants: Mutex<BTreeSet<Tenant>>,
-    /// The tenants of writes that an owner lacks, even if a stand-in has its copy, and the addresses of those owners.
-    undelivered: Mutex<(BTreeSet<Tenant>, BTreeSet<String>)>,
+    /// See [`Replicator::take_undelivered`](super::Replicator::take_undelivered).
+    undelivered: Mutex<(BTreeSet<Tenant>, BTreeMap<String, bool>)>,
 }
 
 fn insert(tenants: &mut BTreeSet<Tenant>, tenant: &Tenant) {
@@ -28,17 +28,18 @@ impl Missed {
     }
 
     #[cold]
-    pub(super) fn note_undelivered(&self, tenant: &Tenant, placement: &Placement, owner: NodeIndex) {
+    pub(super) fn note_undelivered(&self, tenant: &Tenant, placement: &Placement, owner: NodeIndex, is_lasting: bool) {
         let (tenants, owners) = &mut *self.undelivered.lock();
         insert(tenants, tenant);
-        owners.insert(placement.nodes()[owner as usize].address.clone());
+        let address = placement.nodes()[owner as usize].address.clone();
+        *owners.entry(address).or_default() |= is_lasting;
     }
 
     pub(super) fn take(&self) -> BTreeSet<Tenant> {
         std::mem::take(&mut self.tenants.lock())
     }
 
-    pub(super) fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeSet<String>) {
+    pub(super) fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeMap<String, bool>) {
         std::mem::take(&mut self.undelivered.lock())
     }
 }

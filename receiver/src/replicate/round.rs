@@ -30,15 +30,19 @@ use model::{
     label::Labels,
     memory::Consumer,
     push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    stale::is_stale,
     time::Timestamp,
 };
 use proto::grpc::push_client::BY_LABELS;
 use smallvec::SmallVec;
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::Poll,
     time::Duration,
 };
@@ -90,6 +94,8 @@ pub(super) struct Round<'a> {
     /// Whether a node has explained why it refused series.
     is_explained: bool,
     has_refusal: bool,
+    /// Present if the batch has stale markers, and then true once a stand-in replaces a node that was sent them.
+    markers: Option<Arc<AtomicBool>>,
 }
 
 impl<'a> Round<'a> {
@@ -124,6 +130,7 @@ impl<'a> Round<'a> {
             last_failure: None,
             is_explained: false,
             has_refusal: false,
+            markers: has_stale_marker(batch).then(Arc::default),
             shared,
             view,
             placement,
@@ -236,10 +243,30 @@ impl<'a> Round<'a> {
         if copies_min < self.view.rule.copies() {
             self.shared.missed.note(&self.batch.tenant);
         }
-        for node in self.availability.passed_over(self.view.rule.copies()) {
-            (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, node);
+        if self.markers.is_some() && !self.availability.is_all_prompt {
+            self.note_passed_over();
         }
         parts
+    }
+
+    /// Records the owners that are not sent this batch's stale markers.
+    #[cold]
+    fn note_passed_over(&self) {
+        let (rule, mut passed_over) = (self.view.rule, BTreeMap::new());
+        for hash in self.hashes.iter().copied().filter(|hash| *hash != 0) {
+            let (owners, targets) = (
+                self.placement.owners(hash),
+                self.availability.targets(&self.placement, hash),
+            );
+            let is_sent = |owner: &&NodeIndex| targets.contains(owner) && self.availability.is_usable(**owner);
+            let is_lasting = owners.iter().filter(is_sent).count() < usize::from(rule.accept_at());
+            for owner in owners.iter().filter(|owner| !is_sent(owner)) {
+                *passed_over.entry(*owner).or_default() |= is_lasting;
+            }
+        }
+        for (owner, is_lasting) in passed_over {
+            (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, owner, is_lasting);
+        }
     }
 
     /// Counts the owners that get no part because they are down.
@@ -265,7 +292,7 @@ impl<'a> Round<'a> {
         // and one may open or close during the push.
         let before = process(&shared);
         let (pushed, tenant) = (self.push(&part), self.batch.tenant.clone());
-        let placement = Arc::clone(&self.view.placement);
+        let markers = (self.markers.clone()).map(|markers| (markers, Arc::clone(&self.view.placement)));
         let side = match &self.view.replicas[part.node as usize] {
             Replica::Local => Side::Local,
             Replica::Remote(_) => Side::Remote,
@@ -277,7 +304,10 @@ impl<'a> Round<'a> {
             let process = before.or_else(|| process(&shared));
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
                 shared.missed.note(&tenant);
-                shared.missed.note_undelivered(&tenant, &placement, part.node);
+                if let Some((has_stand_in, placement)) = markers {
+                    let is_lasting = has_stand_in.load(Ordering::Relaxed);
+                    (shared.missed).note_undelivered(&tenant, &placement, part.node, is_lasting);
+                }
             }
             // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;
@@ -407,7 +437,7 @@ impl<'a> Round<'a> {
         };
         if let Some(note) = note.as_ref().filter(|note| note.starts_with(UNCERTAIN_REFUSAL)) {
             self.last_failure = Some(note.to_string());
-            return self.ballot.add_verdicts_without_refusals(series, outcome);
+            return self.ballot.add_uncertain_verdicts(series, outcome);
         }
         self.ballot.add_verdicts(series, outcome);
         // An older member gives no explanation for refusing series. Do not let that erase an explanation from another
@@ -530,6 +560,16 @@ impl<'a> Round<'a> {
             self.ballot.add_pending(index);
             self.substitutes.entry(index).or_default().push(node);
         }
+        if let Some(has_stand_in) = self.markers.as_ref().filter(|_| !parts.is_empty()) {
+            has_stand_in.store(true, Ordering::Relaxed);
+            // A node that is only slow may yet get the markers.
+            for node in (0..self.excluded.len() as NodeIndex)
+                .filter(|node| self.excluded[*node as usize] || !self.availability.is_usable(*node))
+            {
+                let is_lasting = !self.in_flight.contains_key(&node);
+                (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, node, is_lasting);
+            }
+        }
         for part in parts.into_values() {
             let metrics = &self.shared.metrics;
             if hedge { &metrics.hedges } else { &metrics.substitutes }.inc();
@@ -554,6 +594,7 @@ impl<'a> Round<'a> {
         };
         let what = match nodes < usize::from(rule.accept_at()) {
             true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
+            false if unreachable == 0 && self.has_refusal => "a series limit is undecided".to_owned(),
             false => format!("{unreachable} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {
@@ -594,6 +635,11 @@ async fn yield_now() {
         Poll::Pending
     })
     .await;
+}
+
+fn has_stale_marker(batch: &WriteBatch) -> bool {
+    batch.floats.iter().any(|sample| is_stale(sample.value))
+        || batch.histograms.iter().any(|sample| sample.histogram.is_stale())
 }
 
 fn panic_error() -> PushError {

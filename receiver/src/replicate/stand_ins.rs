@@ -30,7 +30,7 @@ enum Health {
 /// The state of each node when a batch arrived.
 pub(super) struct Availability {
     nodes: Vec<Health>,
-    is_all_prompt: bool,
+    pub(super) is_all_prompt: bool,
     quorum: usize,
     /// The least time to wait for slow owners.
     pub(super) patience: Duration,
@@ -86,20 +86,6 @@ impl Availability {
         (0..self.nodes.len() as NodeIndex)
             .filter(|node| !self.is_usable(*node))
             .count()
-    }
-
-    /// Returns the nodes that may not be sent all the series that they own. Slow ones are replaced only if there are
-    /// enough of them to deny a series its quorum.
-    pub(super) fn passed_over(&self, copies: usize) -> Vec<NodeIndex> {
-        if self.is_all_prompt {
-            return Vec::new();
-        }
-        let nodes = 0..self.nodes.len() as NodeIndex;
-        let mut troubled = Vec::from_iter(nodes.filter(|node| self.nodes[*node as usize] != Health::Prompt));
-        if troubled.len() + self.quorum <= copies {
-            troubled.retain(|node| !self.is_usable(*node));
-        }
-        troubled
     }
 
     /// Returns the nodes for a series. An owner that is down and has no stand-in stays in the list.

@@ -8,6 +8,7 @@ use model::{
     label::Labels,
     push::{SeriesId, SeriesRef, conformance, memory::MemorySink},
     sample::FloatSample,
+    stale::STALE_NAN,
     verdict::Verdict,
 };
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -667,4 +668,21 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
     set_up(&cluster.remote[1..], false);
     let refusal = cluster.push(&new_series(40, NOW + 3)).await.unwrap_err().to_string();
     assert!(refusal.contains("write quorum not reached"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn owners_that_miss_stale_markers_are_reported_and_for_good_if_stand_ins_made_the_quorum() {
+    for (down, value, expected) in [
+        (1, 1.0, &[][..]),
+        (1, STALE_NAN, &[("n2:1", false)]),
+        (2, STALE_NAN, &[("n2:1", true), ("n3:1", true)]),
+    ] {
+        let (cluster, mut batch) = (cluster(4, 3), new_series(50, NOW));
+        batch.floats[0].value = value;
+        (cluster.remote.iter().take(down)).for_each(|node| node.up.store(false, Ordering::Relaxed));
+        cluster.push(&batch).await.unwrap();
+        let (tenants, owners) = cluster.replicator.take_undelivered();
+        let owners = Vec::from_iter(owners.iter().map(|(owner, is_lasting)| (owner.as_str(), *is_lasting)));
+        assert_eq!((tenants.len(), &owners[..]), (expected.len().min(1), expected));
+    }
 }

@@ -153,7 +153,6 @@ async fn a_series_limit_is_final_only_once_no_member_can_have_undelivered_stale_
         "{status} {text}"
     );
     assert_eq!(first.write_series("up", "pod", 0..5).await.0, 204);
-    // Only the third member misses the retries, so they do not prolong the doubt.
     until_async("the refusal stands", || async {
         let (status, text) = first.write_series("up", "pod", 0..50).await;
         status == 400 && text.contains("series_limit") && !text.contains("stale markers")

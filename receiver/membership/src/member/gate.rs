@@ -34,8 +34,8 @@ pub(super) struct Gate {
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
     pub(super) histogram_tenants: HistogramTenants,
-    /// `None` outside a ring.
-    pub(super) refusals: Option<Refusals>,
+    pub(super) has_ring: bool,
+    pub(super) refusals: Refusals,
 }
 
 impl Gate {
@@ -62,14 +62,14 @@ impl Gate {
         fence: impl Send + 'a,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let stored = self.ingester.push(batch, received);
-        let Some(refusals) = &self.refusals else {
+        if !self.has_ring {
             return stored;
-        };
+        }
         Box::pin(async move {
             let outcome = stored.await?;
             drop(fence);
             if outcome.has_refused_series() {
-                Box::pin(refusals.note(&batch.tenant)).await;
+                Box::pin(self.refusals.note(&batch.tenant)).await;
             }
             Ok(outcome)
         })
@@ -109,7 +109,7 @@ impl Push for Gate {
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
         let note = self.ingester.explain_refusal(tenant);
-        if !self.refusals.as_ref().is_some_and(|all| all.are_uncertain(tenant)) {
+        if !self.refusals.are_uncertain(tenant) {
             return note;
         }
         Some(note.map_or(UNCERTAIN_REFUSAL.into(), |note| {

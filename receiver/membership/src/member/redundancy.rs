@@ -2,8 +2,8 @@
 
 mod concern;
 mod settled;
+mod undelivered;
 pub(super) mod custody;
 pub(super) mod repair;
 pub(super) mod holes;
-pub(super) mod undelivered;
 pub(super) mod refusals;

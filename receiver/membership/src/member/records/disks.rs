@@ -110,7 +110,7 @@ pub(crate) struct Progress {
     /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
-    /// The recent writes that their owners may not have fetched yet.
+    /// The recent stale markers that their owners may not have fetched yet.
     #[serde(default, skip_serializing_if = "Undelivered::is_empty")]
     pub(crate) undelivered_writes: Undelivered,
     /// The minute since 1970 in which that last held, because a member that is down cannot withdraw its report.
@@ -126,7 +126,7 @@ pub(crate) struct Progress {
     pub(crate) has_failed: bool,
 }
 
-/// Writes that did not reach all their owners, by the hashes of their tenants and of those owners' addresses.
+/// Stale markers that did not reach all their owners, by the hashes of their tenants and of those owners' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Undelivered {
@@ -135,7 +135,7 @@ pub(crate) struct Undelivered {
 }
 
 impl Undelivered {
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.owners.is_empty()
     }
 }
@@ -157,9 +157,13 @@ impl MissedScope {
     }
 
     /// Adds `tenants`. Returns `None` if there are too many to list.
-    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
-        self.tenants.extend(tenants.iter().map(Self::key));
-        (self.tenants.len() <= Self::TENANTS_MAX && !tenants.iter().any(Tenant::is_all)).then_some(self)
+    pub(crate) fn with(self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
+        (self.with_keys(tenants.iter().map(Self::key))).filter(|_| !tenants.iter().any(Tenant::is_all))
+    }
+
+    pub(crate) fn with_keys(mut self, keys: impl Iterator<Item = u32>) -> Option<Self> {
+        self.tenants.extend(keys);
+        (self.tenants.len() <= Self::TENANTS_MAX).then_some(self)
     }
 }
 

@@ -1,17 +1,17 @@
-//! Decides whether this member's refusals of a tenant's new series are certain.
+//! Decides whether this node's refusals of a tenant's new series are certain.
 //!
-//! A member that missed stale markers counts series that have ended, so its refusals are uncertain while it is
-//! [reported](super::undelivered) to lack writes. Reports take time to arise and to spread. So when a member begins to
-//! refuse a tenant's series, it asks all others for theirs, and waits for that time only if one cannot answer.
+//! They are not while it is [reported](super::undelivered) to lack the tenant's stale markers. Reports take time to
+//! spread, so a member that refuses series asks the others for theirs. When a node turns out to be silent, the member
+//! waits until that node's report can have arrived through others.
 
-use super::undelivered::{Exchange, IRRELEVANT_AFTER};
+use super::undelivered::Ask;
 use crate::member::{Membership, records::disks::Undelivered};
 use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
 use proto::peer::Error;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
@@ -19,35 +19,86 @@ use std::{
 /// The time from a missed write until every member has the report of it.
 const REPORTED_AFTER: Duration = Duration::from_secs(15);
 
+/// The least time between two waits, so that a rolling restart does not hold back a tenant that stays at its limit.
+const WAIT_PERIOD_MIN: Duration = Duration::from_secs(60);
+
 /// A pause after which a tenant's refusals begin a new episode.
 const PAUSE: Duration = Duration::from_secs(2 * 60);
 
-/// A run of refusals of one tenant's series. The times are monotonic.
-#[derive(Clone, Copy)]
-struct Episode {
-    first: Duration,
-    latest: Duration,
-    /// Whether all nodes confirmed, at its beginning, that this member lacks no write. `None` until they were asked.
-    is_confirmed: Option<bool>,
+/// A survey is used for this long per member, and for at least a second, so that its cost does not grow with the ring.
+const SURVEY_AGE_PER_MEMBER: Duration = Duration::from_millis(50);
+
+/// Names all routers among the silent nodes, because members cannot ask them.
+const ROUTERS: &str = "";
+
+/// The other nodes' answers at one time.
+#[derive(Default)]
+struct Survey {
+    expires: Duration,
+    reports: Vec<Undelivered>,
+    silent: Arc<BTreeSet<String>>,
 }
 
-impl Episode {
-    /// An old episode is certain even during an outage, because retries would hold back the sender's other series.
-    fn is_uncertain(&self, now: Duration, is_reported: impl FnOnce() -> bool) -> bool {
-        let is_early = self.is_confirmed != Some(true) && now < self.first + REPORTED_AFTER;
-        is_early || (now < self.first + IRRELEVANT_AFTER && is_reported())
+impl Survey {
+    async fn of(membership: &Membership) -> Self {
+        let (members, began) = (membership.replicator.peers(), membership.monotonic());
+        let ask = async |(address, is_up): &(String, bool)| match is_up {
+            true => Some(membership.client.call(address, &Ask).await),
+            false => None,
+        };
+        let answers = join_all(Vec::from_iter(members.iter().map(ask))).await;
+        let (mut reports, mut silent, mut has_router) = (Vec::new(), BTreeSet::new(), membership.undelivered().1);
+        for ((address, _), answer) in members.iter().zip(answers) {
+            match answer {
+                Some(Ok((report, relays))) => {
+                    reports.push(report);
+                    has_router |= relays;
+                }
+                // Earlier releases and Thanos keep no report.
+                Some(Err(Error::Unsupported)) => {}
+                Some(Err(_)) | None => drop(silent.insert(address.clone())),
+            }
+        }
+        silent.extend(has_router.then(|| ROUTERS.to_owned()));
+        let age = (SURVEY_AGE_PER_MEMBER * members.len() as u32).max(Duration::from_secs(1));
+        Self {
+            // A survey that timed out also serves the writes that waited for it.
+            expires: (began + age).max(membership.monotonic() + age / 2),
+            reports,
+            silent: Arc::new(silent),
+        }
     }
 }
 
-/// The reports of all other nodes, or `None` if some are unknown.
-type Reports = Option<Vec<Undelivered>>;
+/// A run of refusals of one tenant's series. The times are monotonic.
+#[derive(Default)]
+struct Episode {
+    latest: Duration,
+    /// What the latest survey said.
+    is_reported: bool,
+    silent: Arc<BTreeSet<String>>,
+    /// When the latest wait for the reports of silent nodes began.
+    waits_since: Option<Duration>,
+}
+
+impl Episode {
+    fn extend(&mut self, silent: &Arc<BTreeSet<String>>, now: Duration) {
+        if !silent.is_subset(&self.silent) && self.waits_since.is_none_or(|since| now >= since + WAIT_PERIOD_MIN) {
+            self.waits_since = Some(now);
+        }
+        (self.latest, self.silent) = (now, Arc::clone(silent));
+    }
+
+    fn is_uncertain(&self, now: Duration) -> bool {
+        self.is_reported || self.waits_since.is_some_and(|since| now < since + REPORTED_AFTER)
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Refusals {
     membership: OnceLock<Weak<Membership>>,
     episodes: Mutex<BTreeMap<Tenant, Episode>>,
-    /// When the other members were last asked, and their answers. Tenants that wait for the lock share the next round.
-    asked: tokio::sync::Mutex<Option<(Duration, Reports)>>,
+    survey: tokio::sync::Mutex<Survey>,
 }
 
 impl Refusals {
@@ -55,75 +106,38 @@ impl Refusals {
         self.membership.get_or_init(|| Arc::downgrade(membership));
     }
 
-    /// Returns the membership and this member's address, if it is one of several owners of its series.
-    fn replica(&self) -> Option<(Arc<Membership>, String)> {
+    /// Returns the membership and this node's address in the placement, if it owns series.
+    fn owner(&self) -> Option<(Arc<Membership>, String)> {
         let membership = self.membership.get()?.upgrade()?;
         let (placement, own) = membership.replicator.own_placement()?;
-        let address = placement.nodes()[usize::from(own)].address.clone();
-        (placement.replication_factor() > 1).then_some((membership, address))
+        Some((membership, placement.nodes()[usize::from(own)].address.clone()))
     }
 
-    /// Records a refusal. At the beginning of an episode, this waits for the other members.
+    /// Records a refusal. This may wait for the other members.
     pub(crate) async fn note(&self, tenant: &Tenant) {
-        let Some((membership, address)) = self.replica() else {
+        let Some((membership, address)) = self.owner() else {
             return;
         };
-        let episode = self.extend_episode(tenant, membership.monotonic());
-        if episode.is_confirmed.is_some() {
-            return;
+        let mut survey = self.survey.lock().await;
+        if membership.monotonic() >= survey.expires {
+            *survey = Survey::of(&membership).await;
+            let now = membership.monotonic();
+            self.episodes.lock().retain(|_, episode| now < episode.latest + PAUSE);
         }
-        let mut asked = self.asked.lock().await;
-        let (_, reports) = match &mut *asked {
-            Some(round) if round.0 >= episode.first => round,
-            outdated => outdated.insert((membership.monotonic(), reports(&membership).await)),
-        };
-        let is_clear = |report: &Undelivered| !report.includes(tenant, &address) && !report.has_router();
-        if let Some(episode) = self.episodes.lock().get_mut(tenant) {
-            (episode.is_confirmed).get_or_insert_with(|| reports.as_ref().is_some_and(|all| all.iter().all(is_clear)));
-        }
-    }
-
-    fn extend_episode(&self, tenant: &Tenant, now: Duration) -> Episode {
         let mut episodes = self.episodes.lock();
-        let is_running = |episode: &Episode| now < episode.latest + PAUSE;
-        if !episodes.get(tenant).is_some_and(is_running) {
-            episodes.retain(|_, episode| is_running(episode));
-        }
-        let episode = episodes.entry(tenant.clone()).or_insert(Episode {
-            first: now,
-            latest: now,
-            is_confirmed: None,
-        });
-        episode.latest = now;
-        *episode
+        let episode = episodes.entry(tenant.clone()).or_default();
+        episode.extend(&survey.silent, membership.monotonic());
+        episode.is_reported = survey.reports.iter().any(|report| report.includes(tenant, &address));
     }
 
-    /// Returns whether the series of `tenant` that this member has just refused may fit their limit.
+    /// Returns whether the series of `tenant` that this node has just refused may fit their limit.
     pub(crate) fn are_uncertain(&self, tenant: &Tenant) -> bool {
-        let episode = self.episodes.lock().get(tenant).copied();
-        episode
-            .zip(self.replica())
-            .is_some_and(|(episode, (membership, address))| {
-                let is_reported = || membership.is_reported_undelivered(tenant, &address);
-                episode.is_uncertain(membership.monotonic(), is_reported)
-            })
+        self.owner().is_some_and(|(membership, address)| {
+            let now = membership.monotonic();
+            let is_surveyed = (self.episodes.lock().get(tenant)).is_some_and(|episode| episode.is_uncertain(now));
+            is_surveyed || membership.is_reported_undelivered(tenant, &address)
+        })
     }
-}
-
-/// Asks every member for its report. Earlier releases and Thanos keep none.
-async fn reports(membership: &Membership) -> Reports {
-    if membership.unreachable_count() > 0 {
-        return None;
-    }
-    let (members, request) = (membership.peer_addresses(), Exchange::default());
-    let responses = join_all(members.iter().map(|member| membership.client.call(member, &request))).await;
-    let supported = responses
-        .into_iter()
-        .filter(|response| *response != Err(Error::Unsupported));
-    supported
-        .map(Result::ok)
-        .chain([Some(membership.undelivered())])
-        .collect()
 }
 
 #[cfg(test)]
@@ -131,22 +145,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_are_uncertain_until_reports_can_have_arrived_and_then_for_five_minutes_at_most() {
-        for (is_confirmed, is_reported, certain_from) in [
-            (Some(true), false, 0),
-            (Some(false), false, 15),
-            (None, false, 15),
-            (Some(true), true, 315),
-        ] {
-            let (refusals, tenant) = (Refusals::default(), Tenant::default());
-            for second in 0..400 {
-                let now = Duration::from_secs(1000 + second);
-                let mut episode = refusals.extend_episode(&tenant, now);
-                episode.is_confirmed = is_confirmed;
-                assert_eq!(episode.is_uncertain(now, || is_reported), second < certain_from);
-            }
-            let later = Duration::from_secs(1400) + PAUSE;
-            assert_eq!(refusals.extend_episode(&tenant, later).first, later);
-        }
+    fn a_node_that_falls_silent_causes_one_wait_and_at_most_one_a_minute() {
+        let uncertain_seconds = |silent: fn(u64) -> Option<u64>| {
+            let mut episode = Episode::default();
+            Vec::from_iter((0..200).filter(|second| {
+                let (now, silent) = (
+                    Duration::from_secs(*second),
+                    silent(*second).map(|node| node.to_string()),
+                );
+                episode.extend(&Arc::new(BTreeSet::from_iter(silent)), now);
+                episode.is_uncertain(now)
+            }))
+        };
+        assert!(uncertain_seconds(|_| None).is_empty());
+        assert_eq!(uncertain_seconds(|_| Some(1)), Vec::from_iter(0..15));
+        assert_eq!(
+            uncertain_seconds(|second| (second >= 90).then_some(1)),
+            Vec::from_iter(90..105)
+        );
+        let in_turn = uncertain_seconds(|second| Some(second / 10));
+        assert_eq!(in_turn, Vec::from_iter((0..200).filter(|second| second % 60 < 15)));
     }
 }

@@ -79,7 +79,6 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         state.saved.stopped.take()
     };
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        node.note_undelivered_before_start(stopped.as_ref());
         node.note_missed_copies(stopped);
     }
     let task = async move {
@@ -97,7 +96,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 }
 
 impl Membership {
-    fn note_missed_copies(&self, scope: Option<MissedScope>) {
+    pub(super) fn note_missed_copies(&self, scope: Option<MissedScope>) {
         let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
@@ -105,7 +104,7 @@ impl Membership {
     }
 
     /// Returns what this member has reported and not all members have repaired yet.
-    fn open_scope(&self) -> Option<MissedScope> {
+    pub(super) fn open_scope(&self) -> Option<MissedScope> {
         let progress = self.repair.progress.lock().clone();
         let is_published = self
             .gossip
