@@ -118,6 +118,7 @@ impl Build<'_> {
             querier.clone(),
             view,
             reading.selector.clone(),
+            self.settings.thanos.has_disjoint_sites,
         ))
     }
 }

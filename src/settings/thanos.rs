@@ -42,6 +42,11 @@ pub struct ThanosSettings {
     #[arg(long = "compat.query-mode", env = "NARTHEX_COMPAT_QUERY_MODE", value_name = "MODE", default_value = "local", value_parser = ["local", "distributed"])]
     pub(crate) query_mode: String,
 
+    /// Declare that a Thanos querier in distributed mode above this one has this one's lookback and reads only Narthex
+    /// queriers, no two with the same external labels. Otherwise its results have a warning
+    #[arg(long = "compat.disjoint-sites", env = "NARTHEX_COMPAT_DISJOINT_SITES", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
+    pub(crate) has_disjoint_sites: bool,
+
     /// With --compat.thanos, a range query without a step gets 250 steps of at least this length
     #[arg(long = "compat.default-step", env = "NARTHEX_COMPAT_DEFAULT_STEP", value_name = "DURATION", default_value = "1s", value_parser = duration)]
     pub default_step: Duration,

@@ -38,10 +38,12 @@ const STEPS_MAX: i64 = 1_000_000;
 
 /// Returns the function that evaluates the calls of Thanos's Query API. `view` shows a source as the StoreAPI shows it to
 /// Thanos, and `selector` has the labels that the querier announces although its series lack them.
+/// `has_disjoint_sites` is the operator's word on what Thanos does not tell a site, and ends the warnings about it.
 pub fn thanos_queries(
     querier: Arc<Querier>,
     view: impl Fn(Arc<dyn SelectTenants>) -> Arc<dyn SelectTenants> + Send + Sync + 'static,
     selector: Labels,
+    has_disjoint_sites: bool,
 ) -> impl Fn(QueryCall) -> BoxFuture<'static, Result<Body, QueryFailure>> + Send + Sync + 'static {
     let view: View = Arc::new(view);
     move |call| {
@@ -49,7 +51,7 @@ pub fn thanos_queries(
         Box::pin(async move {
             let tenants = charged_tenants(&querier, &call).await.map_err(failure)?;
             let lease = querier.limits().quota.lease(&tenants.as_slice()[0]);
-            let served = serve(&querier, call, tenants, view, &selector);
+            let served = serve(&querier, call, tenants, view, (&selector, has_disjoint_sites));
             lease.scope(Box::pin(served)).await.map_err(failure)
         })
     }
@@ -116,7 +118,7 @@ async fn serve(
     mut call: QueryCall,
     tenants: TenantSet,
     view: View,
-    selector: &Labels,
+    (selector, has_disjoint_sites): (&Labels, bool),
 ) -> ApiResult<Body> {
     let (now, scope) = (querier.env.clock.now(), call.scope.clone());
     let tenants = tenants.showing(scope.sees_all_tenants().then_some(StoredLabels::AllTenants));
@@ -154,6 +156,7 @@ async fn serve(
             announced: &call.partitions,
             selector,
             replica_labels: evaluation.replica_labels(),
+            is_declared_safe: has_disjoint_sites,
         };
         result.warnings.extend(site.warnings(querier, &request, &series).await?);
     }

@@ -560,8 +560,9 @@ impl<'a> Round<'a> {
             self.ballot.add_pending(index);
             self.substitutes.entry(index).or_default().push(node);
         }
-        if let Some(has_stand_in) = self.markers.as_ref().filter(|_| !parts.is_empty()) {
-            has_stand_in.store(true, Ordering::Relaxed);
+        if let Some(has_stand_in) = &self.markers
+            && (has_stand_in.fetch_or(!parts.is_empty(), Ordering::Relaxed) || !parts.is_empty())
+        {
             // A node that is only slow may yet get the markers.
             for node in (0..self.excluded.len() as NodeIndex)
                 .filter(|node| self.excluded[*node as usize] || !self.availability.is_usable(*node))

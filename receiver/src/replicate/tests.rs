@@ -686,3 +686,14 @@ async fn owners_that_miss_stale_markers_are_reported_and_for_good_if_stand_ins_m
         assert_eq!((tenants.len(), &owners[..]), (expected.len().min(1), expected));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_stalled_owners_are_reported_before_a_stand_in_acknowledges_stale_markers() {
+    let (cluster, mut batch) = (cluster(4, 3), new_series(50, NOW));
+    batch.floats[0].value = STALE_NAN;
+    (cluster.remote.iter().take(2)).for_each(|node| node.hangs.store(true, Ordering::Relaxed));
+    cluster.world.instant_sleep_ms.store(PATIENCE_MS, Ordering::Relaxed);
+    cluster.push(&batch).await.unwrap();
+    let (_, owners) = cluster.replicator.take_undelivered();
+    assert!(owners.contains_key("n2:1") && owners.contains_key("n3:1"), "{owners:?}");
+}

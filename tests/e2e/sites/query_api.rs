@@ -149,6 +149,13 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     distributed(None, "count(last_over_time(latency[1m]))", &[], &[2.0], &both[..1])?;
     distributed(None, "count(last_over_time(latency[2m:1m]))", &[], &[2.0], &both)?;
     distributed(None, "vector(3)", &[], &[3.0], &[])?;
+    let declared = Node::narthex(Some("query"))?.start(&[&node.endpoint(), "--compat.disjoint-sites"])?;
+    eventually(|| {
+        let fields = [Bytes(1, b"count(latency)"), Number(2, end), plan];
+        let reply = call(&declared, "Query", None, &fields)?;
+        ensure!(reply.values() == Some(vec![2.0]), "{reply:?}");
+        Ok(())
+    })?;
     expect("time()", &[], &[end as f64])?;
     expect("count(latency offset -10m)", &[], &[])?;
     expect("count(latency offset -10m)", &[Number(12, 900)], &[2.0])?;

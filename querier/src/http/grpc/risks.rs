@@ -3,6 +3,7 @@
 //! Thanos tells a site neither its other sites nor its lookback, so a site warns whenever either could matter. No
 //! announcement makes the result exact. With the times of its data, Thanos would silently leave out a young site. With all
 //! times, the site is always asked, but Thanos then leaves out its oldest Thanos site in the same way.
+//! The operator can rule both out, because Thanos caches no result that has a warning, and its ruler alerts on them.
 //!
 //! Thanos adds the labels that its sites announce to the grouping of each aggregation that it sends them. Of results with
 //! equal labels it keeps only one, so a result that has none of those labels may replace that of another site. If only
@@ -21,7 +22,8 @@ use proto::thanos::QueryCall;
 use std::collections::BTreeSet;
 
 const UNKNOWN_SITES: &str = "this site cannot see the other sites; the result may be incomplete if one is a Thanos \
-                             querier or two have the same labels; for an exact result, give Thanos --query.mode=local";
+                             querier or two have the same labels; give Thanos --query.mode=local, or see \
+                             --compat.disjoint-sites";
 
 const UNLABELLED: &str = "this site has series without an external label, so Thanos may have kept the result of only \
                           one such site; give each site an external label of its own";
@@ -33,6 +35,8 @@ pub(super) struct Site<'a> {
     pub(super) selector: &'a Labels,
     /// The labels that the query's deduplication has removed.
     pub(super) replica_labels: &'a [String],
+    /// Whether all sites are said to be Narthex queriers with labels of their own and Thanos's lookback.
+    pub(super) is_declared_safe: bool,
 }
 
 impl Site<'_> {
@@ -58,13 +62,13 @@ impl Site<'_> {
             Some((selects, looks_back, is_unlabelled))
         });
         let (selects, looks_back, is_unlabelled) = risks.await.flatten().unwrap_or((true, true, true));
-        let mut warnings = Vec::from_iter(selects.then(|| UNKNOWN_SITES.to_owned()));
+        let mut warnings = Vec::from_iter((selects && !self.is_declared_safe).then(|| UNKNOWN_SITES.to_owned()));
         warnings.extend(is_unlabelled.then(|| UNLABELLED.to_owned()));
-        if looks_back && request.lookback()?.is_none() {
+        if looks_back && !self.is_declared_safe && request.lookback()?.is_none() {
             let own = promql::format::duration(querier.settings.lookback.as_millis() as i64);
             warnings.push(format!(
-                "this site used its own lookback of {own}, because Thanos sends none; for another lookback, set \
-                 --query.lookback-delta on the site or give Thanos --query.mode=local"
+                "this site used its own lookback of {own}, because Thanos sends none; give Thanos --query.mode=local, or \
+                 see --compat.disjoint-sites"
             ));
         }
         Ok(warnings)
