@@ -10,6 +10,7 @@ mod identities;
 mod lone_refusals;
 mod missed;
 mod part;
+mod markers;
 pub mod quorum;
 mod reachability;
 mod stand_ins;
@@ -93,6 +94,7 @@ impl Replicator {
             local_samples: AtomicUsize::new(0),
             process,
             missed: missed::Missed::default(),
+            undelivered: Default::default(),
             logged_duplicate_process: AtomicBool::new(false),
         };
         Arc::new(Self {
@@ -155,10 +157,10 @@ impl Replicator {
         self.shared.missed.take()
     }
 
-    /// Returns the tenants of the writes with stale markers that some owner was not given since the last call, and the
-    /// addresses of those owners. The flag says that stand-ins made up a quorum, so that hole filling cannot help.
-    pub fn take_undelivered(&self) -> (BTreeSet<Tenant>, BTreeMap<String, bool>) {
-        self.shared.missed.take_undelivered()
+    /// Returns how many acknowledged stale markers did not reach an owner since the last call, by tenant and by the
+    /// address of that owner. Those of many tenants are counted for [`Tenant::all`].
+    pub fn take_undelivered(&self) -> BTreeMap<(Tenant, String), u64> {
+        std::mem::take(&mut self.shared.undelivered.lock())
     }
 
     /// Returns whether every copy that this node has sent was stored or counted as missed.

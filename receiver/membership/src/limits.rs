@@ -136,7 +136,9 @@ impl LimitBook {
     fn share_of(&self, tenant: &Tenant, limit: u64) -> u64 {
         let ring = self.ring.get();
         ring.map_or(limit, |ring| {
-            share::part_of(limit, ring.replicator.share_of(tenant), ring.group_size(tenant))
+            let part = share::part_of(limit, ring.replicator.share_of(tenant), ring.group_size(tenant));
+            // Series whose stale markers this node missed still count here.
+            part.saturating_add(ring.missed_markers(tenant).min(part))
         })
     }
 

@@ -1,7 +1,7 @@
 //! Decides what a split vote on a series limit means while an owner is missing.
 //!
-//! The owner that refuses may have missed stale markers, and cannot fetch them without the missing one, so the sender
-//! retries at first. Those series stop counting after five minutes. From then on the refusal stands, because replicas
+//! The owner that refuses may lack stale markers that nobody reported, and cannot fetch them without the missing one, so
+//! the sender retries at first. Those series stop counting after five minutes. From then on the refusal stands, because replicas
 //! reach a limit at different moments, and retrying would hold back the sender's other series for the whole outage.
 
 use model::tenant::Tenant;

@@ -13,6 +13,7 @@ use super::{
     ballot::Ballot,
     catalog::{EntryRef, Side},
     identities::Identities,
+    markers::Markers,
     part::Part,
     retryable_error,
     shared::Shared,
@@ -30,19 +31,15 @@ use model::{
     label::Labels,
     memory::Consumer,
     push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
-    stale::is_stale,
     time::Timestamp,
 };
 use proto::grpc::push_client::BY_LABELS;
 use smallvec::SmallVec;
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     task::Poll,
     time::Duration,
 };
@@ -94,8 +91,9 @@ pub(super) struct Round<'a> {
     /// Whether a node has explained why it refused series.
     is_explained: bool,
     has_refusal: bool,
-    /// Present if the batch has stale markers, and then true once a stand-in replaces a node that was sent them.
-    markers: Option<Arc<AtomicBool>>,
+    /// The batch's unconfirmed stale markers. They count as undelivered only if it is acknowledged.
+    markers: Option<Markers>,
+    is_acknowledged: bool,
 }
 
 impl<'a> Round<'a> {
@@ -130,7 +128,8 @@ impl<'a> Round<'a> {
             last_failure: None,
             is_explained: false,
             has_refusal: false,
-            markers: has_stale_marker(batch).then(Arc::default),
+            markers: None,
+            is_acknowledged: false,
             shared,
             view,
             placement,
@@ -150,6 +149,8 @@ impl<'a> Round<'a> {
         if undecidable.is_some() {
             return Err(self.unavailable());
         }
+        let owners = |series: usize| self.placement.owners(self.hashes[series]);
+        self.markers = Markers::of(self.batch, &self.view.placement, owners);
         for part in parts {
             self.launch(part);
         }
@@ -175,10 +176,14 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        match self.ballot.close() {
-            Some(outcome) => Ok(self.with_references(outcome)),
-            None => Err(self.unavailable()),
+        let outcome = self.ballot.close().ok_or_else(|| self.unavailable())?;
+        self.is_acknowledged = true;
+        if let Some(markers) = &mut self.markers {
+            markers.forget(&outcome.unknown);
+            let is_awaited = |node| self.in_flight.contains_key(&node) && !self.excluded[node as usize];
+            markers.give_up(&self.shared.undelivered, is_awaited);
         }
+        Ok(self.with_references(outcome))
     }
 
     /// Splits the batch into one part per owner.
@@ -243,30 +248,7 @@ impl<'a> Round<'a> {
         if copies_min < self.view.rule.copies() {
             self.shared.missed.note(&self.batch.tenant);
         }
-        if self.markers.is_some() && !self.availability.is_all_prompt {
-            self.note_passed_over();
-        }
         parts
-    }
-
-    /// Records the owners that are not sent this batch's stale markers.
-    #[cold]
-    fn note_passed_over(&self) {
-        let (rule, mut passed_over) = (self.view.rule, BTreeMap::new());
-        for hash in self.hashes.iter().copied().filter(|hash| *hash != 0) {
-            let (owners, targets) = (
-                self.placement.owners(hash),
-                self.availability.targets(&self.placement, hash),
-            );
-            let is_sent = |owner: &&NodeIndex| targets.contains(owner) && self.availability.is_usable(**owner);
-            let is_lasting = owners.iter().filter(is_sent).count() < usize::from(rule.accept_at());
-            for owner in owners.iter().filter(|owner| !is_sent(owner)) {
-                *passed_over.entry(*owner).or_default() |= is_lasting;
-            }
-        }
-        for (owner, is_lasting) in passed_over {
-            (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, owner, is_lasting);
-        }
     }
 
     /// Counts the owners that get no part because they are down.
@@ -292,7 +274,6 @@ impl<'a> Round<'a> {
         // and one may open or close during the push.
         let before = process(&shared);
         let (pushed, tenant) = (self.push(&part), self.batch.tenant.clone());
-        let markers = (self.markers.clone()).map(|markers| (markers, Arc::clone(&self.view.placement)));
         let side = match &self.view.replicas[part.node as usize] {
             Replica::Local => Side::Local,
             Replica::Remote(_) => Side::Remote,
@@ -304,10 +285,6 @@ impl<'a> Round<'a> {
             let process = before.or_else(|| process(&shared));
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
                 shared.missed.note(&tenant);
-                if let Some((has_stand_in, placement)) = markers {
-                    let is_lasting = has_stand_in.load(Ordering::Relaxed);
-                    (shared.missed).note_undelivered(&tenant, &placement, part.node, is_lasting);
-                }
             }
             // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;
@@ -375,6 +352,9 @@ impl<'a> Round<'a> {
             if parts.is_empty() {
                 self.in_flight.remove(&node);
             }
+        }
+        if let (Some(markers), Ok(outcome)) = (&mut self.markers, &result) {
+            markers.confirm(&part, outcome);
         }
         let outcome = match result {
             Ok(_) if !self.has_vote(node, process) => None,
@@ -560,17 +540,6 @@ impl<'a> Round<'a> {
             self.ballot.add_pending(index);
             self.substitutes.entry(index).or_default().push(node);
         }
-        if let Some(has_stand_in) = &self.markers
-            && (has_stand_in.fetch_or(!parts.is_empty(), Ordering::Relaxed) || !parts.is_empty())
-        {
-            // A node that is only slow may yet get the markers.
-            for node in (0..self.excluded.len() as NodeIndex)
-                .filter(|node| self.excluded[*node as usize] || !self.availability.is_usable(*node))
-            {
-                let is_lasting = !self.in_flight.contains_key(&node);
-                (self.shared.missed).note_undelivered(&self.batch.tenant, &self.view.placement, node, is_lasting);
-            }
-        }
         for part in parts.into_values() {
             let metrics = &self.shared.metrics;
             if hedge { &metrics.hedges } else { &metrics.substitutes }.inc();
@@ -619,7 +588,18 @@ impl Drop for Round<'_> {
         }
         let mut rest = mem::take(&mut self.responses);
         if !rest.is_empty() {
-            let rest = async move { while rest.next().await.is_some() {} };
+            let markers = self.markers.take().filter(|_| self.is_acknowledged);
+            let mut markers = markers.map(|markers| (markers, Arc::clone(self.shared)));
+            let rest = async move {
+                while let Some(PartResponse { part, result, .. }) = rest.next().await {
+                    if let (Some((markers, _)), Ok(outcome)) = (&mut markers, result) {
+                        markers.confirm(&part, &outcome);
+                    }
+                }
+                if let Some((mut markers, shared)) = markers {
+                    markers.give_up(&shared.undelivered, |_| false);
+                }
+            };
             self.shared.env.spawn.task("replica", Box::pin(rest));
         }
     }
@@ -636,11 +616,6 @@ async fn yield_now() {
         Poll::Pending
     })
     .await;
-}
-
-fn has_stale_marker(batch: &WriteBatch) -> bool {
-    batch.floats.iter().any(|sample| is_stale(sample.value))
-        || batch.histograms.iter().any(|sample| sample.histogram.is_stale())
 }
 
 fn panic_error() -> PushError {

@@ -1,6 +1,6 @@
 //! The state shared by all replication rounds: the local ingester and the catalog of references.
 
-use super::{catalog::Catalog, lone_refusals::LoneRefusals, missed::Missed};
+use super::{catalog::Catalog, lone_refusals::LoneRefusals, markers::Counts, missed::Missed};
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
@@ -8,6 +8,7 @@ use model::{
     push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
+use parking_lot::Mutex;
 use proto::grpc::batch_pool::BatchPool;
 use std::sync::{
     Arc,
@@ -36,6 +37,7 @@ pub(super) struct Shared {
     /// This process's random id.
     pub(super) process: u64,
     pub(super) missed: Missed,
+    pub(super) undelivered: Mutex<Counts>,
     /// Whether it has been logged that two ring nodes are the same process.
     pub(super) logged_duplicate_process: AtomicBool,
 }

@@ -30,7 +30,7 @@ enum Health {
 /// The state of each node when a batch arrived.
 pub(super) struct Availability {
     nodes: Vec<Health>,
-    pub(super) is_all_prompt: bool,
+    is_all_prompt: bool,
     quorum: usize,
     /// The least time to wait for slow owners.
     pub(super) patience: Duration,

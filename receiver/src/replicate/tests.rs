@@ -671,29 +671,41 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn owners_that_miss_stale_markers_are_reported_and_for_good_if_stand_ins_made_the_quorum() {
-    for (down, value, expected) in [
-        (1, 1.0, &[][..]),
-        (1, STALE_NAN, &[("n2:1", false)]),
-        (2, STALE_NAN, &[("n2:1", true), ("n3:1", true)]),
+async fn acknowledged_stale_markers_are_counted_for_the_owners_that_lack_them() {
+    let down: fn(&Node) = |node| node.up.store(false, Ordering::Relaxed);
+    let failing: fn(&Node) = |node| node.panics.store(true, Ordering::Relaxed);
+    let stalled: fn(&Node) = |node| node.hangs.store(true, Ordering::Relaxed);
+    for (nodes, faulty, fault, is_acknowledged) in [
+        (3, 0, down, true),
+        (3, 1, down, true),
+        (3, 1, failing, true),
+        (3, 2, failing, false),
+        (4, 2, down, true),
+        (4, 2, stalled, true),
     ] {
-        let (cluster, mut batch) = (cluster(4, 3), new_series(50, NOW));
-        batch.floats[0].value = value;
-        (cluster.remote.iter().take(down)).for_each(|node| node.up.store(false, Ordering::Relaxed));
-        cluster.push(&batch).await.unwrap();
-        let (tenants, owners) = cluster.replicator.take_undelivered();
-        let owners = Vec::from_iter(owners.iter().map(|(owner, is_lasting)| (owner.as_str(), *is_lasting)));
-        assert_eq!((tenants.len(), &owners[..]), (expected.len().min(1), expected));
+        let (cluster, mut batch) = (cluster(nodes, 3), new_series(50, NOW));
+        (batch.floats.iter_mut().take(40)).for_each(|sample| sample.value = STALE_NAN);
+        cluster.remote.iter().take(faulty).for_each(|node| fault(node));
+        let is_stalled = cluster.remote[0].hangs.load(Ordering::Relaxed);
+        (cluster.world.instant_sleep_ms).store(if is_stalled { PATIENCE_MS } else { 0 }, Ordering::Relaxed);
+        assert_eq!(cluster.push(&batch).await.is_ok(), is_acknowledged);
+        if !is_stalled {
+            cluster.idle();
+        }
+        let (all, tenant) = (placement(nodes, 3), Tenant::default());
+        let (ring, mut hasher) = (all.tenant(&tenant).unwrap(), all.hasher(&tenant));
+        let mut expected = BTreeMap::new();
+        for series in (0..40).filter(|_| is_acknowledged) {
+            let owners = ring.owners(hasher.place(&labels(series)));
+            for owner in owners
+                .iter()
+                .filter(|owner| (1..=faulty).contains(&usize::from(**owner)))
+            {
+                *expected
+                    .entry((tenant.clone(), format!("n{}:1", owner + 1)))
+                    .or_default() += 1;
+            }
+        }
+        assert_eq!(cluster.replicator.take_undelivered(), expected, "{faulty} of {nodes}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_stalled_owners_are_reported_before_a_stand_in_acknowledges_stale_markers() {
-    let (cluster, mut batch) = (cluster(4, 3), new_series(50, NOW));
-    batch.floats[0].value = STALE_NAN;
-    (cluster.remote.iter().take(2)).for_each(|node| node.hangs.store(true, Ordering::Relaxed));
-    cluster.world.instant_sleep_ms.store(PATIENCE_MS, Ordering::Relaxed);
-    cluster.push(&batch).await.unwrap();
-    let (_, owners) = cluster.replicator.take_undelivered();
-    assert!(owners.contains_key("n2:1") && owners.contains_key("n3:1"), "{owners:?}");
 }

@@ -27,15 +27,12 @@ impl Node {
     }
 
     async fn write_series(&self, metric: &str, label: &str, values: std::ops::Range<u32>) -> (u16, String) {
+        self.write_value(metric, label, values, 1.0).await
+    }
+
+    async fn write_value(&self, metric: &str, label: &str, values: std::ops::Range<u32>, value: f64) -> (u16, String) {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
-        let (floats, mut encoder) = (
-            [FloatSample {
-                at,
-                value: 1.0,
-                start: 0,
-            }],
-            V1Encoder::default(),
-        );
+        let (floats, mut encoder) = ([FloatSample { at, value, start: 0 }], V1Encoder::default());
         for value in values {
             let points = Points {
                 floats: &floats,
@@ -156,6 +153,65 @@ async fn a_series_limit_is_final_only_once_no_member_can_have_undelivered_stale_
     until_async("the refusal stands", || async {
         let (status, text) = first.write_series("up", "pod", 0..50).await;
         status == 400 && text.contains("series_limit") && !text.contains("stale markers")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn limits_of_ingesters_rise_by_the_stale_markers_that_their_router_could_not_deliver() {
+    let dir = tempfile::tempdir().unwrap();
+    let (dir, names) = (dir.path(), ["first", "second", "third"]);
+    let file = |flag: &str, content: Value| {
+        std::fs::write(dir.join(flag), content.to_string()).unwrap();
+        format!("--{flag}={}", dir.join(flag).display())
+    };
+    let limits = file("limits.file", json!({"default": {"active_series_max": 100}}));
+    let mut ingesters = Vec::from(names.map(|name| Node::start(dir, name, None, &[&limits])));
+    let endpoints = Vec::from_iter(ingesters.iter().map(|node| node.grpc.to_string()));
+    let ring = file("ring.file", json!([{"endpoints": endpoints}]));
+    let router = Node::start(dir, "router", None, &[&ring, "--cluster.replication-factor=3"]);
+    let write = async |metric, pods: std::ops::Range<u32>, value| {
+        until_async("the write is acknowledged", || async {
+            let (status, text) = router.write_value(metric, "pod", pods.clone(), value).await;
+            assert!(status == 204 || status == 503, "{status} {text}");
+            status == 204
+        })
+        .await;
+    };
+    let shows = async |node: &Node, series: &str, value: u32| {
+        until_async(series, || async {
+            let metrics = node.get("/metrics").await.unwrap_or_default();
+            let line = metrics
+                .lines()
+                .find(|line| line.contains(series) && line.contains("acme"));
+            line.and_then(|line| line.rsplit(' ').next()?.parse().ok()) == Some(f64::from(value))
+        })
+        .await;
+    };
+    until_async("the router is ready", || async {
+        router.get("/-/ready").await.is_some()
+    })
+    .await;
+    for ingester in &ingesters {
+        until_async("all have the old series", || async {
+            write("old", 0..100, 1.0).await;
+            let count = ingester.get("/t/acme/api/v1/query?query=count(old)").await;
+            count.is_some_and(|count| count.contains(r#""100""#))
+        })
+        .await;
+    }
+    for (name, pods) in [("first", 0..40), ("second", 40..80)] {
+        let mut ingester = ingesters.remove(0);
+        ingester.child.kill().unwrap();
+        ingester.child.wait().unwrap();
+        write("old", pods, model::stale::STALE_NAN).await;
+        let ingester = Node::start(dir, name, Some(ingester), &[&limits]);
+        shows(&ingester, "narthex_tenant_active_series_max", 140).await;
+        ingesters.push(ingester);
+    }
+    write("new", 0..80, 1.0).await;
+    until_async("the limit still holds", || async {
+        router.write_series("more", "pod", 0..10).await.0 == 400
     })
     .await;
 }

@@ -64,7 +64,7 @@ impl<'a> Rollouts<'a> {
             let mut series = scrape(pods.clone(), 1.0);
             self.acknowledged.update(|count| count + series.len() as u64);
             series.extend(scrape(ended, STALE_NAN));
-            if let Some(refusal) = self.send(&series).await? {
+            if let Some(refusal) = self.send(|| series.clone()).await? {
                 bail!("{} series fit a limit of {SERIES_MAX}, but {refusal}", series.len());
             }
             world::sleep_ms(500..2500).await;
@@ -73,11 +73,11 @@ impl<'a> Rollouts<'a> {
     }
 
     /// Repeats a request until it is acknowledged, or refused for good. Returns the refusal.
-    async fn send(&self, series: &[Series]) -> Result<Option<String>> {
+    async fn send(&self, series: impl Fn() -> Vec<Series>) -> Result<Option<String>> {
         let deadline = self.faults_end.max(world::elapsed()) + RECOVERY;
         loop {
             let machine = world::pick(&self.cluster.with_role(&[Role::Receive]));
-            match machine.call(write_request(LIMITED_TENANT, series)).await {
+            match machine.call(write_request(LIMITED_TENANT, &series())).await {
                 Some((StatusCode::NO_CONTENT, _)) => return Ok(None),
                 Some((status, text)) if !status.is_server_error() => {
                     return Ok(Some(format!("{} responds with {status}: {text}", machine.ip)));
@@ -122,8 +122,10 @@ impl<'a> Rollouts<'a> {
     /// Fails unless series that do not fit are refused, since the run would prove nothing without a limit.
     pub(crate) async fn check_limit(&self) -> Result<()> {
         // Each member adds a margin for uneven hashing. On 100 members, the parts of so small a limit add up to 4.4 times it.
-        let pods = SERIES_MAX * (self.cluster.receivers.len() as u64).div_ceil(40);
-        let refusal = self.send(&scrape(10_000..10_000 + pods, 1.0)).await?;
+        // Missed stale markers can double that.
+        let pods = 2 * SERIES_MAX * (self.cluster.receivers.len() as u64).div_ceil(40);
+        // Each attempt is a new scrape, because the series of an old one have ended.
+        let refusal = self.send(|| scrape(10_000..10_000 + pods, 1.0)).await?;
         ensure!(
             refusal.as_ref().is_some_and(|text| text.contains("series_limit")),
             "{pods} pods exceed the limit of series, but are not refused: {refusal:?}"

@@ -4,6 +4,7 @@ use axum::extract::Request;
 use loadtest::workload::wire::put_varint;
 
 /// One series of a remote write request.
+#[derive(Clone)]
 pub(crate) struct Series {
     name: &'static str,
     label: (&'static str, String),

@@ -110,12 +110,9 @@ pub(crate) struct Progress {
     /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
-    /// The recent stale markers that their owners may not have fetched yet.
-    #[serde(default, skip_serializing_if = "Undelivered::is_empty")]
-    pub(crate) undelivered_writes: Undelivered,
-    /// The minute since 1970 in which that last held, because a member that is down cannot withdraw its report.
+    /// The stale markers that the member recently could not deliver, and when their numbers last changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) undelivered_minute: Option<i64>,
+    pub(crate) undelivered_markers: Option<(Timestamp, Undelivered)>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
@@ -126,19 +123,8 @@ pub(crate) struct Progress {
     pub(crate) has_failed: bool,
 }
 
-/// Stale markers that did not reach all their owners, by the hashes of their tenants and of those owners' addresses.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Undelivered {
-    pub(crate) tenants: BTreeSet<u32>,
-    pub(crate) owners: BTreeSet<u32>,
-}
-
-impl Undelivered {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.owners.is_empty()
-    }
-}
+/// Numbers of stale markers that did not reach an owner, by the hash of its address and the hash of their tenant.
+pub(crate) type Undelivered = BTreeMap<u32, BTreeMap<u32, u64>>;
 
 /// The writes that may lack a copy, as far as one member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,13 +143,9 @@ impl MissedScope {
     }
 
     /// Adds `tenants`. Returns `None` if there are too many to list.
-    pub(crate) fn with(self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
-        (self.with_keys(tenants.iter().map(Self::key))).filter(|_| !tenants.iter().any(Tenant::is_all))
-    }
-
-    pub(crate) fn with_keys(mut self, keys: impl Iterator<Item = u32>) -> Option<Self> {
-        self.tenants.extend(keys);
-        (self.tenants.len() <= Self::TENANTS_MAX).then_some(self)
+    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
+        self.tenants.extend(tenants.iter().map(Self::key));
+        (self.tenants.len() <= Self::TENANTS_MAX && !tenants.iter().any(Tenant::is_all)).then_some(self)
     }
 }
 

@@ -207,7 +207,6 @@ impl Membership {
         if !self.has_ring() {
             return;
         }
-        self.repair.undelivered.lock().fills_holes = true;
         let (passes, failures) = (Counter::default(), Counter::default());
         let help = "Comparisons of this member's head with the other members, to fill holes from missed writes";
         registry.register("narthex_ring_fill_passes", help, passes.clone());

@@ -1,11 +1,11 @@
 //! Decides whether this node's refusals of a tenant's new series are certain.
 //!
-//! They are not while it is [reported](super::undelivered) to lack the tenant's stale markers. Reports take time to
-//! spread, so a member that refuses series asks the others for theirs. When a node turns out to be silent, the member
-//! waits until that node's report can have arrived through others.
+//! They are not if it has [missed stale markers](super::undelivered) and does not know yet. Reports take time to spread,
+//! so a member that refuses series asks the others for theirs. When a node turns out to be silent, the member waits until
+//! that node's report can have arrived through others.
 
 use super::undelivered::Ask;
-use crate::member::{Membership, records::disks::Undelivered};
+use crate::member::Membership;
 use futures::future::join_all;
 use model::tenant::Tenant;
 use parking_lot::Mutex;
@@ -19,6 +19,9 @@ use std::{
 /// The time from a missed write until every member has the report of it.
 const REPORTED_AFTER: Duration = Duration::from_secs(15);
 
+/// How long the responses to the writes that a lower limit refused may take to leave.
+const RAISED_FOR: Duration = Duration::from_millis(500);
+
 /// The least time between two waits, so that a rolling restart does not hold back a tenant that stays at its limit.
 const WAIT_PERIOD_MIN: Duration = Duration::from_secs(60);
 
@@ -31,11 +34,10 @@ const SURVEY_AGE_PER_MEMBER: Duration = Duration::from_millis(50);
 /// Names all routers among the silent nodes, because members cannot ask them.
 const ROUTERS: &str = "";
 
-/// The other nodes' answers at one time.
+/// The outcome of asking all members for their reports.
 #[derive(Default)]
 struct Survey {
     expires: Duration,
-    reports: Vec<Undelivered>,
     silent: Arc<BTreeSet<String>>,
 }
 
@@ -47,11 +49,11 @@ impl Survey {
             false => None,
         };
         let answers = join_all(Vec::from_iter(members.iter().map(ask))).await;
-        let (mut reports, mut silent, mut has_router) = (Vec::new(), BTreeSet::new(), membership.undelivered().1);
+        let (mut silent, mut has_router) = (BTreeSet::new(), membership.undelivered().1);
         for ((address, _), answer) in members.iter().zip(answers) {
             match answer {
                 Some(Ok((report, relays))) => {
-                    reports.push(report);
+                    membership.learn_undelivered(address, report);
                     has_router |= relays;
                 }
                 // Earlier releases and Thanos keep no report.
@@ -64,7 +66,6 @@ impl Survey {
         Self {
             // A survey that timed out also serves the writes that waited for it.
             expires: (began + age).max(membership.monotonic() + age / 2),
-            reports,
             silent: Arc::new(silent),
         }
     }
@@ -74,8 +75,8 @@ impl Survey {
 #[derive(Default)]
 struct Episode {
     latest: Duration,
-    /// What the latest survey said.
-    is_reported: bool,
+    /// When a survey last raised the tenant's limit after a refusal.
+    raised_at: Option<Duration>,
     silent: Arc<BTreeSet<String>>,
     /// When the latest wait for the reports of silent nodes began.
     waits_since: Option<Duration>,
@@ -90,7 +91,8 @@ impl Episode {
     }
 
     fn is_uncertain(&self, now: Duration) -> bool {
-        self.is_reported || self.waits_since.is_some_and(|since| now < since + REPORTED_AFTER)
+        self.raised_at.is_some_and(|at| now < at + RAISED_FOR)
+            || self.waits_since.is_some_and(|since| now < since + REPORTED_AFTER)
     }
 }
 
@@ -106,37 +108,32 @@ impl Refusals {
         self.membership.get_or_init(|| Arc::downgrade(membership));
     }
 
-    /// Returns the membership and this node's address in the placement, if it owns series.
-    fn owner(&self) -> Option<(Arc<Membership>, String)> {
-        let membership = self.membership.get()?.upgrade()?;
-        let (placement, own) = membership.replicator.own_placement()?;
-        Some((membership, placement.nodes()[usize::from(own)].address.clone()))
+    fn membership(&self) -> Option<Arc<Membership>> {
+        self.membership.get()?.upgrade()
     }
 
     /// Records a refusal. This may wait for the other members.
     pub(crate) async fn note(&self, tenant: &Tenant) {
-        let Some((membership, address)) = self.owner() else {
-            return;
-        };
+        let Some(membership) = self.membership() else { return };
+        let known = membership.missed_markers(tenant);
         let mut survey = self.survey.lock().await;
         if membership.monotonic() >= survey.expires {
             *survey = Survey::of(&membership).await;
             let now = membership.monotonic();
             self.episodes.lock().retain(|_, episode| now < episode.latest + PAUSE);
         }
+        let (is_raised, now) = (membership.missed_markers(tenant) > known, membership.monotonic());
         let mut episodes = self.episodes.lock();
         let episode = episodes.entry(tenant.clone()).or_default();
-        episode.extend(&survey.silent, membership.monotonic());
-        episode.is_reported = survey.reports.iter().any(|report| report.includes(tenant, &address));
+        episode.extend(&survey.silent, now);
+        episode.raised_at = is_raised.then_some(now).or(episode.raised_at);
     }
 
     /// Returns whether the series of `tenant` that this node has just refused may fit their limit.
     pub(crate) fn are_uncertain(&self, tenant: &Tenant) -> bool {
-        self.owner().is_some_and(|(membership, address)| {
-            let now = membership.monotonic();
-            let is_surveyed = (self.episodes.lock().get(tenant)).is_some_and(|episode| episode.is_uncertain(now));
-            is_surveyed || membership.is_reported_undelivered(tenant, &address)
-        })
+        let episodes = self.episodes.lock();
+        let episode = episodes.get(tenant).zip(self.membership());
+        episode.is_some_and(|(episode, membership)| episode.is_uncertain(membership.monotonic()))
     }
 }
 

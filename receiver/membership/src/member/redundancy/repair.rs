@@ -96,7 +96,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 }
 
 impl Membership {
-    pub(super) fn note_missed_copies(&self, scope: Option<MissedScope>) {
+    fn note_missed_copies(&self, scope: Option<MissedScope>) {
         let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
@@ -104,7 +104,7 @@ impl Membership {
     }
 
     /// Returns what this member has reported and not all members have repaired yet.
-    pub(super) fn open_scope(&self) -> Option<MissedScope> {
+    fn open_scope(&self) -> Option<MissedScope> {
         let progress = self.repair.progress.lock().clone();
         let is_published = self
             .gossip

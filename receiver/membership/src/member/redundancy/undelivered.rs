@@ -1,5 +1,7 @@
-//! Reports the stale markers that this node could not deliver, for as long as their owners may lack them. Those owners
-//! count series that have ended, and may [refuse](super::refusals) others that fit a limit.
+//! Tells owners how many stale markers they missed. They still count those series, so their limits rise by as many.
+//!
+//! Hole filling is no substitute: it cannot run during a partition or without a ring, and does not copy markers that
+//! stand-ins acknowledged. Where it does copy them, a tenant can exceed its limit by their number for a while.
 
 use crate::member::{
     Membership,
@@ -9,30 +11,25 @@ use futures::future::join_all;
 use model::tenant::Tenant;
 use proto::peer::{Method, Topic};
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long owners take to fill holes once all are reachable.
-const FILLED_AFTER: Duration = Duration::from_secs(15);
+/// A marker is reported for one to two periods. Its series counts for five minutes, and longer if the sender lags.
+const PERIOD: Duration = Duration::from_secs(10 * 60);
 
-/// After this long, a series no longer counts against a limit even without its stale marker.
-const IRRELEVANT_AFTER: Duration = Duration::from_secs(5 * 60 + 15);
+/// How long a router counts as present after its last message.
+const ROUTER_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-const MINUTE_MS: i64 = 60_000;
+/// Counts the markers of the tenants that a report has no room to list.
+const ALL_TENANTS: u32 = 0;
 
-/// Stands for all tenants or all owners.
-const ALL: u32 = 0;
+/// The most counts of single tenants in a report, and the most routers whose reports a node keeps.
+const COUNTS_MAX: usize = 64;
+const ROUTERS_MAX: usize = 1024;
 
-/// Further tenants or owners are reported as [`ALL`].
-const KEYS_MAX: usize = 64;
-
-/// Asks a member for its report, and whether a router has been in touch.
+/// Asks a member for its report, and whether a router is present.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ask;
 
@@ -42,14 +39,14 @@ impl Topic for Ask {
     type Reply = (Undelivered, bool);
 }
 
-/// A router's report, which the recipient adopts.
+/// A router's report. One member publishes it, and an ingester that does not know the ring keeps its own part.
 #[derive(Serialize, Deserialize)]
 struct Relay {
+    process: u64,
     report: Undelivered,
     /// The recipient's address in the router's ring.
     recipient: String,
-    /// Whether the report has grown since the last one.
-    is_new: bool,
+    is_publisher: bool,
 }
 
 impl Topic for Relay {
@@ -59,80 +56,121 @@ impl Topic for Relay {
 }
 
 fn tenant_key(tenant: &Tenant) -> u32 {
-    if tenant.is_all() { ALL } else { MissedScope::key(tenant) }
+    if tenant.is_all() {
+        ALL_TENANTS
+    } else {
+        MissedScope::key(tenant)
+    }
 }
 
 fn owner_key(address: &str) -> u32 {
     xxh3_64(address.as_bytes()) as u32
 }
 
-fn has(keys: &BTreeSet<u32>, key: u32) -> bool {
-    keys.contains(&key) || keys.contains(&ALL)
+fn add(report: &mut Undelivered, owner: u32, tenant: u32, count: u64) {
+    let has_room = report.values().map(BTreeMap::len).sum::<usize>() < COUNTS_MAX;
+    let counts = report.entry(owner).or_default();
+    let is_listed = has_room || counts.contains_key(&tenant);
+    let sum = counts.entry(if is_listed { tenant } else { ALL_TENANTS }).or_default();
+    *sum = sum.saturating_add(count);
 }
 
-impl Undelivered {
-    /// Returns whether the owner at `address` may lack stale markers of `tenant`.
-    pub(super) fn includes(&self, tenant: &Tenant, address: &str) -> bool {
-        has(&self.tenants, tenant_key(tenant)) && has(&self.owners, owner_key(address))
-    }
+/// Returns the most markers of `tenant` that `report` can have for `owner`.
+fn count(report: &Undelivered, owner: u32, tenant: &Tenant) -> u64 {
+    let counts = report.get(&owner).into_iter();
+    let counts = counts.flat_map(|counts| [counts.get(&tenant_key(tenant)), counts.get(&ALL_TENANTS)]);
+    counts.flatten().copied().fold(0, u64::saturating_add)
 }
 
-/// What this node reports. The times are monotonic.
+/// The reports that this node has apart from the disk records. The times are monotonic.
 #[derive(Default)]
 pub(super) struct Record {
-    pub(super) fills_holes: bool,
-    /// When each tenant's markers were last missed.
-    tenants: BTreeMap<u32, Duration>,
-    /// When each owner last missed markers, and until when it lacks some that hole filling cannot copy.
-    owners: BTreeMap<u32, (Duration, Duration)>,
-    /// When an owner was last unreachable, which holds up hole filling.
-    cut_off_at: Duration,
-    has_news: bool,
-    router_seen_at: Option<Duration>,
-}
-
-fn entry<T: Default>(map: &mut BTreeMap<u32, T>, key: u32) -> &mut T {
-    let has_room = map.len() < KEYS_MAX || map.contains_key(&key);
-    map.entry(if has_room { key } else { ALL }).or_default()
+    /// Its own of the current period and the one before.
+    own: [Undelivered; 2],
+    period: u64,
+    /// Those of routers, by process, and when they arrived.
+    relayed: BTreeMap<u64, (Duration, Undelivered)>,
+    /// Those that members gave when asked, by address, and when.
+    asked: BTreeMap<String, (Duration, Undelivered)>,
 }
 
 impl Record {
-    fn note(&mut self, tenants: impl Iterator<Item = u32>, owners: impl Iterator<Item = (u32, bool)>, now: Duration) {
-        tenants.for_each(|key| *entry(&mut self.tenants, key) = now);
-        for (key, is_lasting) in owners {
-            let (at, lasts_until) = entry(&mut self.owners, key);
-            (*at, self.has_news) = (now, true);
-            if is_lasting || !self.fills_holes {
-                *lasts_until = now + IRRELEVANT_AFTER;
-            }
+    fn expire(&mut self, now: Duration) {
+        let period = now.as_secs() / PERIOD.as_secs();
+        for _ in 0..(period.saturating_sub(self.period)).min(2) {
+            self.own = [Undelivered::new(), std::mem::take(&mut self.own[0])];
         }
+        self.period = self.period.max(period);
+        self.relayed.retain(|_, (at, _)| now < *at + PERIOD);
+        self.asked.retain(|_, (at, _)| now < *at + PERIOD);
     }
 
-    fn report(&mut self, is_cut_off: bool, now: Duration) -> Undelivered {
-        if is_cut_off {
-            self.cut_off_at = now;
+    fn parts(&self) -> impl Iterator<Item = &Undelivered> {
+        self.own.iter().chain(self.relayed.values().map(|(_, report)| report))
+    }
+
+    fn report(&self) -> Undelivered {
+        let mut report = Undelivered::new();
+        for (owner, counts) in self.parts().flatten() {
+            counts
+                .iter()
+                .for_each(|(tenant, count)| add(&mut report, *owner, *tenant, *count));
         }
-        self.owners.retain(|_, (at, lasts_until)| {
-            now < *lasts_until || now < (self.cut_off_at.max(*at) + FILLED_AFTER).min(*at + IRRELEVANT_AFTER)
-        });
-        (self.tenants).retain(|_, at| now < *at + IRRELEVANT_AFTER && !self.owners.is_empty());
-        Undelivered {
-            tenants: self.tenants.keys().copied().collect(),
-            owners: self.owners.keys().copied().collect(),
-        }
+        report
     }
 }
 
 impl Membership {
-    /// Returns this node's report as of now, and whether a router relays its own through this node.
-    pub(super) fn undelivered(&self) -> (Undelivered, bool) {
-        let (is_cut_off, now) = (self.unreachable_count() > 0, self.monotonic());
+    fn current_record(&self) -> parking_lot::MutexGuard<'_, Record> {
         let mut record = self.repair.undelivered.lock();
-        let (tenants, owners) = self.replicator.take_undelivered();
-        let owners = owners.iter().map(|(owner, is_lasting)| (owner_key(owner), *is_lasting));
-        record.note(tenants.iter().map(tenant_key), owners, now);
-        let has_router = record.router_seen_at.is_some_and(|at| now < at + FILLED_AFTER);
-        (record.report(is_cut_off, now), has_router)
+        record.expire(self.monotonic());
+        for ((tenant, owner), count) in self.replicator.take_undelivered() {
+            add(&mut record.own[0], owner_key(&owner), tenant_key(&tenant), count);
+        }
+        record
+    }
+
+    /// Returns this node's report, and whether a router relays its own through this node.
+    pub(super) fn undelivered(&self) -> (Undelivered, bool) {
+        let (record, now) = (self.current_record(), self.monotonic());
+        let has_router = record.relayed.values().any(|(at, _)| now < *at + ROUTER_SILENCE_MAX);
+        (record.report(), has_router)
+    }
+
+    /// Keeps the report that a member gave when asked, until its disk record has caught up.
+    pub(super) fn learn_undelivered(&self, address: &str, report: Undelivered) {
+        let asked = &mut self.repair.undelivered.lock().asked;
+        match report.is_empty() {
+            true => asked.remove(address),
+            false => asked.insert(address.to_owned(), (self.monotonic(), report)),
+        };
+    }
+
+    /// Returns how many of the tenant's stale markers this node is reported to have missed.
+    pub(crate) fn missed_markers(&self, tenant: &Tenant) -> u64 {
+        let Some(owner) = self.own_key() else { return 0 };
+        let (own, mut others) = {
+            let record = self.current_record();
+            let own = record.parts().map(|report| count(report, owner, tenant));
+            let asked = record.asked.iter();
+            let asked = asked.map(|(address, (_, report))| (owner_key(address), count(report, owner, tenant)));
+            (own.fold(0, u64::saturating_add), BTreeMap::from_iter(asked))
+        };
+        // A member that is down cannot withdraw its report.
+        let oldest = self.env.clock.now() - 2 * PERIOD.as_millis() as i64;
+        let disks = self.gossip.disks.read();
+        for (_, disk) in disks.records.iter().filter(|(id, _)| **id != self.gossip.id()) {
+            if let Some((_, report)) = disk.repair.undelivered_markers.as_ref().filter(|(at, _)| *at > oldest) {
+                let known = others.entry(owner_key(&disk.address)).or_default();
+                *known = count(report, owner, tenant).max(*known);
+            }
+        }
+        others.into_values().fold(own, u64::saturating_add)
+    }
+
+    fn own_key(&self) -> Option<u32> {
+        let (placement, own) = self.replicator.own_placement()?;
+        Some(owner_key(&placement.nodes()[usize::from(own)].address))
     }
 
     pub(crate) fn serve_undelivered(self: &Arc<Self>) {
@@ -143,122 +181,93 @@ impl Membership {
         });
     }
 
-    fn adopt(&self, relay: Relay) {
-        let Undelivered { tenants, mut owners } = relay.report;
-        // A node that does not know the router's ring has nobody to fill its holes.
-        let is_alone = self.copies_and_nodes().1 == 1;
-        if is_alone {
-            owners = BTreeSet::from_iter(has(&owners, owner_key(&relay.recipient)).then_some(ALL));
-        } else if relay.is_new && self.copies_and_nodes().0 > 1 {
-            let scope = self.open_scope().filter(|_| !tenants.contains(&ALL));
-            self.note_missed_copies(scope.and_then(|scope| scope.with_keys(tenants.iter().copied())));
+    fn adopt(&self, mut relay: Relay) {
+        let report = if self.copies_and_nodes().1 == 1 {
+            let part = relay.report.remove(&owner_key(&relay.recipient));
+            Undelivered::from_iter(self.own_key().zip(part))
+        } else if relay.is_publisher {
+            relay.report
+        } else {
+            return;
+        };
+        let mut record = self.current_record();
+        if record.relayed.len() < ROUTERS_MAX || record.relayed.contains_key(&relay.process) {
+            record.relayed.insert(relay.process, (self.monotonic(), report));
         }
-        let (mut record, now) = (self.repair.undelivered.lock(), self.monotonic());
-        record.router_seen_at = Some(now);
-        record.note(tenants.into_iter(), owners.into_iter().map(|key| (key, is_alone)), now);
     }
 
     /// Publishes this node's report in its disk record. A router has none, and relays its report instead.
     pub(super) async fn report_undelivered(&self) {
-        let mut turn = 0;
+        let mut publisher = None;
         loop {
             let (report, _) = self.undelivered();
             {
-                let mut progress = self.repair.progress.lock();
-                progress.undelivered_writes.clone_from(&report);
-                progress.undelivered_minute = (!report.is_empty()).then(|| self.env.clock.now() / MINUTE_MS);
+                let published = &mut self.repair.progress.lock().undelivered_markers;
+                if published.as_ref().is_none_or(|(_, published)| *published != report) {
+                    *published = (!report.is_empty()).then(|| (self.env.clock.now(), report.clone()));
+                }
             }
-            if self.is_out() && !self.relay(&report, turn).await {
-                turn += 1;
+            if self.is_out() {
+                publisher = self.relay(&report, publisher).await;
             }
             self.env.clock.sleep(INTERVAL).await;
         }
     }
 
-    /// Sends a router's report to the owners that it names, and to the member whose `turn` it is. Returns whether that
-    /// member has it.
-    async fn relay(&self, report: &Undelivered, turn: usize) -> bool {
-        let mut members = self.replicator.peers();
-        members.retain(|(_, is_up)| *is_up);
-        let Some(chosen) = turn.checked_rem(members.len()) else {
-            return false;
+    /// Sends a router's report to the owners that it names and to `publisher`, or any member if that is `None`. Returns
+    /// the member that publishes it.
+    async fn relay(&self, report: &Undelivered, publisher: Option<String>) -> Option<String> {
+        let reachable = self.replicator.peers().into_iter().filter(|(_, is_up)| *is_up);
+        let mut members = Vec::from_iter(reachable.map(|(address, _)| address));
+        let publisher = match publisher.filter(|address| members.contains(address)) {
+            Some(address) => address,
+            None => crate::member::sample(members.clone(), 1, &self.env).pop()?,
         };
-        members.swap(0, chosen);
-        let has_news = std::mem::take(&mut self.repair.undelivered.lock().has_news);
-        let recipients = members.iter().map(|(address, _)| address).enumerate();
-        let recipients = recipients.filter(|(index, address)| *index == 0 || has(&report.owners, owner_key(address)));
-        let send = async |(index, address): (usize, &String)| {
+        members.retain(|address| *address != publisher && report.contains_key(&owner_key(address)));
+        members.push(publisher.clone());
+        let send = async |recipient: &String| {
             let relay = Relay {
+                process: self.replicator.process(),
                 report: report.clone(),
-                recipient: address.clone(),
-                is_new: has_news && index == 0,
+                recipient: recipient.clone(),
+                is_publisher: *recipient == publisher,
             };
-            self.client.call(address, &relay).await.is_ok()
+            self.client.call(recipient, &relay).await.is_ok()
         };
-        let is_sent = join_all(Vec::from_iter(recipients.map(send))).await[0];
-        self.repair.undelivered.lock().has_news |= has_news && !is_sent;
-        is_sent
-    }
-
-    /// Returns whether any published report says that the owner at `address` may lack stale markers of `tenant`.
-    pub(super) fn is_reported_undelivered(&self, tenant: &Tenant, address: &str) -> bool {
-        if self.undelivered().0.includes(tenant, address) {
-            return true;
-        }
-        let oldest = (self.env.clock.now() - IRRELEVANT_AFTER.as_millis() as i64) / MINUTE_MS;
-        let disks = self.gossip.disks.read();
-        let mut reports = disks.records.values().map(|disk| &disk.repair);
-        reports.any(|one| one.undelivered_minute >= Some(oldest) && one.undelivered_writes.includes(tenant, address))
+        let is_published = join_all(Vec::from_iter(members.iter().map(send))).await.pop()?;
+        is_published.then_some(publisher)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::iter::once;
 
     #[test]
-    fn a_report_lasts_until_holes_are_filled_or_its_series_have_expired() {
-        for (fills_holes, is_lasting, healed_at, last_reported) in [
-            (true, false, 0, 14),
-            (true, false, 100, 114),
-            (true, false, 900, 314),
-            (true, true, 0, 314),
-            (false, false, 0, 314),
-        ] {
+    fn markers_are_reported_for_ten_to_twenty_minutes_and_only_to_their_owner_and_tenant() {
+        for (missed_at, last_reported) in [(0, 19), (9, 19), (10, 29)] {
             let (tenant, other) = (Tenant::default(), Tenant::new("other").unwrap());
-            let mut record = Record {
-                fills_holes,
-                ..Record::default()
-            };
-            record.note(
-                once(tenant_key(&tenant)),
-                once((owner_key("a:1"), is_lasting)),
-                Duration::ZERO,
-            );
-            for second in 0..400 {
-                let report = record.report(second <= healed_at, Duration::from_secs(second));
-                assert_eq!(report.includes(&tenant, "a:1"), second <= last_reported);
-                assert!(!report.includes(&tenant, "b:1") && !report.includes(&other, "a:1"));
+            let mut record = Record::default();
+            for minute in 0..40 {
+                record.expire(Duration::from_secs(60 * minute));
+                if minute == missed_at {
+                    add(&mut record.own[0], 1, tenant_key(&tenant), 7);
+                }
+                let (report, is_reported) = (record.report(), (missed_at..=last_reported).contains(&minute));
+                assert_eq!(count(&report, 1, &tenant), if is_reported { 7 } else { 0 });
+                assert_eq!((count(&report, 2, &tenant), count(&report, 1, &other)), (0, 0));
             }
         }
     }
 
     #[test]
-    fn a_report_of_many_tenants_is_bounded_and_includes_all_but_no_other_owner() {
-        let mut record = Record::default();
+    fn a_report_of_many_tenants_is_bounded_and_counts_too_few_for_none() {
+        let mut report = Undelivered::new();
         let tenants = Vec::from_iter((0..1000).map(|number| Tenant::new(&format!("t{number}")).unwrap()));
-        record.note(
-            tenants.iter().map(tenant_key),
-            once((owner_key("a:1"), false)),
-            Duration::ZERO,
-        );
-        let report = record.report(false, Duration::ZERO);
-        assert_eq!(report.tenants.len(), KEYS_MAX + 1);
-        assert!(
-            tenants
-                .iter()
-                .all(|tenant| report.includes(tenant, "a:1") && !report.includes(tenant, "b:1"))
-        );
+        tenants
+            .iter()
+            .for_each(|tenant| add(&mut report, 1, tenant_key(tenant), 3));
+        assert_eq!(report[&1].len(), COUNTS_MAX + 1);
+        assert!(tenants.iter().all(|tenant| count(&report, 1, tenant) >= 3));
     }
 }
