@@ -3,9 +3,10 @@
 use super::part::Part;
 use crate::ring::{NodeIndex, Owners, Placement};
 use model::{
-    push::{WriteBatch, WriteOutcome},
+    push::{SampleKind, WriteBatch, WriteOutcome},
     stale::is_stale,
     tenant::Tenant,
+    verdict::Verdict,
 };
 use parking_lot::Mutex;
 use std::{
@@ -14,7 +15,7 @@ use std::{
 };
 
 /// Further markers are counted for [`Tenant::all`].
-const COUNTS_MAX: usize = 1024;
+const COUNTS_MAX: usize = 16_384;
 
 /// The numbers of undelivered markers, by tenant and by the address of their owner.
 pub(super) type Counts = BTreeMap<(Tenant, String), u64>;
@@ -53,16 +54,21 @@ impl Markers {
         }
     }
 
-    /// Forgets the series that the caller sends again.
-    pub(super) fn forget(&mut self, series: &[u32]) {
-        let series = BTreeSet::from_iter(series);
+    /// Forgets the series that the quorum rejected, or that the caller sends again.
+    pub(super) fn forget(&mut self, outcome: &WriteOutcome) {
+        let exceptions = outcome.exceptions.iter().filter(|one| one.kind != SampleKind::Exemplar);
+        let rejected = exceptions.filter(|one| matches!(one.verdict, Verdict::Rejected(_)));
+        let series = BTreeSet::from_iter(rejected.map(|one| &one.series).chain(&outcome.unknown));
         self.unconfirmed.retain(|(_, index)| !series.contains(index));
     }
 
-    /// Adds the unconfirmed markers to `counts`, except those of the owners that are still `awaited`.
-    pub(super) fn give_up(&mut self, counts: &Mutex<Counts>, awaited: impl Fn(NodeIndex) -> bool) {
+    /// Adds the unconfirmed markers to `counts`, except those that are still `awaited`.
+    pub(super) fn give_up(&mut self, counts: &Mutex<Counts>, awaited: impl Fn(NodeIndex, u32) -> bool) {
         let mut lacking = BTreeMap::<NodeIndex, u64>::new();
-        for (owner, _) in self.unconfirmed.extract_if(.., |(owner, _)| !awaited(*owner)) {
+        for (owner, _) in self
+            .unconfirmed
+            .extract_if(.., |(owner, series)| !awaited(*owner, *series))
+        {
             *lacking.entry(owner).or_default() += 1;
         }
         for (owner, count) in lacking {

@@ -211,7 +211,7 @@ async fn limits_of_ingesters_rise_by_the_stale_markers_that_their_router_could_n
     }
     write("new", 0..80, 1.0).await;
     until_async("the limit still holds", || async {
-        router.write_series("more", "pod", 0..10).await.0 == 400
+        router.write_series("new", "pod", 80..90).await.0 == 400
     })
     .await;
 }

@@ -61,15 +61,16 @@ impl Gate {
         received: Timestamp,
         fence: impl Send + 'a,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        let stored = self.ingester.push(batch, received);
         if !self.has_ring {
-            return stored;
+            return self.ingester.push(batch, received);
         }
+        let allowance = self.refusals.allowance(&batch.tenant);
+        let stored = self.ingester.push(batch, received);
         Box::pin(async move {
             let outcome = stored.await?;
             drop(fence);
             if outcome.has_refused_series() {
-                Box::pin(self.refusals.note(&batch.tenant)).await;
+                Box::pin(self.refusals.note(&batch.tenant, allowance)).await;
             }
             Ok(outcome)
         })

@@ -110,9 +110,9 @@ pub(crate) struct Progress {
     /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
-    /// The stale markers that the member recently could not deliver, and when their numbers last changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) undelivered_markers: Option<(Timestamp, Undelivered)>,
+    /// The stale markers that the member, and routers that report through it, recently could not deliver.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) undelivered_markers: BTreeMap<u64, Undelivered>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
@@ -123,8 +123,14 @@ pub(crate) struct Progress {
     pub(crate) has_failed: bool,
 }
 
-/// Numbers of stale markers that did not reach an owner, by the hash of its address and the hash of their tenant.
-pub(crate) type Undelivered = BTreeMap<u32, BTreeMap<u32, u64>>;
+/// The stale markers that one process could not deliver.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Undelivered {
+    /// When the counts last changed.
+    pub(crate) at: Timestamp,
+    /// Their numbers, by the hash of the owner's address and the hash of the tenant.
+    pub(crate) counts: BTreeMap<u32, BTreeMap<u32, u64>>,
+}
 
 /// The writes that may lack a copy, as far as one member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -49,11 +49,12 @@ impl Survey {
             false => None,
         };
         let answers = join_all(Vec::from_iter(members.iter().map(ask))).await;
-        let (mut silent, mut has_router) = (BTreeSet::new(), membership.undelivered().1);
+        let (mut silent, (own, mut has_router)) = (BTreeSet::new(), membership.undelivered());
+        membership.learn_undelivered(&own);
         for ((address, _), answer) in members.iter().zip(answers) {
             match answer {
-                Some(Ok((report, relays))) => {
-                    membership.learn_undelivered(address, report);
+                Some(Ok((reports, relays))) => {
+                    membership.learn_undelivered(&reports);
                     has_router |= relays;
                 }
                 // Earlier releases and Thanos keep no report.
@@ -112,10 +113,15 @@ impl Refusals {
         self.membership.get()?.upgrade()
     }
 
-    /// Records a refusal. This may wait for the other members.
-    pub(crate) async fn note(&self, tenant: &Tenant) {
+    /// Returns by how many series the tenant's limits are raised.
+    pub(crate) fn allowance(&self, tenant: &Tenant) -> u64 {
+        self.membership()
+            .map_or(0, |membership| membership.missed_markers(tenant))
+    }
+
+    /// Records a refusal under the [allowance](Self::allowance) `known`. This may wait for the other members.
+    pub(crate) async fn note(&self, tenant: &Tenant, known: u64) {
         let Some(membership) = self.membership() else { return };
-        let known = membership.missed_markers(tenant);
         let mut survey = self.survey.lock().await;
         if membership.monotonic() >= survey.expires {
             *survey = Survey::of(&membership).await;

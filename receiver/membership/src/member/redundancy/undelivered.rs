@@ -8,38 +8,45 @@ use crate::member::{
     records::disks::{MissedScope, Undelivered},
 };
 use futures::future::join_all;
-use model::tenant::Tenant;
+use model::{tenant::Tenant, time::Timestamp};
 use proto::peer::{Method, Topic};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// A marker is reported for one to two periods. Its series counts for five minutes, and longer if the sender lags.
-const PERIOD: Duration = Duration::from_secs(10 * 60);
+/// A marker is reported for one to two periods, and its owner remembers it for another. Its series counts for five
+/// minutes, and longer if the sender lags.
+const PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// How long a router counts as present after its last message.
 const ROUTER_SILENCE_MAX: Duration = Duration::from_secs(15);
 
-/// Counts the markers of the tenants that a report has no room to list.
-const ALL_TENANTS: u32 = 0;
+/// Has the largest count among the tenants that a report has no room to list.
+const OTHER_TENANTS: u32 = 0;
 
-/// The most counts of single tenants in a report, and the most routers whose reports a node keeps.
-const COUNTS_MAX: usize = 64;
-const ROUTERS_MAX: usize = 1024;
+/// The most counts that a report lists, and that a node keeps of its own in one period.
+const LISTED_MAX: usize = 256;
+const COUNTS_MAX: usize = 65_536;
 
-/// Asks a member for its report, and whether a router is present.
+/// The most processes whose reports a node keeps.
+const PROCESSES_MAX: usize = 4096;
+
+/// Reports by the id of their process.
+type Reports = BTreeMap<u64, Undelivered>;
+
+/// Asks a member for the reports that it publishes, and whether a router is present.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ask;
 
 impl Topic for Ask {
     const NAME: &'static str = "undelivered";
     const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(1)).periodic();
-    type Reply = (Undelivered, bool);
+    type Reply = (Reports, bool);
 }
 
-/// A router's report. One member publishes it, and an ingester that does not know the ring keeps its own part.
+/// A router's report. One member publishes it, but an ingester that does not know the ring must be told directly.
 #[derive(Serialize, Deserialize)]
 struct Relay {
     process: u64,
@@ -57,7 +64,7 @@ impl Topic for Relay {
 
 fn tenant_key(tenant: &Tenant) -> u32 {
     if tenant.is_all() {
-        ALL_TENANTS
+        OTHER_TENANTS
     } else {
         MissedScope::key(tenant)
     }
@@ -67,148 +74,146 @@ fn owner_key(address: &str) -> u32 {
     xxh3_64(address.as_bytes()) as u32
 }
 
-fn add(report: &mut Undelivered, owner: u32, tenant: u32, count: u64) {
-    let has_room = report.values().map(BTreeMap::len).sum::<usize>() < COUNTS_MAX;
-    let counts = report.entry(owner).or_default();
-    let is_listed = has_room || counts.contains_key(&tenant);
-    let sum = counts.entry(if is_listed { tenant } else { ALL_TENANTS }).or_default();
-    *sum = sum.saturating_add(count);
+/// What one process has reported about this node.
+struct Missed {
+    seen: Duration,
+    at: Timestamp,
+    by_tenant: BTreeMap<u32, u64>,
 }
 
-/// Returns the most markers of `tenant` that `report` can have for `owner`.
-fn count(report: &Undelivered, owner: u32, tenant: &Tenant) -> u64 {
-    let counts = report.get(&owner).into_iter();
-    let counts = counts.flat_map(|counts| [counts.get(&tenant_key(tenant)), counts.get(&ALL_TENANTS)]);
-    counts.flatten().copied().fold(0, u64::saturating_add)
-}
-
-/// The reports that this node has apart from the disk records. The times are monotonic.
+/// The markers that this node could not deliver, and those that it missed. Durations are monotonic times.
 #[derive(Default)]
 pub(super) struct Record {
-    /// Its own of the current period and the one before.
-    own: [Undelivered; 2],
+    /// Its own counts by owner and tenant, in the current period and the one before.
+    counts: [BTreeMap<(u32, u32), u64>; 2],
     period: u64,
-    /// Those of routers, by process, and when they arrived.
+    own: Undelivered,
+    /// The reports that it publishes for routers, and when they arrived.
     relayed: BTreeMap<u64, (Duration, Undelivered)>,
-    /// Those that members gave when asked, by address, and when.
-    asked: BTreeMap<String, (Duration, Undelivered)>,
+    /// By process, so that a node's restart does not erase what it reported.
+    missed: BTreeMap<u64, Missed>,
 }
 
 impl Record {
-    fn expire(&mut self, now: Duration) {
-        let period = now.as_secs() / PERIOD.as_secs();
-        for _ in 0..(period.saturating_sub(self.period)).min(2) {
-            self.own = [Undelivered::new(), std::mem::take(&mut self.own[0])];
+    /// Adds counts by owner and tenant, and forgets what has expired.
+    fn update(&mut self, new: Vec<((u32, u32), u64)>, now: Duration, at: Timestamp) {
+        self.relayed.retain(|_, (arrived, _)| now < *arrived + PERIOD);
+        self.missed.retain(|_, missed| now < missed.seen + PERIOD);
+        let ended = (now.as_secs() / PERIOD.as_secs()).saturating_sub(self.period);
+        self.period += ended;
+        for _ in 0..ended.min(2) {
+            self.counts = [BTreeMap::new(), std::mem::take(&mut self.counts[0])];
         }
-        self.period = self.period.max(period);
-        self.relayed.retain(|_, (at, _)| now < *at + PERIOD);
-        self.asked.retain(|_, (at, _)| now < *at + PERIOD);
+        if ended == 0 && new.is_empty() {
+            return;
+        }
+        for (key, count) in new {
+            let has_room = self.counts[0].len() < COUNTS_MAX || self.counts[0].contains_key(&key);
+            *self.counts[0]
+                .entry(if has_room { key } else { (key.0, OTHER_TENANTS) })
+                .or_default() += count;
+        }
+        let mut sums = self.counts[0].clone();
+        (self.counts[1].iter()).for_each(|(key, count)| *sums.entry(*key).or_default() += count);
+        let mut sums = Vec::from_iter(sums);
+        sums.sort_by_key(|(_, count)| Reverse(*count));
+        self.own = Undelivered {
+            at: at.max(self.own.at + 1),
+            counts: BTreeMap::new(),
+        };
+        for (rank, ((owner, tenant), count)) in sums.into_iter().enumerate() {
+            let tenant = if rank < LISTED_MAX { tenant } else { OTHER_TENANTS };
+            self.own.counts.entry(owner).or_default().entry(tenant).or_insert(count);
+        }
     }
 
-    fn parts(&self) -> impl Iterator<Item = &Undelivered> {
-        self.own.iter().chain(self.relayed.values().map(|(_, report)| report))
+    /// Remembers what a report says about `owner`, which is this node.
+    fn learn(&mut self, process: u64, report: &Undelivered, owner: u32, now: Duration) {
+        let is_wanted = match self.missed.get(&process) {
+            Some(known) => known.at <= report.at,
+            None => self.missed.len() < PROCESSES_MAX,
+        };
+        if let Some(by_tenant) = report.counts.get(&owner).filter(|_| is_wanted).cloned() {
+            let (seen, at) = (now, report.at);
+            self.missed.insert(process, Missed { seen, at, by_tenant });
+        }
     }
 
-    fn report(&self) -> Undelivered {
-        let mut report = Undelivered::new();
-        for (owner, counts) in self.parts().flatten() {
-            counts
-                .iter()
-                .for_each(|(tenant, count)| add(&mut report, *owner, *tenant, *count));
-        }
-        report
+    fn missed(&self, tenant: &Tenant) -> u64 {
+        let reports = self.missed.values().map(|missed| &missed.by_tenant);
+        let counts = reports.filter_map(|counts| counts.get(&tenant_key(tenant)).max(counts.get(&OTHER_TENANTS)));
+        counts.copied().fold(0, u64::saturating_add)
     }
 }
 
 impl Membership {
-    fn current_record(&self) -> parking_lot::MutexGuard<'_, Record> {
-        let mut record = self.repair.undelivered.lock();
-        record.expire(self.monotonic());
-        for ((tenant, owner), count) in self.replicator.take_undelivered() {
-            add(&mut record.own[0], owner_key(&owner), tenant_key(&tenant), count);
-        }
-        record
-    }
-
-    /// Returns this node's report, and whether a router relays its own through this node.
-    pub(super) fn undelivered(&self) -> (Undelivered, bool) {
-        let (record, now) = (self.current_record(), self.monotonic());
+    /// Returns the reports that this node publishes, and whether a router reports through it.
+    pub(super) fn undelivered(&self) -> (Reports, bool) {
+        let new = self.replicator.take_undelivered().into_iter();
+        let new = new.map(|((tenant, owner), count)| ((owner_key(&owner), tenant_key(&tenant)), count));
+        let (new, now, mut record) = (new.collect(), self.monotonic(), self.repair.undelivered.lock());
+        record.update(new, now, self.env.clock.now());
+        let relayed = record.relayed.iter().map(|(process, (_, report))| (*process, report));
+        let all = relayed.chain([(self.replicator.process(), &record.own)]);
+        let all = all.filter(|(_, report)| !report.counts.is_empty());
         let has_router = record.relayed.values().any(|(at, _)| now < *at + ROUTER_SILENCE_MAX);
-        (record.report(), has_router)
+        (
+            all.map(|(process, report)| (process, report.clone())).collect(),
+            has_router,
+        )
     }
 
-    /// Keeps the report that a member gave when asked, until its disk record has caught up.
-    pub(super) fn learn_undelivered(&self, address: &str, report: Undelivered) {
-        let asked = &mut self.repair.undelivered.lock().asked;
-        match report.is_empty() {
-            true => asked.remove(address),
-            false => asked.insert(address.to_owned(), (self.monotonic(), report)),
+    /// Remembers what `reports` say about this node.
+    pub(super) fn learn_undelivered<'a>(&self, reports: impl IntoIterator<Item = (&'a u64, &'a Undelivered)>) {
+        let Some((placement, own)) = self.replicator.own_placement() else {
+            return;
         };
+        let (owner, now) = (
+            owner_key(&placement.nodes()[usize::from(own)].address),
+            self.monotonic(),
+        );
+        let mut record = self.repair.undelivered.lock();
+        (reports.into_iter()).for_each(|(process, report)| record.learn(*process, report, owner, now));
     }
 
     /// Returns how many of the tenant's stale markers this node is reported to have missed.
     pub(crate) fn missed_markers(&self, tenant: &Tenant) -> u64 {
-        let Some(owner) = self.own_key() else { return 0 };
-        let (own, mut others) = {
-            let record = self.current_record();
-            let own = record.parts().map(|report| count(report, owner, tenant));
-            let asked = record.asked.iter();
-            let asked = asked.map(|(address, (_, report))| (owner_key(address), count(report, owner, tenant)));
-            (own.fold(0, u64::saturating_add), BTreeMap::from_iter(asked))
-        };
-        // A member that is down cannot withdraw its report.
-        let oldest = self.env.clock.now() - 2 * PERIOD.as_millis() as i64;
-        let disks = self.gossip.disks.read();
-        for (_, disk) in disks.records.iter().filter(|(id, _)| **id != self.gossip.id()) {
-            if let Some((_, report)) = disk.repair.undelivered_markers.as_ref().filter(|(at, _)| *at > oldest) {
-                let known = others.entry(owner_key(&disk.address)).or_default();
-                *known = count(report, owner, tenant).max(*known);
-            }
-        }
-        others.into_values().fold(own, u64::saturating_add)
-    }
-
-    fn own_key(&self) -> Option<u32> {
-        let (placement, own) = self.replicator.own_placement()?;
-        Some(owner_key(&placement.nodes()[usize::from(own)].address))
+        let mut record = self.repair.undelivered.lock();
+        // A standalone node runs no loop that would do this.
+        (record.missed).retain(|_, missed| self.monotonic() < missed.seen + PERIOD);
+        record.missed(tenant)
     }
 
     pub(crate) fn serve_undelivered(self: &Arc<Self>) {
         self.handlers.serve(self, async |node, Ask| Ok(node.undelivered()));
-        self.handlers.serve(self, async |node, relay| {
-            node.adopt(relay);
+        self.handlers.serve(self, async |node, relay: Relay| {
+            let (now, mut record) = (node.monotonic(), node.repair.undelivered.lock());
+            record.learn(relay.process, &relay.report, owner_key(&relay.recipient), now);
+            let has_room = record.relayed.len() < PROCESSES_MAX || record.relayed.contains_key(&relay.process);
+            if relay.is_publisher && has_room && node.has_ring() {
+                record.relayed.insert(relay.process, (now, relay.report));
+            }
             Ok(())
         });
     }
 
-    fn adopt(&self, mut relay: Relay) {
-        let report = if self.copies_and_nodes().1 == 1 {
-            let part = relay.report.remove(&owner_key(&relay.recipient));
-            Undelivered::from_iter(self.own_key().zip(part))
-        } else if relay.is_publisher {
-            relay.report
-        } else {
-            return;
-        };
-        let mut record = self.current_record();
-        if record.relayed.len() < ROUTERS_MAX || record.relayed.contains_key(&relay.process) {
-            record.relayed.insert(relay.process, (self.monotonic(), report));
-        }
-    }
-
-    /// Publishes this node's report in its disk record. A router has none, and relays its report instead.
+    /// Publishes reports in this node's disk record, and reads those of the others. A router has no disk record, and
+    /// relays its report instead.
     pub(super) async fn report_undelivered(&self) {
         let mut publisher = None;
         loop {
-            let (report, _) = self.undelivered();
+            let (mut reports, _) = self.undelivered();
+            self.repair.progress.lock().undelivered_markers.clone_from(&reports);
             {
-                let published = &mut self.repair.progress.lock().undelivered_markers;
-                if published.as_ref().is_none_or(|(_, published)| *published != report) {
-                    *published = (!report.is_empty()).then(|| (self.env.clock.now(), report.clone()));
-                }
+                // A member that is down cannot withdraw its reports.
+                let oldest = self.env.clock.now() - 2 * PERIOD.as_millis() as i64;
+                let disks = self.gossip.disks.read();
+                let published = disks.records.values().flat_map(|disk| &disk.repair.undelivered_markers);
+                self.learn_undelivered(published.filter(|(_, report)| report.at > oldest).chain(&reports));
             }
             if self.is_out() {
-                publisher = self.relay(&report, publisher).await;
+                let own = reports.remove(&self.replicator.process()).unwrap_or_default();
+                publisher = self.relay(&own, publisher).await;
             }
             self.env.clock.sleep(INTERVAL).await;
         }
@@ -223,7 +228,7 @@ impl Membership {
             Some(address) => address,
             None => crate::member::sample(members.clone(), 1, &self.env).pop()?,
         };
-        members.retain(|address| *address != publisher && report.contains_key(&owner_key(address)));
+        members.retain(|address| *address != publisher && report.counts.contains_key(&owner_key(address)));
         members.push(publisher.clone());
         let send = async |recipient: &String| {
             let relay = Relay {
@@ -243,31 +248,47 @@ impl Membership {
 mod tests {
     use super::*;
 
+    const OWNER: u32 = 1;
+
     #[test]
-    fn markers_are_reported_for_ten_to_twenty_minutes_and_only_to_their_owner_and_tenant() {
-        for (missed_at, last_reported) in [(0, 19), (9, 19), (10, 29)] {
+    fn an_owner_counts_markers_for_ten_to_fifteen_minutes_and_five_after_their_reporter_restarted() {
+        for (missed_at, restarted_at, last_counted) in [(0, 99, 13), (4, 99, 13), (5, 99, 18), (0, 2, 5)] {
             let (tenant, other) = (Tenant::default(), Tenant::new("other").unwrap());
-            let mut record = Record::default();
-            for minute in 0..40 {
-                record.expire(Duration::from_secs(60 * minute));
-                if minute == missed_at {
-                    add(&mut record.own[0], 1, tenant_key(&tenant), 7);
+            let [mut reporter, mut owner, mut bystander] = [(); 3].map(|()| Record::default());
+            for minute in 0..30 {
+                let now = Duration::from_secs(60 * minute);
+                if minute == restarted_at {
+                    reporter = Record::default();
                 }
-                let (report, is_reported) = (record.report(), (missed_at..=last_reported).contains(&minute));
-                assert_eq!(count(&report, 1, &tenant), if is_reported { 7 } else { 0 });
-                assert_eq!((count(&report, 2, &tenant), count(&report, 1, &other)), (0, 0));
+                let new = Vec::from_iter((minute == missed_at).then(|| ((OWNER, tenant_key(&tenant)), 7)));
+                reporter.update(new, now, 0);
+                for (record, key) in [(&mut owner, OWNER), (&mut bystander, OWNER + 1)] {
+                    record.update(Vec::new(), now, 0);
+                    record.learn(u64::from(minute >= restarted_at), &reporter.own, key, now);
+                }
+                let expected = if (missed_at..=last_counted).contains(&minute) {
+                    7
+                } else {
+                    0
+                };
+                let counted = [owner.missed(&tenant), owner.missed(&other), bystander.missed(&tenant)];
+                assert_eq!(counted, [expected, 0, 0], "{missed_at} {minute}");
             }
         }
     }
 
     #[test]
-    fn a_report_of_many_tenants_is_bounded_and_counts_too_few_for_none() {
-        let mut report = Undelivered::new();
-        let tenants = Vec::from_iter((0..1000).map(|number| Tenant::new(&format!("t{number}")).unwrap()));
-        tenants
+    fn a_report_of_many_tenants_lists_the_largest_and_bounds_the_others_by_the_next() {
+        let tenants = Vec::from_iter((1..=1000).map(|count| (Tenant::new(&format!("t{count}")).unwrap(), count)));
+        let (mut reporter, mut owner) = (Record::default(), Record::default());
+        let new = tenants
             .iter()
-            .for_each(|tenant| add(&mut report, 1, tenant_key(tenant), 3));
-        assert_eq!(report[&1].len(), COUNTS_MAX + 1);
-        assert!(tenants.iter().all(|tenant| count(&report, 1, tenant) >= 3));
+            .map(|(tenant, count)| ((OWNER, tenant_key(tenant)), *count));
+        reporter.update(new.collect(), Duration::ZERO, 0);
+        assert_eq!(reporter.own.counts[&OWNER].len(), LISTED_MAX + 1);
+        owner.learn(0, &reporter.own, OWNER, Duration::ZERO);
+        for (tenant, count) in tenants {
+            assert_eq!(owner.missed(&tenant), count.max(1000 - LISTED_MAX as u64));
+        }
     }
 }
