@@ -62,13 +62,10 @@ impl Markers {
         self.unconfirmed.retain(|(_, index)| !series.contains(index));
     }
 
-    /// Adds the unconfirmed markers to `counts`, except those that are still `awaited`.
-    pub(super) fn give_up(&mut self, counts: &Mutex<Counts>, awaited: impl Fn(NodeIndex, u32) -> bool) {
+    /// Adds the unconfirmed markers to `counts`, except those of the owners that are still `awaited`.
+    pub(super) fn give_up(&mut self, counts: &Mutex<Counts>, awaited: impl Fn(NodeIndex) -> bool) {
         let mut lacking = BTreeMap::<NodeIndex, u64>::new();
-        for (owner, _) in self
-            .unconfirmed
-            .extract_if(.., |(owner, series)| !awaited(*owner, *series))
-        {
+        for (owner, _) in self.unconfirmed.extract_if(.., |(owner, _)| !awaited(*owner)) {
             *lacking.entry(owner).or_default() += 1;
         }
         for (owner, count) in lacking {

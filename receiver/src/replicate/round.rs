@@ -181,8 +181,8 @@ impl<'a> Round<'a> {
         if let Some(markers) = &mut self.markers {
             markers.forget(&outcome);
             // If a stand-in was needed, so many owners are late that they could refuse the next series.
-            let is_replaced = |node, series| self.excluded[usize::from(node)] && self.substitutes.contains_key(&series);
-            let is_awaited = |node, series| self.in_flight.contains_key(&node) && !is_replaced(node, series);
+            let is_replaced = |node| self.excluded[usize::from(node)] && !self.substitutes.is_empty();
+            let is_awaited = |node| self.in_flight.contains_key(&node) && !is_replaced(node);
             markers.give_up(&self.shared.undelivered, is_awaited);
         }
         Ok(self.with_references(outcome))
@@ -599,7 +599,7 @@ impl Drop for Round<'_> {
                     }
                 }
                 if let Some((mut markers, shared)) = markers {
-                    markers.give_up(&shared.undelivered, |_, _| false);
+                    markers.give_up(&shared.undelivered, |_| false);
                 }
             };
             self.shared.env.spawn.task("replica", Box::pin(rest));
