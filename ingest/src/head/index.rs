@@ -357,9 +357,13 @@ impl Index {
 
     /// Returns the labels of the series in `slot`.
     pub(crate) fn labels(&self, slot: u32) -> Option<Labels> {
-        let record = self.records.get(slot as usize).filter(|record| record.number != 0)?;
         // Room for typical labels, because growing costs more than copying them.
-        let mut builder = LabelsBuilder::with_capacity(512, 16);
+        self.build_labels(slot, &mut LabelsBuilder::with_capacity(512, 16))
+    }
+
+    /// Like [`Self::labels`], with a builder that serves many series.
+    pub(crate) fn build_labels(&self, slot: u32, builder: &mut LabelsBuilder) -> Option<Labels> {
+        let record = self.records.get(slot as usize).filter(|record| record.number != 0)?;
         for (name, value) in record.pairs() {
             builder.push(self.symbols.text(name), self.symbols.text(value));
         }

@@ -6,7 +6,7 @@
 use super::index::Index;
 use model::{
     identity::{Identifier, Identity, SharedLabels},
-    label::Labels,
+    label::{Labels, LabelsBuilder},
 };
 use std::{convert::Infallible, sync::Arc};
 
@@ -20,6 +20,7 @@ pub(crate) struct Projection {
     /// Computes identities, if they are requested.
     identifier: Option<Identifier>,
     scratch: Vec<(u32, u32)>,
+    builder: LabelsBuilder,
     /// The index's count of dropped series when the symbols were cached. If the count changes, symbols may have been
     /// reused and the cache is cleared.
     dropped: u64,
@@ -85,7 +86,7 @@ impl Projection {
             None => Identity::default(),
         };
         if self.names.is_none() {
-            return index.labels(slot).map(|labels| (labels, identity));
+            return Some((index.build_labels(slot, &mut self.builder)?, identity));
         }
         self.scratch.retain(|pair| self.symbols.contains(&pair.0));
         let Ok(labels) = self.shared.labels(&self.scratch, text);

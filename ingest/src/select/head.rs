@@ -21,6 +21,7 @@ use bytes::Bytes;
 use model::{
     cpu::yield_if_due,
     identity::Identity,
+    label::sort_by_labels,
     quota::Hold,
     sample::SampleBuffer,
     select::{Chunk, Samples, SelectError, SelectRequest, Series},
@@ -36,7 +37,7 @@ const ORIGIN: &str = "head";
 
 /// Estimated bytes per series that waits to be sorted, excluding the text of its labels. Its entry counts twice because
 /// the queue may be half empty.
-const FOUND_BYTES: usize = 2 * size_of::<Found>() + 32;
+const FOUND_BYTES: usize = 2 * size_of::<Found>() + 48;
 
 fn bytes_of<'f>(found: impl IntoIterator<Item = &'f Found>) -> usize {
     let bytes = |found: &Found| FOUND_BYTES + found.labels.text_len() + 4 * found.labels.len();
@@ -151,8 +152,7 @@ impl HeadSeries {
     }
 
     fn sort(&mut self) {
-        let found = self.found.make_contiguous();
-        found.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        sort_by_labels(self.found.make_contiguous(), |found| &found.labels);
     }
 
     /// Periodically drops the series beyond the query's `limit`, so that at most about twice that many are held.
@@ -366,8 +366,8 @@ impl Wanted {
         if let Some(needed) = needed {
             shard.copy_chunks(row, needed, open, &mut chunks);
         }
-        if chunks.is_empty() && !self.has_empty && !shard.has_samples(row, self.range) {
-            return None;
+        if chunks.is_empty() {
+            return (self.has_empty || shard.has_samples(row, self.range)).then(ChunkSamples::none);
         }
         Some(Box::new(ChunkSamples::new(chunks, Arc::clone(&self.origin))))
     }

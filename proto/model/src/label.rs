@@ -2,9 +2,11 @@
 
 mod packed;
 mod escape;
+mod sort;
 
 pub use escape::escape_invalid_utf8;
 use packed::Packed;
+pub use sort::sort_by_labels;
 use std::{cmp::Ordering, fmt};
 
 /// The label that holds the metric name.
@@ -119,6 +121,12 @@ impl Labels {
     #[inline]
     pub fn raw(&self) -> (&str, &[u32]) {
         self.0.as_ref().map_or(("", &[]), Packed::parts)
+    }
+
+    /// Starts loading the set into the CPU cache. Affects only performance.
+    #[inline]
+    pub fn prefetch(&self) {
+        self.0.iter().for_each(Packed::prefetch);
     }
 
     /// Returns the value of the label `name`, if present.
@@ -329,6 +337,7 @@ impl LabelsBuilder {
     }
 
     /// Adds a pair, unless its value is empty.
+    #[inline]
     pub fn push(&mut self, name: &str, value: &str) {
         if value.is_empty() {
             return;

@@ -254,7 +254,9 @@ impl SeriesWriter {
 
     async fn write(&mut self, json: &mut Json) -> Result<Written, SelectError> {
         while let Some(batch) = self.set.next().await {
-            for series in batch? {
+            let mut batch = batch?.into_iter();
+            while let Some(series) = batch.next() {
+                batch.as_slice().get(4).inspect(|ahead| ahead.labels.prefetch());
                 self.found += 1;
                 if self.found > self.bound.wanted {
                     break;

@@ -41,6 +41,11 @@ pub struct ChunkSamples {
 }
 
 impl ChunkSamples {
+    /// Returns the samples of a series without chunks.
+    pub fn none() -> Box<dyn Samples> {
+        Box::new(NoSamples)
+    }
+
     /// Accepts chunks in any order. Overlapping chunks are treated as replicas, and conflicting samples are resolved by
     /// majority. `origin` describes the source for error messages.
     pub fn new(chunks: impl Into<Chunks>, origin: Arc<str>) -> Self {
@@ -88,6 +93,19 @@ impl ChunkSamples {
         };
         read_merged(wanted, read, Conflict::Majority, buffer)
             .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
+    }
+}
+
+/// The samples of a series in a lookup. Boxing this allocates nothing.
+struct NoSamples;
+
+impl Samples for NoSamples {
+    fn read(&self, _: TimeRange, _: &mut SampleBuffer) -> Result<(), SelectError> {
+        Ok(())
+    }
+
+    fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
+        Ok(Vec::new())
     }
 }
 

@@ -1,5 +1,6 @@
 //! Several strings packed into one reference-counted allocation.
 
+use crate::cpu::prefetch::prefetch_lines;
 use triomphe::ThinArc;
 
 /// Several strings in one allocation, stored as their count, their end offsets, and their concatenated bytes
@@ -24,6 +25,12 @@ impl Packed {
         let (ends, text) = words.split_at_mut(count);
         write(ends, &mut bytemuck::cast_slice_mut(text)[..len]);
         are_valid_strings(ends, text, len).then(|| Self(ThinArc::from_header_and_slice(count, words)))
+    }
+
+    /// Prefetches a typical length, because reading the real one would wait for memory.
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        prefetch_lines(self.0.heap_ptr().cast(), 4);
     }
 
     /// Returns the concatenated strings and their end offsets.

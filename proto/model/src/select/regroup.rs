@@ -5,7 +5,7 @@
 //! are buffered. They are charged to the query's memory account.
 
 use super::{Account, Samples, SelectError, SelectRequest, Series, SeriesSet};
-use crate::label::Labels;
+use crate::label::{Labels, sort_by_labels};
 use futures::future::BoxFuture;
 use std::{collections::VecDeque, sync::Arc};
 
@@ -176,7 +176,7 @@ impl Regrouped {
     fn close_while(&mut self, is_complete: impl Fn(&Group) -> bool) {
         while let Some(Group { mut members, .. }) = self.open.pop_if(|group| is_complete(group)) {
             // The sort is stable, so that series with equal labels keep their input order.
-            members.sort_by(|a, b| a.0.labels.cmp(&b.0.labels));
+            sort_by_labels(&mut members, |member| &member.0.labels);
             let mut members = members.into_iter().peekable();
             while let Some((mut series, mut bytes)) = members.next() {
                 if let Some(join) = &self.change.join {

@@ -18,7 +18,13 @@ use crate::{
     value::{MatrixSeries, Point, Value, VectorSample},
 };
 use hashbrown::HashSet;
-use model::{cpu::yield_in_loop, histogram::Histogram, label::Labels, sample::HistogramSample, time::Timestamp};
+use model::{
+    cpu::yield_in_loop,
+    histogram::Histogram,
+    label::{Labels, sort_by_labels},
+    sample::HistogramSample,
+    time::Timestamp,
+};
 use rayon::prelude::*;
 use std::sync::Arc;
 
@@ -158,7 +164,7 @@ fn range(matrix: Matrix, grid: Grid) -> Result<Value, QueryError> {
         let round = Vec::from_iter(columns.by_ref().take(PARALLEL_SERIES_PER_ROUND)).into_par_iter();
         series.par_extend(round.with_min_len(columns_per_task(grid)).map(convert));
     }
-    series.sort_by(|a, b| a.labels.cmp(&b.labels));
+    sort_by_labels(&mut series, |one| &one.labels);
     Ok(Value::Matrix(series))
 }
 
@@ -203,7 +209,7 @@ fn windows(evaluator: &mut Evaluator<'_>, node: &Node, grid: Grid) -> Result<Val
         Some(MatrixSeries { labels, ..series })
     });
     let mut all: Vec<MatrixSeries> = named.collect();
-    all.sort_by(|a, b| a.labels.cmp(&b.labels));
+    sort_by_labels(&mut all, |one| &one.labels);
     if all.windows(2).any(|pair| pair[0].labels == pair[1].labels) {
         return Err(same_labelset());
     }

@@ -26,6 +26,7 @@ use futures::future::{BoxFuture, join, try_join_all};
 use model::{
     env::within,
     error::ErrorKind,
+    label::sort_by_labels,
     quota::{self, Hold},
     select::{Aggregation, Origin, PushDown, Samples, SelectError, SelectRequest, Series, SeriesSet, Session},
     time::TimeRange,
@@ -535,7 +536,7 @@ impl PushDownSet {
             }
             all.extend(series);
         }
-        all.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        sort_by_labels(&mut all, |series| &series.labels);
         all.truncate(if limit == 0 { usize::MAX } else { limit });
         Ok(Some(Box::new(Sorted {
             series: all.into_iter(),

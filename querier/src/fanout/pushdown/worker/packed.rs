@@ -108,6 +108,7 @@ pub(in crate::fanout) fn write_series(all: &[Series]) -> Result<Bytes, SelectErr
     let mut out = Vec::with_capacity(all.iter().map(size).sum());
     for (index, series) in all.iter().enumerate() {
         all.get(index + 2).inspect(|ahead| ahead.samples.prefetch());
+        all.get(index + 8).inspect(|ahead| ahead.labels.prefetch());
         let (text, ends) = series.labels.raw();
         put_uvarint(&mut out, ends.len() as u64);
         ends.iter().for_each(|end| put_uvarint(&mut out, (*end).into()));
@@ -146,7 +147,10 @@ pub(in crate::fanout) fn read_series(bytes: &Bytes, origin: &Arc<str>) -> Option
                 data: bytes.slice_ref(input.counted()?),
             });
         }
-        let samples = Box::new(ChunkSamples::new(chunks, origin.clone()));
+        let samples = match chunks.is_empty() {
+            true => ChunkSamples::none(),
+            false => Box::new(ChunkSamples::new(chunks, origin.clone())),
+        };
         all.push(Series { labels, samples });
     }
     Some(all)
