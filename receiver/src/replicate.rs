@@ -158,7 +158,7 @@ impl Replicator {
     }
 
     /// Returns how many acknowledged stale markers did not reach an owner since the last call, by tenant and by the
-    /// address of that owner. Those of many tenants are counted for [`Tenant::all`].
+    /// [name](crate::ring::Node::name) of that owner. Those of many tenants are counted for [`Tenant::all`].
     pub fn take_undelivered(&self) -> BTreeMap<(Tenant, String), u64> {
         std::mem::take(&mut self.shared.undelivered.lock())
     }

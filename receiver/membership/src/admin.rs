@@ -47,7 +47,7 @@ impl Administer for RingAdmin {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
         Box::pin(async move {
-            if let Some(reason) = self.membership.unavailable_reason() {
+            if let Err(reason) = self.membership.confirm_ring().await {
                 return Err(AdminError::Unavailable(reason.to_owned()));
             }
             let separate = self.membership.with_other_bucket((self.inner.others)()).await;

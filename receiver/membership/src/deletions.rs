@@ -131,7 +131,7 @@ impl Deletions {
         T: Send + 'static,
     {
         let interrupted = || AdminError::Unavailable("the node is shutting down".to_owned());
-        if let Some(reason) = self.membership.unavailable_reason() {
+        if let Err(reason) = self.membership.confirm_ring().await {
             return Err(AdminError::Unavailable(reason.to_owned()));
         }
         let (work, (sender, receiver)) = (work(self.this.upgrade().ok_or_else(interrupted)?), oneshot::channel());

@@ -388,6 +388,15 @@ impl Membership {
             .or((self.gate.held.load(Ordering::Acquire) && self.ingester.is_ready()).then_some(UNCHECKED))
     }
 
+    /// Like [`Self::unavailable_reason`], for an operation that must reach every member. It first asks them for the
+    /// current ring, because others may have joined while this one was stalled.
+    pub async fn confirm_ring(&self) -> Result<(), &'static str> {
+        if let Some(current) = &self.current {
+            current.poll(&[], usize::MAX).await;
+        }
+        self.unavailable_reason().map_or(Ok(()), Err)
+    }
+
     /// Rejects all writes and reports not ready until the process restarts.
     fn shut_out(&self, reason: &'static str) {
         self.gate.shut.store(true, Ordering::Release);

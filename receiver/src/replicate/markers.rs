@@ -17,7 +17,7 @@ use std::{
 /// Further markers are counted for [`Tenant::all`].
 const COUNTS_MAX: usize = 16_384;
 
-/// The numbers of undelivered markers, by tenant and by the address of their owner.
+/// The numbers of undelivered markers, by tenant and by the name of their owner.
 pub(super) type Counts = BTreeMap<(Tenant, String), u64>;
 
 /// The markers of one batch that their owners have not confirmed yet.
@@ -69,13 +69,10 @@ impl Markers {
             *lacking.entry(owner).or_default() += 1;
         }
         for (owner, count) in lacking {
-            let (mut counts, address) = (
-                counts.lock(),
-                self.placement.nodes()[usize::from(owner)].address.clone(),
-            );
+            let (mut counts, name) = (counts.lock(), self.placement.nodes()[usize::from(owner)].name());
             let has_room = counts.len() < COUNTS_MAX;
             let tenant = if has_room { self.tenant.clone() } else { Tenant::all() };
-            *counts.entry((tenant, address)).or_default() += count;
+            *counts.entry((tenant, name)).or_default() += count;
         }
     }
 }

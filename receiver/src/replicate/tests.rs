@@ -702,7 +702,7 @@ async fn acknowledged_stale_markers_are_counted_for_the_owners_that_lack_them() 
                 .filter(|owner| (1..=faulty).contains(&usize::from(**owner)))
             {
                 *expected
-                    .entry((tenant.clone(), format!("n{}:1", owner + 1)))
+                    .entry((tenant.clone(), all.nodes()[usize::from(*owner)].name()))
                     .or_default() += 1;
             }
         }

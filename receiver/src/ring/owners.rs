@@ -20,6 +20,13 @@ pub struct Node {
     pub zone: String,
 }
 
+impl Node {
+    /// Returns the member id, which outlasts a change of address, or else the address.
+    pub fn name(&self) -> String {
+        self.id.map_or_else(|| self.address.clone(), |id| id.to_string())
+    }
+}
+
 /// The distinct owners of a series, primary first. Small enough to store per series.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Owners {

@@ -93,7 +93,7 @@ pub(super) async fn flush(State(views): State<Arc<Views>>) -> Response {
         let text = "this process does not ingest samples; send the request to a receiver";
         return error(StatusCode::NOT_FOUND, "not_found", text);
     };
-    if let Some(reason) = membership.unavailable_reason() {
+    if let Err(reason) = membership.confirm_ring().await {
         return error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason);
     }
     let limits_file = match views.limits_file.as_ref().map(|path| reload::read(&views.env, path)) {

@@ -128,7 +128,7 @@ pub(crate) struct Progress {
 pub(crate) struct Undelivered {
     /// When the counts last changed.
     pub(crate) at: Timestamp,
-    /// Their numbers, by the hash of the owner's address and the hash of the tenant.
+    /// Their numbers, by the hash of the owner's name and the hash of the tenant.
     pub(crate) counts: BTreeMap<u32, BTreeMap<u32, u64>>,
 }
 

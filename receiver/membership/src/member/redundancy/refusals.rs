@@ -37,6 +37,7 @@ const ROUTERS: &str = "";
 /// The outcome of asking all members for their reports.
 #[derive(Default)]
 struct Survey {
+    began: Duration,
     expires: Duration,
     silent: Arc<BTreeSet<String>>,
 }
@@ -65,6 +66,7 @@ impl Survey {
         silent.extend(has_router.then(|| ROUTERS.to_owned()));
         let age = (SURVEY_AGE_PER_MEMBER * members.len() as u32).max(Duration::from_secs(1));
         Self {
+            began,
             // A survey that timed out also serves the writes that waited for it.
             expires: (began + age).max(membership.monotonic() + age / 2),
             silent: Arc::new(silent),
@@ -72,10 +74,12 @@ impl Survey {
     }
 }
 
-/// A run of refusals of one tenant's series. The times are monotonic.
+/// A run of refusals of one tenant's series, which ends when its limit rises. The times are monotonic.
 #[derive(Default)]
 struct Episode {
     latest: Duration,
+    /// The allowance at the latest refusal.
+    allowance: u64,
     /// When a survey last raised the tenant's limit after a refusal.
     raised_at: Option<Duration>,
     silent: Arc<BTreeSet<String>>,
@@ -84,11 +88,18 @@ struct Episode {
 }
 
 impl Episode {
-    fn extend(&mut self, silent: &Arc<BTreeSet<String>>, now: Duration) {
+    fn is_over(&self, allowance: u64, now: Duration) -> bool {
+        allowance > self.allowance || now >= self.latest + PAUSE
+    }
+
+    fn extend(&mut self, silent: &Arc<BTreeSet<String>>, allowance: u64, now: Duration) {
+        if self.is_over(allowance, now) {
+            (self.silent, self.waits_since) = Default::default();
+        }
         if !silent.is_subset(&self.silent) && self.waits_since.is_none_or(|since| now >= since + WAIT_PERIOD_MIN) {
             self.waits_since = Some(now);
         }
-        (self.latest, self.silent) = (now, Arc::clone(silent));
+        (self.latest, self.allowance, self.silent) = (now, allowance, Arc::clone(silent));
     }
 
     fn is_uncertain(&self, now: Duration) -> bool {
@@ -122,8 +133,10 @@ impl Refusals {
     /// Records a refusal under the [allowance](Self::allowance) `known`. This may wait for the other members.
     pub(crate) async fn note(&self, tenant: &Tenant, known: u64) {
         let Some(membership) = self.membership() else { return };
+        let refused_at = membership.monotonic();
         let mut survey = self.survey.lock().await;
-        if membership.monotonic() >= survey.expires {
+        let is_first = (self.episodes.lock().get(tenant)).is_none_or(|episode| episode.is_over(known, refused_at));
+        if membership.monotonic() >= survey.expires || (is_first && survey.began < refused_at) {
             *survey = Survey::of(&membership).await;
             let now = membership.monotonic();
             self.episodes.lock().retain(|_, episode| now < episode.latest + PAUSE);
@@ -131,7 +144,7 @@ impl Refusals {
         let (is_raised, now) = (membership.missed_markers(tenant) > known, membership.monotonic());
         let mut episodes = self.episodes.lock();
         let episode = episodes.entry(tenant.clone()).or_default();
-        episode.extend(&survey.silent, now);
+        episode.extend(&survey.silent, known, now);
         episode.raised_at = is_raised.then_some(now).or(episode.raised_at);
     }
 
@@ -148,6 +161,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn each_wave_of_a_rollout_waits_for_the_report_of_a_node_that_stays_silent() {
+        let (mut episode, silent) = (Episode::default(), Arc::new(BTreeSet::from(["a".to_owned()])));
+        for (second, allowance, is_uncertain) in [(0, 0, true), (20, 5, true), (40, 9, true), (60, 9, false)] {
+            let now = Duration::from_secs(second);
+            episode.extend(&silent, allowance, now);
+            assert_eq!(episode.is_uncertain(now), is_uncertain, "{second}");
+        }
+    }
+
+    #[test]
     fn a_node_that_falls_silent_causes_one_wait_and_at_most_one_a_minute() {
         let uncertain_seconds = |silent: fn(u64) -> Option<u64>| {
             let mut episode = Episode::default();
@@ -156,7 +179,7 @@ mod tests {
                     Duration::from_secs(*second),
                     silent(*second).map(|node| node.to_string()),
                 );
-                episode.extend(&Arc::new(BTreeSet::from_iter(silent)), now);
+                episode.extend(&Arc::new(BTreeSet::from_iter(silent)), 0, now);
                 episode.is_uncertain(now)
             }))
         };

@@ -70,8 +70,8 @@ fn tenant_key(tenant: &Tenant) -> u32 {
     }
 }
 
-fn owner_key(address: &str) -> u32 {
-    xxh3_64(address.as_bytes()) as u32
+fn owner_key(name: &str) -> u32 {
+    xxh3_64(name.as_bytes()) as u32
 }
 
 /// What one process has reported about this node.
@@ -168,10 +168,7 @@ impl Membership {
         let Some((placement, own)) = self.replicator.own_placement() else {
             return;
         };
-        let (owner, now) = (
-            owner_key(&placement.nodes()[usize::from(own)].address),
-            self.monotonic(),
-        );
+        let (owner, now) = (owner_key(&placement.nodes()[usize::from(own)].name()), self.monotonic());
         let mut record = self.repair.undelivered.lock();
         (reports.into_iter()).for_each(|(process, report)| record.learn(*process, report, owner, now));
     }
@@ -219,7 +216,7 @@ impl Membership {
         }
     }
 
-    /// Sends a router's report to the owners that it names and to `publisher`, or any member if that is `None`. Returns
+    /// Sends a router's report to the owners that it names by address, and to `publisher`, or any member if that is `None`. Returns
     /// the member that publishes it.
     async fn relay(&self, report: &Undelivered, publisher: Option<String>) -> Option<String> {
         let reachable = self.replicator.peers().into_iter().filter(|(_, is_up)| *is_up);

@@ -102,8 +102,16 @@ impl Current {
             .await;
         let confirmed = polled != Polled::Unconfirmed;
         if let Polled::Newer(document) = polled {
-            self.polled.send_replace(document.into());
-            if self.is_removed()
+            // Polls can overlap.
+            let is_newest = self.polled.send_if_modified(|polled| {
+                let is_newest = document.epoch > polled.epoch;
+                if is_newest {
+                    *polled = document.into();
+                }
+                is_newest
+            });
+            if is_newest
+                && self.is_removed()
                 && let Err(error) = storage::file::replace(&*self.env.fs, &self.path, &self.document().to_json())
             {
                 tracing::warn!(%error, path = %self.path.display(), "cannot record this node's removal from the ring");
