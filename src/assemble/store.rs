@@ -114,12 +114,9 @@ impl Build<'_> {
         }
         let view = self.thanos_view(reading.selected.clone(), reading);
         let view = move |inner| Arc::new(labels::ThanosView { inner, ..view.clone() }) as Arc<dyn SelectTenants>;
-        service.with_queries(querier::http::thanos_queries(
-            querier.clone(),
-            view,
-            reading.selector.clone(),
-            self.settings.thanos.has_disjoint_sites,
-        ))
+        let are_disjoint = self.settings.thanos.has_disjoint_sites;
+        let queries = querier::http::thanos_queries(querier.clone(), view, reading.selector.clone(), are_disjoint);
+        service.with_queries(queries, are_disjoint)
     }
 }
 

@@ -79,6 +79,7 @@ pub struct StoreService {
     inventory: Option<Arc<dyn super::inventory::RulesAndTargets>>,
     memory: Option<(Arc<Quota>, Env)>,
     evaluate: Option<query::Evaluate>,
+    has_disjoint_sites: bool,
     replica_labels: Option<Arc<dyn Fn() -> wire::ReplicaLabels + Send + Sync>>,
     /// The label sets that a querier last announced while it knew them.
     known_label_sets: Arc<Mutex<Vec<Labels>>>,
@@ -106,6 +107,7 @@ impl StoreService {
             inventory: None,
             memory: None,
             evaluate: None,
+            has_disjoint_sites: false,
             replica_labels: None,
             known_label_sets: Arc::default(),
         }

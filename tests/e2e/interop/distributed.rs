@@ -150,6 +150,7 @@ fn results_that_thanos_gets_wrong_in_distributed_mode_have_a_warning() -> Result
     swap::send(&us.write, None, "orders", 7.0, &[now - 1_800_000, now])?;
     let us_querier = Node::thanos("query")?.start(&[&us.endpoint()])?;
     let root = thanos_root(&[&eu], &[&us_querier.endpoint()])?;
+    expect(&root, ("sum(orders{site='us'})", now + 1000), 7.0, UNKNOWN_SITES)?;
     expect(
         &root,
         ("sum(sum_over_time(orders[1m]))", now + 1000),

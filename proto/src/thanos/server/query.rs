@@ -134,8 +134,10 @@ impl StoreService {
     pub fn with_queries(
         mut self,
         evaluate: impl Fn(QueryCall) -> BoxFuture<'static, Result<Body, QueryFailure>> + Send + Sync + 'static,
+        has_disjoint_sites: bool,
     ) -> Self {
         self.evaluate = Some(Arc::new(evaluate));
+        self.has_disjoint_sites = has_disjoint_sites;
         self
     }
 
@@ -162,7 +164,9 @@ impl StoreService {
             sets = Vec::from_iter(BTreeSet::from_iter(sets.iter().flat_map(both)));
         }
         // Thanos silently leaves out every site but the oldest while a window of the query starts before that site's
-        // announced times. A site with all times is always asked, so it can answer or warn.
+        // announced times. A site with all times is always asked, so it can answer or warn. Those times can displace
+        // other sites from any query, so the empty set, which matches all, lets this site warn of that too.
+        sets.extend((!self.has_disjoint_sites).then(Labels::empty));
         (sets, TimeRange::ALL)
     }
 
