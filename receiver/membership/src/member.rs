@@ -393,6 +393,8 @@ impl Membership {
     pub async fn confirm_ring(&self) -> Result<(), &'static str> {
         if let Some(current) = &self.current {
             current.poll(&[], usize::MAX).await;
+            self.wait_for_placement(current.document().epoch, Duration::from_secs(1))
+                .await;
         }
         self.unavailable_reason().map_or(Ok(()), Err)
     }

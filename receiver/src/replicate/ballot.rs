@@ -107,6 +107,12 @@ impl Ballot {
         self.series[series as usize].settled || self.decide(series) != Some(Decision::Unavailable)
     }
 
+    /// Returns whether a series would be refused if its owners were certain of their limits.
+    pub(crate) fn awaits_certainty(&self, series: u32) -> bool {
+        let mut samples = self.diverging.get(&series).into_iter().flatten();
+        samples.any(|sample| sample.uncertain >= self.rule.reject_at())
+    }
+
     /// Records one replica's verdicts on `series`. `outcome` uses the indices of the whole batch. A series that the
     /// replica reports as unknown gets no vote.
     pub(crate) fn add_verdicts(&mut self, series: &[u32], outcome: &WriteOutcome) {
@@ -488,7 +494,8 @@ mod tests {
             let mut ballot = ballot();
             (0..uncertain).for_each(|_| ballot.add_uncertain_verdicts(&[0, 1], &refusal));
             certain.iter().for_each(|vote| ballot.add_verdicts(&[0, 1], vote));
-            assert!(ballot.is_series_settled(1));
+            assert!(ballot.is_series_settled(1) && !ballot.awaits_certainty(1));
+            assert_eq!(ballot.awaits_certainty(0), uncertain >= 2);
             let mut closed = ballot.close();
             closed
                 .iter_mut()

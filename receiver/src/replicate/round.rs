@@ -390,6 +390,10 @@ impl<'a> Round<'a> {
             .copied()
             .filter(|index| !self.ballot.is_decidable(*index))
             .collect();
+        // Such series would fill the room that stand-ins need to decide split votes.
+        if stuck.iter().any(|index| self.ballot.awaits_certainty(*index)) {
+            return Err(self.unavailable());
+        }
         if !stuck.is_empty() {
             self.substitute(&stuck, false);
         }

@@ -110,7 +110,7 @@ impl Gossip {
             is_detached: false.into(),
             needs_version: true.into(),
             file_address,
-            saved: records.as_ref().map(essentials).into(),
+            saved: records.as_ref().map(|records| essentials(records, id)).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             path,
             client,
@@ -260,7 +260,7 @@ impl Gossip {
     /// Writes the file if the records changed in a way that matters after a restart.
     pub(crate) async fn save(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
-        let current = Some(essentials(&self.disks.read().records));
+        let current = Some(essentials(&self.disks.read().records, self.id()));
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -327,11 +327,16 @@ pub(crate) async fn fetch_history(client: &Client, document: &Arc<Document>, env
     })
 }
 
-/// The records without the versions and repair progress of live disks, which can change every second.
-fn essentials(records: &Records) -> Records {
+/// The records without the versions and repair progress of live disks, which can change every second. The
+/// undelivered markers of the disk `own` stay, because their owners may return after this node has restarted.
+fn essentials(records: &Records, own: u64) -> Records {
     let mut records = records.clone();
-    for disk in records.values_mut().filter(|disk| disk.missing_since.is_none()) {
-        (disk.version, disk.repair) = Default::default();
+    for (id, disk) in records.iter_mut().filter(|(_, disk)| disk.missing_since.is_none()) {
+        let markers = std::mem::take(&mut disk.repair).undelivered_markers;
+        disk.version = Default::default();
+        if *id == own {
+            disk.repair.undelivered_markers = markers;
+        }
     }
     records
 }
@@ -339,6 +344,15 @@ fn essentials(records: &Records) -> Records {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_own_undelivered_markers_cause_a_save() {
+        let (before, mut disk) = (Records::from([(1, Disk::default())]), Disk::default());
+        disk.repair.undelivered_markers.entry(7).or_default();
+        let after = Records::from([(1, disk)]);
+        assert_ne!(essentials(&before, 1), essentials(&after, 1));
+        assert_eq!(essentials(&before, 2), essentials(&after, 2));
+    }
 
     #[test]
     fn fetched_records_outlast_a_change_of_limits_but_not_of_replication() {

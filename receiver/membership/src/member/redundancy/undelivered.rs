@@ -88,7 +88,7 @@ pub(super) struct Record {
     counts: [BTreeMap<(u32, u32), u64>; 2],
     period: u64,
     own: Undelivered,
-    /// The reports that it publishes for routers, and when they arrived.
+    /// The reports that it publishes for routers and its earlier processes, and when they arrived.
     relayed: BTreeMap<u64, (Duration, Undelivered)>,
     /// By process, so that a node's restart does not erase what it reported.
     missed: BTreeMap<u64, Missed>,
@@ -181,7 +181,16 @@ impl Membership {
         record.missed(tenant)
     }
 
+    /// Serves reports, including those that this node published before it restarted.
     pub(crate) fn serve_undelivered(self: &Arc<Self>) {
+        let (now, oldest) = (self.monotonic(), self.env.clock.now() - PERIOD.as_millis() as i64);
+        let saved = self
+            .gossip
+            .own()
+            .into_iter()
+            .flat_map(|disk| disk.repair.undelivered_markers);
+        let recent = saved.filter(|(_, report)| report.at > oldest);
+        self.repair.undelivered.lock().relayed = recent.map(|(process, report)| (process, (now, report))).collect();
         self.handlers.serve(self, async |node, Ask| Ok(node.undelivered()));
         self.handlers.serve(self, async |node, relay: Relay| {
             let (now, mut record) = (node.monotonic(), node.repair.undelivered.lock());
