@@ -13,11 +13,12 @@ use std::{fs, path::Path};
 pub(super) const HAPROXY: &str = "/usr/sbin/haproxy";
 
 /// A request is sent to another member only if it got no response at all, so every error of Narthex reaches the client.
-/// A stopped member leaves the rotation within 3 s, but a slow one only after 20 s.
+/// A stopped member leaves the rotation within 3 s, but a slow one only after 20 s. Each Prometheus that lags keeps
+/// up to 200 connections, and queries need some beyond those.
 const DEFAULTS: &str = "\
 global
   nbthread 1
-  maxconn 400
+  maxconn 1000
   tune.bufsize 65536
 defaults
   mode http
