@@ -50,7 +50,7 @@ impl Administer for RingAdmin {
             if let Err(reason) = self.membership.confirm_ring().await {
                 return Err(AdminError::Unavailable(reason.to_owned()));
             }
-            let separate = self.membership.with_other_bucket((self.inner.others)()).await;
+            let separate = self.membership.bucket.unconfirmed((self.inner.others)(), 1).await;
             let mut deleted = self.inner.delete(tenant, selectors, range, &separate).await?;
             deleted
                 .unreached

@@ -144,7 +144,7 @@ impl Deletions {
     /// bucket.
     async fn forward(&self, message: impl Fn(bool) -> Message) -> Vec<(String, bool, Result<Outcome, String>)> {
         let others = self.others();
-        let separate = self.membership.with_other_bucket(others.clone()).await;
+        let separate = self.membership.bucket.unconfirmed(others.clone(), 1).await;
         let send = |address: String| {
             let is_separate = separate.contains(&address);
             let message = message(is_separate);

@@ -112,7 +112,7 @@ pub struct Membership {
     pub handlers: Arc<Handlers>,
     ingester: Arc<Ingester>,
     /// This node's bucket, used to check whether other members read the same one.
-    bucket: Arc<OwnBucket>,
+    pub(crate) bucket: Arc<OwnBucket>,
     /// Tracks the newest known ring document. `None` without a Raft group.
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,

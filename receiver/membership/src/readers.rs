@@ -349,10 +349,12 @@ impl Ring {
 
     /// Returns the reasons why this member's bucket may lack samples even after the `others` have uploaded their heads.
     pub async fn upload_gaps(&self, others: BTreeSet<String>) -> Vec<String> {
+        // The members have just responded, but the uploads may have left them and the bucket slow.
+        const ATTEMPTS: usize = 8;
         let Ring::Own(membership) = self else {
             return Vec::new();
         };
-        let separate = membership.with_other_bucket(others).await;
+        let separate = membership.bucket.unconfirmed(others, ATTEMPTS).await;
         let separate = separate
             .iter()
             .map(|address| format!("member {address} does not confirm that it uses the same bucket"));

@@ -15,7 +15,11 @@ use model::env::Env;
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use proto::peer::{Client, Handlers, Method, TIMEOUT, Topic};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::sync::{Mutex, watch};
 
 /// Asks whether the recipient's bucket holds this marker written by `member`.
@@ -175,6 +179,22 @@ impl OwnBucket {
         readers
     }
 
+    /// Returns the nodes at `addresses` that do not confirm that they read this node's bucket. One that fails or times
+    /// out is asked up to `attempts` times.
+    pub(crate) async fn unconfirmed(&self, mut addresses: BTreeSet<String>, attempts: usize) -> BTreeSet<String> {
+        let mut readers = BTreeMap::new();
+        for attempt in 0..attempts {
+            let silent = addresses.iter().filter(|address| !readers.contains_key(*address));
+            let silent = Vec::from_iter(silent.cloned());
+            if attempt > 0 && !silent.is_empty() {
+                self.env.clock.sleep(TIMEOUT).await;
+            }
+            readers.extend(self.readers(silent).await);
+        }
+        addresses.retain(|address| readers.get(address) != Some(&true));
+        addresses
+    }
+
     fn advice(&self) -> String {
         let id = self.id;
         format!(
@@ -244,6 +264,45 @@ mod tests {
                 handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
             })
         })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_fails_is_asked_again_and_one_with_another_bucket_is_not() {
+        for (attempts, expected) in [(2, &["other:1", "slow:1"][..]), (5, &["other:1"])] {
+            let calls = Arc::new(parking_lot::Mutex::new(HashMap::<String, usize>::new()));
+            let counts = calls.clone();
+            let client = Client::new(env().clock, move |address, method, request| {
+                let count = *counts
+                    .lock()
+                    .entry(address.clone())
+                    .and_modify(|count| *count += 1)
+                    .or_insert(1);
+                let reply = Arc::new(match (address.as_str(), count) {
+                    ("slow:1", ..3) => Err("the bucket is busy".to_owned()),
+                    (address, _) => Ok(address == "slow:1"),
+                });
+                Box::pin(async move {
+                    let handlers = Handlers::default();
+                    handlers.serve(&reply, async |reply, _: HoldsMark| (*reply).clone());
+                    handlers.handle(method, request).unwrap().await.map_err(Error::Refused)
+                })
+            });
+            let own = OwnBucket {
+                id: MemberId::from_random(1),
+                document: watch::channel(Arc::default()).1,
+                bucket: Arc::new(InMemory::new()),
+                client,
+                env: Env {
+                    clock: TestClock::new(0),
+                    ..env()
+                },
+                description: String::new(),
+                marker_lock: Mutex::default(),
+            };
+            let unconfirmed = own.unconfirmed(["other:1", "slow:1"].map(String::from).into(), attempts);
+            assert_eq!(Vec::from_iter(unconfirmed.await), expected);
+            assert_eq!(calls.lock()["other:1"], 1);
+        }
     }
 
     #[tokio::test]

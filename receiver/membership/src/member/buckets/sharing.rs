@@ -105,14 +105,6 @@ impl Membership {
         ))
     }
 
-    /// Checks the nodes at `addresses` now, and returns the addresses of those that do not confirm that they read this
-    /// node's bucket.
-    pub(crate) async fn with_other_bucket(&self, mut addresses: BTreeSet<String>) -> BTreeSet<String> {
-        let readers = self.bucket.readers(Vec::from_iter(addresses.iter().cloned())).await;
-        addresses.retain(|address| readers.get(address) != Some(&true));
-        addresses
-    }
-
     async fn watch_buckets(&self) {
         // For each member address: the id of the process that was last checked there, and when the next check is due.
         let mut checked = BTreeMap::<String, (Option<u64>, Duration)>::new();
