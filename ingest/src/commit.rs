@@ -52,6 +52,8 @@ pub(crate) struct Committed {
     pub(crate) refused: bool,
     /// Why some series were not admitted for now, if so. The rest of the batch is still stored.
     pub(crate) retry: Option<&'static str>,
+    /// The keys of the admitted histograms and summaries that may have been refused before.
+    retry_keys: Vec<u64>,
 }
 
 /// A sample whose verdict depends on whether a local block has it.
@@ -109,6 +111,9 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     step.ooo(ooo, &mut committer, &mut log, &mut committed);
     step.exemplars(&mut committer, &mut log, &mut committed);
     step.metadata(&mut log);
+    if !committed.retry_keys.is_empty() {
+        step.withdraw_warnings(&committed);
+    }
     let state = &mut committer.tenants[tenant as usize];
     state.end_commit(oldest_before);
     if state.newest > newest_before {

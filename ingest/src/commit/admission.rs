@@ -13,7 +13,13 @@ use crate::{
     state::Committer,
 };
 use hashbrown::{HashMap, HashSet};
-use model::{push::SeriesId, sample::is_stale, time::Timestamp};
+use model::{
+    push::SeriesId,
+    sample::is_stale,
+    time::Timestamp,
+    verdict::{Reason, Verdict},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The number of admitted series that are created at once.
 const CREATED_AT_ONCE: usize = 256;
@@ -40,7 +46,12 @@ impl<'s> Step<'s> {
                 decision = gate.decide(unit, &units[nth + 1..]);
             }
             match decision {
-                Decision::Admit => admitted.extend(entries.iter().map(|entry| (*entry, unit.activity))),
+                Decision::Admit => {
+                    admitted.extend(entries.iter().map(|entry| (*entry, unit.activity)));
+                    committed
+                        .retry_keys
+                        .extend(unit.retry_key.filter(|_| gate.may_be_retry));
+                }
                 Decision::Retry(reason) => committed.retry = Some(reason),
                 Decision::Refuse => {}
             }
@@ -54,6 +65,18 @@ impl<'s> Step<'s> {
         self.create_admitted(&mut admitted, gate, creation, committed);
         gate.close_excess();
         self.refuse_closed(gate, creation.resolved, committed);
+    }
+
+    /// Ends the warnings about the refused histograms that this batch repeats, if it stored all that was admitted.
+    #[cold]
+    pub(super) fn withdraw_warnings(&self, committed: &Committed) {
+        let is_lost = |verdict| matches!(verdict, Verdict::Rejected(reason) if reason != Reason::SeriesLimit);
+        let mut verdicts = committed.outcome.exceptions.iter().map(|exception| exception.verdict);
+        if !committed.refused && !verdicts.any(is_lost) {
+            for key in &committed.retry_keys {
+                self.core.series_admission.partial.withdraw(&self.batch.tenant, *key);
+            }
+        }
     }
 
     fn create_admitted(
@@ -93,6 +116,7 @@ impl<'s> Step<'s> {
                     },
                     bytes: 0,
                     span: (Timestamp::MAX, Timestamp::MIN),
+                    retry_key: group,
                     group,
                 });
             }
@@ -114,6 +138,9 @@ impl<'s> Step<'s> {
                     _ => Activity::Active,
                 };
                 unit.span = (unit.span.0.min(at), unit.span.1.max(at));
+                if let Some(key) = &mut unit.retry_key {
+                    *key = key.wrapping_add(xxh3_64_with_seed(&at.to_le_bytes(), series.hash));
+                }
             }
         }
         let wanted = units
@@ -163,7 +190,7 @@ impl<'s> Step<'s> {
                 if self.is_closed(*slot) {
                     if let SeriesId::New(labels) = &self.batch.series[*position as usize].id {
                         let times = self.samples(*position as usize).map(|(at, _)| at);
-                        times.for_each(|at| gate.note_partial(labels, (at, at)));
+                        times.for_each(|at| gate.note_partial(labels, (at, at), None));
                     }
                     *slot = TOO_MANY;
                 }

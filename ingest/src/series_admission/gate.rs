@@ -77,6 +77,8 @@ pub(crate) struct Unit<'a> {
     pub(crate) bytes: usize,
     /// The times of their oldest and newest sample.
     pub(crate) span: (Timestamp, Timestamp),
+    /// For a histogram or summary, a hash of each sample's series and time, by which a retry is recognised.
+    pub(crate) retry_key: Option<u64>,
 }
 
 /// Returns the window whose churn includes a sample at `at`, which is `Timestamp::MIN` for series with only exemplars.
@@ -131,6 +133,8 @@ pub(crate) struct Gate<'a> {
     largest_tenant: Option<u64>,
     has_confirmed: bool,
     has_refused: bool,
+    /// Whether the batch may repeat histograms that were refused.
+    pub(crate) may_be_retry: bool,
 }
 
 impl<'a> Gate<'a> {
@@ -160,6 +164,7 @@ impl<'a> Gate<'a> {
             largest_tenant: None,
             has_confirmed: false,
             has_refused: false,
+            may_be_retry: admission.partial.awaits_retry(batch.tenant, batch.newest),
             admission,
             head,
             census,
@@ -209,6 +214,7 @@ impl<'a> Gate<'a> {
         self.count_if_near(all, bytes);
         let (window, churn_max) = (window_of(self.batch.newest), self.churn_max());
         let is_clear = self.selectors.is_empty()
+            && !self.may_be_retry
             && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
             && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
             && self.own().churn(window) + all <= churn_max / 2

@@ -1,7 +1,8 @@
 //! Remembers which classic histograms and summaries had series refused, so that queries over them warn.
 //!
 //! A node cannot know whether the other series of such a histogram were stored: they may be in another request, or on
-//! other members. Records are merged to bound their number, which makes more queries warn, never fewer.
+//! other members. Records are merged to bound their number, which makes more queries warn, never fewer. A record is
+//! withdrawn once retries have stored all that it stands for.
 
 use super::family::{SUFFIXES, family_of, is_bound};
 use model::{
@@ -30,6 +31,10 @@ const FAMILIES_MAX: usize = 256;
 const LABELS_MAX: usize = 16;
 const TEXT_BYTES_MAX: usize = 200;
 
+/// The most refusals whose retries a record awaits, and the bytes of each.
+const AWAITED_MAX: usize = 1024;
+const AWAITED_BYTES: usize = 16;
+
 /// Bytes for a text in a record, excluding the text itself.
 const ENTRY_BYTES: usize = 64;
 
@@ -42,6 +47,9 @@ pub(super) struct Record {
     families: Option<BTreeSet<String>>,
     /// Labels that all of them have.
     labels: BTreeMap<String, String>,
+    /// The keys of the refusals that no retry has stored, or `None` if some are unknown, so that the record must stay.
+    #[serde(skip)]
+    awaited: Option<BTreeSet<u64>>,
 }
 
 impl Record {
@@ -55,6 +63,7 @@ impl Record {
             max: at,
             families: Some(BTreeSet::new()),
             labels: labels.map(|(name, value)| (name.into(), value.into())).collect(),
+            awaited: Some(BTreeSet::new()),
         }
     }
 
@@ -82,6 +91,7 @@ impl Record {
     }
 
     fn merge(&mut self, other: &Self) {
+        self.awaited = None;
         (self.min, self.max) = (self.min.min(other.min), self.max.max(other.max));
         self.labels.retain(|name, value| other.labels.get(name) == Some(value));
         match &other.families {
@@ -110,7 +120,8 @@ impl Record {
     fn memory(&self) -> usize {
         let labels = self.labels.iter().flat_map(|(name, value)| [name, value]);
         let texts = labels.chain(self.families.iter().flatten());
-        size_of::<Self>() + texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>()
+        let awaited = self.awaited.as_ref().map_or(0, BTreeSet::len) * AWAITED_BYTES;
+        size_of::<Self>() + awaited + texts.map(|text| ENTRY_BYTES + text.len()).sum::<usize>()
     }
 }
 
@@ -126,8 +137,14 @@ pub(crate) struct PartialHistograms(pub(super) RwLock<BTreeMap<Tenant, Vec<Arc<R
 
 impl PartialHistograms {
     /// Records that a series of a histogram or summary was refused with samples from `min` to `max`. Returns whether
-    /// queries now warn that did not before, apart from a longer time range.
-    pub(super) fn note(&self, tenant: &Tenant, labels: &Labels, (min, max): (Timestamp, Timestamp)) -> bool {
+    /// queries now warn that did not before, apart from a longer time range. A retry would have the same `key`.
+    pub(super) fn note(
+        &self,
+        tenant: &Tenant,
+        labels: &Labels,
+        (min, max): (Timestamp, Timestamp),
+        key: Option<u64>,
+    ) -> bool {
         let mut all = self.0.write();
         let records = all.entry(tenant.clone()).or_default();
         let open = records.iter().enumerate().filter(|(_, record)| record.is_open(max));
@@ -155,7 +172,35 @@ impl PartialHistograms {
         (record.min, record.max) = (record.min.min(min), record.max.max(max));
         record.labels.retain(|name, value| labels.get(name) == Some(value));
         record.add_family(family);
+        match (&mut record.awaited, key) {
+            (Some(awaited), Some(key)) if awaited.len() < AWAITED_MAX => _ = awaited.insert(key),
+            _ => record.awaited = None,
+        }
         is_news
+    }
+
+    /// Returns whether a batch with samples up to `at` may be a retry that withdraws a record.
+    pub(super) fn awaits_retry(&self, tenant: &Tenant, at: Timestamp) -> bool {
+        let awaits = |record: &Arc<Record>| record.awaited.is_some() && record.is_open(at);
+        self.0
+            .read()
+            .get(tenant)
+            .is_some_and(|records| records.iter().any(awaits))
+    }
+
+    /// Records that the samples with this `key` are stored.
+    pub(crate) fn withdraw(&self, tenant: &Tenant, key: u64) {
+        let mut all = self.0.write();
+        let Some(records) = all.get_mut(tenant) else { return };
+        records.retain_mut(|record| {
+            if record.awaited.as_ref().is_some_and(|awaited| awaited.contains(&key))
+                && let Some(awaited) = &mut Arc::make_mut(record).awaited
+            {
+                awaited.remove(&key);
+                return !awaited.is_empty();
+            }
+            true
+        });
     }
 
     /// Returns a warning if a request may read a histogram or summary that had series refused.
@@ -195,7 +240,7 @@ mod tests {
     fn queries_of_other_metrics_targets_and_times_do_not_warn() {
         let partial = PartialHistograms::default();
         for pod in 0..200 {
-            partial.note(&Tenant::default(), &bucket(1, pod, 1), (1000, 2000));
+            partial.note(&Tenant::default(), &bucket(1, pod, 1), (1000, 2000), None);
         }
         assert!(warns(&partial, &bucket(1, 7, 1).with(METRIC_NAME, "h1_sum"), 1500));
         assert!(!warns(&partial, &bucket(2, 7, 1), 1500));
@@ -205,14 +250,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_refused_series_still_warns_after_records_are_merged(
+        fn every_refused_series_still_warns_after_records_are_merged_and_others_retried(
             refused in proptest::collection::vec((any::<u8>(), any::<u8>(), 0u8..3, 0i64..100 * OPEN_MS), 1..300),
         ) {
             let partial = PartialHistograms::default();
             for &(family, pod, job, at) in &refused {
-                partial.note(&Tenant::default(), &bucket(family, pod, job), (at, at));
+                partial.note(&Tenant::default(), &bucket(family, pod, job), (at, at), Some(at as u64));
             }
             prop_assert!(partial.0.read()[&Tenant::default()].len() <= RECORDS_MAX);
+            let (retried, refused): (Vec<_>, Vec<_>) = refused.into_iter().partition(|(.., at)| at % 3 == 0);
+            for (.., at) in retried {
+                partial.withdraw(&Tenant::default(), at as u64);
+            }
             for &(family, pod, job, at) in &refused {
                 prop_assert!(warns(&partial, &bucket(family, pod, job), at));
             }

@@ -244,6 +244,32 @@ async fn reads_of_a_histogram_that_had_series_refused_warn_also_after_a_power_lo
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_stop_warning_once_retries_have_stored_every_refused_histogram() {
+    let all = [(NOW - 2, 1.0), (NOW - 1, 1.0), (NOW, 1.0)];
+    for (retried, warnings) in [(&all[..], 0), (&[all[0], all[2]][..], 1), (&[(NOW + 1, 1.0)][..], 1)] {
+        let node = Node::with_limit(1000).await;
+        node.send("a", 0..1000, pods).await;
+        assert_eq!(node.send_samples("a", 0..20, buckets, &all).await, 0);
+        node.end("a", 0..1000, pods).await;
+        assert_eq!(node.send_samples("b", 0..20, buckets, &all).await, 20);
+        assert_eq!(node.send_samples("a", 0..10, buckets, &all).await, 10);
+        assert_eq!(node.warnings("a", "latency_bucket").await.len(), 1);
+        assert_eq!(node.send_samples("a", 10..20, buckets, retried).await, 10);
+        assert_eq!(node.warnings("a", "latency_bucket").await.len(), warnings);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_keep_warning_if_a_retried_histogram_is_admitted_but_loses_a_sample() {
+    let (node, samples) = (Node::with_limit(1000).await, [(NOW / 2, 1.0), (NOW, 1.0)]);
+    node.send("a", 0..1000, pods).await;
+    assert_eq!(node.send_samples("a", 0..10, buckets, &samples).await, 0);
+    node.end("a", 0..1000, pods).await;
+    assert_eq!(node.send_samples("a", 0..10, buckets, &samples).await, 10);
+    assert_eq!(node.warnings("a", "latency_bucket").await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn explosion_that_has_ended_gives_no_room_to_the_next() {
     let node = Node::with_limit(2000).await;
     node.send("a", 0..500, pods).await;

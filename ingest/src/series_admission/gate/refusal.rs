@@ -15,7 +15,7 @@ impl Gate<'_> {
     pub(super) fn refuse(&mut self, limit: Limit, unit: &Unit<'_>) -> Decision {
         let (admission, tenant, now) = (self.admission, self.batch.tenant, self.census.monotonic);
         admission.refusals.count(limit, unit.len());
-        self.note_partial(unit.series[0], unit.span);
+        self.note_partial(unit.series[0], unit.span, unit.retry_key);
         let is_first = !mem::replace(&mut self.has_refused, true);
         let position = self.offender_of(unit);
         let is_churning = limit == Limit::Churn && self.is_churning(unit) == Some(true);
@@ -51,9 +51,9 @@ impl Gate<'_> {
     }
 
     /// Makes queries warn if a series whose samples in `span` are refused belongs to a histogram or summary.
-    pub(crate) fn note_partial(&self, labels: &Labels, span: (Timestamp, Timestamp)) {
+    pub(crate) fn note_partial(&self, labels: &Labels, span: (Timestamp, Timestamp), key: Option<u64>) {
         let partial = &self.admission.partial;
-        if span.0 <= span.1 && group_of(labels.iter()).is_some() && partial.note(self.batch.tenant, labels, span) {
+        if span.0 <= span.1 && group_of(labels.iter()).is_some() && partial.note(self.batch.tenant, labels, span, key) {
             self.admission.attention.notify_one();
         }
     }
