@@ -43,7 +43,7 @@ lint: peers ## rustfmt, Clippy, rustdoc, Ruff, mypy, tsc, Biome, ShellCheck and 
 	$(call with,ruff,ruff check --no-cache loadtest/manual && ruff format --no-cache --check loadtest/manual)
 	$(call with,mypy,mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual)
 	$(call with,npm,cd querier/ui && npm run check)
-	$(call with,shellcheck,grep -rlE --exclude-dir={node_modules,test-results} '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck)
+	$(call with,shellcheck,grep -rlE --exclude-dir=node_modules --exclude-dir=test-results '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck)
 	$(call with,actionlint,actionlint .github/workflows/*.yml)
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
