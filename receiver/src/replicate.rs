@@ -21,6 +21,7 @@ mod view;
 pub mod transport;
 
 pub use catalog::series_max;
+pub use missed::MissedWrites;
 pub use part::Part;
 pub use reachability::Link;
 pub use view::{Connect, Peer, Pushed};
@@ -43,7 +44,7 @@ use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize},
@@ -93,7 +94,7 @@ impl Replicator {
             batch_pool: BatchPool::default(),
             local_samples: AtomicUsize::new(0),
             process,
-            missed: missed::Missed::default(),
+            missed: Default::default(),
             undelivered: Default::default(),
             logged_duplicate_process: AtomicBool::new(false),
         };
@@ -149,12 +150,12 @@ impl Replicator {
 
     /// Whether a write may have reached fewer nodes than the replication factor since the last call.
     pub fn take_missed_copies(&self) -> bool {
-        !self.take_missed_tenants().is_empty()
+        !self.take_missed_writes().tenants.is_empty()
     }
 
-    /// Like [`Self::take_missed_copies`], but returns the tenants of those writes. Many are reported as [`Tenant::all`].
-    pub fn take_missed_tenants(&self) -> BTreeSet<Tenant> {
-        self.shared.missed.take()
+    /// Like [`Self::take_missed_copies`], but describes those writes.
+    pub fn take_missed_writes(&self) -> MissedWrites {
+        std::mem::take(&mut self.shared.missed.lock())
     }
 
     /// Returns how many acknowledged stale markers did not reach an owner since the last call, by tenant and by the

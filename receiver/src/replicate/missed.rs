@@ -1,24 +1,28 @@
-//! Collects the tenants whose writes reached fewer nodes than the replication factor.
+//! Collects the writes that reached fewer nodes than the replication factor.
 
+use crate::ring::Node;
 use model::tenant::Tenant;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
 /// Further tenants are recorded as [`Tenant::all`].
 const TENANTS_MAX: usize = 64;
 
-#[derive(Default)]
-pub(super) struct Missed(Mutex<BTreeSet<Tenant>>);
+/// Whose writes lack a copy, and where.
+#[derive(Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MissedWrites {
+    /// The tenants of the writes. Many are reported as [`Tenant::all`].
+    pub tenants: BTreeSet<Tenant>,
+    /// The [names](Node::name) of the nodes that may lack them.
+    pub owners: BTreeSet<String>,
+}
 
-impl Missed {
+impl MissedWrites {
     #[cold]
-    pub(super) fn note(&self, tenant: &Tenant) {
-        let mut tenants = self.0.lock();
-        let has_room = tenants.len() < TENANTS_MAX;
-        tenants.insert(if has_room { tenant.clone() } else { Tenant::all() });
-    }
-
-    pub(super) fn take(&self) -> BTreeSet<Tenant> {
-        std::mem::take(&mut self.0.lock())
+    pub(super) fn note<'a>(&mut self, tenant: &Tenant, owners: impl IntoIterator<Item = &'a Node>) {
+        let has_room = self.tenants.len() < TENANTS_MAX;
+        self.tenants
+            .insert(if has_room { tenant.clone() } else { Tenant::all() });
+        self.owners.extend(owners.into_iter().map(Node::name));
     }
 }

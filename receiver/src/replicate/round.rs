@@ -248,7 +248,9 @@ impl<'a> Round<'a> {
                 copies_min = copies_min.min(copies);
             });
         if copies_min < self.view.rule.copies() {
-            self.shared.missed.note(&self.batch.tenant);
+            let nodes = (0..).zip(self.view.placement.nodes());
+            let down = nodes.filter_map(|(index, node)| (!self.availability.is_usable(index)).then_some(node));
+            self.shared.missed.lock().note(&self.batch.tenant, down);
         }
         parts
     }
@@ -276,6 +278,7 @@ impl<'a> Round<'a> {
         // and one may open or close during the push.
         let before = process(&shared);
         let (pushed, tenant) = (self.push(&part), self.batch.tenant.clone());
+        let placement = Arc::clone(&self.view.placement);
         let side = match &self.view.replicas[part.node as usize] {
             Replica::Local => Side::Local,
             Replica::Remote(_) => Side::Remote,
@@ -286,7 +289,8 @@ impl<'a> Round<'a> {
             let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
             if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
-                shared.missed.note(&tenant);
+                let node = &placement.nodes()[usize::from(part.node)];
+                shared.missed.lock().note(&tenant, [node]);
             }
             // Update the metrics here, because the round ignores responses that arrive after it has reached a quorum.
             let metrics = &shared.metrics;

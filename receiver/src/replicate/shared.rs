@@ -1,6 +1,6 @@
 //! The state shared by all replication rounds: the local ingester and the catalog of references.
 
-use super::{catalog::Catalog, lone_refusals::LoneRefusals, markers::Counts, missed::Missed};
+use super::{catalog::Catalog, lone_refusals::LoneRefusals, markers::Counts, missed::MissedWrites};
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
@@ -36,7 +36,7 @@ pub(super) struct Shared {
     pub(super) lone_refusals: LoneRefusals,
     /// This process's random id.
     pub(super) process: u64,
-    pub(super) missed: Missed,
+    pub(super) missed: Mutex<MissedWrites>,
     pub(super) undelivered: Mutex<Counts>,
     /// Whether it has been logged that two ring nodes are the same process.
     pub(super) logged_duplicate_process: AtomicBool,

@@ -15,6 +15,7 @@ use std::ops::Range;
 pub(super) const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
 const SENT: &str = "narthex_scan_series_total{outcome=\"sent\"}";
 const FILLED: &str = "narthex_ingest_samples_filled_total";
+const PASSES: &str = "narthex_ring_fill_passes_total";
 
 pub(super) fn headers(tenant: &str) -> [(String, String); 1] {
     [("X-Scope-OrgID".to_owned(), tenant.to_owned())]
@@ -85,6 +86,43 @@ fn push_down_aggregation_resumes_after_a_rolling_restart_fills_missed_writes() -
     assert!(total(&cluster.nodes, FILLED)? >= 2_400.0);
     let findings = cluster.verify_whole(&written.ledger)?;
     assert!(findings.is_clean(), "{findings}");
+    Ok(())
+}
+
+#[test]
+fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Result<()> {
+    const OTHERS: usize = 5;
+    let mut cluster = Cluster::start(OTHERS + 1, 3)?;
+    let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());
+    let write = |scrape: i64| {
+        let lines = (0..200).map(|number| format!("m{{n=\"{number}\"}} 1 {}\n", start + scrape * 1000));
+        let body = lines.collect::<String>();
+        eventually(|| {
+            let response = Client::new(&url, &[], TIMEOUT).post("/api/v1/import/prometheus", "", body.as_bytes())?;
+            ensure!(response.status < 300, "{}", response.text());
+            Ok(())
+        })
+    };
+    write(0)?;
+    eventually(|| {
+        let has_compared = |node| total(std::slice::from_ref(node), PASSES).is_ok_and(|passes| passes > 0.0);
+        ensure!(cluster.nodes.iter().all(has_compared));
+        Ok(())
+    })?;
+    let before = total(&cluster.nodes[..OTHERS], PASSES)?;
+    for scrape in 1..=3 {
+        let server = cluster.nodes[OTHERS].server.take().context("the node runs")?;
+        server.terminate(TIMEOUT)?;
+        write(scrape)?;
+        cluster.restart(OTHERS)?;
+        eventually(|| {
+            ensure!(total(&cluster.nodes[OTHERS..], FILLED)? > 0.0, "{}", cluster.logs());
+            Ok(())
+        })?;
+    }
+    // Each of the others may still have had a pass due from the founding of the ring.
+    let passes = total(&cluster.nodes[..OTHERS], PASSES)? - before;
+    assert!(passes <= OTHERS as f64, "{passes} passes\n{}", cluster.logs());
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
 use super::lineage::Lineage;
-use crate::member::{Membership, records::disks::MissedScope};
+use crate::member::{Membership, records::missed_scope::MissedScope};
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
 use parking_lot::Mutex;

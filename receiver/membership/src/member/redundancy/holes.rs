@@ -1,8 +1,8 @@
 //! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
 //! [`Ingester::fill_holes`] does the filling.
 //!
-//! A member compares its head with its peers after it starts, and whenever the reports of missed writes that
-//! [concern it](super::concern) have stopped changing. In between, it
+//! A member compares its head with its peers after it starts, once the [reports of writes that it
+//! missed](super::concern) have stopped changing, and after it was cut off, since routers report nothing. In between, it
 //! compares only the series for which it received conflicting values.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
@@ -73,9 +73,10 @@ pub(crate) async fn newest_held(node: Arc<Membership>, request: Bytes) -> Result
 /// monotonic.
 #[derive(Default)]
 struct Schedule {
-    /// The last observed values of two things: the hash of the reports of missed writes, and the number of unreachable
-    /// members. A change in either schedules a hole-filling pass.
-    seen: Option<(u64, usize)>,
+    /// The number of unreachable members when last observed.
+    away: usize,
+    /// Whether the head may have holes, because no pass has reached all members since the last missed write.
+    may_have_holes: bool,
     due: Option<Duration>,
     /// The time at which the last pass ended.
     ended: Option<Duration>,
@@ -85,8 +86,10 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn is_due(&mut self, now: Duration, (damage, away): (u64, usize)) -> bool {
-        if self.seen.replace((damage, away)) != Some((damage, away)) {
+    fn is_due(&mut self, now: Duration, (has_missed, away): (bool, usize)) -> bool {
+        self.may_have_holes |= has_missed;
+        let has_ring_changed = std::mem::replace(&mut self.away, away) != away;
+        if has_missed || (has_ring_changed && self.may_have_holes) {
             (self.due, self.failures, self.repeats) = (Some(now + QUIET), 0, 0);
         }
         let has_paused = away == 0 || self.ended.is_none_or(|ended| now >= ended + OUTAGE_PAUSE);
@@ -97,6 +100,7 @@ impl Schedule {
     /// pass failed.
     fn record(&mut self, (began, now): (Duration, Duration), filled: Option<u64>) {
         self.ended = Some(now);
+        self.may_have_holes = filled.is_none() || self.away > 0;
         if filled.is_none_or(|samples| samples == 0) {
             self.not_before = now + (now - began) * PAUSE_FACTOR;
         }
@@ -250,19 +254,15 @@ impl Membership {
 
     async fn fill_when_due(self: &Arc<Self>, passes: &Counter, failures: &Counter) {
         let (mut schedule, mut handled) = (Schedule::default(), Handled::new());
-        let (mut last_damage, mut own_damage) = (0, 0);
+        let mut was_cut_off = None;
         loop {
             self.env.clock.sleep(INTERVAL).await;
-            let (began, damage) = (self.monotonic(), self.gossip.disks.read().damage());
-            if std::mem::replace(&mut last_damage, damage) != damage {
-                let is_concerned;
-                (handled, is_concerned) = self.new_reports(&handled);
-                own_damage = if is_concerned { damage } else { own_damage };
-            }
-            if !schedule.is_due(began, (own_damage, self.unreachable_partners()))
-                || !self.is_storing()
-                || !self.ingester.is_ready()
-            {
+            let (began, reports) = (self.monotonic(), self.reports_of_own_misses());
+            let (away, is_cut_off) = self.unreachable_partners();
+            let has_missed =
+                was_cut_off != Some(is_cut_off) || reports.iter().any(|(disk, at)| handled.get(disk) != Some(at));
+            (handled, was_cut_off) = (reports, Some(is_cut_off));
+            if !schedule.is_due(began, (has_missed, away)) || !self.is_storing() || !self.ingester.is_ready() {
                 continue;
             }
             let Some(owners) = self.owners().filter(|owners| owners.quorum().is_some()) else {
@@ -317,9 +317,9 @@ mod tests {
     use model::env::testing::TestClock;
     use receiver::ring::thanos::{Algorithm, Rings};
 
-    /// Simulates 130 seconds and returns the seconds at which passes begin. `reports` gives the missed-write hash and
-    /// the unreachable count at each second. Each pass takes one second and has the outcome `filled`.
-    fn passes(reports: impl Fn(u64) -> (u64, usize), filled: Option<u64>) -> Vec<u64> {
+    /// Simulates 130 seconds and returns the seconds at which passes begin. `reports` gives whether a write
+    /// was missed and the unreachable count at each second. Each pass takes one second and has the outcome `filled`.
+    fn passes(reports: impl Fn(u64) -> (bool, usize), filled: Option<u64>) -> Vec<u64> {
         let mut schedule = Schedule::default();
         let is_run = |second: &u64| {
             let now = Duration::from_secs(*second);
@@ -377,12 +377,19 @@ mod tests {
 
     #[test]
     fn hole_filling_starts_after_reports_settle_and_backs_off_on_failures_and_outages() {
-        assert_eq!(passes(|_| (0, 0), Some(0)), [1]);
-        assert_eq!(passes(|_| (0, 0), Some(9)), [1, 7, 13]);
-        assert_eq!(passes(|_| (0, 0), None), [1, 6, 11, 20, 37, 70]);
-        assert_eq!(passes(|second| (second.min(40), 0), Some(0)), [41]);
-        assert_eq!(passes(|second| (second / 15, 1), Some(0)), [1, 62, 123]);
-        let returns = |second: u64| (second.min(20) / 5, usize::from(second < 20));
+        assert_eq!(passes(|second| (second == 0, 0), Some(0)), [1]);
+        assert_eq!(passes(|second| (second == 0, 0), Some(9)), [1, 7, 13]);
+        assert_eq!(passes(|second| (second == 0, 0), None), [1, 6, 11, 20, 37, 70]);
+        assert_eq!(passes(|second| (second <= 40, 0), Some(0)), [41]);
+        assert_eq!(passes(|second| (second % 15 == 0, 1), Some(0)), [1, 62, 123]);
+        let returns = |second: u64| (second <= 20 && second.is_multiple_of(5), usize::from(second < 20));
         assert_eq!(passes(returns, Some(0)), [1, 21]);
+    }
+
+    #[test]
+    fn the_return_of_another_member_causes_a_pass_only_if_the_last_one_lacked_it() {
+        let away = |seconds: std::ops::Range<u64>| move |second| (second == 0, usize::from(seconds.contains(&second)));
+        assert_eq!(passes(away(20..30), Some(0)), [1]);
+        assert_eq!(passes(away(0..30), Some(0)), [1, 31]);
     }
 }

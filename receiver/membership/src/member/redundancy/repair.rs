@@ -11,7 +11,10 @@ use super::{
 use crate::member::{
     Membership,
     buckets::bucket::Shared,
-    records::disks::{MissedScope, Progress, is_under_replication_repaired},
+    records::{
+        disks::{Progress, is_under_replication_repaired},
+        missed_scope::MissedScope,
+    },
 };
 use crate::settings::RingSettings;
 use cluster::{
@@ -79,7 +82,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         state.saved.stopped.take()
     };
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        node.note_missed_copies(stopped);
+        node.note_missed_copies(stopped.unwrap_or_else(|| MissedScope::any(node.env.clock.now())));
     }
     let task = async move {
         let work = async {
@@ -96,24 +99,22 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 }
 
 impl Membership {
-    fn note_missed_copies(&self, scope: Option<MissedScope>) {
+    fn note_missed_copies(&self, scope: MissedScope) {
         let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
-        progress.scope = scope;
+        progress.scope = Some(scope);
     }
 
     /// Returns what this member has reported and not all members have repaired yet.
-    fn open_scope(&self) -> Option<MissedScope> {
+    fn open_scope(&self) -> MissedScope {
         let progress = self.repair.progress.lock().clone();
         let is_published = self
             .gossip
             .own()
             .is_some_and(|own| own.repair.missed_at == progress.missed_at);
-        match progress.missed_at.is_none() || (is_published && self.gossip.disks.read().unrepaired().is_empty()) {
-            true => Some(MissedScope::default()),
-            false => progress.scope,
-        }
+        let is_repaired = is_published && self.gossip.disks.read().unrepaired().is_empty();
+        progress.scope.filter(|_| !is_repaired).unwrap_or_default()
     }
 
     /// Saves which writes may lack a copy. Without that record, the next start has to assume that any may.
@@ -127,7 +128,8 @@ impl Membership {
             while !self.replicator.is_idle() {
                 self.env.clock.sleep(SHUTDOWN_PAUSE).await;
             }
-            let mut scope = self.open_scope()?.with(&self.replicator.take_missed_tenants())?;
+            let missed = self.replicator.take_missed_writes();
+            let mut scope = self.open_scope().with(&missed, self.env.clock.now());
             scope.stopped_at_epoch.get_or_insert(epoch);
             {
                 let mut state = self.heartbeats.state.lock();
@@ -140,9 +142,9 @@ impl Membership {
 
     async fn watch_copies(&self) {
         loop {
-            let tenants = self.replicator.take_missed_tenants();
-            if !tenants.is_empty() && self.copies_and_nodes().0 > 1 {
-                self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&tenants)));
+            let missed = self.replicator.take_missed_writes();
+            if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
+                self.note_missed_copies(self.open_scope().with(&missed, self.env.clock.now()));
             }
             let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
             self.repair.under_replicated.set(is_under_replicated.into());
