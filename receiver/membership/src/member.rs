@@ -310,6 +310,7 @@ impl Membership {
             group.respond(&request).await.map_err(|error| error.to_string())
         });
         self.serve_undelivered();
+        self.serve_notices();
         if self.has_ring() {
             self.bucket.serve(handlers);
             handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));

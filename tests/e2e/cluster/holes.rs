@@ -6,10 +6,11 @@ use anyhow::{Context as _, ensure};
 use loadtest::harness::{
     api::Api,
     clock::now_ms,
-    http::{Client, form},
+    http::{Client, Url, form},
     process::Launch,
     wait::eventually,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::ops::Range;
 
 pub(super) const AGGREGATED: &str = "narthex_scan_series_total{outcome=\"aggregated\"}";
@@ -44,6 +45,15 @@ pub(super) fn value(launch: &Launch, tenant: &str, query: &str) -> anyhow::Resul
     let response = Api::new(&launch.url, &headers(tenant), TIMEOUT).instant(query, now_ms())?;
     ensure!(response.warnings.is_empty(), "{:?}", response.warnings);
     Ok(response.series.first().context("no result")?.samples[0].1)
+}
+
+fn write_scrape(url: &Url, at: i64) -> anyhow::Result<()> {
+    let body = String::from_iter((0..200).map(|number| format!("m{{n=\"{number}\"}} 1 {at}\n")));
+    eventually(|| {
+        let response = Client::new(url, &[], TIMEOUT).post("/api/v1/import/prometheus", "", body.as_bytes())?;
+        ensure!(response.status < 300, "{}", response.text());
+        Ok(())
+    })
 }
 
 #[test]
@@ -94,15 +104,7 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
     const OTHERS: usize = 5;
     let mut cluster = Cluster::start(OTHERS + 1, 3)?;
     let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());
-    let write = |scrape: i64| {
-        let lines = (0..200).map(|number| format!("m{{n=\"{number}\"}} 1 {}\n", start + scrape * 1000));
-        let body = lines.collect::<String>();
-        eventually(|| {
-            let response = Client::new(&url, &[], TIMEOUT).post("/api/v1/import/prometheus", "", body.as_bytes())?;
-            ensure!(response.status < 300, "{}", response.text());
-            Ok(())
-        })
-    };
+    let write = |scrape: i64| write_scrape(&url, start + scrape * 1000);
     write(0)?;
     eventually(|| {
         let has_compared = |node| total(std::slice::from_ref(node), PASSES).is_ok_and(|passes| passes > 0.0);
@@ -124,6 +126,36 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
     let passes = total(&cluster.nodes[..OTHERS], PASSES)? - before;
     assert!(passes <= OTHERS as f64, "{passes} passes\n{}", cluster.logs());
     Ok(())
+}
+
+#[test]
+fn a_member_that_stalled_behind_a_router_fills_its_holes() -> anyhow::Result<()> {
+    let cluster = Cluster::start(4, 3)?;
+    let (stalled, router) = (&cluster.nodes[2..3], &cluster.nodes[3..]);
+    cluster.nodes[0].tools_ring(&["drain", &router[0].grpc, "--wait", "--timeout=90s"])?;
+    let wait_peers = |count: f64| {
+        eventually(|| {
+            ensure!(total(router, "narthex_receiver_peer_up{")? == count);
+            Ok(())
+        })
+    };
+    let (start, url) = (now_ms() - 60_000, &router[0].launch.url);
+    wait_peers(3.0)?;
+    write_scrape(url, start)?;
+    eventually(|| {
+        ensure!(total(stalled, "narthex_ingest_samples_written_total")? == 200.0);
+        Ok(())
+    })?;
+    let pid = Pid::from_raw(stalled[0].server.as_ref().context("the node runs")?.pid() as i32).context("a pid")?;
+    kill_process(pid, Signal::STOP)?;
+    let written = wait_peers(2.0).and_then(|()| write_scrape(url, start + 1000));
+    kill_process(pid, Signal::CONT)?;
+    written?;
+    eventually(|| {
+        let filled = total(stalled, FILLED)?;
+        ensure!(filled == 200.0, "{filled} samples\n{}", cluster.logs());
+        Ok(())
+    })
 }
 
 #[test]

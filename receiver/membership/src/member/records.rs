@@ -1,7 +1,6 @@
 //! What the ring knows about its members' disks, and how that spreads.
 
 pub(super) mod disk_history;
-pub(super) mod missed_scope;
 pub(super) mod disks;
 pub(super) mod history;
 pub(super) mod file_identity;

@@ -1,6 +1,7 @@
 //! Keeps enough copies of the samples on this node.
 
 mod concern;
+mod notices;
 mod settled;
 mod undelivered;
 pub(super) mod custody;

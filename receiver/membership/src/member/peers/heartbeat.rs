@@ -3,7 +3,7 @@
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
 use super::lineage::Lineage;
-use crate::member::{Membership, records::missed_scope::MissedScope};
+use crate::member::{Membership, records::disks::MissedScope};
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
 use parking_lot::Mutex;
@@ -107,7 +107,9 @@ pub(crate) struct Saved {
     pub(crate) own: Lineage,
     /// The latest known history of each peer's data directory, by disk id.
     seen: BTreeMap<u64, Lineage>,
-    /// The writes that may lack a copy, if the last run shut down with none in flight.
+    /// Whether the last run shut down with no copy of a write in flight.
+    pub(crate) was_idle: bool,
+    /// The writes that may lack a copy, if it did and could list them.
     pub(crate) stopped: Option<MissedScope>,
     /// An epoch and grouping step, and the time after which all samples on this disk were stored under them.
     pub(crate) settled: Option<((u64, u8), Timestamp)>,

@@ -4,9 +4,12 @@
 //! over, or when another disk took its place. A sample may be lost once as many disks are missing as a write quorum has.
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
-use super::{disk_history::History, missed_scope::MissedScope};
+use super::disk_history::History;
 use cluster::document::{Document, UnderReplication};
-use model::time::{TimeRange, Timestamp};
+use model::{
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
@@ -62,6 +65,14 @@ impl Disk {
         self.missing_since.map(|_| self.version).or(self.repair.missed_at)
     }
 
+    /// Like [`Self::report`], but only for missed copies whose owners are not told directly.
+    pub(crate) fn report_for_all(&self) -> Option<i64> {
+        match self.repair.notifies_owners && self.missing_since.is_none() {
+            true => self.repair.crashed_at,
+            false => self.report(),
+        }
+    }
+
     /// Returns a hash that is equal for two records of the disk `id` if a merge would change neither.
     pub(crate) fn digest(&self, id: u64) -> u64 {
         let flags = [
@@ -104,9 +115,15 @@ pub(crate) struct Promise {
 pub(crate) struct Progress {
     /// When the member last noticed that some replica may have missed a write.
     pub(crate) missed_at: Option<Timestamp>,
-    /// Which writes those were, since all members last completed a repair; earlier releases do not say.
+    /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
+    /// Whether the member tells the owners that lack those writes. Earlier releases do not.
+    #[serde(default)]
+    pub(crate) notifies_owners: bool,
+    /// When the member started, if that was after a crash. Any owner may lack the copies that were in flight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) crashed_at: Option<Timestamp>,
     /// The stale markers that the member, and routers that report through it, recently could not deliver.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) undelivered_markers: BTreeMap<u64, Undelivered>,
@@ -127,6 +144,29 @@ pub(crate) struct Undelivered {
     pub(crate) at: Timestamp,
     /// Their numbers, by the hash of the owner's name and the hash of the tenant.
     pub(crate) counts: BTreeMap<u32, BTreeMap<u32, u64>>,
+}
+
+/// The writes that may lack a copy, as far as one member knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MissedScope {
+    /// The [keys](Self::key) of the tenants whose writes it could not deliver to every owner.
+    pub(crate) tenants: BTreeSet<u32>,
+    /// The ring's epoch when it shut down. It then missed the writes of its shards, which routers do not report.
+    pub(crate) stopped_at_epoch: Option<u64>,
+}
+
+impl MissedScope {
+    const TENANTS_MAX: usize = 64;
+
+    pub(crate) fn key(tenant: &Tenant) -> u32 {
+        xxh3_64(tenant.as_str().as_bytes()) as u32
+    }
+
+    /// Adds `tenants`. Returns `None` if there are too many to list.
+    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
+        self.tenants.extend(tenants.iter().map(Self::key));
+        (self.tenants.len() <= Self::TENANTS_MAX && !tenants.iter().any(Tenant::is_all)).then_some(self)
+    }
 }
 
 /// The reports of missed writes and lost disks that a member knew when it began to upload all its samples. That upload

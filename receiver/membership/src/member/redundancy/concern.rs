@@ -1,12 +1,9 @@
-//! Decides whether a report of missed copies concerns this member, so that a restart or an outage costs the
-//! others little. Members that hold an affected tenant upload their heads, and those that missed a write fill holes.
+//! Decides whether a report of missed copies concerns this member, so that a restart or an outage makes only those
+//! members upload their heads that share a tenant with it.
 
 use crate::member::{
     Membership,
-    records::{
-        disks::{Disk, Records},
-        missed_scope::MissedScope,
-    },
+    records::disks::{MissedScope, Records},
 };
 use model::{select::SelectTenants as _, tenant::Tenant};
 use receiver::ring::{Node, Placement};
@@ -20,18 +17,19 @@ fn shares(placement: &Placement, tenants: &[Tenant], is_node: impl Fn(&Node) -> 
     (tenants.iter()).any(|tenant| !placement.outside_shard(tenant).into_iter().any(&is_node))
 }
 
-/// Returns `None` if any write may lack a copy. Nobody knows for certain what a lost disk held.
-fn scope_of(disk: &Disk) -> Option<&MissedScope> {
-    disk.repair.scope.as_ref().filter(|_| disk.missing_since.is_none())
-}
-
 fn is_concerned(records: &Records, handled: &Handled, placement: &Placement, tenants: &[Tenant]) -> bool {
     let mut news = (records.iter()).filter(|(id, disk)| disk.report().is_some_and(|at| handled.get(id) != Some(&at)));
     news.any(|(_, disk)| {
-        let Some(scope) = scope_of(disk) else { return true };
+        // Nobody knows for certain what a lost disk held.
+        let Some(scope) = disk.repair.scope.as_ref().filter(|_| disk.missing_since.is_none()) else {
+            return true;
+        };
         let is_reporter = |node: &Node| node.id.is_some_and(|id| disk.member.parse().ok() == Some(id));
         let was_away = |epoch| epoch != placement.epoch() || shares(placement, tenants, is_reporter);
-        tenants.iter().any(|tenant| scope.has_tenant(tenant)) || scope.stopped_at_epoch.is_some_and(was_away)
+        tenants
+            .iter()
+            .any(|tenant| scope.tenants.contains(&MissedScope::key(tenant)))
+            || scope.stopped_at_epoch.is_some_and(was_away)
     })
 }
 
@@ -48,15 +46,13 @@ impl Membership {
         )
     }
 
-    /// Returns the current reports of writes that this member may have missed.
-    pub(super) fn reports_of_own_misses(&self) -> Handled {
-        let Some((placement, own)) = self.replicator.own_placement() else {
-            return Handled::new();
-        };
-        let name = placement.nodes()[usize::from(own)].name();
-        let report = |disk: &Disk| scope_of(disk).map_or(disk.report(), |scope| scope.missed_by(&name));
+    /// Returns the current reports of writes that any member may have missed.
+    pub(super) fn reports_for_all(&self) -> Handled {
         let records = &self.gossip.disks.read().records;
-        (records.iter().filter_map(|(id, disk)| Some((*id, report(disk)?)))).collect()
+        (records
+            .iter()
+            .filter_map(|(id, disk)| Some((*id, disk.report_for_all()?))))
+        .collect()
     }
 
     /// Returns how many of the members that may share series with this one are unreachable, and whether that is at

@@ -1,9 +1,9 @@
 //! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
 //! [`Ingester::fill_holes`] does the filling.
 //!
-//! A member compares its head with its peers after it starts, once the [reports of writes that it
-//! missed](super::concern) have stopped changing, and after it was cut off, since routers report nothing. In between, it
-//! compares only the series for which it received conflicting values.
+//! A member compares its head with its peers after it starts, and once the [notices](super::notices) of its missed
+//! writes have stopped. Crashed processes, Thanos routers and earlier releases send none, so it also does after their
+//! reports and after it was cut off. In between, it compares only the series for which it received conflicting values.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
@@ -257,10 +257,11 @@ impl Membership {
         let mut was_cut_off = None;
         loop {
             self.env.clock.sleep(INTERVAL).await;
-            let (began, reports) = (self.monotonic(), self.reports_of_own_misses());
+            let (began, reports) = (self.monotonic(), self.reports_for_all());
             let (away, is_cut_off) = self.unreachable_partners();
-            let has_missed =
-                was_cut_off != Some(is_cut_off) || reports.iter().any(|(disk, at)| handled.get(disk) != Some(at));
+            let has_missed = self.repair.notices.take_received()
+                || was_cut_off != Some(is_cut_off)
+                || reports.iter().any(|(disk, at)| handled.get(disk) != Some(at));
             (handled, was_cut_off) = (reports, Some(is_cut_off));
             if !schedule.is_due(began, (has_missed, away)) || !self.is_storing() || !self.ingester.is_ready() {
                 continue;

@@ -5,16 +5,14 @@
 
 use super::{
     concern::Handled,
+    notices::Notices,
     settled::{PROPAGATION, Settled},
     undelivered::Record,
 };
 use crate::member::{
     Membership,
     buckets::bucket::Shared,
-    records::{
-        disks::{Progress, is_under_replication_repaired},
-        missed_scope::MissedScope,
-    },
+    records::disks::{MissedScope, Progress, is_under_replication_repaired},
 };
 use crate::settings::RingSettings;
 use cluster::{
@@ -51,6 +49,7 @@ pub(crate) struct Repair {
     /// The ring's record of under-replicated samples when this node's last repair upload began; see
     /// [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
     pub(crate) uploaded_thin: Mutex<Option<UnderReplication>>,
+    pub(super) notices: Notices,
     pub(super) settled: Settled,
     pub(super) undelivered: Mutex<Record>,
     under_replicated: Gauge,
@@ -64,6 +63,7 @@ impl Repair {
         Self {
             progress: Mutex::default(),
             uploaded_thin: Mutex::default(),
+            notices: Notices::default(),
             settled: Settled::default(),
             undelivered: Mutex::default(),
             under_replicated,
@@ -76,18 +76,20 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     // Report missed copies after a restart: this member missed writes while it was down, and copies that it was still
     // sending to others may not have arrived.
-    let stopped = {
+    let (was_idle, stopped) = {
         let mut state = node.heartbeats.state.lock();
-        state.is_dirty |= state.saved.stopped.is_some();
-        state.saved.stopped.take()
+        state.is_dirty |= state.saved.was_idle || state.saved.stopped.is_some();
+        (std::mem::take(&mut state.saved.was_idle), state.saved.stopped.take())
     };
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        node.note_missed_copies(stopped.unwrap_or_else(|| MissedScope::any(node.env.clock.now())));
+        node.note_missed_copies(stopped);
+        node.repair.progress.lock().crashed_at = (!was_idle).then(|| node.env.clock.now());
     }
     let task = async move {
         let work = async {
             tokio::join!(
                 node.watch_copies(),
+                node.send_notices(),
                 node.report_undelivered(),
                 node.watch_placement(),
                 node.repair_when_due(sync_interval)
@@ -99,41 +101,43 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
 }
 
 impl Membership {
-    fn note_missed_copies(&self, scope: MissedScope) {
+    fn note_missed_copies(&self, scope: Option<MissedScope>) {
         let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
-        progress.scope = Some(scope);
+        (progress.scope, progress.notifies_owners) = (scope, true);
     }
 
     /// Returns what this member has reported and not all members have repaired yet.
-    fn open_scope(&self) -> MissedScope {
+    fn open_scope(&self) -> Option<MissedScope> {
         let progress = self.repair.progress.lock().clone();
         let is_published = self
             .gossip
             .own()
             .is_some_and(|own| own.repair.missed_at == progress.missed_at);
-        let is_repaired = is_published && self.gossip.disks.read().unrepaired().is_empty();
-        progress.scope.filter(|_| !is_repaired).unwrap_or_default()
+        match progress.missed_at.is_none() || (is_published && self.gossip.disks.read().unrepaired().is_empty()) {
+            true => Some(MissedScope::default()),
+            false => progress.scope,
+        }
     }
 
     /// Saves which writes may lack a copy. Without that record, the next start has to assume that any may.
     pub(crate) async fn record_shutdown(&self) {
         let record = async {
-            let epoch = self
-                .replicator
-                .placement()
-                .filter(|_| self.group.is_some() && self.is_storing())?
-                .epoch();
+            let placement = self.replicator.placement();
+            let epoch = placement.filter(|_| self.has_ring() && self.is_storing())?.epoch();
             while !self.replicator.is_idle() {
                 self.env.clock.sleep(SHUTDOWN_PAUSE).await;
             }
-            let missed = self.replicator.take_missed_writes();
-            let mut scope = self.open_scope().with(&missed, self.env.clock.now());
-            scope.stopped_at_epoch.get_or_insert(epoch);
+            // A ring file has no epoch by which the next start could tell whether it has changed.
+            let scope = self.open_scope().filter(|_| self.group.is_some());
+            let mut scope = scope.and_then(|scope| scope.with(&self.replicator.take_missed_writes().tenants));
+            if let Some(scope) = &mut scope {
+                scope.stopped_at_epoch.get_or_insert(epoch);
+            }
             {
                 let mut state = self.heartbeats.state.lock();
-                (state.saved.stopped, state.is_dirty) = (Some(scope), true);
+                (state.saved.was_idle, state.saved.stopped, state.is_dirty) = (true, scope, true);
             }
             self.heartbeats.save().await.ok()
         };
@@ -144,7 +148,8 @@ impl Membership {
         loop {
             let missed = self.replicator.take_missed_writes();
             if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
-                self.note_missed_copies(self.open_scope().with(&missed, self.env.clock.now()));
+                self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&missed.tenants)));
+                self.repair.notices.add(missed.owners);
             }
             let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
             self.repair.under_replicated.set(is_under_replicated.into());

@@ -5,16 +5,14 @@
 
 use crate::member::{
     Membership,
-    records::{
-        disks::Undelivered,
-        missed_scope::{ANY, owner_key, tenant_key},
-    },
+    records::disks::{MissedScope, Undelivered},
 };
 use futures::future::join_all;
 use model::{tenant::Tenant, time::Timestamp};
 use proto::peer::{Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -26,7 +24,7 @@ const PERIOD: Duration = Duration::from_secs(5 * 60);
 const ROUTER_SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Has the largest count among the tenants that a report has no room to list.
-const OTHER_TENANTS: u32 = ANY;
+const OTHER_TENANTS: u32 = 0;
 
 /// The most counts that a report lists, and that a node keeps of its own in one period.
 const LISTED_MAX: usize = 256;
@@ -62,6 +60,18 @@ impl Topic for Relay {
     const NAME: &'static str = "undelivered-by-router";
     const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(1)).periodic();
     type Reply = ();
+}
+
+fn tenant_key(tenant: &Tenant) -> u32 {
+    if tenant.is_all() {
+        OTHER_TENANTS
+    } else {
+        MissedScope::key(tenant)
+    }
+}
+
+fn owner_key(name: &str) -> u32 {
+    xxh3_64(name.as_bytes()) as u32
 }
 
 /// What one process has reported about this node.
