@@ -67,6 +67,10 @@ pub(crate) fn merge(
         if from_env(&key).or(from_env(&twin)).is_some() || !values_of(&arguments, &twin).is_empty() {
             continue;
         }
+        // The file is written for the servers, so it must not rule out a flag of a tool.
+        if is_tool(&arguments) && conflicts(command, arg, &arguments) {
+            continue;
+        }
         if values.len() > 1 && !matches!(arg.get_action(), ArgAction::Append) {
             warnings.push(format!("{key} takes one value; only the last in its list is used"));
         }
@@ -78,6 +82,24 @@ pub(crate) fn merge(
 
 fn flag<'c>(command: &'c Command, long: &str) -> Option<&'c Arg> {
     command.get_arguments().find(|arg| arg.get_long() == Some(long))
+}
+
+/// Whether the command line runs one of `narthex tools`.
+pub(crate) fn is_tool(arguments: &[OsString]) -> bool {
+    arguments.get(1).is_some_and(|word| word == "tools")
+}
+
+/// Whether the command line has a flag, with or without a value.
+pub(crate) fn has_flag(arguments: &[OsString], long: &str) -> bool {
+    let mut flags = arguments.iter().filter_map(|word| word.to_str()?.strip_prefix("--"));
+    flags.any(|flag| flag.split('=').next() == Some(long))
+}
+
+/// Whether `arg` cannot be used with a flag of the command line.
+fn conflicts(command: &Command, arg: &Arg, arguments: &[OsString]) -> bool {
+    let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
+    let is_given = |other: &&Arg| other.get_long().is_some_and(|long| has_flag(arguments, long));
+    (command.get_arguments().filter(is_given)).any(|other| excludes(arg, other) || excludes(other, arg))
 }
 
 /// The values that the command line gives to a flag.

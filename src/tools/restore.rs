@@ -239,6 +239,13 @@ impl Restore {
     /// Writes the backup's limits file to `--limits.file`. Returns the number of files written.
     fn restore_limits_file(&self, limits: &Limits, env: &Env, report: &mut Report) -> usize {
         match (&limits.file, &self.limits_file) {
+            // The path may come from the settings file of a server that has its limits file.
+            (None, Some(path)) if env.fs.size(path).is_ok() => {
+                (report.warnings).push(format!(
+                    "the backup has no limits file; {} stays as it is",
+                    path.display()
+                ));
+            }
             (None, Some(_)) => report.failures.push("the backup has no limits file".to_owned()),
             (Some(_), None) if self.tenant.is_empty() => {
                 (report.warnings).push("the backup has a limits file; --limits.file writes it".to_owned());

@@ -99,6 +99,38 @@ fn purged_samples_do_not_return_from_a_backup_or_a_replica() -> Result<()> {
 }
 
 #[test]
+fn tools_accept_the_settings_file_of_a_server_with_limits() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, part, whole] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
+    let (node, to) = (site.launch()?.start()?, backups.flag("objstore-backup"));
+    upload_four_blocks(&node)?;
+    site.run("tools backup", &[&to, &server_flag(&node)])?;
+    let (limits, settings) = (dir.path().join("limits.yml"), dir.path().join("narthex.yml"));
+    std::fs::write(&limits, "default: {active_series_max: 7000}\n")?;
+    std::fs::write(
+        &settings,
+        json!({"limits.file": limits, "query.timeout": "1m"}).to_string(),
+    )?;
+    let file = format!("--config.file={}", settings.display());
+
+    assert!(part.run("tools restore", &[&to, &file, "--list"])?.contains("complete"));
+    part.run(
+        "tools restore",
+        &[&to, &file, "--tenant=main", "--match=m", "--min-time=-30d"],
+    )?;
+    expect_count(&part.launch()?.start()?, "main", Some("4"))?;
+    let typed = part.run("tools restore", &[&to, "--limits.file=limits.yml", "--tenant=main"]);
+    assert_fails(typed, "cannot be used with");
+    let report = whole.run("tools restore", &[&to, &file])?;
+    assert!(report.contains("stays as it is"), "{report}");
+
+    let dry_run = |flag: &str| site.run("tools bucket retention", &["--retention=30d", "--dry-run", flag]);
+    assert!(!dry_run(&file)?.contains("no effect"));
+    assert!(dry_run("--query.timeout=1m")?.contains("no effect"));
+    Ok(())
+}
+
+#[test]
 fn restore_keeps_a_pending_deletion_and_omits_a_cancelled_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, first, second] = ["a", "b", "c", "d"].map(|name| Site::new(dir.path(), name).unwrap());
