@@ -23,10 +23,12 @@ pub(crate) const SERIES_MAX: u64 = 60;
 const RING_FILE: &str = "/etc/ring.json";
 const LIMITS_FILE: &str = "/etc/limits.yml";
 
-const RULES: &str = "groups: [{name: all, interval: 10s, rules: [{record: recorded, expr: max(m)}]}]";
+/// Intervals are in wall time, and the ruler looks at the clock at least every 10 s of its timers. A group whose interval
+/// is shorter than an evaluation, about 20 s of wall time, would be evaluated without a pause.
+const RULES: &str = "groups: [{name: all, interval: 1m, rules: [{record: recorded, expr: max(m)}]}]";
 
 const ALERTS: &str =
-    "groups: [{name: hot, interval: 4s, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
+    "groups: [{name: hot, interval: 1m, rules: [{alert: Hot, expr: 'max_over_time(temperature[10m]) > 50'}]}]";
 
 /// The flags common to all processes. The simulated wall clock runs [`world::WALL_SPEED`] times faster than timers, so
 /// delays based on it (such as `--delete-delay`) are shorter than they look.

@@ -235,10 +235,12 @@ async fn expect_complete(operator: &Operator<'_>, tenant: &Tenant<'_>, machine: 
     let deadline = world::elapsed() + Duration::from_secs(45);
     loop {
         match tenant.query(machine, kind).await? {
-            Outcome::Complete { recorded } => {
-                ensure!(kind != Query::Samples || recorded > 0, "no rule was recorded");
-                return Ok(());
+            // Faults can fail every evaluation during the load. The rule must then record the next scrapes.
+            Outcome::Complete { recorded: 0 } if kind == Query::Samples => {
+                ensure!(world::elapsed() < deadline, "no rule was recorded");
+                tenant.write().await?;
             }
+            Outcome::Complete { .. } => return Ok(()),
             Outcome::Incomplete(reason) if operator.is_reckless && reason.contains("disk") => return Ok(()),
             Outcome::Incomplete(reason) => {
                 ensure!(world::elapsed() < deadline, "{} does not recover: {reason}", machine.ip);

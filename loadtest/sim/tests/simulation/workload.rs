@@ -105,7 +105,7 @@ impl<'a> Tenant<'a> {
     }
 
     /// Sends one scrape. Retries arrive out of order, and some repeat an acknowledged request.
-    async fn write(&self) -> Result<()> {
+    pub(crate) async fn write(&self) -> Result<()> {
         let (at, deadline) = (world::now(), world::elapsed() + RETRY_TIME);
         let samples: Vec<Sample> = active_series(at).map(|series| (series, at)).collect();
         let series = samples.iter().map(|&sample| {
