@@ -2,7 +2,7 @@
 
 use super::{help, thanos};
 use crate::{
-    settings::{self, ServerSettings, has_flag, is_tool},
+    settings::{self, ServerSettings},
     tools::{compact, import, maintenance::Maintenance},
 };
 use clap::{
@@ -35,9 +35,9 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
         service,
         fits_both,
     } = thanos::translate(&command, arguments)?;
-    let (typed, arguments) = (arguments.clone(), settings::merge(&command, arguments, &mut warnings)?);
+    let arguments = settings::merge(&command, arguments, &mut warnings)?;
     let matches = command
-        .try_get_matches_from_mut(&arguments)
+        .try_get_matches_from_mut(arguments)
         .map_err(|error| help::advise(redact(error)))?;
     let (mut leaf, mut values) = (&command, &matches);
     while let Some((name, inner)) = values.subcommand()
@@ -64,9 +64,7 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
     let given = ids.filter_map(|id| leaf.get_arguments().find(|arg| arg.get_id() == id)?.get_long());
     let given: Vec<String> = given.map(str::to_owned).collect();
     let tool = leaf.get_name();
-    // A tool reads the servers' settings file, most of which is not meant for it.
-    let is_of_servers = |flag: &str| is_tool(&typed) && has_flag(&arguments, flag) && !has_flag(&typed, flag);
-    let unused = given.iter().filter(|flag| ignores(tool, flag) && !is_of_servers(flag));
+    let unused = given.iter().filter(|flag| ignores(tool, flag));
     warnings.extend(unused.map(|flag| format!("--{flag} has no effect on `{tool}`")));
     Ok(Arguments {
         matches,

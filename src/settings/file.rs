@@ -68,7 +68,9 @@ pub(crate) fn merge(
             continue;
         }
         // The file is written for the servers, so it must not rule out a flag of a tool.
-        if is_tool(&arguments) && conflicts(command, arg, &arguments) {
+        let is_tool = arguments.get(1).is_some_and(|word| word == "tools");
+        if let Some(other) = conflicting_flag(command, arg, &arguments).filter(|_| is_tool) {
+            warnings.push(format!("{key} of the settings file has no effect with --{other}"));
             continue;
         }
         if values.len() > 1 && !matches!(arg.get_action(), ArgAction::Append) {
@@ -84,22 +86,11 @@ fn flag<'c>(command: &'c Command, long: &str) -> Option<&'c Arg> {
     command.get_arguments().find(|arg| arg.get_long() == Some(long))
 }
 
-/// Whether the command line runs one of `narthex tools`.
-pub(crate) fn is_tool(arguments: &[OsString]) -> bool {
-    arguments.get(1).is_some_and(|word| word == "tools")
-}
-
-/// Whether the command line has a flag, with or without a value.
-pub(crate) fn has_flag(arguments: &[OsString], long: &str) -> bool {
-    let mut flags = arguments.iter().filter_map(|word| word.to_str()?.strip_prefix("--"));
-    flags.any(|flag| flag.split('=').next() == Some(long))
-}
-
-/// Whether `arg` cannot be used with a flag of the command line.
-fn conflicts(command: &Command, arg: &Arg, arguments: &[OsString]) -> bool {
+/// Returns a flag of the command line with which `arg` cannot be used.
+fn conflicting_flag<'a>(command: &Command, arg: &Arg, arguments: &'a [OsString]) -> Option<&'a str> {
     let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
-    let is_given = |other: &&Arg| other.get_long().is_some_and(|long| has_flag(arguments, long));
-    (command.get_arguments().filter(is_given)).any(|other| excludes(arg, other) || excludes(other, arg))
+    let mut given = (arguments.iter()).filter_map(|word| word.to_str()?.strip_prefix("--")?.split('=').next());
+    given.find(|long| flag(command, long).is_some_and(|other| excludes(arg, other) || excludes(other, arg)))
 }
 
 /// The values that the command line gives to a flag.

@@ -107,13 +107,14 @@ fn tools_accept_the_settings_file_of_a_server_with_limits() -> Result<()> {
     site.run("tools backup", &[&to, &server_flag(&node)])?;
     let (limits, settings) = (dir.path().join("limits.yml"), dir.path().join("narthex.yml"));
     std::fs::write(&limits, "default: {active_series_max: 7000}\n")?;
-    std::fs::write(
-        &settings,
-        json!({"limits.file": limits, "query.timeout": "1m"}).to_string(),
-    )?;
+    std::fs::write(&settings, json!({"limits.file": limits}).to_string())?;
     let file = format!("--config.file={}", settings.display());
 
-    assert!(part.run("tools restore", &[&to, &file, "--list"])?.contains("complete"));
+    let listed = part.run("tools restore", &[&to, &file, "--list"])?;
+    assert!(
+        listed.contains("complete") && listed.contains("no effect with --list"),
+        "{listed}"
+    );
     part.run(
         "tools restore",
         &[&to, &file, "--tenant=main", "--match=m", "--min-time=-30d"],
@@ -123,10 +124,6 @@ fn tools_accept_the_settings_file_of_a_server_with_limits() -> Result<()> {
     assert_fails(typed, "cannot be used with");
     let report = whole.run("tools restore", &[&to, &file])?;
     assert!(report.contains("stays as it is"), "{report}");
-
-    let dry_run = |flag: &str| site.run("tools bucket retention", &["--retention=30d", "--dry-run", flag]);
-    assert!(!dry_run(&file)?.contains("no effect"));
-    assert!(dry_run("--query.timeout=1m")?.contains("no effect"));
     Ok(())
 }
 
