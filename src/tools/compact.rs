@@ -112,6 +112,9 @@ impl Pass {
             steps.iter().for_each(|step| say(format_args!("would {step}")));
             let losses = compactor.preview_losses(&TempDir::new(env).path).await?;
             losses.iter().for_each(|loss| say(format_args!("would {loss}")));
+            if !losses.is_empty() {
+                say("a sample counts once for each block that has it, so uncompacted copies of a ring add up");
+            }
             say(format_args!("dry run: {} steps, nothing changed", steps.len()));
             return Ok(ExitCode::SUCCESS);
         }
