@@ -5,7 +5,7 @@
 //!   copies over `ring-bucket`. They hold blocks, a checkpoint, WAL, out-of-order samples, native histograms and two
 //!   tenants. From 0.2.0 on, `aged` has compacted and downsampled blocks, a deletion request and a stored rule group.
 //!   From 0.3.0 on, `extras` has a start timestamp, columnar blocks, an exemplar, metadata, a usage record and a
-//!   Pushgateway group, and `backup` is a backup of it.
+//!   Pushgateway group, and `backup` is a backup of it. From 0.4.0 on, blocks have checksums, and columnar ones parity.
 //! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged` and `extras` return.
 //! - `surface.txt`: flags, routes and metric names.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
@@ -15,10 +15,10 @@ use loadtest::harness::{
     api::Api,
     clock::now_ms,
     process::{Launch, Server, narthex_binary},
-    wait::{eventually, try_until},
+    wait::{eventually, eventually_within, try_until},
 };
 use serde_json::Value;
-use std::{collections::BTreeMap, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeMap, net::UdpSocket, path::Path, process::Command, time::Duration};
 
 /// The fixture of one release.
 struct Release {
@@ -42,7 +42,12 @@ const V0_3: Release = Release {
     answers: include_str!("released/2fc654d/answers.json"),
     surface: include_str!("released/2fc654d/surface.txt"),
 };
-const RELEASES: [Release; 3] = [V0_1, V0_2, V0_3];
+const V0_4: Release = Release {
+    commit: "1182c84",
+    answers: include_str!("released/1182c84/answers.json"),
+    surface: include_str!("released/1182c84/surface.txt"),
+};
+const RELEASES: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
 const QUERY: &str = r#"{job="kept"}[1d]"#;
 const RING: [&str; 3] = ["127.0.0.1:21801", "127.0.0.1:21811", "127.0.0.1:21821"];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -165,8 +170,8 @@ fn check_sums(release: &Release, server: &Server, setup: &str) -> anyhow::Result
     Ok(expected)
 }
 
-fn check_extras(server: &Server) -> anyhow::Result<()> {
-    let expected = check_sums(&V0_3, server, "extras")?;
+fn check_extras(release: &Release, server: &Server) -> anyhow::Result<()> {
+    let expected = check_sums(release, server, "extras")?;
     for (name, path) in [
         ("exemplars", "/api/v1/query_exemplars?query=seen_total&start=0"),
         ("metadata", "/api/v1/metadata?metric=seen_total"),
@@ -179,11 +184,15 @@ fn check_extras(server: &Server) -> anyhow::Result<()> {
 
 #[test]
 fn upgrade_keeps_columnar_blocks_exemplars_metadata_and_pushgateway_groups() -> anyhow::Result<()> {
-    let dir = unpack(&V0_3)?;
+    RELEASES[2..].iter().try_for_each(check_upgraded_extras)
+}
+
+fn check_upgraded_extras(release: &Release) -> anyhow::Result<()> {
+    let dir = unpack(release)?;
     let server = launch(dir.path(), "extras")?
         .with("--pushgateway.interval=500ms")
         .start()?;
-    check_extras(&server)?;
+    check_extras(release, &server)?;
     try_until("the stored group is written again", || {
         Ok(server.api().instant("batch_rows == 42", now_ms())?.series.len() == 1)
     })
@@ -191,7 +200,11 @@ fn upgrade_keeps_columnar_blocks_exemplars_metadata_and_pushgateway_groups() -> 
 
 #[test]
 fn released_backup_can_be_restored() -> anyhow::Result<()> {
-    let dir = unpack(&V0_3)?;
+    RELEASES[2..].iter().try_for_each(check_backup)
+}
+
+fn check_backup(release: &Release) -> anyhow::Result<()> {
+    let dir = unpack(release)?;
     let bucket = |name: &str| {
         format!(
             "{{type: FILESYSTEM, config: {{directory: {:?}}}}}",
@@ -211,7 +224,7 @@ fn released_backup_can_be_restored() -> anyhow::Result<()> {
         .current_dir(dir.path())
         .output()?;
     ensure!(output.status.success(), "{output:?}");
-    check_extras(&Launch::narthex(dir.path())?.with(&target).start()?)
+    check_extras(release, &Launch::narthex(dir.path())?.with(&target).start()?)
 }
 
 #[test]
@@ -236,6 +249,8 @@ fn check_aged(release: &Release) -> anyhow::Result<()> {
 /// The releases are checked one after the other, because their stored rings use the same fixed ports.
 #[test]
 fn ring_upgraded_from_each_release_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
+    // Like `free_port`, reserve the ports against the tests of another checkout.
+    let _reserved = eventually_within(5 * TIMEOUT, || Ok(UdpSocket::bind(RING[0])?))?;
     RELEASES.iter().try_for_each(check_ring)
 }
 
