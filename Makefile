@@ -1,50 +1,97 @@
-# `make test` is the whole test suite and installs what it needs. `make help` lists the other targets.
+# `make check`, `test`, `test-peers` and `test-release` are the four tiers of checks. `make help` lists all targets.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
+# A tier runs its checks in the order of its prerequisites, cheapest first. With -k it continues after a failure.
+.NOTPARALLEL:
 CARGO ?= cargo
 # Where cargo puts its output.
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-# Where an S3 server is put when the machine has none.
+# Where peers and checking tools are installed when the machine has none.
 S3 := $(abspath $(TARGET)/s3)
-export PATH := $(PATH):$(S3)/bin
-
-# Where checking tools are installed when the machine has none.
 TOOLS := $(abspath $(TARGET)/tools)
+export PATH := $(TOOLS)/bin:$(PATH):$(S3)/bin
 
 # The commits of all releases, oldest first.
-RELEASES := 35140cd b38ed0a 2fc654d
+RELEASES := 35140cd b38ed0a 2fc654d 1182c84
 RELEASED ?= $(lastword $(RELEASES))
 
-# $(call with,PROGRAMS,COMMAND) runs COMMAND if PROGRAMS are installed. With NARTHEX_STRICT=1 they must be.
-with = if hash $(1) 2>/dev/null; then $(2); else echo "Ignored: a check that needs $(1)"; [ "$(NARTHEX_STRICT)" != 1 ]; fi
+# Many tests wait for timers or other processes.
+export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+# The profiles are in .config/nextest.toml. The fixed seed makes a failure of a property test repeatable.
+NEXTEST = PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-1} $(CARGO) nextest run --locked
+# $(call ignored,PATTERN) selects the ignored tests whose reason matches PATTERN.
+ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
-.PHONY: help test test-release peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring repair sim outages alerts rules-differential planted
+.PHONY: help check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
+.PHONY: peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
 
-test: peers lint site ui guides ## the lints, the manual, the web UI, `cargo test`, and the tests that need real peers
-	CARGO=$(CARGO) ./loadtest/run-tests
+check: format structure clippy quick-tests ## before every commit: formatting, structure, Clippy, library tests and smoke tests
 
-test-release: peers gate ## the release build starts quickly, keeps its memory bounds and opens released data, and the instruction gate holds
-	@# With `--test gate`, the binary reuses the crates that the gate has compiled.
-	$(CARGO) build --release --locked --bin narthex --test gate
-	NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) $(CARGO) test --locked --test e2e --test suite -- \
-		--include-ignored first_minutes:: released:: store_gateway_memory
+test: format structure clippy rustdoc rust-tests ## all Rust lints, and every test that needs no outside program
 
-peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, InfluxDB, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, Kubernetes, Helm, actionlint)
-	./loadtest/install-peers $(S3)
-	$(call with,npm,cd querier/ui && { [ node_modules/.bin/playwright -nt package-lock.json ] || npm ci; })
+test-peers: lint-other site peer-tests guides ui ## the other linters, the site, real peers, the guides and the UI in a browser (root)
 
-lint: peers ## rustfmt, Clippy, rustdoc, Ruff, mypy, tsc, Biome, ShellCheck and actionlint
+test-release: peers gate release-tests api upgrade ## the gate, latency and memory bounds, the chart, the rehearsal, the Rust API and the upgrade (root, an idle machine)
+
+test-reference: nextest ## the tests that compare with the reference data in NARTHEX_SHARED
+	$(NEXTEST) --profile reference $(call ignored,^needs NARTHEX_SHARED$$)
+
+lint: format lint-other clippy rustdoc ## rustfmt, Ruff, mypy, tsc, Biome, ShellCheck, actionlint, Clippy and rustdoc
+
+format:
 	$(CARGO) fmt --all --check
+
+structure:
+	$(CARGO) test --locked --quiet -p tidy
+
+clippy:
 	$(CARGO) clippy --all-targets --features narthex-fuzz/server --locked -- -D warnings
+
+rustdoc:
 	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --no-deps --features narthex-fuzz/server --locked
-	$(call with,ruff,ruff check --no-cache loadtest/manual && ruff format --no-cache --check loadtest/manual)
-	$(call with,mypy,mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual)
-	$(call with,npm,cd querier/ui && npm run check)
-	$(call with,shellcheck,grep -rlE --exclude-dir=node_modules --exclude-dir=test-results '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck)
-	$(call with,actionlint,actionlint .github/workflows/*.yml)
+
+lint-other: peers
+	ruff check --no-cache loadtest/manual
+	ruff format --no-cache --check loadtest/manual
+	actionlint .github/workflows/*.yml
+	grep -rlE --exclude-dir=node_modules --exclude-dir=test-results '^#!/.*(bash|/sh)$$' .ci deploy fuzz ingest loadtest proto querier receiver storage tests | xargs shellcheck
+	mypy --strict --cache-dir $(TARGET)/mypy loadtest/manual
+	cd querier/ui && npm run check
+
+quick-tests: nextest
+	$(NEXTEST) --profile check --lib --test e2e
+
+rust-tests: nextest
+	$(NEXTEST) --tests
+	$(CARGO) test --locked --quiet --doc
+
+peer-tests: nextest peers
+	$(NEXTEST) --profile peers $(call ignored,^needs [a-z0-9_, -]+$$)
+
+# With a test target, a build reuses the crates that were compiled for the tests or the gate.
+debug-binary: peers
+	$(CARGO) build --locked --features ui --bin narthex --test tidy
+
+release-binary:
+	NARTHEX_UI=$${NARTHEX_UI:-$(if $(shell command -v npm),required,off)} $(CARGO) build --release --locked --bin narthex --test tidy
+
+release-tests upgrade: export NARTHEX_BIN = $(abspath $(TARGET)/release/narthex)
+release-tests: nextest peers control-plane release-binary
+	$(NEXTEST) --profile released --test e2e
+	$(NEXTEST) --profile release $(call ignored,make test-release$$)
+
+nextest:
+	CARGO=$(CARGO) ./loadtest/install-nextest $(TOOLS)
+
+peers: ## install the real programs that tests talk to (Debian: Prometheus, promtool, node_exporter, Alertmanager, VictoriaMetrics, InfluxDB, HAProxy, ShellCheck; Python: moto, OpenTelemetry and InfluxDB clients; micromamba: SeaweedFS, kubectl, Helm, actionlint)
+	./loadtest/install-peers $(S3)
+	if command -v npm >/dev/null; then cd querier/ui && { [ node_modules/.bin/playwright -nt package-lock.json ] || npm ci; }; fi
+
+control-plane:
+	./loadtest/install-peers $(S3) control-plane
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
 	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)
@@ -64,11 +111,10 @@ docs: ## regenerate the references of flags and metrics, the shipped alerts, the
 site: ## the manual as a site with search, in target/site; fails on a broken link or an outdated chart
 	./loadtest/install-peers $(S3) mdbook
 	./loadtest/manual/draw_chart.py | cmp - docs/images/benchmarks.svg
-	$(call with,mdbook,./loadtest/manual/build_site.py $(TARGET)/site)
+	./loadtest/manual/build_site.py $(TARGET)/site
 
-guides: peers ## run the commands of the guide, or with SCENARIOS=NAME those of one scenario
-	$(CARGO) test --locked --no-run
-	$(call with,jq openssl prometheus promtool prometheus-alertmanager victoria-metrics vmctl influxd,./loadtest/manual/run_guides.py $(TARGET)/debug/narthex $(SCENARIOS))
+guides: peers debug-binary ## run the commands of the guide, or with SCENARIOS=NAME those of one scenario
+	./loadtest/manual/run_guides.py $(TARGET)/debug/narthex $(SCENARIOS)
 
 pictures: peers build ## retake the manual's screenshots (five minutes)
 	cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/release/narthex) npx playwright test --config manual
@@ -87,29 +133,30 @@ release: ## this system's binaries in target/binaries; on Linux also packages of
 	CARGO=$(CARGO) ./deploy/release/build $(TARGET)/binaries $(RELEASE_TARGETS)
 	$(if $(IS_MACOS),,CARGO=$(CARGO) ./deploy/release/pack $(TARGET)/binaries $(TARGET)/artefacts)
 
-chart: peers ## only the test of the Helm chart on a real control plane (root; three minutes)
+chart: peers control-plane ## only the test of the Helm chart on a real control plane (root; three minutes)
 	$(CARGO) test --locked --test suite kubernetes::the_chart -- --include-ignored
 
-# Debug builds leave the UI out by default.
-test test-release ui guides: export NARTHEX_UI ?= $(if $(shell command -v npm),required,off)
-ui: peers ## the unit and browser tests of the web UI (needs npm and Chromium)
-	$(CARGO) test --locked --no-run
-	$(call with,npm chromium,cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test)
+ui: peers debug-binary ## the unit and browser tests of the web UI (needs npm and Chromium)
+	cd querier/ui && NARTHEX_BIN=$(abspath $(TARGET)/debug/narthex) npm test
 
 cluster: peers ## the long forms of the ring's tests: fifty kills, long stops, under full load (about an hour)
 	$(CARGO) test --release --test e2e cluster:: -- --include-ignored --skip upgrade:: --skip outages:: --skip rehearsal:: --nocapture --test-threads 1
 
-upgrade: ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
+upgrade: release-binary ## a rolling upgrade under load from the latest release (or RELEASED=COMMIT), which is built from the Git history
 	mkdir -p $(TARGET)/released/$(RELEASED) && git archive $(RELEASED) | tar -x -C $(TARGET)/released/$(RELEASED)
-	cd $(TARGET)/released/$(RELEASED) && $(CARGO) build --release --locked -p node --target-dir target
+	cd $(TARGET)/released/$(RELEASED) && NARTHEX_UI=off $(CARGO) build --release --locked -p node --target-dir target
 	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/$(RELEASED)/target/release/narthex) \
-		$(CARGO) test --release --test e2e cluster::upgrade:: -- --include-ignored --nocapture
+		$(CARGO) test --locked --test e2e cluster::upgrade:: -- --include-ignored --nocapture
 
 compose: ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
 
-s3s: ## install s3s-fs, a third S3 server for the tests of buckets; not part of `make test`, since it takes minutes to build
+s3s: ## install s3s-fs, a third S3 server, and run the bucket conformance suite on it (minutes to build)
 	$(CARGO) install s3s-fs --version 0.14.1 --features binary --locked --root $(S3)
+	$(CARGO) test --locked --test suite conformance::s3s -- --ignored
+
+garage: ## the bucket conformance suite on an installed Garage
+	$(CARGO) test --locked --test suite conformance::garage -- --ignored
 
 buckets: peers ## SeaweedFS, moto, Azurite and fake-gcs-server (needs npm and Go), faults, and what starts and queries over large blocks cost (minutes)
 	hash azurite-blob 2>/dev/null || npm install --global --prefix $(S3) azurite@3.35.0
@@ -160,10 +207,12 @@ speed: ## what single parts cost: chunks, commit, replay, cut, memory through a 
 	$(CARGO) bench -p receiver
 
 differential: ## thousands of generated queries to Narthex and to two versions of Prometheus (NARTHEX_PEERS names a folder with prometheus-3.14)
-	$(CARGO) test --release --test e2e differential::thousands -- --ignored --nocapture --test-threads 1
+	$(CARGO) test --release --test e2e -- --ignored --nocapture --test-threads 1 differential::thousands match_prometheus_3
 
 interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/reference/thanos.md)
 	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
+	$(CARGO) test --release --test suite prometheus_3_reads_our_blocks -- --ignored
+	./loadtest/manual/run_guides.py $(TARGET)/release/narthex migrate/thanos
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::

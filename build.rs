@@ -1,9 +1,10 @@
 //! Builds the web UI with npm and lists its files for `src/ops/ui.rs` to embed, and finds the commit for `--version`.
 //!
 //! - `NARTHEX_UI` unset: release builds include the UI if npm can build it; debug builds leave it out.
-//! - `NARTHEX_UI=required`: the build fails without it. `NARTHEX_UI=off` leaves it out.
+//! - `NARTHEX_UI=required`, or the feature `ui`: the build fails without it. `NARTHEX_UI=off` leaves it out.
 //! - `NARTHEX_UI_DIST=DIR` embeds the output of an earlier `npm run build`.
-//! - `NARTHEX_COMMIT` names the commit where the source is not a Git checkout, as in a container build.
+//! - `NARTHEX_COMMIT` names the commit where the source is not a Git checkout, as in a container build. Debug
+//!   builds have no commit without it.
 #![expect(clippy::disallowed_methods, reason = "a build script works on real files")]
 
 use std::{
@@ -28,11 +29,19 @@ fn main() -> io::Result<()> {
     embed_ui()
 }
 
+fn is_release() -> bool {
+    env::var("PROFILE").is_ok_and(|profile| profile == "release")
+}
+
 /// Returns the abbreviated hash of the current commit, and tells Cargo to rerun this script when the commit changes.
 fn commit() -> Option<String> {
     println!("cargo::rerun-if-env-changed=NARTHEX_COMMIT");
     if let Some(commit) = env::var("NARTHEX_COMMIT").ok().filter(|commit| !commit.is_empty()) {
         return Some(commit);
+    }
+    // Otherwise each commit would recompile the program and its tests.
+    if !is_release() {
+        return None;
     }
     // Require this repository's own `.git`, because a source archive may have been unpacked inside another repository.
     fs::metadata(".git").ok()?;
@@ -54,8 +63,8 @@ fn commit() -> Option<String> {
 fn embed_ui() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed=NARTHEX_UI\ncargo::rerun-if-env-changed=NARTHEX_UI_DIST");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let mode = env::var("NARTHEX_UI").unwrap_or_default();
+    let default = if cfg!(feature = "ui") { "required" } else { "" };
+    let mode = env::var("NARTHEX_UI").unwrap_or_else(|_| default.to_owned());
     let dist = match (env::var_os("NARTHEX_UI_DIST"), &*mode) {
         (_, "off") => None,
         (Some(dist), "" | "required") => {
@@ -63,7 +72,7 @@ fn embed_ui() -> io::Result<()> {
             Some(fs::canonicalize(dist)?)
         }
         (None, "required") => Some(build(&out)?),
-        (None, "") if is_release => {
+        (None, "") if is_release() => {
             let warn = |error: &io::Error| println!("cargo::warning=building without the web UI: {error}");
             build(&out).inspect_err(warn).ok()
         }

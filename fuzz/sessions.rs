@@ -13,13 +13,13 @@ use model::{
     },
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use promql::{
     engine::{Cancel, Engine, EngineOptions, PartialAggregation, Pool, Query, Times},
     script::Memory,
 };
 use proto::thanos::session::{CatalogResponse, Command, Fetch, Fetched, Open, Page, Read, Request, decode, encode};
 use storage::chunk::{ChunkSamples, encode_floats};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Queries whose aggregations receive the fuzzed partial results.
 const QUERIES: [&str; 5] = [

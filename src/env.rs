@@ -174,7 +174,7 @@ pub use with_query_runtime as with_questions;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use parking_lot::Mutex;
+    use tracing_mutex::parkinglot::Mutex;
 
     #[tokio::test]
     async fn blocking_work_of_a_query_stays_on_the_query_runtime() {

@@ -30,6 +30,8 @@ const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
 
 fn main() -> ExitCode {
     save_address_space();
+    #[cfg(debug_assertions)]
+    tracing_mutex::util::set_cycle_handler(abort_on_lock_cycle);
     match std::env::args_os().nth(1).is_some_and(|role| role == "store") {
         true => set_purge_delay(STORE_PURGE_DELAY_MS),
         false => purge_in_background(),
@@ -42,6 +44,17 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Reports recursive locking or an inverted lock order. A panic would fail only one request, which a test may not notice.
+#[cfg(debug_assertions)]
+fn abort_on_lock_cycle(earlier: &str) {
+    let now = std::backtrace::Backtrace::force_capture();
+    let _ = writeln!(
+        std::io::stderr(),
+        "narthex: possible deadlock. {earlier}\nIt closes at:\n{now}"
+    );
+    std::process::abort();
 }
 
 /// Under `ulimit -v` or `ulimit -d`, makes the allocators reserve less address space, which would otherwise use up the

@@ -14,27 +14,40 @@ concurrency:
 
 jobs:
   check:
-    name: make ${{ matrix.targets }}
+    name: ${{ matrix.command }}
     strategy:
       fail-fast: false
       matrix:
-        targets: [test, test-release, package]
+        include:
+          - {command: .ci/run, minutes: 90}
+          - {command: make -k test-release, minutes: 240}
+          - {command: make package, minutes: 90}
     runs-on: ubuntu-24.04
     # The tests compare with Debian 12's Prometheus.
     container:
       image: rust:1.95.0-bookworm
-      # The test of the chart creates namespaces.
+      # Tests mount file systems and create namespaces.
       options: --init --privileged
-    timeout-minutes: 90
+      # A test of the page cache needs its temporary files on a disk rather than an overlay.
+      volumes: [/tmp]
+    timeout-minutes: ${{ matrix.minutes }}
     env:
       CARGO_INCREMENTAL: 0
-      NARTHEX_STRICT: 1
+      CI_CACHE: /var/cache/narthex-ci
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The checks of the Rust API and of the upgrade build earlier releases.
+          fetch-depth: 0
       - uses: actions/setup-node@v4
         with:
           node-version: 20
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/cache@v4
+        if: matrix.command == '.ci/run'
+        with:
+          path: ${{ env.CI_CACHE }}
+          key: ci-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'loadtest/install-*', '.config/nextest.toml') }}
       - run: apt-get update && apt-get install -y python3-venv
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make ${{ matrix.targets }}
+      - run: ${{ matrix.command }}

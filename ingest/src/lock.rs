@@ -10,20 +10,20 @@
 
 use std::sync::{PoisonError, TryLockError};
 
-pub(crate) use std::sync::MutexGuard;
+pub(crate) use tracing_mutex::stdsync::MutexGuard;
 
 /// A mutex that sleeps without spinning or yielding, and ignores poisoning.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T> {
-    value: std::sync::Mutex<T>,
-    /// Held by a waiter until it has acquired `value`.
+    value: tracing_mutex::stdsync::Mutex<T>,
+    /// Held by a waiter until it has acquired `value`. Its order follows from that of `value`, so it is not traced.
     waiting: std::sync::Mutex<()>,
 }
 
 impl<T> Mutex<T> {
     pub(crate) const fn new(value: T) -> Self {
         Self {
-            value: std::sync::Mutex::new(value),
+            value: tracing_mutex::stdsync::Mutex::new(value),
             waiting: std::sync::Mutex::new(()),
         }
     }

@@ -44,7 +44,7 @@ SEQUENCES = {
 }
 # These pages change the machine or need a cluster.
 NOT_RUN = {"start/install", "deploy/systemd", "deploy/kubernetes"}
-# Programs from NARTHEX_PEERS, by the name under which a scenario calls them.
+# Programs from NARTHEX_PEERS, by the name under which a scenario calls them. These scenarios run only when named.
 PEERS = {"migrate/thanos": {"thanos": "thanos"}}
 
 STEP = re.compile(
@@ -122,8 +122,8 @@ def run(name: str, code: str, binary: Path, wrapper: list[str], verbose: bool) -
     peers = Path(os.environ.get("NARTHEX_PEERS", "")).resolve()
     programs = {alias: peers / file for alias, file in PEERS.get(name, {}).items()}
     if missing := [path.name for path in programs.values() if not path.is_file()]:
-        print(f"Ignored: {name} needs {', '.join(missing)} in NARTHEX_PEERS")
-        return True
+        print(f"{name}: FAILED, because it needs {', '.join(missing)} in NARTHEX_PEERS")
+        return False
     started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="narthex-guide-", ignore_cleanup_errors=True) as directory:
         work = Path(directory)
@@ -165,7 +165,7 @@ def main() -> None:
     with ThreadPoolExecutor(3 if can_isolate else 1) as pool:
         runs = [
             pool.submit(run, name, available[name], Path(binary).resolve(), wrapper, bool(names))
-            for name in names or available
+            for name in names or [name for name in available if name not in PEERS]
         ]
     sys.exit(not all(result.result() for result in runs))
 

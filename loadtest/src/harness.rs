@@ -6,6 +6,7 @@ pub mod http;
 pub mod meter;
 pub mod api;
 pub mod probe;
+mod ports;
 pub mod process;
 pub mod s3;
 pub(crate) mod slow_bucket;

@@ -6,7 +6,6 @@ use crate::{
 };
 use ::http::HeaderMap;
 use model::{env::Env, time::Timestamp};
-use parking_lot::Mutex;
 use promql::engine::Times;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -16,6 +15,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of slow queries that a process remembers. `TENANT_SLOW_MAX` is the limit per tenant.
 const SLOW_MAX: usize = 500;

@@ -22,7 +22,6 @@ use futures::{
     future::{BoxFuture, Either, join, join_all, select},
 };
 use model::{env::Env, matcher::Matcher, tenant::Tenant, time::TimeRange};
-use parking_lot::RwLock;
 use proto::grpc::{
     inspect::{self, InspectError},
     unary::UnaryHandler,
@@ -35,6 +34,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use tracing_mutex::parkinglot::RwLock;
 
 /// Maximum number of queriers that a request may be relayed through.
 const HOPS_MAX: u8 = 4;

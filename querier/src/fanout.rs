@@ -42,7 +42,6 @@ use model::{
     time::TimeRange,
 };
 use observed::Trace;
-use parking_lot::RwLock;
 use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
 use pushdown::{Outcome, aggregation};
@@ -53,6 +52,7 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
+use tracing_mutex::parkinglot::RwLock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The minimum age of downsampled data. Younger samples are still in the head.

@@ -32,7 +32,6 @@ use model::{
     select::Account,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use sha2::{Digest as _, Sha256};
 use std::{
@@ -46,6 +45,7 @@ use std::{
 };
 use tokio::sync::OnceCell;
 use tokio_rustls::rustls::ClientConfig;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The size limit of a split query's result. A query with a larger result is evaluated whole, streamed and not cached.
 pub(crate) const RESULT_BYTES_MAX: usize = 64 << 20;

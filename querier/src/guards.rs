@@ -2,9 +2,9 @@
 
 use futures::future::{Either, select};
 use model::select::{Account, SelectError};
-use parking_lot::Mutex;
 use promql::engine::{Cancel, Claim};
 use std::pin::pin;
+use tracing_mutex::parkinglot::Mutex;
 
 /// A memory account that reserves its bytes from a query memory pool. The fields are the reservation and the bytes
 /// currently charged.

@@ -13,13 +13,13 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
 use promql::ast::ParserOptions;
 use std::{sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Carries a frontend's limits downstream: `RANGE_MS,SERIES,BYTES`, with 0 for none. It can only lower limits.
 pub(crate) const LIMITS_HEADER: &str = "x-narthex-query-limits";

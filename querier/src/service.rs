@@ -30,7 +30,6 @@ use model::{
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::{
     ast::ParserOptions,
@@ -43,6 +42,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::oneshot;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Serves queries and lookups over the data of a [`SelectTenants`].
 pub struct Querier {

@@ -27,7 +27,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use part::Part;
 use round::{Delta, Round, TenantTotals};
 use std::{
@@ -38,6 +37,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 const SWEEP_INTERVAL_MS: Timestamp = 60_000;
 

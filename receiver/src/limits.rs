@@ -10,13 +10,13 @@ use crate::settings::LabelLimits;
 use bucket::{BURST_SECONDS, Bucket, Rate};
 use cluster::limits::Limits;
 use model::{env::Clock, tenant::Tenant};
-use parking_lot::{Mutex, RwLock};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// Maximum number of tenants with a token bucket. The least recently used one is evicted.
 const BUCKETS_MAX: usize = 100_000;

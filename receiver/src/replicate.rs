@@ -38,7 +38,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use proto::grpc::batch_pool::BatchPool;
 use round::Round;
@@ -51,6 +50,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::RwLock;
 use view::View;
 
 /// The retry delay returned to a sender when the write cannot be accepted.

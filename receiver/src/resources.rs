@@ -4,8 +4,8 @@
 //! when the first resource sends again.
 
 use model::{tenant::Tenant, time::Timestamp};
-use parking_lot::Mutex;
 use std::{collections::HashMap, hash::BuildHasher as _};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The reason id under which the Senders page lists the warning that distinct resources write the same series.
 pub const MERGED_RESOURCES: &str = "merged_resources";

@@ -19,13 +19,13 @@ use model::{
     memory::{Budget, Consumer},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
 use std::sync::Arc;
 use table::{Full, Table, WhenFull};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The senders of one process. They are kept in three tables, so that callers with fewer rights cannot displace those
 /// with more, or use up their share of the log.

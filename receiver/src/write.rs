@@ -45,7 +45,6 @@ use model::{
     error::compat::WriteCause::{ExceedsTenantLimit, SampleRate},
 };
 use outcome::{Tally, Written};
-use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 use proto::compression::{CompressionError, Decompressor, Encoding};
 use protocol::Protocol;
@@ -54,6 +53,7 @@ use scratch::{Scratch, ScratchPool};
 use std::{net::IpAddr, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use throttle::Throttle;
 use tracing::{Instrument as _, Span, field::Empty, trace_span};
+use tracing_mutex::parkinglot::RwLock;
 
 /// The retry delay returned when memory is short.
 const OVERLOAD_RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -7,7 +7,6 @@ use model::{
     env::{Clock, Env},
     memory::{Budget, Charge, Consumer, Demand},
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric as _},
@@ -24,6 +23,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The memory charged for an ordinary connection: its buffers and its task.
 const CONNECTION_BYTES: usize = 32 << 10;

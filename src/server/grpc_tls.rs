@@ -22,13 +22,13 @@ use config::{
     reload::{self, SettingsFiles},
 };
 use model::env::Env;
-use parking_lot::Mutex;
 use proto::grpc::security::{ClientKeys, Keys, Security};
 use serde::Deserialize;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]

@@ -14,7 +14,6 @@ mod framing;
 
 use axum::http::{Uri, uri::PathAndQuery};
 use framing::Framing;
-use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     io::{ErrorKind, IoSlice, Result},
@@ -27,6 +26,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Returns `uri` with repeated slashes in its path collapsed; `None` if there are none.
 pub(crate) fn without_empty_parts(uri: &Uri) -> Option<Uri> {

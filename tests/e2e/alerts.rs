@@ -89,15 +89,15 @@ fn covered(prefix: &str) -> BTreeSet<&'static str> {
 
 #[test]
 fn every_shipped_alert_has_a_scenario() {
-    let shipped = rig::SHIPPED
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("- alert: "));
+    let rules = rig::source(rig::SHIPPED);
+    let shipped = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     assert_eq!(BTreeSet::from_iter(shipped), covered("Narthex"));
 }
 
 #[test]
 fn every_working_alert_of_the_mixin_has_a_scenario() {
-    let rows = include_str!("../../docs/reference/thanos-alerts.md").lines();
+    let page = rig::source("docs/reference/thanos-alerts.md");
+    let rows = page.lines();
     // The note of an alert that does not work begins with its status in bold.
     let rows = rows.filter(|row| row.starts_with("| Thanos") && !row.contains("| **"));
     let cells = rows.filter_map(|row| Some(row.strip_prefix("| ")?.split_once(" | ")?.0));

@@ -7,6 +7,7 @@
 pub(crate) mod balancer;
 mod wires;
 mod ring;
+mod latency;
 mod kill;
 mod stop;
 mod change;

@@ -44,7 +44,7 @@ fn generated_queries_match_debians_prometheus() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs NARTHEX_PEERS"]
+#[ignore = "needs Prometheus 3.14: make differential"]
 fn generated_queries_match_prometheus_3() -> anyhow::Result<()> {
     run(known::NEW, &prometheus_3()?, NEW_FEATURES, SHORT, SEED)
 }

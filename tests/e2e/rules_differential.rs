@@ -284,9 +284,9 @@ fn start_servers(dir: &Path, rules: &Path, alertmanager: &str) -> Result<Servers
     })
 }
 
-/// Runs the comparison for one seed. Returns false if a server skipped an evaluation for lack of CPU, which shifts its
+/// Runs the comparison for one seed. The error says if a server skipped an evaluation for lack of CPU, which shifts its
 /// alerts.
-fn run(seed: u64) -> Result<bool> {
+fn run(seed: u64) -> Result<()> {
     let (dir, runtime) = (tempfile::tempdir()?, tokio::runtime::Runtime::new()?);
     let ([before, after], rules) = (rule_files(&mut Rng::new(seed)), dir.path().join("rules.yml"));
     std::fs::write(&rules, before)?;
@@ -377,21 +377,17 @@ fn run(seed: u64) -> Result<bool> {
         Ok(())
     });
     is_undisturbed &= !skipped(&[&prometheus, &built_in, &separate, &ring[0], &ring[1]])?;
-    match outcome {
-        Err(error) if !is_undisturbed => {
-            eprintln!("seed {seed} was disturbed: {error:#}");
-            Ok(false)
-        }
-        outcome => outcome.map(|()| true),
+    if is_undisturbed {
+        return outcome;
     }
+    outcome.context("the machine was too busy to keep the schedule")
 }
 
 #[test]
-#[ignore = "needs prometheus, all-cores"]
+#[ignore = "follows a schedule in real time: make test-release"]
 fn generated_rule_groups_give_the_same_results_as_in_prometheus() -> Result<()> {
     for seed in 0..std::env::var("NARTHEX_SEEDS").map_or(Ok(1), |count| count.parse())? {
-        let agrees = || run(seed).with_context(|| format!("seed {seed}"));
-        ensure!(agrees()? || agrees()?, "seed {seed}: the machine was too slow twice");
+        run(seed).with_context(|| format!("seed {seed}"))?;
     }
     Ok(())
 }

@@ -192,7 +192,7 @@ fn kubernetes_pods_form_a_cluster_that_survives_losing_a_receiver() -> Result<()
 }
 
 #[test]
-#[ignore = "needs helm, etcd, kube-apiserver, kubectl, prometheus, prometheus-alertmanager, namespaces, all-cores"]
+#[ignore = "runs a control plane as root: make test-release"]
 fn the_chart_installs_scales_upgrades_and_restores_on_a_real_control_plane() -> Result<()> {
     let mut test = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/chart/run"));
     assert!(
@@ -205,6 +205,7 @@ fn the_chart_installs_scales_upgrades_and_restores_on_a_real_control_plane() -> 
 
 #[test]
 fn the_chart_has_the_version_of_the_binary() {
-    let (chart, version) = (include_str!("../../deploy/helm/Chart.yaml"), env!("CARGO_PKG_VERSION"));
+    let chart = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/helm/Chart.yaml")).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
     assert!(chart.contains(&format!("\nversion: {version}\nappVersion: {version}\n")));
 }

@@ -401,7 +401,7 @@ fn flood(target: &Server, processes: &[&Server], route: &str) {
 
 /// Deletions and snapshots run at low priority, so beside other tests they would time out.
 #[test]
-#[ignore = "needs all-cores"]
+#[ignore = "bounds memory: make test-release"]
 fn no_route_takes_a_process_beyond_its_memory_limit() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let launch = |number: usize| {

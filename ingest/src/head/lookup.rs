@@ -16,8 +16,8 @@ use model::{
     matcher::{Matcher, Pace, TooCostly},
     tenant::Tenant,
 };
-use parking_lot::RwLockReadGuard;
 use roaring::RoaringBitmap;
+use tracing_mutex::parkinglot::RwLockReadGuard;
 
 /// Values or series examined per acquisition of the index lock.
 const STEP: usize = 1024;

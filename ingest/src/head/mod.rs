@@ -23,7 +23,6 @@ use crate::lock::Mutex;
 use bytes::Bytes;
 use index::Index;
 use model::tenant::Tenant;
-use parking_lot::RwLock;
 use roaring::RoaringBitmap;
 use shard::{Shard, row_of, shard_of};
 use std::{
@@ -33,6 +32,7 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
 };
+use tracing_mutex::parkinglot::RwLock;
 
 /// The head's memory use in bytes, excluding allocator overhead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

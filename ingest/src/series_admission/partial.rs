@@ -12,12 +12,12 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::RwLock;
 
 /// The maximum number of a tenant's records in all, and of those that a refusal can extend.
 const RECORDS_MAX: usize = 64;

@@ -22,7 +22,6 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
 use quarantine::Quarantine;
 use readers::Readers;
@@ -41,6 +40,7 @@ use storage::{
     file,
     index::Scan,
 };
+use tracing_mutex::parkinglot::RwLock;
 use ulid::Ulid;
 
 const SHIPPED_FILE: &str = "shipped.json";

@@ -16,7 +16,7 @@ pub(crate) type Prepare = dyn Fn() -> io::Result<()> + Send + Sync;
 pub(crate) struct Starts {
     /// The one-time preparation of the data directory. Set only if start timestamps are to be stored.
     pub(crate) prepare: OnceLock<Box<Prepare>>,
-    is_prepared: parking_lot::Mutex<bool>,
+    is_prepared: tracing_mutex::parkinglot::Mutex<bool>,
     pub(crate) adds_zeros: AtomicBool,
     /// Whether the dropping of start timestamps was already logged.
     has_noticed: AtomicBool,

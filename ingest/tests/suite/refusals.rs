@@ -6,8 +6,8 @@ use model::{
     env::{Entry, File, Fs, Mapped, memory::MemoryFs},
     time::BLOCK_RANGE_MS,
 };
-use parking_lot::Mutex;
 use std::{io, path::Path, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,14 +13,16 @@ use anyhow::{Context, bail, ensure};
 use std::{
     fs::OpenOptions,
     io,
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     ops::{Deref, DerefMut},
+    os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::atomic::{AtomicU16, Ordering},
     thread,
     time::{Duration, Instant},
 };
+
+pub use crate::harness::ports::{free_address, free_port};
 
 /// Debian's Prometheus.
 pub const PROMETHEUS: &str = "/usr/bin/prometheus";
@@ -331,7 +333,18 @@ impl Server {
     }
 }
 
+impl Drop for Server {
+    fn drop(&mut self) {
+        if self.child.has_aborted() {
+            eprintln!("{} aborted; its log:\n{}", self.launch.name, self.log());
+        }
+    }
+}
+
 /// A child process, killed when dropped. For tests that need more control over the command than [`Launch`] gives.
+///
+/// A debug build of Narthex aborts on a possible deadlock. A ring tolerates that, so in debug builds dropping a process
+/// that has aborted panics.
 #[derive(Debug)]
 pub struct Process(Child);
 
@@ -339,6 +352,11 @@ impl Process {
     /// Starts `command`.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         command.spawn().map(Self)
+    }
+
+    fn has_aborted(&mut self) -> bool {
+        let signal = self.0.try_wait().ok().flatten().and_then(|status| status.signal());
+        signal == Some(rustix::process::Signal::ABORT.as_raw())
     }
 }
 
@@ -361,6 +379,11 @@ impl Drop for Process {
         // Errors only mean that the process has already been reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
+        debug_assert!(
+            !self.has_aborted() || thread::panicking(),
+            "process {} aborted",
+            self.0.id()
+        );
     }
 }
 
@@ -410,32 +433,6 @@ pub fn newer_peer(name: &str) -> Option<PathBuf> {
     found.pop()
 }
 
-/// Returns a loopback port that is currently free.
-///
-/// Ports are below the ephemeral range, so outgoing connections cannot take them, and each process starts at a
-/// different offset. A port is probed by connecting rather than binding, because a child that another thread spawns at
-/// that moment would briefly inherit the listener.
-pub fn free_port() -> anyhow::Result<u16> {
-    // The stored rings of the released-data test have fixed ports below this one.
-    const FIRST: u16 = 22_000;
-    const COUNT: u16 = 10_000;
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    for _ in 0..COUNT {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let offset = (std::process::id().wrapping_mul(7919) as u16).wrapping_add(step) % COUNT;
-        let response = TcpStream::connect(("127.0.0.1", FIRST + offset));
-        if response.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-            return Ok(FIRST + offset);
-        }
-    }
-    bail!("no port between {FIRST} and {} is free on 127.0.0.1", FIRST + COUNT)
-}
-
-/// Returns a loopback address with a [`free_port`]. Panics if there is none.
-pub fn free_address() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], free_port().expect("a port is free")))
-}
-
 #[doc(hidden)]
 pub fn installed(description: &str, programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs
@@ -455,6 +452,14 @@ pub fn installed(description: &str, programs: &[&str]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "aborted")]
+    fn aborted_process_fails_the_test() {
+        let mut process = Process::spawn(Command::new("sh").args(["-c", "ulimit -c 0; kill -ABRT $$"])).unwrap();
+        process.wait().unwrap();
+    }
 
     #[test]
     fn early_exit_error_includes_status_and_log() {

@@ -4,12 +4,12 @@
 //! When the queue is full, the newest request of the tenant with the most queued requests is rejected.
 
 use crate::{error::ErrorKind::Overload, tenant::Tenant};
-use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
 };
 use tokio::sync::oneshot;
+use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 
 /// Limits the number of running and queued requests.
 #[derive(Clone)]

@@ -10,7 +10,6 @@ use crate::{
     tenant::Tenant,
 };
 use futures::FutureExt as _;
-use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     panic::AssertUnwindSafe,
@@ -19,6 +18,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
+use tracing_mutex::parkinglot::Mutex;
 
 pub use crate::error::compat::is_refusal;
 

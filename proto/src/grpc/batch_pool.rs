@@ -2,7 +2,7 @@
 //! batch.
 
 use model::push::WriteBatch;
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of batches in a pool.
 const BATCHES_MAX: usize = 4;

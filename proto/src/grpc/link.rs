@@ -4,10 +4,10 @@
 //! requests do not keep those open: they move to the standing connection once nothing else needs one.
 
 use super::security::Security;
-use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long a connection outlasts its last request that was not periodic. It exceeds the usual interval of rules.
 const IDLE_MAX: Duration = Duration::from_secs(90);

@@ -7,7 +7,6 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Either, Shared, select},
 };
-use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     io,
@@ -16,6 +15,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long after its start a lookup may serve later attempts. It exceeds the longest pause between two attempts.
 const AGE_MAX: Duration = Duration::from_secs(60);

@@ -28,7 +28,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use queue::{Queue, Waiting};
 use session::keep_open;
 use std::{
@@ -39,6 +38,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{Notify, watch};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The settings of a [`PushClient`].
 #[derive(Debug, Clone)]

@@ -15,7 +15,6 @@ use hyper_util::{
     server::conn::auto::Builder,
     service::TowerToHyperService,
 };
-use parking_lot::RwLock;
 use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
 use std::{
     convert::Infallible,
@@ -38,6 +37,7 @@ use tonic::{
     transport::server::{Connected, TcpIncoming},
 };
 use tower::Service;
+use tracing_mutex::parkinglot::RwLock;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);

@@ -1,6 +1,5 @@
 //! The connections of a process's push sessions, which periodic requests may share.
 
-use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     sync::{
@@ -9,6 +8,7 @@ use std::{
     },
 };
 use tonic::transport::Channel;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The connection of a push session. It is shared until the session drops this.
 pub(super) struct Standing {

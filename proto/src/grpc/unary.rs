@@ -9,7 +9,6 @@ use super::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
-use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
     convert::Infallible,
@@ -17,6 +16,7 @@ use std::{
     task::{Context, Poll},
 };
 use tonic::{Code, Request, Response, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
+use tracing_mutex::parkinglot::Mutex;
 
 pub use super::topic::Topic;
 

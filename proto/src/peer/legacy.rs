@@ -5,9 +5,9 @@ use super::{Error, Method};
 use crate::grpc::unary::{Topic, UnaryHandler};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::RwLock;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
+use tracing_mutex::parkinglot::RwLock;
 
 const RING: &str = Topic::Ring.path();
 const DELETE: &str = Topic::Deletion.path();

@@ -5,8 +5,8 @@ use crate::grpc::unary::{UnaryHandler, respond};
 use axum::{Router, extract::Request, routing::post};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
-use parking_lot::RwLock;
 use std::{collections::HashMap, sync::Arc};
+use tracing_mutex::parkinglot::RwLock;
 
 /// The methods that a process serves.
 #[derive(Default)]

@@ -33,7 +33,6 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use prost::Message;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{
@@ -47,6 +46,7 @@ use tonic::{
     transport::{Certificate, ClientTlsConfig, Endpoint, Identity},
 };
 use tonic_prost::ProstCodec;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Requested number of series per frame, as in Thanos's querier.
 const BATCH_SERIES: i64 = 64;

@@ -35,11 +35,11 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use prost::Message;
 use std::{panic::AssertUnwindSafe, pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status, metadata::MetadataMap, server::Grpc};
 use tonic_prost::ProstCodec;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The default limit of concurrent Series calls, as in Thanos.
 const CONCURRENCY_DEFAULT: usize = 20;

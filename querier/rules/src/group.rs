@@ -30,7 +30,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
 use promql::value::VectorSample;
 use rule::Rule;
@@ -40,6 +39,7 @@ use std::{
     time::Duration,
 };
 use stored::Written;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// Minimum time without an evaluation that counts as a gap, after which alert state is restored from storage. No other
 /// ring member takes over a group in less time.

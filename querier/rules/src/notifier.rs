@@ -18,7 +18,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -32,6 +31,7 @@ use std::{
     },
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of alerts queued per Alertmanager and tenant. Beyond that, the oldest are dropped.
 const QUEUE_MAX: usize = 100_000;

@@ -21,7 +21,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::RwLock;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use promql::{
     engine::QueryError,
@@ -36,6 +35,7 @@ use std::{
     },
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::RwLock;
 
 const PATH: &str = "/api/v1/query";
 const RESPONSE_BYTES_MAX: usize = 256 << 20;

@@ -30,7 +30,6 @@ use model::{
     rules::GroupStatus,
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::ast::ParserOptions;
 use schedule::{Pauses, Task};
@@ -42,6 +41,7 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How often the rule files are checked for changes, and the ring members are polled for their groups.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -199,7 +199,7 @@ impl Members {
 mod tests {
     use super::*;
     use model::env::testing::TestClock;
-    use parking_lot::Mutex;
+    use tracing_mutex::parkinglot::Mutex;
 
     /// Fifty members that have group 7.
     #[derive(Default)]

@@ -11,7 +11,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use promql::value::{Point, Value, VectorSample};
 use std::{
     sync::{
@@ -21,6 +20,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+use tracing_mutex::parkinglot::Mutex;
 
 /// A clock that starts at the Unix epoch and advances with Tokio's time, which a test may pause.
 pub(crate) struct Time {

@@ -17,7 +17,6 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::RwLock;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use proto::thanos::{
     Description,
@@ -26,6 +25,7 @@ use proto::thanos::{
 use std::{sync::Arc, time::Duration};
 use storage::{external::WithExternalLabels, gateway::TimeBound};
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::RwLock;
 
 /// Pause between reads of Prometheus's set-up while it responds. `RETRY_INTERVAL` applies after a failed check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,9 +8,9 @@ use super::Cluster;
 use crate::endpoint::Endpoint;
 use futures::future::{join, join_all};
 use model::select::{Layer, PushDown, Select, SelectRequest, SelectResult, SeriesSet};
-use parking_lot::Mutex;
 use proto::thanos::ReplicaLabels;
 use std::{collections::BTreeSet, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 const ADVICE: &str = "name the replica labels of all sites in this querier's --query.replica-label";
 

@@ -2,9 +2,9 @@
 //! selectors and parts.
 
 use model::tenant::Tenant;
-use parking_lot::Mutex;
 use proto::thanos::{CallSession, ReadCall};
 use std::{collections::BTreeMap, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The open calls by endpoint and tenant. The key ends with the memory address of the endpoint's name, because two
 /// endpoints at one network address may verify their peer differently. Calls thus close in a reproducible order.

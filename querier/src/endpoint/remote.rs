@@ -29,7 +29,6 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::RwLock;
 use proto::{
     grpc::identity::Verifier,
     thanos::{EndpointInfo, SeriesStream, StoreClient},
@@ -38,6 +37,7 @@ use session::RemoteSession;
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 use storage::chunk::ChunkSamples;
 use storage::merge::MergedSamples;
+use tracing_mutex::parkinglot::RwLock;
 
 /// How long a query waits when it rechecks a failed endpoint.
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(100);

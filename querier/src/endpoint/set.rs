@@ -8,7 +8,6 @@ use futures::{
     stream,
 };
 use model::{env::Env, external::COPY_LABELS, label::Labels, tenant::Tenant, time::TimeRange};
-use parking_lot::Mutex;
 use proto::grpc::identity::Verifier;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +17,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// The number of endpoints probed concurrently.
 const PROBES_IN_FLIGHT: usize = 32;

@@ -5,8 +5,8 @@
 
 use futures::future::BoxFuture;
 use model::env::Clock;
-use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long to wait for a redundant source.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);

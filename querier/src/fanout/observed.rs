@@ -12,9 +12,9 @@ use model::{
     time::TimeRange,
     trace::BucketUsage,
 };
-use parking_lot::Mutex;
 use proto::thanos::selectors_to_query;
 use std::{sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Estimated memory for recording the cost of one source in one read.
 const RECORD_BYTES: usize = 512;

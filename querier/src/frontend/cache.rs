@@ -11,12 +11,12 @@ use model::{
     env::Env,
     memory::{self, Charge, Consumer, Demand},
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
 };
 use std::sync::Arc;
+use tracing_mutex::parkinglot::Mutex;
 
 pub(super) struct Cache {
     memory: Mutex<Lru>,

@@ -10,7 +10,6 @@ use model::{
     memory::{Consumer, Demand},
     quota::Hold,
 };
-use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use std::{
     io::{self, Write as _},
@@ -24,6 +23,7 @@ use tokio::{
     sync::Semaphore,
 };
 use tokio_rustls::{TlsConnector, rustls::pki_types::ServerName};
+use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
 const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -11,12 +11,12 @@ use model::{
     },
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use promql::engine::{PartialAggregation, SAMPLE_BYTES};
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
+use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -24,7 +24,6 @@ use model::{
     select::{Account, Select, SelectError},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use promql::engine::{Cancel, Claim, Engine, Pool, Prepared, Query, QueryError, QueryResult, Runner, SAMPLE_BYTES};
 use std::{
     future::Future,
@@ -34,6 +33,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, trace_span};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The maximum length of the query text that is recorded in a trace span.
 const TRACED_BYTES_MAX: usize = 2048;

@@ -7,13 +7,13 @@ use model::{
     select::{SelectError, SelectTenants},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric as _},
     metrics::{MetricType, gauge::ConstGauge},
 };
 use std::{fmt, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The most pairs of tenant and team, besides one for the remaining tenants.
 const ROWS_MAX: usize = 2000;

@@ -12,7 +12,6 @@ use model::{
     memory::{Charge, Consumer},
     tenant::Tenant,
 };
-use parking_lot::{Mutex, MutexGuard};
 use promql::{
     ast::Expr,
     engine::{Query, Times},
@@ -27,6 +26,7 @@ use std::{
 };
 use storage::{bucket::ObjectStore, compact::Retention};
 use tokio::sync::Notify;
+use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of counters among which the selectors of credentials are hashed.

@@ -9,10 +9,10 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use querier::QuerierSettings;
 use serde_json::json;
 use std::sync::Arc;
+use tracing_mutex::parkinglot::Mutex;
 
 /// A fake that records its calls and returns the configured outcome.
 #[derive(Default)]

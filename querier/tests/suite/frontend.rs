@@ -13,7 +13,6 @@ use model::{
     select::{Select, SelectTenants},
     tenant::Tenant,
 };
-use parking_lot::RwLock;
 use prometheus_client::{encoding::text::encode, registry::Registry};
 use promql::{
     engine::{Cancel, Engine, EngineOptions, Query, QueryError, QueryResult, Times},
@@ -34,6 +33,7 @@ use std::{
     time::Duration,
 };
 use tower::ServiceExt as _;
+use tracing_mutex::parkinglot::RwLock;
 
 const NO_STORE: &[(&str, &str)] = &[("cache-control", "max-age=0, No-Store")];
 

@@ -14,7 +14,6 @@ use model::{
     select::{Layer, PushDown, Select, SelectError, SelectRequest, SelectResult, SelectTenants, SeriesSet},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use prometheus_client::{encoding::text::encode, registry::Registry};
 use querier::{
     Fanout, Policy, Querier, QuerierSettings, Source,
@@ -24,6 +23,7 @@ use querier::{
 };
 use std::{sync::Arc, time::Duration};
 use tower::ServiceExt as _;
+use tracing_mutex::parkinglot::Mutex;
 
 const MIB: usize = 1 << 20;
 

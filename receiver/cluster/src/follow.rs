@@ -252,8 +252,8 @@ mod tests {
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
-    use parking_lot::Mutex;
     use std::collections::HashMap;
+    use tracing_mutex::parkinglot::Mutex;
 
     /// Fake peers that serve a document for each address.
     #[derive(Default)]

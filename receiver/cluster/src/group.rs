@@ -160,7 +160,7 @@ pub struct Group {
 
 struct Inner {
     id: MemberId,
-    consensus: parking_lot::Mutex<Consensus>,
+    consensus: tracing_mutex::parkinglot::Mutex<Consensus>,
     /// Held while Raft is being restarted.
     resuming: tokio::sync::Mutex<()>,
     env: GroupEnv,
@@ -233,7 +233,7 @@ impl Group {
             let (stop, stopped) = watch::channel(false);
             let inner = Arc::new(Inner {
                 id,
-                consensus: parking_lot::Mutex::new(Err(DISK_FULL.into())),
+                consensus: tracing_mutex::parkinglot::Mutex::new(Err(DISK_FULL.into())),
                 resuming: tokio::sync::Mutex::default(),
                 env: env.clone(),
                 network,

@@ -19,7 +19,6 @@ use openraft::{
         VoteResponse,
     },
 };
-use parking_lot::RwLock;
 use std::{
     collections::BTreeMap,
     sync::{
@@ -29,6 +28,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::RwLock;
 
 /// Delays between the attempts to reach a peer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use cluster::peers::Peers;
 use futures::FutureExt as _;
 use model::{admin::Administer, push::Push, time::Timestamp};
-use parking_lot::Mutex;
 use std::{future::ready, sync::Arc};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 impl Membership {
     #[doc(hidden)]

@@ -12,13 +12,13 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use proto::{
     grpc::unary::UnaryClient,
     peer::{Client, Handlers, Method, Topic},
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Timeout for another member's response.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -19,7 +19,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use proto::{
     grpc::security::Security,
     peer::{Error, Method},
@@ -39,6 +38,7 @@ use std::{
     time::Duration,
 };
 use terms::{Claim, Terms};
+use tracing_mutex::parkinglot::Mutex;
 
 const ADD: Method = Method::new("deltas-add");
 const LOOK_UP: Method = Method::new("deltas-look-up");

@@ -24,7 +24,6 @@ use model::{
     limits::{QueryLimitSource, QueryLimits},
     tenant::Tenant,
 };
-use parking_lot::RwLock;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -39,6 +38,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::RwLock;
 
 /// Maximum number of tenants for which series metrics are exported. The tenants closest to their limits are chosen.
 const SHOWN_MAX: usize = 500;

@@ -45,7 +45,6 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::Mutex;
 use peers::{
     admission,
     heartbeat::{Admission, Heartbeats},
@@ -75,6 +74,7 @@ use std::{
 use tenants::{shards::Confinement, usage::Usage};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The Raft database's directory, within the data directory.
 const RING_DIR: &str = "ring";

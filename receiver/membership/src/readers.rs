@@ -17,13 +17,13 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::RwLock;
 use proto::thanos::ROSTER_KEY;
 use querier::{EndpointSet, FailureTolerance, Fanout, fanout::Unqueried};
 use receiver::ring::{Placement, placement};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::RwLock;
 
 /// Interval between refreshes of the members' zones and repair state.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);

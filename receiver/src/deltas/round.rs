@@ -17,9 +17,9 @@ use model::{
     time::Timestamp,
     verdict::{Reason, Verdict},
 };
-use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use tokio::sync::Notify;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Without a term, a delta that arrives more than this long after its timestamp is never added to a cached total.
 const RECENT_MS: u64 = 5_000;

@@ -15,7 +15,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{
     collections::{BTreeMap, HashSet},
@@ -26,6 +25,7 @@ use std::{
         atomic::{AtomicI64, Ordering::SeqCst},
     },
 };
+use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How long tombstones are kept, in milliseconds.

@@ -17,7 +17,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::RwLock;
 use std::{
     collections::{BinaryHeap, HashMap},
     sync::{
@@ -25,6 +24,7 @@ use std::{
         atomic::{AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering},
     },
 };
+use tracing_mutex::parkinglot::RwLock;
 use xxhash_rust::xxh3::xxh3_128_with_secret;
 
 /// The bit that marks the catalog's references. It is zero in those of ingesters.

@@ -5,8 +5,8 @@
 //! reach a limit at different moments, and retrying would hold back the sender's other series for the whole outage.
 
 use model::tenant::Tenant;
-use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long a series counts against a limit after its last sample, and a margin.
 const DISTRUSTED_FOR: Duration = Duration::from_secs(5 * 60 + 15);

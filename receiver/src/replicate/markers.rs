@@ -8,11 +8,11 @@ use model::{
     tenant::Tenant,
     verdict::Verdict,
 };
-use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Further markers are counted for [`Tenant::all`].
 const COUNTS_MAX: usize = 16_384;

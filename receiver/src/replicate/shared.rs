@@ -8,12 +8,12 @@ use model::{
     push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use proto::grpc::batch_pool::BatchPool;
 use std::sync::{
     Arc,
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum samples in flight to the local ingester, including those that no request waits for.
 const LOCAL_SAMPLES_MAX: usize = 8 << 20;

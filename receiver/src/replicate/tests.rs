@@ -480,6 +480,17 @@ async fn hanging_local_disk_times_out_unless_others_form_a_quorum() {
     assert_eq!(outcome, WriteOutcome::default());
 }
 
+/// No timer fires in this environment, so the write takes no simulated time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hanging_remote_owner_does_not_delay_a_write() {
+    let cluster = cluster(3, 3);
+    let numbers = cluster.register(10).await;
+    cluster.remote[0].hangs.store(true, Ordering::Relaxed);
+    let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
+    assert_eq!(outcome, WriteOutcome::default());
+    assert_eq!(cluster.copies(), 30 + 20);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn panicking_replica_loses_only_its_own_vote() {
     let cluster = cluster(3, 3);

@@ -12,7 +12,6 @@ use cluster::{
 };
 use futures::future::BoxFuture;
 use model::env::Env;
-use parking_lot::{Mutex, RwLock};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -31,6 +30,7 @@ use std::{
     sync::{Arc, Weak, atomic::Ordering},
 };
 use thanos::{MixedPeer, ThanosPeer};
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// The gRPC transport for requests between nodes.
 #[derive(Debug)]

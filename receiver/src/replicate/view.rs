@@ -8,13 +8,13 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use proto::grpc::push_client::PushClient;
 use std::{
     collections::HashMap,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// A remote node that accepts replicated writes.
 pub trait Peer: Push {

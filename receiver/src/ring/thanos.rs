@@ -20,13 +20,13 @@ use super::{
 use file::{Endpoint, FileError, RingConfig};
 use ketama::Ketama;
 use model::glob::Glob;
-use parking_lot::Mutex;
 use shard::Sharding;
 use std::{
     collections::{BTreeMap, HashMap, HashSet, VecDeque},
     str::FromStr,
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// A hashring's placement algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -14,8 +14,8 @@ use model::{
     tenant::Tenant,
     verdict::Reason,
 };
-use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
+use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The most filters that are kept. Selectors come from the configuration, so only reloads make them accumulate.

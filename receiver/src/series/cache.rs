@@ -20,12 +20,12 @@ use model::{
     push::SeriesRef,
     tenant::Tenant,
 };
-use parking_lot::RwLock;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 use std::{collections::BinaryHeap, time::Duration};
+use tracing_mutex::parkinglot::RwLock;
 
 pub(crate) use key::{Key, KeyHasher, Mixer, ReferencesHasher};
 use table::Generation;

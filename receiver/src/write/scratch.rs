@@ -1,8 +1,8 @@
 //! The buffers of a write request, and the pool that keeps them for later requests.
 
 use crate::decode::{Slice, symbols::SymbolTable};
-use parking_lot::Mutex;
 use proto::compression::Decompressor;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of idle `Scratch` buffer sets in the pool, and maximum size of one such set in bytes.
 const POOL_MAX: usize = 64;

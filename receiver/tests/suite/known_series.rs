@@ -8,7 +8,6 @@ use model::push::memory::MemorySink;
 use model::push::{Push, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proptest::prelude::*;
 use proto::compression::snappy;
@@ -17,6 +16,7 @@ use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
 use receiver::{Receiver, ReceiverSettings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tracing_mutex::parkinglot::Mutex;
 
 const UP: &[(&str, &str)] = &[("__name__", "up"), ("job", "a")];
 

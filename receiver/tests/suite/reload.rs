@@ -10,7 +10,6 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use proto::compression::snappy;
 use receiver::{
@@ -20,6 +19,7 @@ use receiver::{
     series::rewrite::RewriteRules,
 };
 use std::sync::Arc;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Series per request, more than fit in one push.
 const SERIES: usize = 80_000;

@@ -4,13 +4,13 @@ use model::{
     env::{Entry, Env, File, Fs, Mapped},
     memory::{Charge, Consumer},
 };
-use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// The maximum total size of the in-memory files. Beyond it, writes fail as on a full disk.
 pub(super) const CAPACITY: usize = 256 << 20;

@@ -5,7 +5,6 @@ use crate::env::spawn;
 use axum::{extract::State, response::Response};
 use ingest::Ingester;
 use model::{env::Clock, select::SelectTenants as _, tenant::Tenant};
-use parking_lot::Mutex;
 use querier::cluster::Topic;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -15,6 +14,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The number of snapshots kept. Churn is measured against the oldest, about an hour back.
 const SNAPSHOTS: usize = 7;

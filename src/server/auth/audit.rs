@@ -12,12 +12,12 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use model::tenant::TENANT_HEADERS;
-use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
     time::{Duration, Instant},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Size limit of an administrative request's body.
 const BODY_BYTES_MAX: usize = 16 << 20;

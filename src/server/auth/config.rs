@@ -17,7 +17,6 @@ use config::{
     reload::{self, SettingsFiles},
 };
 use model::env::{Clock, Env};
-use parking_lot::RwLock;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
@@ -30,6 +29,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
+use tracing_mutex::parkinglot::RwLock;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]

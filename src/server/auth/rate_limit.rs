@@ -1,9 +1,9 @@
 //! `rate_limit` of the web configuration file: one limit on the requests of all clients.
 
 use anyhow::{anyhow, ensure};
-use parking_lot::Mutex;
 use serde::Deserialize;
 use std::time::Duration;
+use tracing_mutex::parkinglot::Mutex;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]

@@ -8,9 +8,9 @@ use crate::server::tls::certificate::Names;
 use anyhow::{bail, ensure};
 use config::Secret;
 use model::env::Spawn;
-use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use std::collections::{HashMap, HashSet};
+use tracing_mutex::parkinglot::Mutex;
 
 /// The capacity of the cache of verified passwords.
 const VERIFIED_MAX: usize = 1_000;

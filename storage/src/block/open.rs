@@ -14,7 +14,6 @@ use crate::{
 };
 use bytes::Bytes;
 use model::env::Fs;
-use parking_lot::RwLock;
 use std::{
     io,
     path::{Path, PathBuf},
@@ -23,6 +22,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
 };
+use tracing_mutex::parkinglot::RwLock;
 
 /// An error opening a block. Callers should quarantine the block and continue with the others.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,6 @@
 
 use model::env::{Fs, Spawn};
 use object_store::PutPayload;
-use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
     io,
@@ -13,6 +12,7 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::oneshot;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Minimum batch size for one sync of the whole file system. That sync also flushes unrelated dirty pages, so smaller
 /// batches are fsynced file by file.

@@ -69,7 +69,7 @@ pub(super) struct Build {
     pub(super) edges: Edges,
     pub(super) relabel: Option<Relabel>,
     /// If set, damaged series and chunks are left out instead of causing an error.
-    pub(super) mending: Option<Arc<parking_lot::Mutex<Mending>>>,
+    pub(super) mending: Option<Arc<tracing_mutex::parkinglot::Mutex<Mending>>>,
     pub(super) cancelled: Arc<AtomicBool>,
 }
 

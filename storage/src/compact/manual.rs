@@ -22,8 +22,8 @@ use crate::{
     },
 };
 use model::{env::Env, label::Labels, matcher::Matcher, tenant::Tenant, time::TimeRange};
-use parking_lot::Mutex;
 use std::{collections::BTreeMap, path::Path, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// How the selectors of a [`Rewrite`] are interpreted.

@@ -21,12 +21,12 @@ use crate::{
         download_block, read_mark, write_mark,
     },
 };
-use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// The `reason` of the marks that keep a block with lost samples from replacing its downsampled blocks.

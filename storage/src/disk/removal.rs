@@ -8,7 +8,6 @@
 use super::{Disk, with_context};
 use memmap2::Mmap;
 use model::env::Fs as _;
-use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
     fs::{self, OpenOptions},
@@ -18,6 +17,7 @@ use std::{
     thread,
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Bytes freed by each truncation of an unlinked file. Files up to this size are removed at once.
 const STEP_BYTES: u64 = 4 << 20;

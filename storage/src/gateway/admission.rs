@@ -5,8 +5,8 @@
 //! slow. Each lapse admits one more query.
 
 use model::env::Clock;
-use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Estimated share of the query memory pool that a large query needs per block.
 const BLOCK_BYTES: u64 = 16 << 10;

@@ -8,8 +8,8 @@ use futures::{
     future::{BoxFuture, Either, select},
 };
 use model::{env::Spawn, quota, select::SelectError};
-use parking_lot::Mutex;
 use std::sync::Arc;
+use tracing_mutex::parkinglot::Mutex;
 
 type Work<T> = BoxFuture<'static, Result<T, SelectError>>;
 

@@ -15,12 +15,12 @@ use model::{
     env::{Fs, Mapped},
     memory::{self, Budget, Charge, Consumer, Demand},
 };
-use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     path::{Path, PathBuf},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// Memory per part besides its bytes: its map and queue slots, and allocator rounding.

@@ -2,13 +2,13 @@
 
 use futures::future::select;
 use model::env::Clock;
-use parking_lot::Mutex;
 use std::{
     pin::pin,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Number of sync intervals that may pass without a successful bucket listing before responses get a warning.
 const PERIODS_MAX: u32 = 3;

@@ -15,8 +15,8 @@ use crate::{
 };
 use bytes::Bytes;
 use model::env::{File, Mapped};
-use parking_lot::Mutex;
 use std::{io, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 pub(super) struct Header {

@@ -5,12 +5,12 @@ use model::{
     env::{Env, Fs},
     memory::{self, Charge, Consumer, Demand},
 };
-use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
     sync::{Arc, Weak},
 };
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// Default limit on the total size of the index headers cached on disk.

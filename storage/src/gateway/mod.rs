@@ -73,7 +73,6 @@ use model::{
     time::TimeRange,
 };
 use object_store::ObjectStore;
-use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use reads::Reads;
 use select::TenantBlocks;
@@ -83,6 +82,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::AtomicU64},
 };
 use sync::Ledger;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 use ulid::Ulid;
 
 /// Serves the blocks of a bucket. Clones share everything.

@@ -18,7 +18,6 @@ use futures::{
 };
 use model::{env::Env, quota::offload, trace};
 use object_store::{GetResultPayload, ObjectStore, path::Path};
-use parking_lot::Mutex;
 use std::{
     ops::Range,
     sync::{
@@ -28,6 +27,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::Semaphore;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of concurrent requests for one range.
 const ATTEMPTS_MAX: usize = 3;

@@ -74,7 +74,7 @@ pub(super) struct RemoteBlock {
     /// Mutable state, shared with the views of this block that [`Self::with_labels`] creates.
     pub(super) status: Arc<BlockStatus>,
     /// The last result of [`Self::with_labels`].
-    relabelled: parking_lot::Mutex<Option<Arc<RemoteBlock>>>,
+    relabelled: tracing_mutex::parkinglot::Mutex<Option<Arc<RemoteBlock>>>,
 }
 
 /// Mutable per-block state, updated by queries and syncs.
@@ -211,7 +211,7 @@ impl RemoteBlock {
                 deleted_series,
                 ..BlockStatus::default()
             }),
-            relabelled: parking_lot::Mutex::default(),
+            relabelled: tracing_mutex::parkinglot::Mutex::default(),
         }
     }
 

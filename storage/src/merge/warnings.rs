@@ -1,7 +1,7 @@
 //! Collects a response's warnings about unreadable blocks and corrupt parts of blocks.
 
 use model::select::SelectError;
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The phrase that warnings use for a chunk that was skipped.
 pub(crate) const A_CHUNK: &str = "a chunk";

@@ -246,7 +246,7 @@ fn the_installed_prometheus_reads_our_blocks() {
 }
 
 #[test]
-#[ignore = "needs NARTHEX_PEERS"]
+#[ignore = "needs Prometheus 3.14: make interop"]
 fn prometheus_3_reads_our_blocks() {
     let binary = PathBuf::from(std::env::var("NARTHEX_PEERS").unwrap()).join("prometheus-3.14");
     check(&binary, &["integer", "float", "custom"]);

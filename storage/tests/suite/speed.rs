@@ -62,7 +62,7 @@ fn chunk_of(kind: &str, rng: &mut Rng) -> Chunk {
 }
 
 #[test]
-#[ignore = "measures time"]
+#[ignore = "measures time; make speed"]
 fn measure_xor_decode_and_append() {
     let mut rng = Rng(1);
     for kind in ["constant", "steady counter", "random counter", "gauge", "noise", "mix"] {
@@ -130,7 +130,7 @@ fn population() -> Vec<Labels> {
 }
 
 #[test]
-#[ignore = "measures time"]
+#[ignore = "measures time; make speed"]
 fn measure_block_write_open_and_select() {
     let all = population();
     let symbols: BTreeSet<&str> = all

@@ -11,11 +11,14 @@ use super::{
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-const DASHBOARD: &str = include_str!("../../../deploy/compose/config/grafana/narthex.json");
+const DASHBOARD: &str = "deploy/compose/config/grafana/narthex.json";
 
 /// The title of each panel with each of its queries.
 fn queries() -> Result<Vec<(String, String)>> {
-    let (dashboard, mut queries) = (serde_json::from_str::<Value>(DASHBOARD)?, Vec::new());
+    let (dashboard, mut queries) = (
+        serde_json::from_str::<Value>(&super::rig::source(DASHBOARD))?,
+        Vec::new(),
+    );
     for panel in dashboard["panels"].as_array().unwrap() {
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "10s");
@@ -107,7 +110,7 @@ pub(super) fn ingesters_behind_a_router(rig: &Rig) -> Result<()> {
 
 #[test]
 fn the_dashboard_reads_only_metrics_that_exist() -> Result<()> {
-    let reference = include_str!("../../../docs/reference/metrics.md");
+    let reference = super::rig::source("docs/reference/metrics.md");
     for (title, query) in queries()? {
         let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for metric in words.filter(|word| word.starts_with("narthex_")) {

@@ -15,7 +15,13 @@ use serde_json::{Value, json};
 use std::{cell::RefCell, collections::BTreeSet, fs, path::PathBuf, sync::Arc, thread, time::Duration};
 use tempfile::TempDir;
 
-pub(super) const SHIPPED: &str = include_str!("../../../deploy/compose/config/alerts.yml");
+pub(super) const SHIPPED: &str = "deploy/compose/config/alerts.yml";
+
+/// Reads a file of the repository. With `include_str!`, a change to it would recompile the tests.
+pub(super) fn source(path: &str) -> String {
+    let path = format!("{}/{path}", env!("CARGO_MANIFEST_DIR"));
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {path}: {error}"))
+}
 
 /// Alerts that the Overview page cannot list, because only a Prometheus that scrapes all processes can detect them.
 /// Receivers do list a missing compactor, but not in Thanos mode, which most scenarios use.
@@ -53,7 +59,10 @@ impl Rig {
             true => format!("{}for: 2s\n", line.split("for: ").next().unwrap()),
             false => format!("{line}\n"),
         };
-        for (name, rules) in [("shipped", SHIPPED), ("mixin", mixin.as_deref().unwrap_or_default())] {
+        for (name, rules) in [
+            ("shipped", &*source(SHIPPED)),
+            ("mixin", mixin.as_deref().unwrap_or_default()),
+        ] {
             let rules = String::from_iter(rules.lines().map(shorten));
             fs::write(dir.path().join(format!("{name}.alerts")), rules)?;
         }

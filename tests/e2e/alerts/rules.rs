@@ -29,7 +29,7 @@ pub(super) fn query_flag(querier: &Server) -> String {
 }
 
 pub(super) fn lost_querier(rig: &Rig) -> Result<()> {
-    let shipped = include_str!("../../../deploy/compose/config/rules.yml").replace("interval: 30s", "interval: 2s");
+    let shipped = super::rig::source("deploy/compose/config/rules.yml").replace("interval: 30s", "interval: 2s");
     let ruler = rig.launch("rule", &[&format!("--rule-file={}", rig.file("rules.yml", &shipped)?)])?;
     let endpoint = format!("--endpoint={}", ruler.grpc_address());
     let querier = rig.launch("query", &[&endpoint, "--endpoint.interval=1s"])?.spawn()?;

@@ -1,6 +1,9 @@
 //! Kills nodes. Writes continue with one of three down, and acknowledged samples survive killing all three.
 
-use crate::cluster::ring::{Cluster, Load, under_load};
+use crate::cluster::{
+    latency::Latency,
+    ring::{Cluster, Load, under_load},
+};
 use std::time::Duration;
 
 /// Samples that must be acknowledged while a node is down, and again after it restarts.
@@ -9,9 +12,8 @@ const SAMPLES: u64 = 20_000;
 /// Time limit for a killed node to become ready again.
 const RECOVERY_MAX: Duration = Duration::from_secs(5);
 
-/// Kills and restarts the nodes in turn. The p99 write latency may be `slack` times that of a healthy ring plus `more`
-/// milliseconds.
-fn one_after_the_other(rounds: usize, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
+/// Kills and restarts the nodes in turn. Returns the write latency and the longest time until a node was ready again.
+fn one_after_the_other(rounds: usize, load: &Load) -> anyhow::Result<(Latency, Duration)> {
     let mut cluster = Cluster::start(3, 3)?;
     // Warm up before measuring.
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
@@ -32,10 +34,8 @@ fn one_after_the_other(rounds: usize, load: &Load, slack: f64, more: f64) -> any
     let scenario =
         format!("{rounds} nodes killed one after the other (healthy p99 {healthy} ms, slowest recovery {slowest:?})");
     cluster.check(&scenario, &written, 2)?;
-    assert!(slowest <= RECOVERY_MAX, "{slowest:?}");
-    let (p99, bound) = (written.outcome.ack_ms.p99, slack * healthy + more);
-    assert!(p99 <= bound, "{p99} ms of {bound} ms");
-    Ok(())
+    let faulty = written.outcome.ack_ms.p99;
+    Ok((Latency { healthy, faulty }, slowest))
 }
 
 fn all_at_once(rounds: usize, load: &Load) -> anyhow::Result<()> {
@@ -66,8 +66,15 @@ fn all_at_once(rounds: usize, load: &Load) -> anyhow::Result<()> {
 
 #[test]
 fn killing_one_node_at_a_time_neither_loses_nor_rejects_writes() -> anyhow::Result<()> {
-    // Loose limits, since other tests load the machine: this detects stalls of seconds. The long variant is stricter.
-    one_after_the_other(3, &Load::default(), 3.0, 1000.0)
+    one_after_the_other(3, &Load::default()).map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
+fn killing_one_node_at_a_time_does_not_delay_writes() -> anyhow::Result<()> {
+    let (latency, recovery) = one_after_the_other(3, &Load::default())?;
+    assert!(recovery <= RECOVERY_MAX, "{recovery:?}");
+    latency.at_most(3.0, 1000.0)
 }
 
 #[test]
@@ -78,7 +85,9 @@ fn killing_all_nodes_keeps_acknowledged_samples() -> anyhow::Result<()> {
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
 fn fifty_single_node_kills_lose_nothing() -> anyhow::Result<()> {
-    one_after_the_other(50, &Load::full(), 2.0, 25.0)
+    let (latency, recovery) = one_after_the_other(50, &Load::full())?;
+    assert!(recovery <= RECOVERY_MAX, "{recovery:?}");
+    latency.at_most(2.0, 25.0)
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn rehearse(plan: &Plan) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs prometheus, haproxy, openssl, libfaketime, weed, all-cores"]
+#[ignore = "follows a schedule in real time: make test-release"]
 fn ordinary_operation_drops_no_sample() -> Result<()> {
     rehearse(&plan::SHORT)
 }

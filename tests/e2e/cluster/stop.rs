@@ -6,6 +6,7 @@
 //! node are measured separately, with a balancer that evicts it after a second.
 
 use crate::cluster::{
+    latency::Latency,
     ring::{Cluster, Load, Written, under_load},
     wires::Wires,
 };
@@ -41,9 +42,9 @@ fn signal(cluster: &Cluster, number: usize, signal: Signal) -> anyhow::Result<()
     )?)
 }
 
-/// Writes while node 1 is paused for `length`, then resumes it.
-fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -> anyhow::Result<Written> {
-    let http = cluster.nodes[1].http();
+/// Writes while node 1 is paused for `length`, then resumes it. Also returns the time until it was reachable again.
+fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -> anyhow::Result<(Written, Duration)> {
+    let (http, mut returned) = (cluster.nodes[1].http(), Duration::ZERO);
     if entry == Entry::Running {
         cluster.balancer.evict(http);
     }
@@ -62,17 +63,16 @@ fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -
             let members = ring["members"].as_array().map_or(&[][..], Vec::as_slice);
             members.iter().all(|member| member["reachable"] == true)
         })?;
-        anyhow::ensure!(continued.elapsed() < RETURN_MAX, "back after {:?}", continued.elapsed());
+        returned = continued.elapsed();
         cluster.balancer.set(http, entry == Entry::All);
         progress.wait(SAMPLES)
     })?;
     cluster.balancer.set(http, true);
-    Ok(written)
+    Ok((written, returned))
 }
 
-/// Pauses one node. The p99 latency of writes through the others may be `slack` times that of a healthy ring plus
-/// `more` milliseconds.
-fn one_stopped(length: Duration, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
+/// Pauses one node. Returns the latency of writes through the others, and the longest time until it was reachable again.
+fn one_stopped(length: Duration, load: &Load) -> anyhow::Result<(Latency, Duration)> {
     let mut cluster = Cluster::start(3, 3)?;
     // Warm up before measuring.
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
@@ -84,20 +84,18 @@ fn one_stopped(length: Duration, load: &Load, slack: f64, more: f64) -> anyhow::
     })?;
     cluster.balancer.set(http, true);
     let healthy = healthy.outcome.ack_ms.p99;
-    let living = stopped(&mut cluster, Entry::Running, length, load)?;
+    let (living, first_return) = stopped(&mut cluster, Entry::Running, length, load)?;
     let scenario = format!("one of three stopped for {length:?}, entry at the others (healthy p99 {healthy} ms)");
     cluster.check(&scenario, &living, 2)?;
-    let all = stopped(&mut cluster, Entry::All, length, load)?;
+    let (all, second_return) = stopped(&mut cluster, Entry::All, length, load)?;
     let scenario = format!("the same, entry at all three, the balancer notices after {HEALTH_CHECK:?}");
     cluster.check(&scenario, &all, 2)?;
-    let bound = slack * healthy + more;
-    let p99 = living.outcome.ack_ms.p99;
-    assert!(p99 <= bound, "{p99} ms of {bound} ms");
-    Ok(())
+    let faulty = living.outcome.ack_ms.p99;
+    Ok((Latency { healthy, faulty }, first_return.max(second_return)))
 }
 
-/// Delays all traffic to and from one node, which still appears healthy. The latency limit is as in `one_stopped`.
-fn one_slow(delay: Duration, load: &Load, slack: f64, more: f64) -> anyhow::Result<()> {
+/// Delays all traffic to and from one node, which still appears healthy.
+fn one_slow(delay: Duration, load: &Load) -> anyhow::Result<Latency> {
     let wires = Wires::default();
     let mut cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     under_load(&mut cluster, load, |_, progress| progress.wait(2 * SAMPLES))?;
@@ -109,57 +107,51 @@ fn one_slow(delay: Duration, load: &Load, slack: f64, more: f64) -> anyhow::Resu
     wires.heal();
     let scenario = format!("everything to and from one of three takes {delay:?} more (healthy p99 {healthy} ms)");
     cluster.check(&scenario, &written, 2)?;
-    let (p99, bound) = (written.outcome.ack_ms.p99, slack * healthy + more);
-    assert!(p99 <= bound, "{p99} ms of {bound} ms");
-    Ok(())
+    let faulty = written.outcome.ack_ms.p99;
+    Ok(Latency { healthy, faulty })
+}
+
+fn with_retries(load: Load) -> Load {
+    Load { retries: 3, ..load }
 }
 
 #[test]
+fn slow_node_neither_loses_nor_rejects_writes() -> anyhow::Result<()> {
+    one_slow(Duration::from_millis(400), &with_retries(Load::default())).map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
 fn slow_node_does_not_delay_writes() -> anyhow::Result<()> {
-    let load = Load {
-        retries: 3,
-        ..Load::default()
-    };
-    one_slow(Duration::from_millis(400), &load, 3.0, 300.0)
+    one_slow(Duration::from_millis(400), &with_retries(Load::default()))?.at_most(3.0, 300.0)
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
 fn slow_node_does_not_delay_writes_at_full_load() -> anyhow::Result<()> {
     for delay in [5, 50, 400, 2_000] {
-        let load = Load {
-            retries: 3,
-            ..Load::full()
-        };
-        one_slow(Duration::from_millis(delay), &load, 2.0, 25.0)?;
+        one_slow(Duration::from_millis(delay), &with_retries(Load::full()))?.at_most(2.0, 25.0)?;
     }
     Ok(())
 }
 
 #[test]
+fn paused_node_neither_loses_nor_rejects_writes() -> anyhow::Result<()> {
+    one_stopped(Duration::from_secs(5), &with_retries(Load::default())).map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
 fn paused_node_does_not_delay_writes() -> anyhow::Result<()> {
-    // Loose limits, since other tests load the machine: this detects stalls of seconds. The long variant is stricter.
-    one_stopped(
-        Duration::from_secs(5),
-        &Load {
-            retries: 3,
-            ..Load::default()
-        },
-        3.0,
-        500.0,
-    )
+    let (latency, returned) = one_stopped(Duration::from_secs(5), &with_retries(Load::default()))?;
+    assert!(returned < RETURN_MAX, "back after {returned:?}");
+    latency.at_most(3.0, 500.0)
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
 fn node_paused_for_30_seconds_does_not_delay_writes() -> anyhow::Result<()> {
-    one_stopped(
-        Duration::from_secs(30),
-        &Load {
-            retries: 3,
-            ..Load::full()
-        },
-        2.0,
-        25.0,
-    )
+    let (latency, returned) = one_stopped(Duration::from_secs(30), &with_retries(Load::full()))?;
+    assert!(returned < RETURN_MAX, "back after {returned:?}");
+    latency.at_most(2.0, 25.0)
 }

@@ -1,7 +1,7 @@
 //! Tests tenant limits: a tenant at ten times its limit does not affect another, and limits apply to the whole ring
 //! regardless of which node receives the writes.
 
-use crate::cluster::ring::Cluster;
+use crate::cluster::{latency::Latency, ring::Cluster};
 use loadtest::{
     driver::{
         ledger::{Ledger, LedgerWorkload, Run},
@@ -79,10 +79,9 @@ fn run_bystander(server: &Server, noise: Option<f64>, length: Duration) -> anyho
     })
 }
 
-/// Checks that a noisy tenant does not slow down another one, the bystander. The noisy tenant alternates between its
-/// rate limit (the baseline) and ten times that. In the median round, the bystander's p99 latency may grow to `slack`
-/// times the baseline plus `more` milliseconds.
-fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::Result<()> {
+/// Checks that only a noisy tenant is refused, and not another one, the bystander. The noisy tenant alternates between
+/// its rate limit (the baseline) and ten times that. Returns the bystander's latency in the median round.
+fn isolation(rounds: usize, length: Duration) -> anyhow::Result<Latency> {
     let dir = tempfile::tempdir()?;
     let limits = dir.path().join("limits.yml");
     std::fs::write(
@@ -111,16 +110,11 @@ fn isolation(rounds: usize, length: Duration, slack: f64, more: f64) -> anyhow::
             assert!(rate <= LIMIT || noisy.unknown > 0, "nothing was refused");
         }
     }
-    let [quiet, loud] = [quiet, loud].map(|mut waited| {
+    let [healthy, faulty] = [quiet, loud].map(|mut waited| {
         waited.sort_by(f64::total_cmp);
         waited[waited.len() / 2]
     });
-    let bound = slack * quiet + more;
-    assert!(
-        loud <= bound,
-        "{loud} ms of {bound} ms, {quiet} ms beside a quiet neighbour"
-    );
-    Ok(())
+    Ok(Latency { healthy, faulty })
 }
 
 /// Writes to each of `nodes` at `rate` samples per second for `length`, and returns the outcomes.
@@ -258,14 +252,18 @@ fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> an
 }
 
 #[test]
-#[ignore = "needs all-cores"]
+fn tenant_over_its_limit_costs_its_neighbour_no_write() -> anyhow::Result<()> {
+    isolation(1, Duration::from_secs(8)).map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
 fn tenant_over_its_limit_does_not_slow_its_neighbour() -> anyhow::Result<()> {
-    // Loose limits, since the machine may be shared: this detects blocking. The long variant is stricter.
-    isolation(1, Duration::from_secs(8), 5.0, 500.0)
+    isolation(1, Duration::from_secs(8))?.at_most(5.0, 500.0)
 }
 
 #[test]
 #[ignore = "takes minutes; make cluster runs it"]
 fn tenant_over_its_limit_for_a_minute_does_not_slow_its_neighbour() -> anyhow::Result<()> {
-    isolation(7, Duration::from_secs(12), 1.25, 1.0)
+    isolation(7, Duration::from_secs(12))?.at_most(1.25, 1.0)
 }

@@ -203,13 +203,13 @@ async fn moto_s3_server_passes_the_conformance_suite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs garage"]
+#[ignore = "needs Garage: make garage"]
 async fn garage_s3_server_passes_the_conformance_suite() {
     run_on(Kind::Garage).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs s3s-fs"]
+#[ignore = "takes long to install: make s3s"]
 async fn s3s_server_passes_the_conformance_suite() {
     run_on(Kind::S3s).await;
 }

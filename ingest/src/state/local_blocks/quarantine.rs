@@ -8,7 +8,6 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
-use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
     collections::BTreeMap,
@@ -21,6 +20,7 @@ use storage::{
     file,
     file::if_exists,
 };
+use tracing_mutex::parkinglot::RwLock;
 use ulid::Ulid;
 
 const QUARANTINE_DIR: &str = "quarantine";

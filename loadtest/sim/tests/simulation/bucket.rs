@@ -6,13 +6,13 @@ use crate::{
 };
 use futures::TryStreamExt as _;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, memory::InMemory, path::Path};
-use parking_lot::Mutex;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {

@@ -10,8 +10,8 @@ use model::{
     memory::{Budget, Charge, Consumer, Demand},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Time in milliseconds after which the running total of a series without new points is forgotten. The total then
 /// restarts from the next delta.

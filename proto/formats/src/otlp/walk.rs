@@ -18,13 +18,13 @@ use model::{
     time::Timestamp,
 };
 use opentelemetry_proto::tonic::metrics::v1::{Exemplar, exemplar};
-use parking_lot::Mutex;
 use prost::Message;
 use proto::protobuf::{Fault, Reader, WireError};
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum interval between generated `target_info` samples. It is lowered to half the lookback delta if that is
 /// shorter.

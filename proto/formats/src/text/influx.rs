@@ -5,12 +5,12 @@
 use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body, word};
 use crate::sink::{Locator, Pair, Series, Sink, quoted};
 use model::{label::METRIC_NAME, sample::FloatSample, time::Timestamp};
-use parking_lot::Mutex;
 use std::{
     borrow::Cow,
     ops::Range,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Name of the label that stores the value of the `db` or `bucket` query parameter.
 const DATABASE_LABEL: &[u8] = b"db";

@@ -18,8 +18,8 @@ use model::{
     sample::FloatSample,
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use std::borrow::Cow;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The value of [`Locator::detail`] for a sample without metadata. Otherwise that field is the offset of the metadata
 /// comments.

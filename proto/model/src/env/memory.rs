@@ -8,7 +8,6 @@
 mod surviving;
 
 use super::{Entry, File, Fs, Mapped};
-use parking_lot::Mutex;
 use std::{
     collections::HashSet,
     io::{self, ErrorKind},
@@ -17,6 +16,7 @@ use std::{
     sync::Arc,
 };
 use surviving::{Content, Directory, NameChange, SplitMix};
+use tracing_mutex::parkinglot::Mutex;
 
 /// An in-memory file system. Clones share the state and belong to the same simulated process.
 #[derive(Clone)]

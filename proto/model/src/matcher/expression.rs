@@ -10,7 +10,6 @@ use super::{
     wildcard::Wildcards,
 };
 use crate::quota::{self, Hold, Refusal};
-use parking_lot::Mutex;
 use regex_syntax::hir::{Class, Hir, HirKind};
 use std::{
     fmt,
@@ -19,6 +18,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of combinations, as in `(a|b)-(1|2)`, for which an expression is expanded to a list.
 const COMBINATIONS_MAX: usize = 256;

@@ -5,7 +5,6 @@
 //! threshold, which gives the order in which work is refused.
 
 use crate::error::ErrorKind::MemoryLimit;
-use parking_lot::Mutex;
 use std::{
     fmt,
     sync::{
@@ -13,6 +12,7 @@ use std::{
         atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
+use tracing_mutex::parkinglot::Mutex;
 
 const MIB: usize = 1 << 20;
 

@@ -13,8 +13,8 @@ use crate::{
     verdict::{Reason, Verdict},
 };
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How far a timestamp may be ahead of the arrival time, in milliseconds.
 const FUTURE_MS_MAX: i64 = 10 * 60 * 1000;

@@ -2,8 +2,8 @@
 //! only a reason code.
 
 use crate::tenant::Tenant;
-use parking_lot::Mutex;
 use std::{collections::HashMap, mem, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of tenants in the newer of the two maps of explanations. When it is full, it replaces the older map,
 /// whose entries are dropped. That is safe because an explanation is read right after it is written.

@@ -4,8 +4,8 @@ use model::{
     memory::{Budget, Charge, Consumer, Demand},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Minimum memory charged per push, for its future and the spare capacity of its batch.
 const PUSH_BYTES_MIN: usize = 4 << 10;

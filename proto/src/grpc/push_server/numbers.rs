@@ -13,13 +13,13 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::{Mutex, RwLock};
 use std::{
     collections::HashMap,
     hash::BuildHasher as _,
     mem,
     sync::{Arc, Weak},
 };
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// The memory limit divided by this value is the most series in one generation, which is more than the head can hold.
 const BUDGET_BYTES_PER_NUMBER: usize = 512;

@@ -14,13 +14,13 @@ use model::{
     select::SelectError,
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tonic::{Code, Status};
 use tracing::Instrument as _;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long a dropped call may take to end before it is reset. HTTP/2 servers close connections with many resets.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

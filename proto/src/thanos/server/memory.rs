@@ -19,9 +19,9 @@ use model::{
     matcher::{Matcher, compiles_quickly},
     quota::{self, Hold, Lease, Quota},
 };
-use parking_lot::Mutex;
 use std::sync::Arc;
 use tonic::{Status, metadata::MetadataMap};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Memory charged per byte of a request. It is high because an empty matcher takes only two bytes on the wire.
 const DECODED_BYTES_PER_BYTE: usize = 32;

@@ -13,7 +13,8 @@ use crate::{
 };
 use futures::future::{BoxFuture, OptionFuture};
 use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, PoisonError};
+use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
 /// Estimated memory of a selected series apart from its labels and chunks: the `Series` value and the sample source it
 /// points to.

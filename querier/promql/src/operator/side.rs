@@ -17,7 +17,8 @@ use crate::{
     plan::{Aggregate, Grid, Join, Node},
     query::QueryError,
 };
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use tracing_mutex::stdsync::Mutex;
 
 /// An operand of a join that is already evaluated.
 pub(crate) struct Side {

@@ -17,8 +17,8 @@ use crate::{
     spec::RuleSpec,
 };
 use model::{admission::Permit, error::compat::WriteCause, label::Labels, time::Timestamp};
-use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// If an input series receives none of its delayed samples for this long while other series continue, catch-up assumes
 /// that the series has ended and stops waiting for it.

@@ -20,12 +20,12 @@ use model::{
     rules::{Alert, AlertState},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use promql::value::{Point, Value};
 use std::{
     collections::{BTreeMap, HashSet},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// An interruption of up to two evaluation intervals plus this time counts as a handover between nodes, and does not
 /// delay pending alerts.

@@ -20,13 +20,13 @@ use model::{
     rules::{Alert, AlertingStatus, RuleStatus},
     time::Timestamp,
 };
-use parking_lot::Mutex;
 use promql::value::{Point, VectorSample};
 use std::{
     collections::HashSet,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 const RECALL_TIME: Duration = Duration::from_secs(2);
 

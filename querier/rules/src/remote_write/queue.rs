@@ -11,7 +11,6 @@ use model::{
     quota::offload,
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,6 +20,7 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The size limit of a queue. Each file counts as at least [`FILE_BYTES_MIN`].
 const QUEUE_BYTES_MAX: u64 = 1 << 30;

@@ -12,8 +12,8 @@ use axum::{
     http::{HeaderMap, StatusCode, Uri},
 };
 use model::{env::memory::MemoryFs, label::Labels};
-use parking_lot::Mutex;
 use tokio_util::sync::DropGuard;
+use tracing_mutex::parkinglot::Mutex;
 
 type Received = Arc<Mutex<Vec<(String, HeaderMap, Bytes)>>>;
 

@@ -7,10 +7,10 @@ use crate::{
     spec::GroupSpec,
 };
 use model::{rules::GroupStatus, tenant::Tenant, time::Timestamp};
-use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing_mutex::parkinglot::Mutex;
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
 

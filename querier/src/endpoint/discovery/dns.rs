@@ -10,9 +10,9 @@ use hickory_resolver::{
     system_conf,
 };
 use model::env::Fs as _;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use storage::disk::Disk;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Looks names up. A name without records gives an empty list; an error means that DNS gave no result.
 pub trait Resolve: Send + Sync {

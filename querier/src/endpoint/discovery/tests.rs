@@ -3,7 +3,7 @@
 use super::*;
 use futures::future::BoxFuture;
 use model::env::memory::MemoryFs;
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 #[derive(Default)]
 struct FakeDns {

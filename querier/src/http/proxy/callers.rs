@@ -2,8 +2,8 @@
 //! of its forwarded headers and parameters.
 
 use crate::frontend::{Key, Lru};
-use parking_lot::Mutex;
 use std::time::Duration;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Memory limit of one [`Recent`]. Evicting a caller early only costs an extra request to the downstream server.
 const BYTES_MAX: usize = 1 << 20;

@@ -15,7 +15,6 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use promql::engine::{Cancel, Engine, Query, QueryError, QueryResult};
 use proto::{
@@ -37,6 +36,7 @@ use std::{
 };
 use storage::chunk::{ChunkSamples, encode_samples};
 use tokio::{net::TcpListener, sync::watch};
+use tracing_mutex::parkinglot::Mutex;
 
 pub(super) type Data = Vec<(Labels, SampleBuffer)>;
 

@@ -10,8 +10,8 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use openraft::raft::AppendEntriesRequest;
-use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Timeout for every wait; generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -521,7 +521,7 @@ async fn non_member_can_fetch_the_document_and_send_proposals() {
 /// Prints proposal, failover and open latencies. Run with `cargo test --release -p cluster group_costs -- --ignored
 /// --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement, for release builds"]
+#[ignore = "measures time; make speed"]
 async fn group_costs() {
     let network = Arc::default();
     let (nodes, groups) = ring(&network, 3).await;

@@ -8,7 +8,6 @@
 use super::{Deletions, messages::Message, text};
 use futures::future::join_all;
 use model::{admin::Cancellation, tenant::Tenant, time::Timestamp};
-use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge},
     registry::Registry,
@@ -24,6 +23,7 @@ use storage::bucket::{
 };
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 /// Timeouts of the checks for missed deletions. At startup one timeout covers the bucket and the peers; later checks

@@ -11,7 +11,6 @@ use model::{
     memory::{Charge, Consumer},
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use proto::peer::{Method, Topic};
 use receiver::replicate::Link;
 use serde::{Deserialize, Serialize};
@@ -19,6 +18,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Memory for each source that the map has room for.
 const SOURCE_BYTES: usize = 32;

@@ -12,7 +12,6 @@ use cluster::{
 };
 use futures::future::join_all;
 use model::{env::Env, tenant::Tenant};
-use parking_lot::{Mutex, RwLock};
 use proto::peer::{Client, Method, Topic};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -23,6 +22,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// The name of the section in the ring document.
 pub(crate) const SECTION: &str = "limits";
@@ -80,7 +80,7 @@ pub(crate) struct SharedLimits {
 
 impl SharedLimits {
     pub(crate) fn open(path: Option<PathBuf>, env: &Env) -> Self {
-        let shared = Self {
+        let mut shared = Self {
             state: RwLock::default(),
             saved: Mutex::new(0),
             path,
@@ -98,7 +98,7 @@ impl SharedLimits {
                 }
             }
         }
-        *shared.saved.lock() = shared.state.read().digest;
+        *shared.saved.get_mut() = shared.state.get_mut().digest;
         shared
     }
 

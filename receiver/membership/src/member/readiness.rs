@@ -5,10 +5,10 @@
 
 use super::Membership;
 use cluster::member::is_same_address;
-use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use receiver::replicate::{Link, quorum::Rule};
 use std::{collections::BTreeSet, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// How long a node stays ready after losing its write quorum, for example while a connection is reopened.
 const LOSS_TOLERATED: Duration = Duration::from_secs(2);

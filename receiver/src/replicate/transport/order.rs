@@ -3,9 +3,9 @@
 //! A sender's next request can arrive before the last copy of its previous one is stored. Thanos handles requests
 //! concurrently, and drops a sample that a later one has overtaken.
 
-use parking_lot::Mutex;
 use std::collections::HashMap;
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::Mutex;
 
 /// For each series hash in flight, a channel that closes when its latest request ends.
 #[derive(Default)]

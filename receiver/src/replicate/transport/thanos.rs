@@ -21,7 +21,6 @@ use model::{
     time::Timestamp,
     verdict::{Reason, Verdict},
 };
-use parking_lot::{Mutex, RwLock};
 use proto::{
     grpc::{
         push_client::{PushClient, SessionEpochs},
@@ -38,6 +37,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// The labels stored for one Thanos peer may use 1/`SHARE_DIVISOR` of the series memory budget. When they exceed that,
 /// all of them are dropped and each series must be resent with labels.

@@ -482,7 +482,7 @@ proptest! {
 
 /// Prints ring build and lookup times. Run with `cargo test --release -p receiver ring_costs -- --ignored --nocapture`.
 #[test]
-#[ignore = "a measurement, for release builds"]
+#[ignore = "measures time; make speed"]
 #[expect(clippy::disallowed_methods, reason = "measures")]
 fn ring_costs() {
     for (count, shard) in [

@@ -10,8 +10,8 @@
 
 use super::Key;
 use model::{cpu::prefetch::prefetch, push::SeriesRef, slots::SlotTable};
-use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use tracing_mutex::parkinglot::{RwLock, RwLockReadGuard};
 
 /// The index of a slot within its generation.
 type SlotIndex = u32;

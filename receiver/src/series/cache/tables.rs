@@ -6,7 +6,7 @@
 
 use super::Key;
 use hashbrown::HashSet;
-use parking_lot::Mutex;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Minimum number of symbol table keys that one generation can hold. Two full generations take about 1 MiB.
 const TABLES_MAX: usize = 16_384;

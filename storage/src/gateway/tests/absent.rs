@@ -6,8 +6,8 @@ use crate::bucket::{
     faulty::{FaultyBucket, Injector, Outcome, Request},
 };
 use model::env::testing::{Sleep, TestClock};
-use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Counts, delays and stalls the reads of a bucket.
 #[derive(Debug, Default)]

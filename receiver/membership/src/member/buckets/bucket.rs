@@ -254,7 +254,7 @@ mod tests {
 
     /// Fake peers by address. Any other address is unreachable.
     #[derive(Default)]
-    struct FakePeers(parking_lot::Mutex<HashMap<String, Arc<OwnBucket>>>);
+    struct FakePeers(tracing_mutex::parkinglot::Mutex<HashMap<String, Arc<OwnBucket>>>);
 
     fn client(peers: Arc<FakePeers>) -> Client {
         Client::new(env().clock, move |address, method, request| {
@@ -269,7 +269,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_member_that_fails_is_asked_again_and_one_with_another_bucket_is_not() {
         for (attempts, expected) in [(2, &["other:1", "slow:1"][..]), (5, &["other:1"])] {
-            let calls = Arc::new(parking_lot::Mutex::new(HashMap::<String, usize>::new()));
+            let calls = Arc::new(tracing_mutex::parkinglot::Mutex::new(HashMap::<String, usize>::new()));
             let counts = calls.clone();
             let client = Client::new(env().clock, move |address, method, request| {
                 let count = *counts

@@ -3,7 +3,6 @@
 use super::writers::Writers;
 use crate::member::Membership;
 use crate::settings::RingSettings;
-use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,6 +10,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -6,7 +6,6 @@ use super::lineage::Lineage;
 use crate::member::{Membership, records::disks::MissedScope};
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
-use parking_lot::Mutex;
 use proto::peer::{Client, Error, Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -16,6 +15,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::Mutex;
 
 /// A behaviour that a ring may rely on only once [all members have it](Membership::all_members_have). A new request
 /// needs none, because a member that lacks it responds that it is not supported.

@@ -21,7 +21,6 @@ use cluster::{
     member::{MemberId, is_same_address},
     peers::identity_request,
 };
-use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use proto::grpc::identity::{Check, IDENTITY_KEY, Verifier, unavailable};
 use serde::{Deserialize, Serialize};
@@ -30,6 +29,7 @@ use std::{
     fmt,
     sync::{Arc, OnceLock, Weak},
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// Path prefixes of the gRPC services that return stored data.
 const READ_SERVICES: [&str; 5] = [

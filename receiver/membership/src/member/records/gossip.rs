@@ -12,7 +12,6 @@ use anyhow::Context;
 use cluster::{document::Document, member::MemberId};
 use futures::future::join_all;
 use model::env::Env;
-use parking_lot::RwLock;
 use proto::peer::{Client, Method, Topic};
 use querier::fanout::Zone;
 use serde::{Deserialize, Serialize};
@@ -26,6 +25,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::RwLock;
 
 /// Name of the file in the data directory that stores this disk's id and all disk records.
 const FILE: &str = "ring-disks.json";

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join};
 use ingest::{Conflicts, Replicas};
 use model::{backoff::Backoff, label::Labels, tenant::Tenant, time::Timestamp};
-use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use proto::peer::{Client, Error, Method};
 use receiver::{
@@ -26,6 +25,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 pub(crate) const METHOD: Method = Method::new("holes");
 pub(crate) const NEWEST_HELD: Method = Method::new("newest-held");

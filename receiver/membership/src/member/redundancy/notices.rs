@@ -5,7 +5,6 @@
 
 use crate::member::{Membership, PEERS_PER_ROUND, sample};
 use futures::future::join_all;
-use parking_lot::Mutex;
 use proto::peer::{Error, Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -16,6 +15,7 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

@@ -8,13 +8,13 @@ use super::undelivered::Ask;
 use crate::member::Membership;
 use futures::future::join_all;
 use model::tenant::Tenant;
-use parking_lot::Mutex;
 use proto::peer::Error;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
 
 /// The time from a missed write until every member has the report of it.
 const REPORTED_AFTER: Duration = Duration::from_secs(15);

@@ -20,10 +20,10 @@ use cluster::{
     member::State,
 };
 use model::{env::within, time::TimeRange};
-use parking_lot::Mutex;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -245,7 +245,8 @@ impl Membership {
     /// Unlike [`Self::under_replicated`], it requires a fresh report from every member.
     pub(crate) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
         self.share_disks(usize::MAX).await?;
-        let (before, earlier) = (self.gossip.disks.read().versions(), self.under_replicated());
+        let before = self.gossip.disks.read().versions();
+        let earlier = self.under_replicated();
         // Each exchange makes the members renew their records once, and `before` may have the first renewal.
         self.share_disks(usize::MAX).await?;
         self.env.clock.sleep(HEARTBEAT_WAIT).await;

@@ -5,9 +5,9 @@
 
 use crate::member::Membership;
 use model::time::Timestamp;
-use parking_lot::Mutex;
 use receiver::ring::Placement;
 use std::{sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Time within which every writer is assumed to have learned of a ring change.
 pub(super) const PROPAGATION: Duration = Duration::from_secs(2);

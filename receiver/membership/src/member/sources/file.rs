@@ -14,7 +14,6 @@ use config::{
 };
 use ingest::TenantLabels;
 use model::{env::Env, time::Timestamp};
-use parking_lot::Mutex;
 use receiver::ring::{
     NodeIndex, Placement,
     thanos::{
@@ -27,6 +26,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 use storage::file;
+use tracing_mutex::parkinglot::Mutex;
 
 /// The file in the data directory that records the time of the last ring file change.
 pub(crate) const CHANGE_TIME_FILE: &str = "ring-file-since";

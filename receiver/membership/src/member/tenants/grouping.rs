@@ -9,9 +9,9 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
-use parking_lot::RwLock;
 use receiver::ring::series_hash::GROUPING_STEPS;
 use std::collections::HashSet;
+use tracing_mutex::parkinglot::RwLock;
 
 /// The time between two steps. It lets the series of a step end on their former owners, which can then cut them.
 const STEP_MS: i64 = 15 * 60_000;

@@ -13,7 +13,6 @@ use model::{
     select::SelectTenants as _,
     tenant::Tenant,
 };
-use parking_lot::Mutex;
 use receiver::ring::{Node, Placement};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +20,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::watch;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How often a member checks which tenants it still holds.
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -8,7 +8,6 @@ use crate::member::Membership;
 use bytes::Bytes;
 use futures::future::join_all;
 use model::tenant::Tenant;
-use parking_lot::Mutex;
 use proto::peer::Method;
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,6 +15,7 @@ use std::{
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
+use tracing_mutex::parkinglot::Mutex;
 
 /// Length of a counting window. A rate is estimated from the current and the previous window.
 const WINDOW: Duration = Duration::from_secs(2);

@@ -1,5 +1,5 @@
 //! Checks the code structure: dependencies between crates, module order and cycles, which crates may use certain
-//! libraries, and that new public types can grow.
+//! libraries and locks, and that new public types can grow.
 //!
 //! The checks read manifests and source text. Each maps text to a list of violations, so it can be tested on bad input.
 
@@ -60,11 +60,12 @@ const CRATES: &[(&str, &str, &[&str])] = &[
     ),
     ("loadtest", "loadtest", &["model", "proto", "storage"]),
     ("loadtest/sim", "sim", &["model", "node"]),
+    ("loadtest/tidy", "tidy", &[]),
 ];
 
-/// The crates that have a library; `sim` has only tests.
+/// The crates that have a library; `sim` and `tidy` have only tests.
 fn libraries() -> impl Iterator<Item = &'static (&'static str, &'static str, &'static [&'static str])> {
-    CRATES.iter().filter(|(_, name, _)| *name != "sim")
+    CRATES.iter().filter(|(_, name, _)| !["sim", "tidy"].contains(name))
 }
 
 /// Restricted libraries: name, the crates that may use it, and the reason.
@@ -85,6 +86,11 @@ const RESTRICTED: &[(&str, &[&str], &str)] = &[
         "object_store",
         &["storage", "objstore", "membership", "rules", "node"],
         "the write and query paths reach the object store only through storage",
+    ),
+    (
+        "parking_lot",
+        &[],
+        "use its locks through tracing-mutex, which finds deadlocks",
     ),
     ("memmap2", &["storage"], "only storage maps files"),
     ("clap", &["node", "loadtest"], "only binaries read the command line"),
@@ -386,6 +392,32 @@ fn new_public_types_are_non_exhaustive() {
         violations.is_empty(),
         "make these private or #[non_exhaustive]: {violations:#?}"
     );
+}
+
+/// Returns the standard library's locks that `code` names. Debug builds cannot check their order.
+fn untraced_locks(code: &str) -> Vec<String> {
+    let mut paths = Vec::new();
+    for (start, _) in code.match_indices("std::") {
+        expand(&code[start..], Segments::new(), &mut paths);
+    }
+    let paths = paths.iter().map(|path| path[..path.len().min(3)].join("::"));
+    paths
+        .filter(|path| ["std::sync::Mutex", "std::sync::RwLock"].contains(&&**path))
+        .collect()
+}
+
+#[test]
+fn the_product_uses_only_traced_locks() {
+    let mut users = Vec::new();
+    for (folder, name, _) in libraries().filter(|(_, name, _)| *name != "loadtest") {
+        let sources = sources(folder);
+        let modules = sources.iter().filter(|(_, code)| !untraced_locks(code).is_empty());
+        users.extend(modules.map(|(module, _)| format!("{name}::{}", module.join("::"))));
+    }
+    // That module wraps a traced lock.
+    assert_eq!(users, ["ingest::lock"], "take locks from tracing_mutex");
+    let sample = "use std::{fmt, sync::{Arc, RwLock}};\nuse tokio::sync::Mutex;\nstd::sync::Mutex::new(0)";
+    assert_eq!(untraced_locks(sample), ["std::sync::RwLock", "std::sync::Mutex"]);
 }
 
 #[test]
