@@ -48,6 +48,7 @@ jobs:
         with:
           path: ${{ env.CI_CACHE }}
           key: ci-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'loadtest/install-*', '.config/nextest.toml') }}
+          restore-keys: ci-
       - run: apt-get update && apt-get install -y python3-venv
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: ${{ matrix.command }}

@@ -199,9 +199,10 @@ mod tests {
         };
         assert!(text.contains("not its HTTP port"), "{text}");
 
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        // A socket that does not listen keeps other tests off the port.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
         let Err(UnaryError::Unreachable(text)) = client.request(&address, Topic::Ring, Default::default()).await else {
             panic!("the port must be closed");
         };

@@ -13,12 +13,12 @@ use loadtest::{
 use std::{
     io::{Read, Write},
     net::TcpStream,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 const RESIDENT_PEAK_MAX: u64 = 256 << 20;
-/// The time limit for a response. Responses should take milliseconds, but the machine may be busy with other tests.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(5);
+/// The CPU seconds that a response may cost the server. Unlike its latency, they do not depend on the machine's load.
+const RESPONSE_CPU_MAX: f64 = 5.0;
 
 /// A server for one test, which must still be healthy at the end.
 struct Fixture {
@@ -47,9 +47,10 @@ impl Fixture {
     }
 }
 
-/// Sends a body and asserts a prompt response with one of the expected statuses.
-fn check(probe: &mut Probe, what: &str, headers: &str, body: &[u8], expected: &[u16]) {
-    let started = Instant::now();
+/// Sends a body and asserts a cheap response with one of the expected statuses.
+fn check(server: &Server, probe: &mut Probe, what: &str, headers: &str, body: &[u8], expected: &[u16]) {
+    let cpu = || server.usage().map(|usage| usage.user + usage.system).unwrap();
+    let before = cpu();
     let response = probe
         .send(headers, body)
         .unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -59,11 +60,8 @@ fn check(probe: &mut Probe, what: &str, headers: &str, body: &[u8], expected: &[
         response.status,
         response.text()
     );
-    assert!(
-        started.elapsed() < RESPONSE_TIME_MAX,
-        "{what}: answered after {:?}",
-        started.elapsed()
-    );
+    let cost = cpu() - before;
+    assert!(cost < RESPONSE_CPU_MAX, "{what}: {cost} CPU seconds");
     assert!(
         response.status == 204 || !response.body.is_empty(),
         "{what}: {} without a reason",
@@ -89,6 +87,7 @@ fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Resu
     };
     for length in 0..good.len() {
         check(
+            &fixture.server,
             &mut probe,
             &format!("block cut after {length} bytes"),
             headers,
@@ -98,6 +97,7 @@ fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Resu
     }
     for length in [0, 5, 33 << 20, (4 << 30) - 1, 4 << 30, u64::MAX] {
         check(
+            &fixture.server,
             &mut probe,
             &format!("block that declares {length} bytes"),
             headers,
@@ -105,8 +105,16 @@ fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Resu
             &[400],
         );
     }
-    check(&mut probe, "a number without end", headers, &[0xff; 40], &[400]);
     check(
+        &fixture.server,
+        &mut probe,
+        "a number without end",
+        headers,
+        &[0xff; 40],
+        &[400],
+    );
+    check(
+        &fixture.server,
         &mut probe,
         "raw message said to be snappy",
         headers,
@@ -115,9 +123,10 @@ fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Resu
     );
     let mut framed = vec![0xff, 6, 0, 0];
     framed.extend_from_slice(b"sNaPpY");
-    check(&mut probe, "framed snappy", headers, &framed, &[400]);
+    check(&fixture.server, &mut probe, "framed snappy", headers, &framed, &[400]);
     // Decompression bombs: small bodies that expand to many megabytes of zeros or empty series.
     check(
+        &fixture.server,
         &mut probe,
         "31 MiB of zeros",
         headers,
@@ -125,6 +134,7 @@ fn corrupt_snappy_is_rejected_without_allocating_declared_size() -> anyhow::Resu
         &[400],
     );
     check(
+        &fixture.server,
         &mut probe,
         "4 million empty series",
         headers,
@@ -142,6 +152,7 @@ fn unknown_content_type_or_encoding_returns_415() -> anyhow::Result<()> {
     let mut with = |content_type: &str, encoding: &str, expected: u16| {
         let headers = format!("Content-Type: {content_type}\r\nContent-Encoding: {encoding}\r\n");
         check(
+            &fixture.server,
             &mut probe,
             &format!("{content_type}, {encoding}"),
             &headers,
@@ -171,6 +182,7 @@ fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Resul
     for length in 1..message.len() {
         let body = compress(&message[..length]);
         check(
+            &fixture.server,
             &mut probe,
             &format!("message cut after {length} bytes"),
             Protocol::V1.headers(),
@@ -179,10 +191,32 @@ fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Resul
         );
     }
     let headers = Protocol::V1.headers();
-    check(&mut probe, "empty message", headers, &compress(b""), &[204, 400]);
-    check(&mut probe, "field number 0", headers, &compress(&[0x02, 1, 1]), &[400]);
-    check(&mut probe, "wire type 7", headers, &compress(&[0x0f, 1]), &[400]);
     check(
+        &fixture.server,
+        &mut probe,
+        "empty message",
+        headers,
+        &compress(b""),
+        &[204, 400],
+    );
+    check(
+        &fixture.server,
+        &mut probe,
+        "field number 0",
+        headers,
+        &compress(&[0x02, 1, 1]),
+        &[400],
+    );
+    check(
+        &fixture.server,
+        &mut probe,
+        "wire type 7",
+        headers,
+        &compress(&[0x0f, 1]),
+        &[400],
+    );
+    check(
+        &fixture.server,
         &mut probe,
         "a length of 2^63",
         headers,
@@ -191,6 +225,7 @@ fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Resul
     );
     let unknown_field = [&message[..], &[0x7a, 1, 0]].concat();
     check(
+        &fixture.server,
         &mut probe,
         "an unknown field",
         headers,
@@ -199,6 +234,7 @@ fn malformed_protobuf_is_rejected_and_valid_variants_accepted() -> anyhow::Resul
     );
     let twice = [good_message(), good_message()].concat();
     check(
+        &fixture.server,
         &mut probe,
         "two messages, one behind the other",
         headers,
@@ -451,14 +487,14 @@ fn idle_and_stalled_connections_do_not_block_writes() -> anyhow::Result<()> {
         .collect::<Result<_, _>>()?;
     let mut slow = TcpStream::connect(&authority)?;
     slow.write_all(b"POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\na")?;
-    let started = Instant::now();
     let response = fixture.server.probe().push_one("beside", now_ms(), 1.0)?;
     assert_eq!(response.status, 204);
-    assert!(
-        started.elapsed() < RESPONSE_TIME_MAX,
-        "{:?} beside idle connections",
-        started.elapsed()
-    );
+    // The write did not wait for these connections to time out, since they are still open.
+    for connection in [&slow, &idle[idle.len() - 1]] {
+        connection.set_nonblocking(true)?;
+        let peeked = connection.peek(&mut [0]).map_err(|error| error.kind());
+        assert_eq!(peeked, Err(std::io::ErrorKind::WouldBlock));
+    }
     drop(idle);
     fixture.assert_healthy()
 }

@@ -181,8 +181,23 @@ async fn cut_samples_that_are_still_in_the_wal_are_not_cut_again() {
     let ingester = world.open().await;
     push_in_parts(&ingester, 1, newer, now).await;
     push_in_parts(&ingester, 1, older, now).await;
-    let cut = tokio::time::timeout(Duration::from_secs(2), ingester.cut_now()).await;
-    assert!(cut.is_err(), "the upload hangs");
+    let mut cut = Box::pin(ingester.cut_now());
+    let is_block = |name: &str| Ulid::from_string(name).is_ok();
+    let has_block = || {
+        let mut entries = std::fs::read_dir(dir.path().join("blocks"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        entries.any(|entry| is_block(&entry.file_name().to_string_lossy()))
+    };
+    // The last round begins after the block was written.
+    let mut was_written = false;
+    while !was_written {
+        was_written = has_block();
+        let ended = tokio::time::timeout(Duration::from_secs(1), &mut cut).await;
+        assert!(ended.is_err(), "the upload hangs");
+    }
+    drop(cut);
     assert_eq!(local_blocks(dir.path()).len(), 1);
     ingester.shutdown().await;
     drop(ingester);

@@ -368,6 +368,7 @@ impl Push for Slow {
 
 /// The hedge delay, the slow threshold and the timeout all follow the peer's usual latency.
 #[tokio::test]
+#[ignore = "bounds latency: make test-release"]
 async fn timeouts_adapt_to_the_latency_of_the_peer() {
     let slow = Arc::new(Slow::default());
     let node = Node::start(slow.clone(), "127.0.0.1:0").await;
@@ -418,6 +419,17 @@ async fn timeouts_adapt_to_the_latency_of_the_peer() {
 
 #[tokio::test]
 async fn push_times_out_if_the_peer_only_responds_to_pings() {
+    push_to_a_hung_peer().await;
+}
+
+#[tokio::test]
+#[ignore = "bounds latency: make test-release"]
+async fn push_to_a_peer_that_only_responds_to_pings_ends_soon_after_its_timeout() {
+    let (took, error) = push_to_a_hung_peer().await;
+    assert!(took < Duration::from_secs(8), "{error}");
+}
+
+async fn push_to_a_hung_peer() -> (Duration, PushError) {
     let node = Node::start(Arc::new(Hung), "127.0.0.1:0").await;
     let client = client(node.address);
     let begun = Instant::now();
@@ -425,7 +437,7 @@ async fn push_times_out_if_the_peer_only_responds_to_pings() {
         .push(&one(SeriesId::New(labels("a")), NOW), NOW)
         .await
         .unwrap_err();
-    assert!(begun.elapsed() < Duration::from_secs(8), "{error}");
+    (begun.elapsed(), error)
 }
 
 /// Starts a TCP proxy that pauses while `hold` is true.

@@ -1,8 +1,8 @@
 //! Query bombs: each oversized query must fail with a clear error in bounded time and memory, while a small concurrent
 //! query keeps succeeding.
 //!
-//! The source generates its series on demand, so the process's memory is the engine's. There is only one test, because
-//! it measures the whole process.
+//! The source generates its series on demand, so the process's memory is the engine's. The tests measure the whole
+//! process, so only one of them may run in it.
 #![expect(
     clippy::disallowed_methods,
     reason = "the test measures its own process, and runs queries side by side"
@@ -141,6 +141,19 @@ impl Drop for SetOnDrop<'_> {
 
 #[test]
 fn oversized_queries_fail_clearly_while_other_queries_succeed() {
+    run_bombs();
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
+fn oversized_queries_end_soon_and_do_not_delay_other_queries() {
+    let (bomb, bystander) = run_bombs();
+    assert!(bomb < Duration::from_secs(20), "an oversized query took {bomb:?}");
+    assert!(bystander < Duration::from_secs(5), "the small query took {bystander:?}");
+}
+
+/// Checks the errors and the memory. Returns the longest times of an oversized query and of the small one.
+fn run_bombs() -> (Duration, Duration) {
     const SAMPLES_MAX: usize = 2_000_000;
     const BYTES_MAX: usize = 64 << 20;
     let engine = Engine::new(EngineOptions {
@@ -211,7 +224,8 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
     ];
     let stop = AtomicBool::new(false);
     let before = peak_mib();
-    thread::scope(|scope| {
+    let times = thread::scope(|scope| {
+        let mut longest = Duration::ZERO;
         // Stop the thread that runs the small concurrent query even if an assertion fails; otherwise it would run
         // forever.
         let stopping = SetOnDrop(&stop);
@@ -248,17 +262,15 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
                     "{summary}: {outcome:?}"
                 );
             }
-            assert!(took < Duration::from_secs(20), "{summary} took {took:?}");
+            longest = longest.max(took);
         }
         // A sum of many small terms is within the limits.
         run(&engine, &sum_of_many, now, None).expect("a long sum succeeds");
         drop(stopping);
         let (slowest, successes) = bystander.join().expect("the bystander did not panic");
         println!("bystander: {successes} answers, the slowest after {slowest:?}");
-        assert!(
-            successes > 10 && slowest < Duration::from_secs(5),
-            "{successes} answers, slowest {slowest:?}"
-        );
+        assert!(successes > 10, "{successes} answers");
+        (longest, slowest)
     });
     let grown = peak_mib().saturating_sub(before);
     // The bound is the sample limit at 16 bytes per sample plus the byte limit, doubled to allow for data under
@@ -274,4 +286,5 @@ fn oversized_queries_fail_clearly_while_other_queries_succeed() {
         "all queries of tenant a together would hold more than 100000 samples in memory; try again later"
     );
     assert_eq!(pool.samples(), 0, "a failed query releases its memory");
+    times
 }

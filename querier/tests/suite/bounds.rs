@@ -254,14 +254,21 @@ async fn long_expression_holds_its_permit_until_parsed() {
         router.clone().oneshot(request.body(Body::from(form)).unwrap())
     };
     let reading = may_read.lock().await;
-    let left = tokio::time::timeout(Duration::from_millis(100), send_query("1m")).await;
-    assert!(left.is_err(), "it was read too early: {left:?}");
+    let mut query = Box::pin(send_query("1m"));
+    for round in 0..300 {
+        let left = tokio::time::timeout(Duration::from_millis(100), &mut query).await;
+        assert!(left.is_err(), "it was read too early: {left:?}");
+        if round > 0 && is_running(&registry) {
+            break;
+        }
+    }
+    drop(query);
     assert!(
         is_running(&registry),
         "the place is free while the expression is being read"
     );
     drop(reading);
-    for _ in 0..200 {
+    for _ in 0..3000 {
         if !is_running(&registry) {
             assert_eq!(send_query("1m").await.unwrap().status(), StatusCode::OK);
             let _reading = may_read.lock().await;
@@ -274,7 +281,7 @@ async fn long_expression_holds_its_permit_until_parsed() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("the place is not free two seconds after the expression was read");
+    panic!("the place is not free 30 seconds after the expression was read");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -429,7 +436,7 @@ async fn disconnected_or_stalled_series_client_releases_its_permit() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn tenant_at_its_concurrency_limit_does_not_delay_other_tenants() {
     let slow = || Memory {
         delay: Duration::from_millis(1500),

@@ -183,7 +183,20 @@ fn ring_keeps_working_when_all_members_change_or_swap_addresses_at_once() -> Res
 }
 
 #[test]
-fn partitioned_member_warns_quickly_and_refuses_writes_with_connection_close() -> Result<()> {
+fn partitioned_member_warns_and_refuses_writes_with_connection_close() -> Result<()> {
+    partition_a_member().map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
+fn partitioned_member_warns_quickly() -> Result<()> {
+    let took = partition_a_member()?;
+    assert!(took < Duration::from_secs(8), "{took:?}");
+    Ok(())
+}
+
+/// Returns the time of the member's first query after the partition.
+fn partition_a_member() -> Result<Duration> {
     let wires = Wires::default();
     let cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     let alone = server(&cluster, 0);
@@ -198,13 +211,13 @@ fn partitioned_member_warns_quickly_and_refuses_writes_with_connection_close() -
             .text()
             .contains("may be incomplete")
     );
-    assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
+    let took = begun.elapsed();
     shows(alone, "/-/ready", "write quorum not reachable")?;
     let refused = alone.probe().push_one("m", now_ms(), 1.0)?;
     assert_eq!((refused.status, refused.header("connection")), (503, Some("close")));
     assert_eq!(server(&cluster, 1).api().get("/-/ready")?.status, 200);
     wires.heal();
-    shows(alone, "/-/ready", "is ready").map(drop)
+    shows(alone, "/-/ready", "is ready").map(|_| took)
 }
 
 #[test]

@@ -30,14 +30,16 @@ fn until_all_acknowledge(cluster: &Cluster) -> anyhow::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Isolates one node from the other two `rounds` times under load, then isolates all three as often.
-fn partitions(rounds: usize, load: &Load) -> anyhow::Result<()> {
+/// Isolates one node from the other two `rounds` times under load, then isolates all three as often. Returns the longest
+/// time until all nodes accepted writes again.
+fn partitions(rounds: usize, load: &Load) -> anyhow::Result<Duration> {
+    let mut longest = Duration::ZERO;
     let wires = Wires::default();
     let mut cluster = Cluster::start_with_wires(Some(wires.clone()), 3, 3)?;
     let written = under_load(&mut cluster, load, |cluster, progress| {
         for round in 0..rounds {
             progress.wait(SAMPLES)?;
-            one_cut_off(cluster, &wires, round % 3, || progress.wait(SAMPLES))?;
+            longest = longest.max(one_cut_off(cluster, &wires, round % 3, || progress.wait(SAMPLES))?);
         }
         progress.wait(SAMPLES)
     })?;
@@ -50,9 +52,9 @@ fn partitions(rounds: usize, load: &Load) -> anyhow::Result<()> {
     println!("{findings}");
     assert!(findings.is_clean(), "{findings}\n{}", cluster.logs());
     for _ in 0..rounds {
-        all_cut_off(&cluster, &wires)?;
+        longest = longest.max(all_cut_off(&cluster, &wires)?);
     }
-    Ok(())
+    Ok(longest)
 }
 
 /// Isolates one node while `meanwhile` runs and writes continue through the others, then heals the partition.
@@ -61,7 +63,7 @@ fn one_cut_off(
     wires: &Wires,
     alone: usize,
     meanwhile: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Duration> {
     let others = [(alone + 1) % 3, (alone + 2) % 3];
     cluster.balancer.evict(cluster.nodes[alone].http());
     others.iter().for_each(|other| wires.cut(alone, *other));
@@ -72,13 +74,12 @@ fn one_cut_off(
     wires.heal();
     let healed = until_all_acknowledge(cluster)?;
     println!("node {alone} cut off from two: whole again after {healed:?}");
-    assert!(healed < HEALING_MAX);
     cluster.balancer.set(cluster.nodes[alone].http(), true);
-    Ok(())
+    Ok(healed)
 }
 
 /// Isolates every node, checks that none acknowledges a write, then heals the partition.
-fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<()> {
+fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<Duration> {
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         wires.cut(one, other);
     }
@@ -88,30 +89,39 @@ fn all_cut_off(cluster: &Cluster, wires: &Wires) -> anyhow::Result<()> {
     wires.heal();
     let healed = until_all_acknowledge(cluster)?;
     println!("all cut off from each other: whole again after {healed:?}");
-    assert!(healed < HEALING_MAX);
-    Ok(())
+    Ok(healed)
+}
+
+fn one_partition() -> anyhow::Result<Duration> {
+    let load = Load {
+        retries: 3,
+        rate: 10_000.0,
+        ..Load::default()
+    };
+    partitions(1, &load)
 }
 
 #[test]
 fn node_without_quorum_acknowledges_nothing() -> anyhow::Result<()> {
-    partitions(
-        1,
-        &Load {
-            retries: 3,
-            rate: 10_000.0,
-            ..Load::default()
-        },
-    )
+    one_partition().map(drop)
+}
+
+#[test]
+#[ignore = "bounds latency: make test-release"]
+fn writes_resume_soon_after_a_partition() -> anyhow::Result<()> {
+    let healed = one_partition()?;
+    assert!(healed < HEALING_MAX, "{healed:?}");
+    Ok(())
 }
 
 #[test]
 #[ignore = "takes some minutes; make cluster runs it"]
 fn ten_partitions_acknowledge_nothing_without_a_quorum() -> anyhow::Result<()> {
-    partitions(
-        10,
-        &Load {
-            retries: 3,
-            ..Load::full()
-        },
-    )
+    let load = Load {
+        retries: 3,
+        ..Load::full()
+    };
+    let healed = partitions(10, &load)?;
+    assert!(healed < HEALING_MAX, "{healed:?}");
+    Ok(())
 }

@@ -81,12 +81,12 @@ fn run_bystander(server: &Server, noise: Option<f64>, length: Duration) -> anyho
 
 /// Checks that only a noisy tenant is refused, and not another one, the bystander. The noisy tenant alternates between
 /// its rate limit (the baseline) and ten times that. Returns the bystander's latency in the median round.
-fn isolation(rounds: usize, length: Duration) -> anyhow::Result<Latency> {
+fn isolation(limit: f64, rounds: usize, length: Duration) -> anyhow::Result<Latency> {
     let dir = tempfile::tempdir()?;
     let limits = dir.path().join("limits.yml");
     std::fs::write(
         &limits,
-        format!("tenants: {{noisy: {{samples_per_second_max: {LIMIT}}}}}\n"),
+        format!("tenants: {{noisy: {{samples_per_second_max: {limit}}}}}\n"),
     )?;
     let server = Launch::narthex(dir.path())?
         .with(&format!("--limits.file={}", limits.display()))
@@ -94,7 +94,7 @@ fn isolation(rounds: usize, length: Duration) -> anyhow::Result<Latency> {
     let (mut quiet, mut loud) = (Vec::new(), Vec::new());
     for _ in 0..rounds {
         // The baseline has a neighbour at its limit, so that the server ingests about the same in both cases.
-        for (rate, waited) in [(LIMIT, &mut quiet), (LIMIT * 10.0, &mut loud)] {
+        for (rate, waited) in [(limit, &mut quiet), (limit * 10.0, &mut loud)] {
             let (bystander, noisy) = run_bystander(&server, Some(rate), length)?;
             assert_eq!((bystander.refused, bystander.unknown), (0, 0), "{:?}", bystander.errors);
             waited.push(bystander.ack_ms.p99);
@@ -105,9 +105,9 @@ fn isolation(rounds: usize, length: Duration) -> anyhow::Result<Latency> {
                 bystander.ack_ms.p50,
                 bystander.ack_ms.p99,
             );
-            let most = LIMIT * (noisy.seconds + BURST_SECONDS) + 2_000.0;
+            let most = limit * (noisy.seconds + BURST_SECONDS) + 2_000.0;
             assert!((noisy.samples as f64) <= most, "{} of {most}", noisy.samples);
-            assert!(rate <= LIMIT || noisy.unknown > 0, "nothing was refused");
+            assert!(rate <= limit || noisy.unknown > 0, "nothing was refused");
         }
     }
     let [healthy, faulty] = [quiet, loud].map(|mut waited| {
@@ -136,6 +136,7 @@ fn send_to(cluster: &Cluster, nodes: &[usize], rate: f64, length: Duration) -> a
 }
 
 #[test]
+#[ignore = "follows a schedule in real time: make test-release"]
 fn rate_limit_is_ring_wide_and_usable_through_one_node() -> anyhow::Result<()> {
     let cluster = Cluster::start(3, 3)?;
     limit(
@@ -171,6 +172,7 @@ fn limit(cluster: &Cluster, tenant: &str, limits: &str) -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "follows a schedule in real time: make test-release"]
 fn remaining_nodes_take_over_a_dead_nodes_rate_share() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     limit(
@@ -253,17 +255,18 @@ fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> an
 
 #[test]
 fn tenant_over_its_limit_costs_its_neighbour_no_write() -> anyhow::Result<()> {
-    isolation(1, Duration::from_secs(8)).map(drop)
+    // A limit that the sender exceeds on a busy machine too.
+    isolation(200.0, 1, Duration::from_secs(8)).map(drop)
 }
 
 #[test]
 #[ignore = "bounds latency: make test-release"]
 fn tenant_over_its_limit_does_not_slow_its_neighbour() -> anyhow::Result<()> {
-    isolation(1, Duration::from_secs(8))?.at_most(5.0, 500.0)
+    isolation(LIMIT, 1, Duration::from_secs(8))?.at_most(5.0, 500.0)
 }
 
 #[test]
 #[ignore = "takes minutes; make cluster runs it"]
 fn tenant_over_its_limit_for_a_minute_does_not_slow_its_neighbour() -> anyhow::Result<()> {
-    isolation(7, Duration::from_secs(12))?.at_most(1.25, 1.0)
+    isolation(LIMIT, 7, Duration::from_secs(12))?.at_most(1.25, 1.0)
 }

@@ -45,6 +45,19 @@ fn slow(ms: u64) -> impl Fn(&Seen) -> Fault + Send + 'static {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_with_a_manifest_is_ready_for_a_thousand_blocks_after_a_few_requests() {
+    sync_a_thousand_blocks().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "bounds latency: make test-release"]
+async fn gateway_with_a_manifest_is_ready_for_a_thousand_blocks_within_a_second() {
+    let took = sync_a_thousand_blocks().await;
+    assert!(took <= Duration::from_secs(1), "{took:?}");
+}
+
+/// Checks the number of requests of a first sync with a manifest, and returns the longest time that it took.
+async fn sync_a_thousand_blocks() -> Duration {
+    let mut longest = Duration::ZERO;
     let server = S3::start().await;
     let store = open(&server.document());
     let dir = tempfile::tempdir().unwrap();
@@ -62,11 +75,10 @@ async fn gateway_with_a_manifest_is_ready_for_a_thousand_blocks_after_a_few_requ
         let requests = server.requests();
         eprintln!("1000 blocks, empty disk, manifest, {latency} ms: ready after {took:?} and {requests} requests");
         assert_eq!((report.blocks, report.from_manifest), (1000, true));
-        assert!(
-            requests <= 4 && took <= Duration::from_secs(1),
-            "{requests} requests, {took:?}"
-        );
+        assert!(requests <= 4, "{requests} requests");
+        longest = longest.max(took);
     }
+    longest
 }
 
 /// A server filled with blocks, and a local copy of the first block.

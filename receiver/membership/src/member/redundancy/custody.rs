@@ -74,6 +74,8 @@ impl Membership {
                     .ingester
                     .uploaded_until()
                     .filter(|_| has_bucket && self.shares_bucket());
+                let repair = self.repair.progress.lock().clone();
+                let uploaded_thin = *self.repair.uploaded_thin.lock();
                 let disk = Disk {
                     address: if self.from_file {
                         member.clone()
@@ -85,8 +87,8 @@ impl Membership {
                     oldest: oldest.map_or(Timestamp::MIN, |at| at.saturating_sub(at.rem_euclid(HOUR_MS))),
                     quorum: Rule::new(self.copies_and_nodes().0).accept_at().into(),
                     sole_until: brought,
-                    repair: self.repair.progress.lock().clone(),
-                    uploaded_thin: *self.repair.uploaded_thin.lock(),
+                    repair,
+                    uploaded_thin,
                     grouping: self.grouping_to_publish(),
                     promise: self.promise().filter(|_| has_bucket),
                     ..Disk::default()
