@@ -7,6 +7,8 @@ mod hanging_disk;
 mod identity;
 mod import;
 mod kubernetes;
+#[cfg(debug_assertions)]
+mod locks;
 mod overload;
 mod packages;
 mod roles;
