@@ -1,5 +1,4 @@
 //! Malformed or malicious requests get the right status, their valid samples are stored, and the server stays healthy.
-#![expect(clippy::disallowed_methods, reason = "tests live in real time beside a real server")]
 
 use loadtest::{
     harness::{
