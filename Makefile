@@ -211,7 +211,7 @@ differential: ## thousands of generated queries to Narthex and to two versions o
 
 interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/reference/thanos.md)
 	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
-	$(CARGO) test --release --test suite prometheus_3_reads_our_blocks -- --ignored
+	$(CARGO) test --locked --test suite prometheus_3_reads_our_blocks -- --ignored
 	./loadtest/manual/run_guides.py $(TARGET)/release/narthex migrate/thanos
 
 fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five minutes of coverage-guided fuzzing
