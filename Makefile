@@ -19,6 +19,7 @@ RELEASED ?= $(lastword $(RELEASES))
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 # The profiles are in .config/nextest.toml. The fixed seed makes a failure of a property test repeatable.
 NEXTEST = PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-1} $(CARGO) nextest run --locked
+NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 # $(call ignored,PATTERN) selects the ignored tests whose reason matches PATTERN.
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
@@ -69,7 +70,7 @@ rust-tests: nextest
 	$(CARGO) test --locked --quiet --doc
 
 peer-tests: nextest peers
-	$(NEXTEST) --profile peers $(call ignored,^needs [a-z0-9_, -]+$$)
+	$(NEXTEST) --profile peers $(call ignored,$(NEEDS_PROGRAMS))
 
 # With a test target, a build reuses the crates that were compiled for the tests or the gate.
 debug-binary: peers
