@@ -105,7 +105,7 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
     let mut cluster = Cluster::start(OTHERS + 1, 3)?;
     let (start, url) = (now_ms() - 60_000, cluster.nodes[0].launch.url.clone());
     let write = |scrape: i64| write_scrape(&url, start + scrape * 1000);
-    // A member fills holes only in series that it has, and the first write may precede its joining the placement.
+    // A member fills holes only in series that it has.
     eventually(|| {
         write(0)?;
         ensure!(total(&cluster.nodes[OTHERS..], "narthex_ingest_samples_written_total")? > 0.0);

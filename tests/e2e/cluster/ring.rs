@@ -122,6 +122,15 @@ impl Cluster {
             cluster.join(copies)?;
         }
         cluster.wait_active(size)?;
+        // A node shows a new ring a moment before it places series by it.
+        for server in cluster.nodes.iter().flat_map(|node| &node.server) {
+            eventually(|| {
+                let page = server.api().get("/metrics")?.text();
+                let is_up = |line: &&str| line.starts_with("narthex_receiver_peer_up{") && line.ends_with(" 1");
+                ensure!(page.lines().filter(is_up).count() == size - 1, "{}", server.log_tail());
+                Ok(())
+            })?;
+        }
         Ok(cluster)
     }
 

@@ -83,10 +83,12 @@ fn series_that_members_aggregate_count_against_the_query_limit() -> Result<()> {
         );
         Ok(())
     })?;
-    let before = total(&cluster.nodes, AGGREGATED)?;
-    assert_eq!(value(&node.launch, "a", "sum(m{pod!='0'})")?, 99.0);
-    assert!(total(&cluster.nodes, AGGREGATED)? > before);
-    Ok(())
+    eventually(|| {
+        let before = total(&cluster.nodes, AGGREGATED)?;
+        assert_eq!(value(&node.launch, "a", "sum(m{pod!='0'})").unwrap(), 99.0);
+        ensure!(total(&cluster.nodes, AGGREGATED)? > before, "nothing was pushed down");
+        Ok(())
+    })
 }
 
 #[test]
