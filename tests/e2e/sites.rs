@@ -283,6 +283,7 @@ fn is_same(found: &QueryResult, expected: &QueryResult) -> bool {
 }
 
 #[test]
+#[ignore = "needs prometheus"]
 fn two_sites_match_prometheus_with_an_ha_pair_a_late_sample_and_a_failed_site() -> Result<()> {
     let mut scene = Scene::start()?;
     let root = scene.start_root(Node::narthex(Some("query"))?, "--compat.query-mode=distributed")?;
