@@ -11,7 +11,7 @@ use crate::harness::{
 };
 use anyhow::{Context, bail, ensure};
 use std::{
-    fs::OpenOptions,
+    fs::{File, OpenOptions},
     io,
     net::SocketAddr,
     ops::{Deref, DerefMut},
@@ -207,6 +207,7 @@ impl Launch {
         ensure!(self.binary.exists(), "{name} is not installed: there is no {binary}");
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("open log {}", self.log.display()))?;
+        let log_reader = File::open(&self.log).ok();
         let mut command = Command::new(&self.binary);
         command
             .args(&self.arguments)
@@ -216,6 +217,7 @@ impl Launch {
         Ok(Server {
             child,
             launch: self.clone(),
+            log_reader,
         })
     }
 }
@@ -224,6 +226,8 @@ impl Launch {
 pub struct Server {
     child: Process,
     launch: Launch,
+    /// Kept open for the report of an abort, because the directory may be removed before the server is dropped.
+    log_reader: Option<File>,
 }
 
 impl Server {
@@ -336,7 +340,8 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if self.child.has_aborted() {
-            eprintln!("{} aborted; its log:\n{}", self.launch.name, self.log());
+            let log = self.log_reader.take().and_then(|file| io::read_to_string(file).ok());
+            eprintln!("{} aborted; its log:\n{}", self.launch.name, log.unwrap_or_default());
         }
     }
 }
