@@ -221,6 +221,7 @@ pub async fn assemble_on_bucket(
     let mut router = blocks::routes(local.bucket.clone(), settings.compactor(&build.env)?, &build.env);
     let mut receiver = None;
     if let Some(membership) = &membership {
+        model::cpu::enable_yielding();
         let taking = build.receiver(&local, membership)?;
         router = router.merge(build.open_pushgateway(&local, membership, &taking)?);
         router = router.merge(receive::routes(&taking, build.pushgateway.as_ref()));

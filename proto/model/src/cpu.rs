@@ -4,14 +4,23 @@ pub mod prefetch;
 
 use std::{
     cell::Cell,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
 /// Minimum time between two yields of a thread. A yield costs about half a microsecond.
 const TIME_SLICE: Duration = Duration::from_micros(250);
 
-/// Yields the CPU to other threads, unless this thread has yielded very recently. Call it between the steps of long
-/// computations that must not delay writes, with no lock held.
+static IS_YIELDING_ENABLED: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`yield_if_due`] take effect in this process. Only a process that accepts writes gains from yielding. Any other
+/// would lose its share of the CPU to unrelated programs.
+pub fn enable_yielding() {
+    IS_YIELDING_ENABLED.store(true, Ordering::Relaxed);
+}
+
+/// Yields the CPU to other threads, unless this thread has yielded very recently or [`enable_yielding`] was not called.
+/// Call it between the steps of long computations that must not delay writes, with no lock held.
 ///
 /// Lowering the thread's priority is not enough: since Linux 6.6, a running thread keeps the CPU until a scheduler tick
 /// ends its time slice, so a waking thread can wait for milliseconds.
@@ -22,6 +31,9 @@ const TIME_SLICE: Duration = Duration::from_micros(250);
 pub fn yield_if_due() {
     thread_local! {
         static LAST_YIELD: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    if !IS_YIELDING_ENABLED.load(Ordering::Relaxed) {
+        return;
     }
     let now = Instant::now();
     if LAST_YIELD.get().is_none_or(|last| now - last >= TIME_SLICE) {
