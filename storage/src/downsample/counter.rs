@@ -40,6 +40,12 @@ impl<'a> Run<'a> {
         self.chunk.map_or(0, |chunk| chunk.replica)
     }
 
+    /// Returns whether this is a preferred replica that takes over from `other` again. Its previous window was then
+    /// incomplete, so that window's total is older than its timestamp.
+    fn is_back_after(&self, other: &Self) -> bool {
+        self.chunk.is_some() && self.replica() < other.replica()
+    }
+
     /// Returns the counter's raw value, without reset corrections, at the float sample `index`, if it is known.
     fn raw_value(&self, index: usize) -> Option<f64> {
         let values = &self.samples.values;
@@ -107,12 +113,12 @@ pub(super) fn read(
         samples: Cow::Borrowed(raw),
         last_raw: None,
     };
-    let (mut last_float, mut last_histogram) = (None, None);
+    let (mut last_floats, mut last_histogram) = (Vec::new(), None);
     for piece in pieces {
         let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
         let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
-        append_floats(run, floats, &mut last_float, out);
+        append_floats(run, floats, &mut last_floats, out);
         append_histograms(run, histograms, &mut last_histogram, out)?;
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
@@ -155,16 +161,26 @@ fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Time
     after <= window.max && before >= window.min.saturating_sub(resolution)
 }
 
-fn append_floats<'a>(
-    run: &'a Run<'a>,
-    indexes: Range<usize>,
-    last: &mut Option<Last<'a, f64>>,
-    out: &mut SampleBuffer,
-) {
+/// Appends the floats of `run` at `indexes`. `lasts` has the last sample written from each HA replica, oldest first.
+fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<Last<'a, f64>>, out: &mut SampleBuffer) {
     let (times, values) = (&run.samples.timestamps, &run.samples.values);
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return };
-    let mut offset = last.as_ref().map_or(0.0, |last| float_offset(last, run, first));
+    let mut offset = lasts.last().map_or(0.0, |last| float_offset(last, run, first));
+    // A switch of replica can only estimate the increase. Back at a replica, its own counter corrects that estimate.
+    if let [earlier @ .., last] = &lasts[..]
+        && let Some(own) = earlier.iter().find(|own| own.run.replica() == run.replica())
+        && own.run.chunk.is_some()
+        && run.chunk.is_some()
+    {
+        let resumed = match std::ptr::eq(own.run, run) {
+            true => own.offset,
+            false => float_offset(own, run, first),
+        };
+        if values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
+            offset = resumed;
+        }
+    }
     let mut previous = values[first];
     for index in indexes.filter(|index| !values[*index].is_nan()) {
         // Keep resets in raw samples visible, so that `resets` counts them.
@@ -175,7 +191,8 @@ fn append_floats<'a>(
         out.push_float(times[index], previous + offset);
     }
     let index = numbers.next_back().unwrap_or(first);
-    *last = Some(Last { run, index, offset });
+    lasts.retain(|last| last.run.replica() != run.replica());
+    lasts.push(Last { run, index, offset });
 }
 
 /// Returns the offset to add to the floats of `run` from `index` on.
@@ -207,7 +224,11 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let ours = index
         .checked_sub(1)
         .and_then(|previous| run.increase_after(previous, elapsed));
-    let increase = ours.or_else(|| last.run.increase_after(last.index, elapsed));
+    let theirs = last.run.increase_after(last.index, elapsed);
+    let increase = match run.is_back_after(last.run) {
+        true => theirs.or(ours),
+        false => ours.or(theirs),
+    };
     // The counters of two replicas can differ by an offset, so the difference between their values is not an increase.
     let increase = increase.or_else(|| (!is_same_counter).then(|| run.increase_after(index, elapsed).unwrap_or(0.0)));
     written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
@@ -263,6 +284,12 @@ fn histogram_offset(
 ) -> Result<HistogramOffset, ChunkError> {
     let before = &last.run.samples.histograms[last.index];
     let carried = || last.offset.iter().map(|offset| (offset, 1.0));
+    let next = last.run.samples.histograms.get(last.index + 1);
+    if let Some(next) = next.filter(|next| next.at == first.at && run.is_back_after(last.run))
+        && !next.histogram.is_reset_since(&before.histogram)
+    {
+        return Ok(combined(&next.histogram, carried().chain([(&*first.histogram, -1.0)])));
+    }
     let shared = run.samples.histograms[..index].last().filter(|own| own.at == before.at);
     if let Some(shared) = shared {
         return Ok(combined(
