@@ -258,7 +258,7 @@ pub struct Settings {
     )]
     pub ring_algorithm: String,
 
-    /// Maximum concurrent queries; further ones wait in a bounded queue
+    /// Maximum concurrent queries, not counting those of rules; further ones wait in a bounded queue
     #[arg(
         long = "query.concurrency",
         env = "NARTHEX_QUERY_CONCURRENCY",

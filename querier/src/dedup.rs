@@ -73,6 +73,11 @@ struct Read {
 }
 
 impl Read {
+    /// Awaits a call to the sources, for which one HA replica can stand in for another.
+    async fn of_any_replica<T>(&self, call: impl Future<Output = T>) -> T {
+        model::select::replicas::scope(self.replica_labels.clone(), call).await
+    }
+
     /// Makes the warnings of `set` an error, unless a partial response is allowed.
     fn whole(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
         match self.is_strict {
@@ -128,7 +133,10 @@ impl Read {
             sorted: true,
             ..self.replicas_of(&request)
         };
-        let (set, join) = (self.inner.select(replicas).await?, self.join(&request));
+        let (set, join) = (
+            self.of_any_replica(self.inner.select(replicas)).await?,
+            self.join(&request),
+        );
         let change = Regroup::without(&self.replica_labels, request.sorted);
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
@@ -174,12 +182,20 @@ impl Layer for Read {
             algorithm: self.dedup.name(),
             join: self.join(request),
         });
-        let set = self.inner.select_distributed(&replicas, &work).await?;
+        let set = self
+            .of_any_replica(self.inner.select_distributed(&replicas, &work))
+            .await?;
         Ok(set.map(|set| self.whole(set)))
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
-        self.checked(query.run(&*self.inner).await?)
+        let lists_replicas = (query.name.as_ref()).is_some_and(|name| self.replica_labels.contains(name));
+        let call = query.run(&*self.inner);
+        self.checked(if lists_replicas {
+            call.await?
+        } else {
+            self.of_any_replica(call).await?
+        })
     }
 
     async fn on_exemplars(

@@ -4,12 +4,17 @@
 //! the parts to use, so that no raw sample counts twice. Each window then yields the aggregate that suits the function
 //! around the selector. [`narrow`] serves selectors whose value depends on where they fall in a window.
 
+mod point;
+mod estimate;
 mod narrow;
 
+pub(crate) use estimate::tolerates_averages;
+
+use estimate::Method;
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Hints, Resolution, Samples, SelectError, WindowReader, WindowedSamples},
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
 };
 use narrow::{NarrowReader, Selector};
 use std::sync::{Arc, OnceLock};
@@ -20,6 +25,9 @@ use storage::{
     },
     downsample::{Overlapping, Projection, Resolved, Spacing},
 };
+
+/// The minimum age of downsampled data. Younger samples are still in the head.
+pub(crate) const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// A callback that turns non-overlapping downsampled chunks into the samples of one aggregate, such as the sum.
 pub(crate) type ReadChunks = Box<dyn Fn(Vec<Chunk>) -> Box<dyn Samples> + Send + Sync>;
@@ -33,12 +41,14 @@ pub(crate) enum Replicas<'a> {
 }
 
 /// Describes the downsampled data that one read used.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Usage {
     /// The coarsest resolution among the data that was used.
     pub(crate) resolution: i64,
     /// Whether the count and sum of a downsampled window may be wrong.
     pub(crate) is_uncertain: bool,
+    /// Whether the function needs single samples that the windows do not keep.
+    pub(crate) lacks_samples: bool,
 }
 
 /// A callback that runs for each read of a series with aggregate chunks.
@@ -60,15 +70,35 @@ pub(crate) fn project(
     });
     let stored = stored.collect::<Result<Vec<_>, _>>()?;
     let projection = Projection::of(&hints.function);
+    let method = match hints.range_ms {
+        0 => Method::Stored,
+        _ => Method::of(&hints.function),
+    };
+    let is_like_thanos = matches!(join, Replicas::ByChunk(_));
+    let spans_range = || {
+        let chunks = || stored.iter().flatten();
+        chunks().any(|chunk| chunk.min_time <= range.min.saturating_add(resolution))
+            && chunks().any(|chunk| chunk.max_time >= range.max.saturating_sub(resolution))
+    };
+    let purpose = Purpose {
+        // Thanos extrapolates by half a window where a series begins or ends.
+        method: match is_like_thanos && method.follows_time() && !spans_range() {
+            true => Method::Unsupported,
+            false => method,
+        },
+        range,
+        first_step: range.min.saturating_add(hints.range_ms - 1),
+        on_use: Arc::clone(on_use),
+    };
     let (source, by_chunk) = match *join {
-        Replicas::ByWindow(join) => (Source::new(join(replicas), stored, range, on_use), None),
+        Replicas::ByWindow(join) => (Source::new(join(replicas), stored, range, &purpose), None),
         Replicas::ByChunk(join) => {
             let all = stored.concat();
             let view = |projection| {
-                let on_use = Arc::clone(on_use);
+                let purpose = purpose.clone();
                 let read = move |chunks: Vec<Chunk>| {
                     let raw = Box::new(ChunkSamples::new(chunks.clone(), "replica".into()));
-                    let source = Source::new(raw, vec![chunks], TimeRange::ALL, &on_use);
+                    let source = Source::new(raw, vec![chunks], TimeRange::ALL, &purpose);
                     Box::new(View(source, projection, Spacing::Stored)) as Box<dyn Samples>
                 };
                 Arc::from(join(all.clone(), Box::new(read)))
@@ -79,7 +109,7 @@ pub(crate) fn project(
                 raw,
                 Box::new(|chunks| Box::new(ChunkSamples::new(chunks, "replica".into()))),
             );
-            (Source::new(raw, stored, range, on_use), Some(views))
+            (Source::new(raw, stored, range, &purpose), Some(views))
         }
     };
     let view = |projection| Arc::new(View(Arc::clone(&source), projection, Spacing::Even)) as Arc<dyn Samples>;
@@ -92,13 +122,40 @@ pub(crate) fn project(
         resolution,
         selector: Selector {
             projection,
+            method: if is_like_thanos { Method::Stored } else { method },
             range_ms: hints.range_ms,
             lookback_ms,
-            is_like_thanos: matches!(join, Replicas::ByChunk(_)),
+            is_like_thanos,
             coarsest: Resolution::coarsest_for(hints).unwrap_or(lookback_ms),
         },
         held_bytes,
     }))
+}
+
+/// What a selector reads a series for.
+#[derive(Clone)]
+struct Purpose {
+    method: Method,
+    /// The time range of all steps together.
+    range: TimeRange,
+    /// The time at which the range of the first step ends.
+    first_step: Timestamp,
+    on_use: OnUse,
+}
+
+impl Purpose {
+    /// Returns the time range in which the function needs single samples, if there is one.
+    fn needs_samples(&self, raw: &SampleBuffer) -> Option<TimeRange> {
+        match self.method {
+            Method::Stored | Method::Extrapolated | Method::Fitted => None,
+            Method::Weighted | Method::Unsupported => Some(self.range),
+            Method::Newest => {
+                let times = (raw.timestamps.iter().copied()).chain(raw.histograms.iter().map(|sample| sample.at));
+                let newest = times.filter(|at| *at <= self.first_step).fold(self.range.min, i64::max);
+                Some(TimeRange::new(newest, self.range.max))
+            }
+        }
+    }
 }
 
 /// The stored data of a series.
@@ -112,7 +169,7 @@ struct Source {
     /// The result of resolving overlaps among the chunks. Computed lazily by the thread that first evaluates the
     /// series, since it may need decoding.
     resolved: OnceLock<Result<Resolved, SelectError>>,
-    on_use: OnUse,
+    purpose: Purpose,
 }
 
 fn corrupt(error: ChunkError) -> SelectError {
@@ -120,13 +177,13 @@ fn corrupt(error: ChunkError) -> SelectError {
 }
 
 impl Source {
-    fn new(raw: Box<dyn Samples>, stored: Vec<Vec<Chunk>>, range: TimeRange, on_use: &OnUse) -> Arc<Self> {
+    fn new(raw: Box<dyn Samples>, stored: Vec<Vec<Chunk>>, range: TimeRange, purpose: &Purpose) -> Arc<Self> {
         Arc::new(Self {
             raw,
             stored,
             range,
             resolved: OnceLock::new(),
-            on_use: Arc::clone(on_use),
+            purpose: purpose.clone(),
         })
     }
 
@@ -169,9 +226,10 @@ impl Samples for View {
         let (resolved, mut raw) = (source.resolved()?, SampleBuffer::default());
         source.raw.read(range, &mut raw)?;
         let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
-        (source.on_use)(Usage {
+        (source.purpose.on_use)(Usage {
             resolution: used.map(|(_, resolution)| resolution).max().unwrap_or(0),
             is_uncertain: resolved.uncertain().iter().any(|span| span.overlaps(range)),
+            lacks_samples: (source.purpose.needs_samples(&raw)).is_some_and(|needed| has_windows(resolved, needed)),
         });
         let read = resolved.read((*projection, *spacing), &raw, range, buffer);
         read.map_err(corrupt)
@@ -228,6 +286,7 @@ impl Samples for Downsampled {
         let selector = &self.selector;
         let follows_values = matches!(selector.projection, Projection::Counter | Projection::Average);
         let is_needed = selector.coarsest < self.resolution
+            || selector.method.follows_time()
             || (!selector.is_like_thanos && (selector.range_ms == 0 || (follows_values && is_mixed())));
         is_needed.then_some(self)
     }
@@ -256,11 +315,25 @@ impl WindowedSamples for Downsampled {
         let range = with_neighbours(range, self.resolution);
         let (mut samples, mut counts) = (SampleBuffer::default(), SampleBuffer::default());
         self.values.read(range, &mut samples)?;
-        if self.selector.range_ms == 0 {
+        let Selector { range_ms, method, .. } = self.selector;
+        if range_ms == 0 || method.follows_time() || method == Method::Weighted {
             self.counts.read(range, &mut counts)?;
         }
         let spans = Vec::from_iter(self.source.resolved()?.spans());
-        Ok(Box::new(NarrowReader::new(samples, &counts, &spans, self.selector)))
+        let on_use = Arc::clone(&self.source.purpose.on_use);
+        let on_lacking = Box::new(move || {
+            on_use(Usage {
+                lacks_samples: true,
+                ..Usage::default()
+            })
+        });
+        Ok(Box::new(NarrowReader::new(
+            samples,
+            &counts,
+            &spans,
+            self.selector,
+            on_lacking,
+        )))
     }
 }
 

@@ -23,12 +23,15 @@ mod narrowed;
 pub use completeness::{FailureTolerance, Zone};
 pub use pushdown::Scans;
 
+pub(crate) use completeness::{EndpointKind, Holdings};
+
 use crate::{
+    downsampled::NEVER_DOWNSAMPLED_MS,
     merge::{OnFailure as _, stragglers::await_responses},
     metrics::SourceMetrics,
 };
 use assignment::{Peer, Topology};
-use failures::Failures;
+use failures::{Failures, Selection};
 use grace_period::GracePeriod;
 use model::{
     env::Clock,
@@ -54,9 +57,6 @@ use std::{
 };
 use tracing_mutex::parkinglot::RwLock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-/// The minimum age of downsampled data. Younger samples are still in the head.
-const NEVER_DOWNSAMPLED_MS: i64 = 90 * 60_000;
 
 /// What to do when a source fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -149,6 +149,7 @@ struct Options {
     /// The reason why results are incomplete even if every source responds.
     incomplete_reason: Arc<RwLock<Option<&'static str>>>,
     gap_checks: Arc<RwLock<Vec<GapCheck>>>,
+    holdings: Arc<RwLock<Vec<HoldingsLookup>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     uninvolved: Arc<RwLock<Option<Uninvolved>>>,
     /// The replicas that this read leaves out, because they have nothing of its tenant.
@@ -174,6 +175,9 @@ struct Zones {
 
 /// Returns the reasons why data in a time range may be missing from every source.
 type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
+
+/// Returns what the endpoint with a name announced for a tenant's read with some matchers, if that is known.
+type HoldingsLookup = Box<dyn Fn(&str, &Tenant, &[Matcher]) -> Option<Holdings> + Send + Sync>;
 
 /// Reports the replicas that a read has left out. The arguments are the names of the read's replicated sources, and of
 /// those among them that have not failed.
@@ -258,6 +262,11 @@ impl Fanout {
     /// error under [`Policy::Strict`].
     pub fn add_gap_check(&self, check: impl Fn(TimeRange) -> Vec<String> + Send + Sync + 'static) {
         self.options.gap_checks.write().push(Box::new(check));
+    }
+
+    /// Adds a lookup of what endpoints announced, by which a read can do without a failed one.
+    pub(crate) fn add_holdings(&self, lookup: HoldingsLookup) {
+        self.options.holdings.write().push(lookup);
     }
 
     /// Sets the check for replicas that a read has left out. It runs once the sources have responded, with the names
@@ -415,7 +424,8 @@ impl TenantFanout {
         request: &SelectRequest,
         work: Option<&PushDown>,
     ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
-        let (read, mut failures) = (self.read_of(request, work.is_some()), self.failures(request.range)?);
+        let read = self.read_of(request, work.is_some());
+        let mut failures = self.failures_of(&request.matchers, request.range)?;
         let (catalogs, sessions) = match self.needs_catalogs(read) {
             true => Some(
                 self.fetch_catalogs(
@@ -598,6 +608,15 @@ impl TenantFanout {
         }
         failures.check_replicas()?;
         Ok(all)
+    }
+
+    /// Like [`Self::failures`], for a read of the series that `matchers` select.
+    fn failures_of(&self, matchers: &[Matcher], range: TimeRange) -> Result<Failures, SelectError> {
+        let has_endpoints = (self.sources[self.topology.local_count..].iter()).any(|source| !source.replicated);
+        Ok(Failures {
+            selection: has_endpoints.then(|| Selection::new(&self.tenant, matchers)),
+            ..self.failures(range)?
+        })
     }
 
     /// Creates the failure record for a read over `range`. Fails if the policy is strict and data is already known to

@@ -122,7 +122,7 @@ pub(crate) struct Exceeded(pub(crate) String);
 #[derive(Clone, Default)]
 pub(crate) struct Limits {
     pub(crate) values: QueryLimits,
-    purpose: Purpose,
+    pub(crate) purpose: Purpose,
     now: Timestamp,
     refusals: Option<Refusals>,
     /// Whether a repeated identical selection counts against the limits again. Otherwise it is treated as a retry and

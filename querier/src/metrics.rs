@@ -22,6 +22,8 @@ model::metrics! {
         pub(crate) refused: Family<Kind, Counter> as "refused",
         /// Samples read by query evaluation
         pub(crate) samples: Counter as "samples",
+        /// Remote reads and federation requests that left out a time for which only downsampled data is left
+        pub(crate) omitted: Counter as "downsampled_omissions",
         /// Responses with a warning
         pub(crate) warned: Counter as "warned",
     }
@@ -38,7 +40,7 @@ struct Handler {
     handler: &'static str,
 }
 
-/// The label for the kind of request: `query`, `lookup` or `read`.
+/// The label for the kind of request: `query`, `rule`, `lookup` or `read`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Kind {
     pub(crate) kind: &'static str,

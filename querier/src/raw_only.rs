@@ -1,11 +1,16 @@
-//! Reads of raw samples that fail where only downsampled data is left, instead of returning a gap.
+//! Reads of raw samples where only downsampled data is left: they fail or report it, instead of returning a silent gap.
 
-use crate::downsampled::resolve;
+mod omissions;
+
+pub(crate) use omissions::Reporting;
+pub use omissions::omitted;
+
 use model::{
     error::ErrorKind::OnlyDownsampled,
     select::{Layer, Resolution, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, map_batches},
     time::{Moment, TimeRange},
 };
+use omissions::downsampled_span;
 use std::sync::Arc;
 
 /// The parameter of remote read that asks for the check.
@@ -13,6 +18,10 @@ pub const PARAMETER: &str = "require_raw";
 
 /// The response header that confirms the check. Servers that do not know [`PARAMETER`] ignore it.
 pub const HEADER: &str = "x-narthex-require-raw";
+
+/// A request header of remote read that asks for the result of [`omitted`]. The response has it as `MIN,MAX`, in
+/// milliseconds, if anything is omitted.
+pub const OMITTED_HEADER: &str = "x-narthex-omitted";
 
 /// The marker of [`OnlyDownsampled`].
 pub const ONLY_DOWNSAMPLED: &str = OnlyDownsampled.marker();
@@ -42,12 +51,7 @@ impl Layer for RawOnly {
 
 /// Fails if a query over `range` would use a downsampled window of `series`.
 fn check(series: &Series, range: TimeRange) -> Result<(), SelectError> {
-    if series.samples.resolution() == 0 {
-        return Ok(());
-    }
-    let resolved = resolve(&[series.samples.chunks()?], range)?;
-    let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
-    match used.map(|(span, _)| Moment(span.max)).max_by_key(|end| end.0) {
+    match downsampled_span(series, range)?.map(|span| Moment(span.max)) {
         Some(end) => Err(SelectError::Limit(format!(
             "{OnlyDownsampled} of {} up to {end}",
             series.labels

@@ -44,6 +44,9 @@ use std::{
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
+/// How many queries of rules may run at once. A group runs one at a time, so this only bounds the number of threads.
+const RULE_QUERIES_MAX: usize = 128;
+
 /// Serves queries and lookups over the data of a [`SelectTenants`].
 pub struct Querier {
     pub(crate) has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -147,6 +150,11 @@ impl QuerierSettings {
             waiting: self.queue_max,
         }
     }
+
+    /// Returns the bounds of the queue for the queries of rules.
+    pub(crate) fn rule_bounds(&self) -> Bounds {
+        self.bounds(self.queries_max.max(RULE_QUERIES_MAX))
+    }
 }
 
 impl Querier {
@@ -178,9 +186,10 @@ impl Querier {
         let gate = |kind, running| Gate::new(kind, settings.bounds(running), &metrics);
         let lookups = gate("lookup", settings.lookups_max);
         let queries = gate("query", settings.queries_max);
+        let rules = Gate::new("rule", settings.rule_bounds(), &metrics);
         let reads = gate("read", settings.remote_reads_max);
         let engine = Engine::new(engine_options(&settings));
-        let evaluator = Evaluator::new(env.clone(), engine, queries, settings.samples_together_max);
+        let evaluator = Evaluator::new(env.clone(), engine, (queries, rules), settings.samples_together_max);
         let parser = engine_options(&settings).parser_options();
         Arc::new(Self {
             activity,

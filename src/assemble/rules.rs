@@ -2,7 +2,7 @@
 
 use super::{Build, labels, local::Local, translate};
 use crate::ops::metrics::dns;
-use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules, rules::CONCURRENCY_DEFAULT};
+use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use config::{Node, Secret, reload};
@@ -31,10 +31,6 @@ use rules::{
 };
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
-
-/// The number of concurrent rule evaluations allowed beyond the default `--rule.concurrency`, so that this many slow
-/// tenants do not delay the others.
-const SPARE_SLOTS: usize = 64;
 
 /// The rule files, endpoints and relabelling that the ruler's settings refer to, loaded and validated.
 struct Loaded {
@@ -233,17 +229,14 @@ impl Build<'_> {
             parser: translate::querier(settings, env).engine_options().parser_options(),
             peers: flags.has_rules().then(|| Arc::new(peers) as _),
             notifier,
-            concurrency: flags.rule_concurrency,
+            concurrency: match flags.rule_concurrency {
+                0 => usize::MAX,
+                limit => limit,
+            },
             ready,
         };
         let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
         options.groups_dir = Some(settings.data_dir.join("rule-groups"));
-        // Add spare slots only to the default concurrency, so that an explicit limit is never exceeded.
-        if flags.rule_concurrency == CONCURRENCY_DEFAULT
-            && !settings.given.iter().any(|flag| flag == "rule.concurrency")
-        {
-            options.spare_slots = SPARE_SLOTS;
-        }
         // Stored alert series lack the label that names the tenant, because the receiver removes it. Ignore that label
         // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();

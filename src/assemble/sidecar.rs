@@ -90,7 +90,7 @@ pub(crate) fn assemble_sidecar(
         }
     }
 
-    let (described, is_thanos) = (sidecar.clone(), settings.is_thanos());
+    let (described, followed, is_thanos) = (sidecar.clone(), sidecar.clone(), settings.is_thanos());
     let service = StoreService::new(
         sidecar.clone(),
         move || {
@@ -104,6 +104,7 @@ pub(crate) fn assemble_sidecar(
     )
     .with_quota(translate::read_quota(settings, env), env.clone())
     .with_inventory(sidecar.clone())
+    .with_oldest_sample(move || followed.oldest_sample())
     .with_thanos_tenancy(is_thanos)
     .with_default_tenant(settings.tenancy.default_tenant()?)
     .with_concurrency(settings.store.store_concurrency)

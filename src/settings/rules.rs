@@ -1,11 +1,9 @@
 //! The flags of the ruler, with the names that Thanos uses.
 
-use super::values::{duration, positive, positive_duration};
+use super::values::{duration, positive_duration};
 use clap::Args;
 use config::Secret;
 use std::{path::PathBuf, time::Duration};
-
-pub(crate) const CONCURRENCY_DEFAULT: usize = 8;
 
 /// Whether the flag `name` belongs to the ruler.
 pub(crate) fn is_rule_flag(name: &str) -> bool {
@@ -56,9 +54,14 @@ pub struct RuleSettings {
     #[arg(long = "rule.catch-up", env = "NARTHEX_RULE_CATCH_UP", value_name = "DURATION", default_value = "1h", value_parser = duration)]
     pub rule_catch_up: Duration,
 
-    /// Maximum rule groups evaluated on schedule at once, shared fairly among tenants; catching up gets a quarter as many more.
-    /// If not set, up to 64 further tenants may each evaluate one
-    #[arg(long = "rule.concurrency", env = "NARTHEX_RULE_CONCURRENCY", value_name = "COUNT", default_value_t = CONCURRENCY_DEFAULT, value_parser = positive)]
+    /// Maximum rule groups evaluated on schedule at once, shared fairly among tenants; 0 means no limit.
+    /// Catching up gets a quarter as many more
+    #[arg(
+        long = "rule.concurrency",
+        env = "NARTHEX_RULE_CONCURRENCY",
+        value_name = "COUNT",
+        default_value_t = 0
+    )]
     pub rule_concurrency: usize,
 
     /// Restore the `for` state of alerts after an outage of up to this long

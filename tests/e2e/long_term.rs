@@ -10,3 +10,4 @@ mod recovery;
 mod export;
 mod model;
 mod cancellation;
+mod slo;

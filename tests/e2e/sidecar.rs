@@ -499,3 +499,37 @@ fn prometheus_is_reloaded_when_its_files_change() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+#[ignore = "needs prometheus, promtool"]
+fn replica_behind_a_site_querier_covers_for_the_other_since_its_oldest_sample() -> Result<()> {
+    let now = now_ms();
+    let replica = |name: &str, hours: &[i64]| -> Result<_> {
+        let prometheus = Prometheus::with_config(&json!({"global": {"external_labels": {"site": "eu", "ha": name}}}))?;
+        for hours in hours {
+            prometheus.add_block(now - hours * HOUR_MS, 1)?;
+        }
+        let running = prometheus.launch.start()?;
+        Ok((prometheus.sidecar(&[])?.start(&[])?, running, prometheus))
+    };
+    let (old, young) = (replica("a", &[30, 10, 5])?, replica("b", &[10, 5])?);
+    let querier = |flags: &[&str]| Node::narthex(Some("query"))?.start(flags);
+    let site = querier(&[&old.0.endpoint(), &young.0.endpoint()])?;
+    let global = querier(&[&site.endpoint(), "--query.replica-label=ha"])?;
+    let count = |range: &str, dedup: &str| {
+        let query = format!("sum(count_over_time(history[{range}]))");
+        let parameters = [("query", &*query), ("dedup", dedup), ("partial_response", "false")];
+        let body = get(&global.launch, "/api/v1/query", &parameters)?;
+        anyhow::Ok(body["data"]["result"][0]["value"][1].as_str().map(str::to_owned))
+    };
+    eventually(|| {
+        ensure!(count("2d", "false")?.as_deref() == Some("5"));
+        Ok(())
+    })?;
+    old.0.stop()?;
+    eventually(|| {
+        let counts = [count("8h", "true")?, count("8h", "false")?, count("2d", "true")?];
+        ensure!(counts == [Some("1".to_owned()), None, None], "{counts:?}");
+        Ok(())
+    })
+}

@@ -1,6 +1,7 @@
 //! The state of rule groups, as `/api/v1/rules` and Thanos's Rules API report it.
 
 use crate::{
+    error::compat::is_estimate,
     label::Labels,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -71,7 +72,7 @@ pub struct RuleStatus {
     pub query: String,
     /// The labels of the rule and its group.
     pub labels: Labels,
-    /// Why the last evaluation failed.
+    /// Why the last evaluation failed, or else its warning about [estimates](is_estimate); see [`Self::failure`].
     pub last_error: Option<String>,
     /// When the last evaluation began; `None` before the first, when health is unknown.
     pub last_evaluation: Option<Timestamp>,
@@ -79,6 +80,22 @@ pub struct RuleStatus {
     pub evaluation_time: Duration,
     /// The status specific to an alerting rule; `None` for a recording rule.
     pub alerting: Option<AlertingStatus>,
+}
+
+impl RuleStatus {
+    /// Why the last evaluation failed, if it did.
+    pub fn failure(&self) -> Option<&str> {
+        self.last_error.as_deref().filter(|text| !is_estimate(text))
+    }
+
+    /// The rule's `health` in the APIs of Prometheus and Thanos.
+    pub fn health(&self) -> &'static str {
+        match (self.failure(), self.last_evaluation) {
+            (Some(_), _) => "err",
+            (None, Some(_)) => "ok",
+            (None, None) => "unknown",
+        }
+    }
 }
 
 /// A group and the outcome of its last evaluation.

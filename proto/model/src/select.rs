@@ -5,6 +5,7 @@ mod first;
 mod inventory;
 mod layer;
 mod regroup;
+pub mod replicas;
 mod resolution;
 mod window;
 

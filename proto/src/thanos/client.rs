@@ -124,7 +124,8 @@ pub struct StoreClient {
     roster: Arc<Mutex<Option<Bytes>>>,
     program: Arc<Mutex<Program>>,
     shares_calls: Arc<AtomicBool>,
-    replica_labels: Arc<Mutex<Option<wire::ReplicaLabels>>>,
+    /// Narthex's part of the last Info response.
+    announced: Arc<Mutex<wire::NarthexInfo>>,
 }
 
 impl StoreClient {
@@ -147,7 +148,7 @@ impl StoreClient {
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
-            replica_labels: Arc::default(),
+            announced: Arc::default(),
         })
     }
 
@@ -158,7 +159,7 @@ impl StoreClient {
             roster: Arc::default(),
             program: Arc::default(),
             shares_calls: Arc::default(),
-            replica_labels: Arc::default(),
+            announced: Arc::default(),
         })
     }
 
@@ -233,7 +234,12 @@ impl StoreClient {
     /// Returns the replica labels in the last Info response, or `None` if the endpoint evaluates no queries. They are
     /// incomplete for a querier that does not announce them.
     pub fn replica_labels(&self) -> Option<wire::ReplicaLabels> {
-        self.replica_labels.lock().clone()
+        self.announced.lock().replica_labels.clone()
+    }
+
+    /// Returns the time at which a Narthex sidecar's data begins, if its last Info response said so.
+    pub fn oldest_sample(&self) -> Option<i64> {
+        self.announced.lock().oldest_sample
     }
 
     /// Calls the Info API.
@@ -244,9 +250,12 @@ impl StoreClient {
             let is_thanos = response.get_ref().narthex.is_none();
             *self.program.lock() = if is_thanos { Program::Thanos } else { Program::Unknown };
         }
-        let mut info = response.into_inner();
-        let announced = info.narthex.as_mut().and_then(|narthex| narthex.replica_labels.take());
-        *self.replica_labels.lock() = announced.or_else(|| (info.component_type == "query").then(Default::default));
+        let info = response.into_inner();
+        let mut announced = info.narthex.clone().unwrap_or_default();
+        if info.component_type == "query" {
+            announced.replica_labels.get_or_insert_default();
+        }
+        *self.announced.lock() = announced;
         let label_sets = info.label_sets.iter().map(convert::labels_from_wire);
         let mut label_sets = label_sets
             .collect::<Result<Vec<Labels>, _>>()
@@ -322,6 +331,7 @@ impl StoreClient {
             hints: block_hints(&request.blocks),
             response_batch_size: BATCH_SERIES,
             stored_chunks: true,
+            replica_labels: model::select::replicas::labels().to_vec(),
             ..wire::SeriesRequest::default()
         };
         let frames = self.streaming(tenant_request(message, tenant)?, SERIES_PATH).await?;

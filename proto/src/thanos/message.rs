@@ -238,6 +238,9 @@ pub(crate) struct SeriesRequest {
     /// Narthex only: the coarsest resolution to use where nothing up to `max_resolution_window` exists.
     #[prost(int64, tag = "10902")]
     pub(crate) fallback_resolution_window: i64,
+    /// Narthex only: the labels by which the caller deduplicates the response.
+    #[prost(string, repeated, tag = "10903")]
+    pub(crate) replica_labels: Vec<String>,
 }
 
 /// Several series in one frame.
@@ -394,6 +397,9 @@ pub(crate) struct NarthexInfo {
     pub(crate) isolates_tenants: bool,
     #[prost(message, optional, tag = "2")]
     pub(crate) replica_labels: Option<ReplicaLabels>,
+    /// The time at which a sidecar's data begins. Unlike `StoreInfo::min_time`, it never excludes the sidecar from a read.
+    #[prost(int64, optional, tag = "3")]
+    pub(crate) oldest_sample: Option<i64>,
 }
 
 /// The labels by which a process's queries deduplicate HA pairs.

@@ -81,6 +81,7 @@ pub struct StoreService {
     evaluate: Option<query::Evaluate>,
     has_disjoint_sites: bool,
     replica_labels: Option<Arc<dyn Fn() -> wire::ReplicaLabels + Send + Sync>>,
+    oldest_sample: Arc<dyn Fn() -> Option<i64> + Send + Sync>,
     /// The label sets that a querier last announced while it knew them.
     known_label_sets: Arc<Mutex<Vec<Labels>>>,
 }
@@ -109,6 +110,7 @@ impl StoreService {
             evaluate: None,
             has_disjoint_sites: false,
             replica_labels: None,
+            oldest_sample: Arc::new(|| None),
             known_label_sets: Arc::default(),
         }
     }
@@ -168,6 +170,12 @@ impl StoreService {
         let view = self.thanos_view.as_ref().filter(|_| !caller.is_native);
         let select = view.unwrap_or(&self.select).tenant_at(&caller.tenant, resolution);
         Ok((caller, select))
+    }
+
+    /// Announces the time at which a sidecar's data begins, so that queriers know for which times it covers its HA replica.
+    pub fn with_oldest_sample(mut self, oldest: impl Fn() -> Option<i64> + Send + Sync + 'static) -> Self {
+        self.oldest_sample = Arc::new(oldest);
+        self
     }
 
     /// Sets the limit of concurrent Series calls.
@@ -298,6 +306,7 @@ async fn info(service: StoreService, _request: Request<wire::InfoRequest>) -> Re
         narthex: Some(wire::NarthexInfo {
             isolates_tenants: true,
             replica_labels: service.replica_labels.as_ref().map(|labels| labels()),
+            oldest_sample: (service.oldest_sample)(),
         }),
     })
 }
@@ -444,11 +453,14 @@ async fn serve_series(
     };
     let is_divided = select_request.origin().is_some();
     let usage = (wants_stats == Some(true)).then(Arc::default);
-    let set = counted(
-        usage.clone(),
-        open(select, select_request, &request.without_replica_labels),
-    )
-    .await;
+    // Thanos names its replica labels only as those to remove.
+    let replica_labels = match request.stored_chunks {
+        true => &request.replica_labels,
+        false => &request.without_replica_labels,
+    };
+    let opened = open(select, select_request, &request.without_replica_labels);
+    let opened = model::select::replicas::scope(replica_labels[..].into(), opened);
+    let set = counted(usage.clone(), opened).await;
     let set = set.map_err(|error| convert::status_of(&error))?;
     let frames = Frames::new(set, &request, shard, blocks.is_some(), permit, service.encode);
     let frames = if is_divided { frames.with_blocks_first() } else { frames };

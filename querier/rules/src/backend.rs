@@ -78,6 +78,23 @@ pub trait Source: Send + Sync {
     ) -> BoxFuture<'a, Result<Value, Failure>> {
         self.query(tenant, expr, at, partial)
     }
+
+    /// Evaluates a rule's own expression like [`Self::query_exact`] if `is_stored` is set, and otherwise like
+    /// [`Self::query`]. Returns the query's warnings too.
+    fn query_rule<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+        is_stored: bool,
+    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
+        let value = match is_stored {
+            true => self.query_exact(tenant, expr, at, partial),
+            false => self.query(tenant, expr, at, partial),
+        };
+        Box::pin(async { Ok((value.await?, Vec::new())) })
+    }
 }
 
 /// Stores the output of rules.
@@ -93,9 +110,7 @@ pub trait Sink: Send + Sync {
 }
 
 /// Turns a panic in `query` into a failure. Rule groups are services, and a tenant's query must not stop the process.
-fn isolated<'a>(
-    query: impl Future<Output = Result<Value, Failure>> + Send + 'a,
-) -> BoxFuture<'a, Result<Value, Failure>> {
+fn isolated<'a, T>(query: impl Future<Output = Result<T, Failure>> + Send + 'a) -> BoxFuture<'a, Result<T, Failure>> {
     let failure = |_| Failure::Permanent("internal error: the query panicked".into());
     Box::pin(
         AssertUnwindSafe(query)
@@ -123,6 +138,20 @@ impl Source for Querier {
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
         isolated(async move { Ok(self.evaluate_internal(tenant, instant(expr, at), partial).await?.value) })
+    }
+
+    fn query_rule<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+        _is_stored: bool,
+    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
+        isolated(async move {
+            let result = self.evaluate(tenant, instant(expr, at), partial).await?;
+            Ok((result.value, result.warnings))
+        })
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 use model::{
     admission::Gate,
     env::{Clock, Spawn},
-    error::compat::has_only_conflicts,
+    error::compat::{has_only_conflicts, is_estimate},
     label::Labels,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
@@ -160,6 +160,9 @@ struct Inputs {
     services: Arc<Services>,
 }
 
+/// The samples of a rule's query, and its warning if downsampled data may have made them wrong.
+type Queried = (Vec<VectorSample>, Option<String>);
+
 fn milliseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
@@ -291,9 +294,10 @@ impl Group {
     }
 
     /// Returns the output of one of the group's recording rules at `at`, without storing it or changing any state.
-    pub(crate) async fn record(&self, rule: &RuleSpec, at: Timestamp) -> Result<Vec<VectorSample>, Failure> {
+    pub(crate) async fn record(&self, rule: &RuleSpec, at: Timestamp) -> Result<Queried, Failure> {
         let mut memory = memory::RuleMemory::new(self.inputs.lease());
-        Ok(rule::record(&self.inputs, rule, at, &mut memory).await?.0)
+        let (samples, warning) = self.inputs.query_rule(rule, at).await?;
+        Ok((rule::named(&self.inputs, rule, samples, &mut memory)?.0, warning))
     }
 
     /// Returns a future that periodically resends the firing alerts, except watchdogs, until it is dropped. This stops
@@ -426,6 +430,18 @@ impl Inputs {
             .spec
             .query_offset_ms
             .unwrap_or(milliseconds(self.context.options.query_offset))
+    }
+
+    /// Runs a rule's expression for the evaluation at `at`.
+    async fn query_rule(&self, rule: &RuleSpec, at: Timestamp) -> Result<Queried, Failure> {
+        let (source, at, partial) = (&self.context.source, self.data_time(at), self.spec.partial_response);
+        let query = source.query_rule(&self.tenant, &rule.expr, at, partial, rule.alerting.is_none());
+        let (value, mut warnings) = query.await?;
+        warnings.retain(|warning| is_estimate(warning));
+        Ok((
+            backend::vector(value)?,
+            (!warnings.is_empty()).then(|| warnings.join("; ")),
+        ))
     }
 
     async fn vector(&self, expr: &str, at: Timestamp) -> Result<Vec<VectorSample>, Failure> {

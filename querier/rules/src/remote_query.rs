@@ -85,10 +85,10 @@ struct Series {
 /// The outcome of a query on one server.
 enum Attempt {
     /// A complete result, or an error that any other server would return too. No further server is tried.
-    Final(Result<Data, Failure>),
+    Final(Result<Response, Failure>),
     /// A partial result. After this or any later variant, the next server is tried. If no server does better, the
     /// earliest of these variants is used.
-    Partial(Data),
+    Partial(Response),
     Refused(String),
     Unavailable(String),
 }
@@ -175,17 +175,15 @@ impl RemoteQuery {
             Err(Failure::Temporary(error)) => return Attempt::Unavailable(error),
             Err(failure) => return Attempt::Final(Err(failure)),
         };
-        let Response { data, warnings } = match response {
+        let response = match response {
             Ok(response) => response,
             Err(error) => return unavailable(error.to_string()),
         };
         // A server that does not know `partial_response` reports missing data as a warning.
-        match warnings
-            .into_iter()
-            .find(|warning| !compat::is_annotation(warning) && compat::is_gap(warning))
-        {
-            None => Attempt::Final(Ok(data)),
-            Some(_) if partial => Attempt::Partial(data),
+        let is_gap = |warning: &&String| !compat::is_annotation(warning) && compat::is_gap(warning);
+        match response.warnings.iter().find(is_gap).cloned() {
+            None => Attempt::Final(Ok(response)),
+            Some(_) if partial => Attempt::Partial(response),
             Some(warning) => unavailable(warning),
         }
     }
@@ -207,7 +205,7 @@ impl RemoteQuery {
 
     /// Tries the servers in turn until one returns a complete result or a final error. That server is preferred for
     /// later queries.
-    async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Data, Failure> {
+    async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Response, Failure> {
         let servers = self.servers.read().clone();
         let first = self.choose(&servers).await;
         let mut best = Err(Failure::Temporary("no query endpoint is known".to_owned()));
@@ -217,7 +215,7 @@ impl RemoteQuery {
                     self.preferred.store(index, Ordering::Relaxed);
                     return outcome;
                 }
-                (_, Ok(data)) | (Attempt::Partial(data), _) => Ok(data),
+                (_, Ok(response)) | (Attempt::Partial(response), _) => Ok(response),
                 (Attempt::Refused(error), _) | (_, Err(Failure::Permanent(error))) => Err(Failure::Permanent(error)),
                 (Attempt::Unavailable(error), _) => Err(Failure::Temporary(error)),
             };
@@ -248,7 +246,7 @@ impl Source for RemoteQuery {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        Box::pin(async move { value(self.query_any(tenant, expr, at, partial).await?, at) })
+        Box::pin(async move { value(self.query_any(tenant, expr, at, partial).await?.data, at) })
     }
 
     fn query_exact<'a>(
@@ -258,19 +256,32 @@ impl Source for RemoteQuery {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
+        Box::pin(async move { Ok(self.query_rule(tenant, expr, at, partial, true).await?.0) })
+    }
+
+    fn query_rule<'a>(
+        &'a self,
+        tenant: &'a Tenant,
+        expr: &'a str,
+        at: Timestamp,
+        partial: bool,
+        is_stored: bool,
+    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
         let further = move |expr: String| async move {
-            match self.query_any(tenant, &expr, at, partial).await? {
+            match self.query_any(tenant, &expr, at, partial).await?.data {
                 Data::Vector(series) => vector(series, at),
                 _ => Err(invalid()),
             }
         };
         Box::pin(async move {
-            match self.query_any(tenant, expr, at, partial).await? {
-                Data::Vector(series) => layout::complete(expr, vector(series, at)?, further)
-                    .await
-                    .map(Value::Vector),
-                data => value(data, at),
-            }
+            let Response { data, warnings } = self.query_any(tenant, expr, at, partial).await?;
+            let value = match data {
+                Data::Vector(series) if is_stored => {
+                    Value::Vector(layout::complete(expr, vector(series, at)?, further).await?)
+                }
+                data => value(data, at)?,
+            };
+            Ok((value, warnings))
         })
     }
 }

@@ -71,7 +71,7 @@ pub struct RulerParts {
     pub peers: Option<Arc<dyn Peers>>,
     /// The notifier, used to list the current Alertmanager URLs.
     pub notifier: Arc<Notifier>,
-    /// The most groups that are evaluated at once.
+    /// The most groups that are evaluated at once; `usize::MAX` for no limit.
     pub concurrency: usize,
     /// Evaluation begins when this becomes true.
     pub ready: watch::Receiver<bool>,
@@ -168,8 +168,13 @@ fn gate(running: usize, report: impl Fn(usize, usize) + Send + Sync + 'static) -
     Gate::new("rule group", bounds, report)
 }
 
-fn catch_up_concurrency(concurrency: usize) -> usize {
-    concurrency.div_ceil(4)
+/// Returns the slots for catching up, and the spare ones in addition. Catching up is background work, so it is limited
+/// even if evaluation is not.
+fn catch_up_slots(concurrency: usize, spare_slots: usize) -> (usize, usize) {
+    match concurrency {
+        usize::MAX => (2, 16),
+        _ => (concurrency.div_ceil(4), spare_slots / 4),
+    }
 }
 
 impl Ruler {
@@ -214,14 +219,12 @@ impl Ruler {
         }
         let registry = registry.sub_registry_with_prefix("narthex_rule");
         let (metrics, quota) = (Metrics::new(registry), Quota::new(env.memory(), Consumer::Rules, 0));
+        let (shared, spare) = catch_up_slots(concurrency, options.spare_slots);
         let services = Services {
             expander: Some(Expander::new(env, quota.clone(), registry)),
             quota: Some(quota),
             spawn: Some(env.spawn.clone()),
-            catch_up_slots: Some(gate(
-                catch_up_concurrency(concurrency) + options.spare_slots / 4,
-                |_, _| {},
-            )),
+            catch_up_slots: Some(gate(shared + spare, |_, _| {})),
             ignored_labels: options.restore_ignored_labels,
             watchdog_fired: metrics.watchdog_fired.clone(),
             intervals: Default::default(),
@@ -237,7 +240,7 @@ impl Ruler {
             peers,
             notifier,
             spare_slots: options.spare_slots,
-            slots: gate(concurrency + options.spare_slots, move |_, count| {
+            slots: gate(concurrency.saturating_add(options.spare_slots), move |_, count| {
                 _ = waiting.set(count as i64)
             }),
             listings: Quota::new(env.memory(), Consumer::Reads, 0),
@@ -412,7 +415,8 @@ impl Ruler {
         let reserved = |slots: usize, spare: usize| if spare > 0 { spare } else { others.min(slots / 2) };
         self.slots.reserve(reserved(self.concurrency, self.spare_slots));
         if let Some(slots) = &self.services.catch_up_slots {
-            slots.reserve(reserved(catch_up_concurrency(self.concurrency), self.spare_slots / 4));
+            let (shared, spare) = catch_up_slots(self.concurrency, self.spare_slots);
+            slots.reserve(reserved(shared, spare));
         }
     }
 

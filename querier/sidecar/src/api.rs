@@ -6,6 +6,7 @@ use model::{
     label::Labels,
     quota,
     select::SelectError,
+    time::Timestamp,
 };
 use reqwest::{RequestBuilder, Response, Url};
 use rules::client::{self, Client, HttpConfig};
@@ -126,7 +127,20 @@ impl Prometheus {
         path: &str,
         query: &[(&str, String)],
     ) -> Result<Reply<T>, SelectError> {
-        let url = format!("{}/api/v1/{path}", self.base);
+        serde_json::from_slice(&self.body(&format!("api/v1/{path}"), query).await?)
+            .map_err(|error| self.error(format_args!("invalid response of /api/v1/{path}: {error}")))
+    }
+
+    /// Returns the time of the oldest sample according to the server's metrics, or the present if it has no samples.
+    pub(crate) async fn oldest_sample(&self) -> Option<Timestamp> {
+        let body = model::env::within(&*self.clock, self.probe_timeout, self.body("metrics", &[])).await?;
+        let text = String::from_utf8(body.ok()?).ok()?;
+        let seconds = (text.lines()).find_map(|line| line.strip_prefix("prometheus_tsdb_lowest_timestamp_seconds "))?;
+        Some(((seconds.parse::<f64>().ok()? * 1e3) as Timestamp).min(self.clock.now()))
+    }
+
+    async fn body(&self, path: &str, query: &[(&str, String)]) -> Result<Vec<u8>, SelectError> {
+        let url = format!("{}/{path}", self.base);
         let response = self.client.get(&url, |request| request.query(query)).await;
         let (mut response, mut body) = (self.checked(response).await?, Vec::new());
         while let Some(chunk) = response
@@ -142,8 +156,7 @@ impl Prometheus {
             quota::hold(chunk.len() * DECODED_BYTES_PER_BYTE)?;
             body.extend_from_slice(&chunk);
         }
-        serde_json::from_slice(&body)
-            .map_err(|error| self.error(format_args!("invalid response of /api/v1/{path}: {error}")))
+        Ok(body)
     }
 
     pub(crate) async fn post(

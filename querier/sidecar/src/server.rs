@@ -31,6 +31,9 @@ use tracing_mutex::parkinglot::RwLock;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Pause between reads of Prometheus's metrics, which can be large.
+const METRICS_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Settings of a [`Sidecar`].
 #[derive(Debug, Clone)]
 pub struct SidecarSettings {
@@ -50,6 +53,7 @@ pub struct Sidecar {
     /// The last Prometheus set-up that passed the safety checks. It is kept while Prometheus is down, so that queriers
     /// know which data is missing.
     setup: RwLock<Option<Setup>>,
+    oldest_sample: RwLock<Option<Timestamp>>,
     ready: watch::Sender<bool>,
     is_up: Gauge,
 }
@@ -68,6 +72,7 @@ impl Sidecar {
             settings,
             env: env.clone(),
             setup: RwLock::default(),
+            oldest_sample: RwLock::default(),
             ready: watch::Sender::new(false),
             is_up,
         }
@@ -81,7 +86,7 @@ impl Sidecar {
     /// Keeps reading and checking Prometheus's set-up. Returns only if the first set-up read is unsafe; a set-up that
     /// becomes unsafe later pauses uploads.
     pub async fn follow(&self) -> anyhow::Error {
-        let mut last_error = String::new();
+        let (mut last_error, mut metrics_due) = (String::new(), Duration::ZERO);
         loop {
             let error = match self.refresh().await {
                 Ok(Ok(_)) => String::new(),
@@ -91,6 +96,15 @@ impl Sidecar {
             };
             if !error.is_empty() && error != last_error {
                 tracing::warn!(error, "waiting for Prometheus");
+            }
+            if !error.is_empty() {
+                // Prometheus may come back with an empty disk.
+                metrics_due = Duration::ZERO;
+            } else if metrics_due <= self.env.clock.monotonic()
+                && let Some(oldest) = self.prometheus.oldest_sample().await
+            {
+                *self.oldest_sample.write() = Some(oldest);
+                metrics_due = self.env.clock.monotonic() + METRICS_INTERVAL;
             }
             self.is_up.set(error.is_empty().into());
             self.ready.send_replace(error.is_empty());
@@ -160,6 +174,11 @@ impl Sidecar {
             label_sets,
             ..self.describe()?
         })
+    }
+
+    /// Returns the time at which the data of Prometheus begins, if its metrics have said so.
+    pub fn oldest_sample(&self) -> Option<Timestamp> {
+        *self.oldest_sample.read()
     }
 
     fn min_time(&self) -> Timestamp {

@@ -2,31 +2,48 @@
 
 use super::{gap_fill::join_replicas, penalty::PenaltySamples};
 use crate::{
-    downsampled::{OnUse, Replicas, Usage, project},
+    downsampled::{OnUse, Replicas, Usage, project, tolerates_averages},
     settings::Dedup,
 };
 use model::{
-    error::compat::DOWNSAMPLED,
+    error::compat::{ANNOTATION, DOWNSAMPLED},
     sample::SampleBuffer,
     select::{Chunk, Hints, Resolution, Samples, SelectError},
     time::TimeRange,
 };
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicI64, Ordering},
+use promql::ast::Expr;
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 use storage::downsample::Projection;
+use tracing_mutex::parkinglot::Mutex;
 
 /// How one query reads downsampled data, and what it has encountered so far.
 pub(crate) struct Downsampling {
     pub(crate) resolution: Resolution,
     lookback_ms: i64,
+    /// Whether the query's result may depend on start timestamps.
+    uses_starts: bool,
     /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
     fallback_ms: AtomicI64,
-    /// Whether a result value depends on a downsampled count or sum that may be wrong.
-    is_uncertain: AtomicBool,
-    /// Set once a function that can use start timestamps has read downsampled windows, which have no start timestamps.
-    lacks_starts: AtomicBool,
+    flaws: Mutex<BTreeSet<Flaw>>,
+}
+
+/// A reason why a result from downsampled data may be wrong.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Flaw {
+    /// A value depends on a count or sum that may be wrong.
+    Overlap,
+    /// A function that uses start timestamps has read windows, which have none.
+    NoStarts,
+    /// This function needs single samples.
+    NoSamples(String),
+    /// A selector in a subquery is narrower than the windows that it has read.
+    Subquery,
 }
 
 /// The functions whose result depends on start timestamps.
@@ -39,13 +56,13 @@ impl Downsampling {
         words.any(|word| START_FUNCTIONS.contains(&word))
     }
 
-    pub(crate) fn new(resolution: Resolution, lookback_ms: i64) -> Arc<Self> {
+    pub(crate) fn new(resolution: Resolution, lookback_ms: i64, uses_starts: bool) -> Arc<Self> {
         Arc::new(Self {
             resolution,
             lookback_ms,
+            uses_starts,
             fallback_ms: AtomicI64::new(0),
-            is_uncertain: AtomicBool::new(false),
-            lacks_starts: AtomicBool::new(false),
+            flaws: Mutex::default(),
         })
     }
 
@@ -61,18 +78,33 @@ impl Downsampling {
         ))
     }
 
-    /// Returns the warning for overlapping data that could not be combined exactly, if there was any.
-    pub(crate) fn warning(&self) -> Option<String> {
-        let text = "counts, sums and averages in this result may be inexact: downsampled windows overlap other data, \
-                    such as backfill, that may repeat some of their samples";
-        self.is_uncertain.load(Ordering::Relaxed).then(|| text.to_owned())
-    }
-
-    /// Returns a warning if a function that uses start timestamps has read downsampled data, which has none.
-    pub(crate) fn starts_warning(&self) -> Option<String> {
-        let text = "part of this result comes from downsampled data, which has no start timestamps: \
-                    rates and increases may be too low, most of all those of stored histogram deltas";
-        self.lacks_starts.load(Ordering::Relaxed).then(|| text.to_owned())
+    /// Returns the warnings for the result. They are annotations, because no source is missing: a strict query and a rule
+    /// still succeed. `parse` returns the query's syntax tree.
+    pub(crate) fn warnings(&self, parse: impl FnOnce() -> Option<Expr>) -> Vec<String> {
+        let describe = |flaw: &Flaw| match flaw {
+            Flaw::Overlap => format!(
+                "counts, sums and averages in this result may be inexact: {DOWNSAMPLED} windows overlap other data, \
+                 such as backfill, that may repeat some of their samples"
+            ),
+            Flaw::NoStarts => format!(
+                "part of this result comes from {DOWNSAMPLED} data, which has no start timestamps: \
+                 rates and increases may be too low, most of all those of stored histogram deltas"
+            ),
+            Flaw::NoSamples(function) => format!(
+                "the result of {function} may be wrong: it needs single samples, and part of its range was read \
+                 from {DOWNSAMPLED} data"
+            ),
+            Flaw::Subquery => format!(
+                "the result of a subquery may be wrong: part of its range was read from {DOWNSAMPLED} data, \
+                 whose averages hide peaks"
+            ),
+        };
+        let mut flaws = std::mem::take(&mut *self.flaws.lock());
+        if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
+            flaws.remove(&Flaw::Subquery);
+        }
+        let annotate = |flaw| format!("{ANNOTATION}warning: {}", describe(flaw));
+        flaws.iter().map(annotate).collect()
     }
 
     /// Joins the replicas of a series.
@@ -91,16 +123,22 @@ impl Downsampling {
             Projection::of(&hints.function),
             Projection::Count | Projection::Sum | Projection::Average
         );
-        let needs_starts = START_FUNCTIONS.contains(&hints.function.as_str());
+        let needs_starts = self.uses_starts && START_FUNCTIONS.contains(&hints.function.as_str());
+        let function = hints.function.clone();
+        // A subquery's range is open on the left, so its first step always has a lead.
+        let subquery_resolution = (hints.lead_ms > 0).then(|| Resolution::coarsest_for(hints).unwrap_or(0));
         let on_use: OnUse = Arc::new(move |usage: Usage| {
-            if usage.resolution > 0 && needs_starts {
-                this.lacks_starts.store(true, Ordering::Relaxed);
-            }
             if usage.resolution > preferred {
                 this.fallback_ms.fetch_max(usage.resolution, Ordering::Relaxed);
             }
-            if usage.is_uncertain && needs_sums {
-                this.is_uncertain.store(true, Ordering::Relaxed);
+            let flaws = [
+                (usage.is_uncertain && needs_sums).then_some(Flaw::Overlap),
+                (usage.resolution > 0 && needs_starts).then_some(Flaw::NoStarts),
+                usage.lacks_samples.then(|| Flaw::NoSamples(function.clone())),
+                (subquery_resolution.is_some_and(|coarsest| usage.resolution > coarsest)).then_some(Flaw::Subquery),
+            ];
+            for flaw in flaws.into_iter().flatten() {
+                this.flaws.lock().insert(flaw);
             }
         });
         let penalty = |chunks, read| Box::new(PenaltySamples::of_chunks(chunks, read, hints)) as Box<dyn Samples>;

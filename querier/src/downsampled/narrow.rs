@@ -1,83 +1,26 @@
 //! Evaluates a selector whose value depends on where it falls in a window: an instant selector, a range that is too
-//! short to hold the windows it needs, such as `rate(x[5m])` on 1h data, or a range in which the resolution changes.
+//! short to hold the windows it needs, such as `rate(x[5m])` on 1h data, or a range in which the resolution changes or
+//! the series begins or ends.
 //!
 //! The samples of a window are assumed to be spread evenly over it. Raw parts of the series are returned as they are.
 
+use super::{
+    estimate::{Method, Values, extrapolated, sample_count, weighted},
+    point::{Point, Value, share},
+};
 use model::{
-    histogram::{Histogram, ResetHint},
-    sample::{HistogramSample, SampleBuffer, is_stale},
+    sample::SampleBuffer,
     select::{WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 use storage::{chunk::windows::window_of, downsample::Projection};
-
-#[derive(Clone)]
-enum Value {
-    Float(f64),
-    Histogram(Arc<Histogram>),
-}
-
-impl Value {
-    fn is_stale(&self) -> bool {
-        match self {
-            Self::Float(value) => is_stale(*value),
-            Self::Histogram(histogram) => is_stale(histogram.sum),
-        }
-    }
-
-    fn scaled(&self, factor: f64) -> Self {
-        match self {
-            _ if factor == 1.0 => self.clone(),
-            Self::Float(value) => Self::Float(value * factor),
-            Self::Histogram(histogram) => {
-                let mut scaled = Histogram::clone(histogram);
-                scaled.multiply(factor);
-                Self::Histogram(Arc::new(scaled))
-            }
-        }
-    }
-
-    /// Interpolates between this value and `next`, at the fraction `share` of the distance. If a counter was reset in
-    /// between, it is assumed to have restarted from zero right after this value.
-    fn towards(&self, next: &Self, share: f64, is_counter: bool) -> Option<Self> {
-        match (self, next) {
-            (Self::Float(from), Self::Float(to)) if is_counter && to < from => Some(next.scaled(share)),
-            (Self::Float(from), Self::Float(to)) => Some(Self::Float(from + (to - from) * share)),
-            (Self::Histogram(from), Self::Histogram(to)) => {
-                let mut between = Histogram::clone(to);
-                if is_counter && to.is_reset_since(from) {
-                    between.multiply(share);
-                    between.reset_hint = ResetHint::Unknown;
-                } else {
-                    between.subtract(from).ok()?;
-                    between.multiply(share);
-                    between.add(from).ok()?;
-                    between.reset_hint = if is_counter { ResetHint::NotReset } else { to.reset_hint };
-                }
-                Some(Self::Histogram(Arc::new(between)))
-            }
-            _ => None,
-        }
-    }
-
-    fn push(self, at: Timestamp, out: &mut SampleBuffer) {
-        match self {
-            _ if self.is_stale() => {}
-            Self::Float(value) => out.push_float(at, value),
-            Self::Histogram(histogram) => out.histograms.push(HistogramSample {
-                at,
-                start: 0,
-                histogram,
-            }),
-        }
-    }
-}
 
 /// The properties of a PromQL selector that decide how downsampled data is read for it.
 #[derive(Clone, Copy)]
 pub(super) struct Selector {
     pub(super) projection: Projection,
+    pub(super) method: Method,
     /// The width of a range selector; 0 for an instant selector.
     pub(super) range_ms: i64,
     pub(super) lookback_ms: i64,
@@ -87,32 +30,26 @@ pub(super) struct Selector {
     pub(super) is_like_thanos: bool,
 }
 
-/// A downsampled window or a raw sample.
-struct Point {
-    /// The time span that the point covers; its timestamp is the end.
-    span: TimeRange,
-    /// The resolution of the data that the point belongs to; 0 for raw data.
-    resolution: i64,
-    value: Value,
-    /// The range of evaluation times at which an instant selector returns this point, if no other point follows.
-    alive: TimeRange,
-}
-
 pub(super) struct NarrowReader {
     points: Vec<Point>,
     /// The indexes of the points that differ in resolution from the one before.
     changes: Vec<usize>,
+    /// The indexes of the downsampled windows in which the series begins or ends, if the function depends on that.
+    edges: Vec<usize>,
     selector: Selector,
+    /// Called if the windows in a range lack values that the function needs, and that their raw samples had.
+    on_lacking: Box<dyn Fn()>,
 }
 
 impl NarrowReader {
     /// Creates a reader. `spans` are the ascending time ranges that downsampled windows cover, with their resolutions.
-    /// `counts` has the number of samples in each window, for an instant selector.
+    /// `counts` has the number of samples in each window, if the selector needs it.
     pub(super) fn new(
         samples: SampleBuffer,
         counts: &SampleBuffer,
         mut spans: &[(TimeRange, i64)],
         selector: Selector,
+        on_lacking: Box<dyn Fn()>,
     ) -> Self {
         let floats = samples
             .timestamps
@@ -124,6 +61,7 @@ impl NarrowReader {
             .collect();
         values.sort_by_key(|(at, _)| *at);
         let mut previous = Timestamp::MIN;
+        let mut counts = counts.timestamps.iter().zip(&counts.values).peekable();
         let point = |(at, value): (Timestamp, Value)| {
             while spans.first().is_some_and(|(span, _)| span.max < at) {
                 spans = &spans[1..];
@@ -134,10 +72,14 @@ impl NarrowReader {
             });
             let span = TimeRange::new(start.max(previous.saturating_add(1)).min(at), at);
             previous = at;
+            let own = std::iter::from_fn(|| counts.next_if(|(time, _)| **time <= at));
             Point {
                 span,
+                sampled: span,
+                at,
                 resolution,
                 value,
+                count: own.map(|(_, count)| count).sum(),
                 alive: TimeRange::new(span.min, at.saturating_add(selector.lookback_ms - 1)),
             }
         };
@@ -145,10 +87,18 @@ impl NarrowReader {
         let changes = (1..points.len()).filter(|index| points[*index].resolution != points[index - 1].resolution);
         let mut reader = Self {
             changes: changes.collect(),
+            edges: Vec::new(),
             points,
             selector,
+            on_lacking,
         };
-        reader.find_ends(counts);
+        reader.find_ends();
+        for point in reader.points.iter_mut().filter(|_| selector.method.follows_time()) {
+            point.at = match selector.projection {
+                Projection::Counter => point.sampled.max,
+                _ => point.sampled.min.midpoint(point.sampled.max),
+            };
+        }
         reader
     }
 
@@ -166,42 +116,44 @@ impl NarrowReader {
     /// Windows have no stale markers, so a series ends when its next sample would have been due. A chunk records the
     /// times of its first and last sample. For a gap inside a chunk, those times are estimated from the window's sample
     /// count.
-    fn find_ends(&mut self, counts: &SampleBuffer) {
-        let count = |point: &Point| Some(counts.values[counts.timestamps.binary_search(&point.span.max).ok()?]);
+    fn find_ends(&mut self) {
         for index in 0..self.points.len() {
             let (begins, ends) = (!self.is_continued(index), !self.is_continued(index + 1));
             let point = &self.points[index];
-            let Some(own) = (point.resolution > 0 && (begins || ends))
-                .then(|| count(point))
-                .flatten()
-            else {
+            if point.resolution == 0 || !(begins || ends) {
                 continue;
-            };
+            }
+            self.edges.extend(self.selector.method.follows_time().then_some(index));
+            let own = point.count;
+            if own <= 0.0 {
+                continue;
+            }
             let (span, window) = (point.span, window_of(point.span.max, point.resolution));
             let (is_start_known, is_end_known) = (span.min > window.min, span.max < window.max);
             let length = span.max.saturating_sub(span.min) as f64;
             let neighbours = self.points[index.saturating_sub(2)..].iter().take(5);
             let neighbours = neighbours.filter(|other| other.resolution == point.resolution);
-            let interval = match neighbours.filter_map(count).fold(own, f64::max) {
+            let interval = match neighbours.map(|other| other.count).fold(own, f64::max) {
                 _ if begins && is_end_known && own > 1.0 => length / (own - 1.0),
                 fullest => point.resolution as f64 / fullest,
             };
-            let filled = (own * interval) as i64;
+            let filled = ((own * interval) as i64).max(1);
             let due = (interval.round() as i64).clamp(1, self.selector.lookback_ms.max(1));
-            let mut alive = TimeRange::new(span.min, span.max.saturating_add(due - 1));
+            let mut sampled = span;
             if ends && !begins && !is_end_known {
-                alive.max = alive.max.min(span.min.saturating_add(filled).saturating_add(due - 1));
+                sampled.max = span.max.min(span.min.saturating_add(filled));
             }
             if begins && !ends && !is_start_known {
-                alive.min = alive.min.max(span.max.saturating_sub(filled).saturating_add(1));
+                sampled.min = span.max.saturating_sub(filled - 1).clamp(span.min, span.max);
             }
-            self.points[index].alive = alive;
+            let alive = TimeRange::new(sampled.min, sampled.max.saturating_add(due - 1));
+            (self.points[index].sampled, self.points[index].alive) = (sampled, alive);
         }
     }
 
     /// The number of points with timestamps up to `at`.
     fn count_until(&self, at: Timestamp) -> usize {
-        self.points.partition_point(|point| point.span.max <= at)
+        self.points.partition_point(|point| point.at <= at)
     }
 
     /// Appends the newest point for an instant selector. A downsampled window's value applies until the next window
@@ -261,69 +213,110 @@ impl NarrowReader {
         }
     }
 
-    /// Appends the points from `first` up to the next change of resolution, unmodified. Returns the last evaluation
-    /// time for which they are valid.
-    fn unchanged(&self, first: usize, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
+    /// Returns the points whose time spans overlap `window`.
+    fn overlapping(&self, window: TimeRange) -> &[Point] {
+        let rest = &self.points[self.points.partition_point(|point| point.span.max < window.min)..];
+        &rest[..rest.partition_point(|point| point.span.min <= window.max)]
+    }
+
+    /// Appends the points from `first` up to the next change of resolution or to `edge`, unmodified. Returns the last
+    /// evaluation time for which they are valid.
+    fn unchanged(&self, first: usize, edge: Option<usize>, window: TimeRange, out: &mut SampleBuffer) -> Timestamp {
         let change = self
             .changes
             .get(self.changes.partition_point(|change| *change <= first));
-        for point in &self.points[first..change.map_or(self.points.len(), |change| *change)] {
-            point.value.clone().push(point.span.max, out);
+        let end = change.copied().into_iter().chain(edge).min();
+        for point in self.points[..end.unwrap_or(self.points.len())].iter().skip(first) {
+            point.value.clone().push(point.at, out);
         }
-        change.map_or(Timestamp::MAX, |change| {
-            (self.points[*change].span.min - 1).max(window.max)
-        })
+        end.map_or(Timestamp::MAX, |end| (self.points[end].span.min - 1).max(window.max))
     }
 
-    /// Appends the value at `at`, interpolated linearly between the two neighbouring points. At least one of them must
+    /// Returns the value at `at`, interpolated linearly between the two neighbouring points. At least one of them must
     /// be a downsampled window.
-    fn interpolate(&self, at: Timestamp, out: &mut SampleBuffer) {
+    fn interpolate(&self, at: Timestamp) -> Option<Value> {
         let count = self.count_until(at);
-        let (Some(before), Some(after)) = (self.points[..count].last(), self.points.get(count)) else {
-            return;
-        };
-        let (from, distance) = (before.span.max, after.span.max.saturating_sub(before.span.max));
-        if from < at && distance <= 2 * before.resolution.max(after.resolution) && !before.value.is_stale() {
-            let share = (at - from) as f64 / distance as f64;
-            let value = before
-                .value
-                .towards(&after.value, share, self.selector.projection == Projection::Counter);
-            value.into_iter().for_each(|value| value.push(at, out));
+        let (before, after) = (self.points[..count].last()?, self.points.get(count)?);
+        let distance = after.at.saturating_sub(before.at);
+        if before.at == at || distance > 2 * before.resolution.max(after.resolution) || before.value.is_stale() {
+            return None;
         }
+        let share = (at - before.at) as f64 / distance as f64;
+        (before.value).towards(&after.value, share, self.selector.projection == Projection::Counter)
     }
 
     /// The points in `window`, and interpolated ones at its edges.
-    fn trend(&self, window: TimeRange, out: &mut SampleBuffer) {
+    fn trend(&self, window: TimeRange) -> Values {
         // An anchored or smoothed selector looks further back than its range, for the value at the range's start.
         let start = window.max.saturating_sub(self.selector.range_ms).max(window.min);
-        let mut next = self.count_until(window.min.saturating_sub(1));
+        let (mut next, mut values) = (self.count_until(window.min.saturating_sub(1)), Values::new());
         let mut edges = vec![window.min, start, window.max];
         edges.dedup();
         for edge in edges {
-            while let Some(point) = self.points.get(next).filter(|point| point.span.max <= edge) {
-                point.value.clone().push(point.span.max, out);
+            while let Some(point) = self.points.get(next).filter(|point| point.at <= edge) {
+                values.push((point.at, point.value.clone()));
                 next += 1;
             }
-            self.interpolate(edge, out);
+            values.extend(self.interpolate(edge).map(|value| (edge, value)));
         }
+        values.retain(|(_, value)| !value.is_stale());
+        values
     }
 
-    /// Appends every point that overlaps `window` to `out`. Sums and counts are scaled by the fraction of the point's
-    /// time span that lies inside `window`.
-    fn overlapping(&self, window: TimeRange, out: &mut SampleBuffer) {
-        let first = self.count_until(window.min.saturating_sub(1));
-        let length = |span: TimeRange| span.max.saturating_sub(span.min) as f64 + 1.0;
-        for point in self.points[first..]
-            .iter()
-            .take_while(|point| point.span.min <= window.max)
-        {
-            let inside = point.span.intersect(window);
+    /// Every point that overlaps `window`. Sums and counts are scaled by the fraction of the point's time span that lies
+    /// inside `window`.
+    fn prorated(&self, window: TimeRange) -> Values {
+        let prorate = |point: &Point| {
             let share = match self.selector.projection {
-                Projection::Sum | Projection::Count => length(inside) / length(point.span),
+                Projection::Sum | Projection::Count => share(point.span, window),
                 _ => 1.0,
             };
-            point.value.scaled(share).push(inside.max, out);
-        }
+            (point.span.max.min(window.max), point.value.scaled(share))
+        };
+        self.overlapping(window).iter().map(prorate).collect()
+    }
+
+    /// Returns whether the series begins or ends in `window` with a value that no aggregate keeps. Windows keep both
+    /// for a float counter, only the last for a histogram counter, and neither for a gauge.
+    fn lacks_end_values(&self, window: TimeRange, is_counter: bool) -> bool {
+        let passed = (self.edges).partition_point(|edge| self.points[*edge].span.max < window.min);
+        let mut edges = (self.edges[passed..].iter()).take_while(|edge| self.points[**edge].span.min <= window.max);
+        edges.any(|edge| {
+            let point = &self.points[*edge];
+            let lacks_first = matches!(point.value, Value::Histogram(_)) && !self.is_continued(*edge);
+            point.count > 1.0 && (!is_counter || lacks_first)
+        })
+    }
+
+    /// Returns the samples for a range in which the windows cannot be used as they are.
+    fn estimate(&self, window: TimeRange, usage: WindowUse, is_narrow: bool) -> Values {
+        let (Selector { method, .. }, points) = (self.selector, self.overlapping(window));
+        let inside = &self.points[self.count_until(window.min.saturating_sub(1))..self.count_until(window.max)];
+        // Anchored and smoothed selectors, which read more than their range, do not extrapolate.
+        let is_plain = window.max.saturating_sub(window.min) < self.selector.range_ms;
+        let estimated = match (method, usage) {
+            (Method::Extrapolated, _) if is_plain => {
+                let (values, is_counter) = (self.trend(window), usage == WindowUse::Counter);
+                if self.lacks_end_values(window, is_counter) {
+                    (self.on_lacking)();
+                }
+                extrapolated(&values, points, window, is_counter).ok_or(values)
+            }
+            (Method::Fitted, _) if is_narrow || inside.len() < 2 => match self.trend(window) {
+                values if values.len() < 2 => Err(values),
+                values => Ok(values),
+            },
+            (Method::Fitted | Method::Weighted, _) if !is_narrow => Ok(weighted(inside, window)),
+            (_, WindowUse::Counter | WindowUse::NewestTwo | WindowUse::Trend) => Ok(self.trend(window)),
+            _ if is_narrow => Ok(self.prorated(window)),
+            _ => Ok(inside.iter().map(|point| (point.at, point.value.clone())).collect()),
+        };
+        estimated.unwrap_or_else(|values| {
+            if sample_count(points, window) >= 2.0 {
+                (self.on_lacking)();
+            }
+            values
+        })
     }
 }
 
@@ -345,19 +338,13 @@ impl WindowReader for NarrowReader {
             || next.is_some_and(|next| next.resolution != first.resolution);
         let is_any_narrow =
             is_narrow(first) || (is_mixed && self.points[around.clone()].iter().chain(next).any(is_narrow));
-        match usage {
-            _ if !is_mixed && !is_any_narrow => return self.unchanged(around.start, window, buffer),
-            // Interpolate at the range's edges. `rate` would extrapolate by the average sample distance, which is
-            // misleading where the resolution changes.
-            WindowUse::Counter | WindowUse::NewestTwo | WindowUse::Trend => self.trend(window, buffer),
-            _ if is_any_narrow => self.overlapping(window, buffer),
-            _ => {
-                let inside = self.points[around]
-                    .iter()
-                    .filter(|point| window.contains(point.span.max));
-                inside.for_each(|point| point.value.clone().push(point.span.max, buffer));
-            }
+        let passed = (self.edges).partition_point(|edge| self.points[*edge].span.max < window.min);
+        let edge = self.edges.get(passed).copied();
+        if !is_mixed && !is_any_narrow && edge.is_none_or(|edge| self.points[edge].span.min > window.max) {
+            return self.unchanged(around.start, edge, window, buffer);
         }
+        let values = self.estimate(window, usage, is_any_narrow);
+        values.into_iter().for_each(|(at, value)| value.push(at, buffer));
         window.max
     }
 }

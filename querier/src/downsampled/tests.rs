@@ -6,6 +6,7 @@ use model::{
     select::WindowUse,
 };
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+use std::sync::atomic::{AtomicBool, Ordering};
 use storage::{
     bucket::remove_intervals,
     chunk::{
@@ -45,6 +46,10 @@ fn at_resolution(samples: &SampleBuffer, resolution: i64) -> Vec<Chunk> {
 }
 
 fn projected(replicas: &[Vec<Chunk>], function: &str, range_ms: i64) -> Box<dyn Samples> {
+    projected_for(replicas, function, range_ms, &(Arc::new(|_| {}) as OnUse))
+}
+
+fn projected_for(replicas: &[Vec<Chunk>], function: &str, range_ms: i64, on_use: &OnUse) -> Box<dyn Samples> {
     let samples = |chunks: &Vec<Chunk>| Box::new(ChunkSamples::new(chunks.clone(), "test".into())) as Box<dyn Samples>;
     let hints = Hints {
         function: function.to_owned(),
@@ -52,13 +57,12 @@ fn projected(replicas: &[Vec<Chunk>], function: &str, range_ms: i64) -> Box<dyn 
         ..Hints::default()
     };
     let join = |replicas| Box::new(ReplicaSamples::new(replicas)) as Box<dyn Samples>;
-    let (replicas, on_use): (_, OnUse) = (replicas.iter().map(samples).collect(), Arc::new(|_| {}));
     project(
-        replicas,
+        replicas.iter().map(samples).collect(),
         &Replicas::ByWindow(&join),
         (&hints, TimeRange::ALL),
         5 * MINUTE,
-        &on_use,
+        on_use,
     )
     .unwrap()
 }
@@ -165,10 +169,9 @@ fn downsampled_ha_replicas_with_different_counter_bases_give_the_true_increase()
     assert!((increase - 14_390.0).abs() <= 20.0, "{increase}");
 }
 
-#[test]
-fn increase_of_a_downsampled_histogram_counts_a_reset_once() {
+fn histograms(points: &[(i64, f64)], resolution: i64) -> Vec<Chunk> {
     let mut samples = SampleBuffer::default();
-    for (at, count) in counter((0..3000).map(|minute| u8::from(minute != 400) * 10)) {
+    for &(at, count) in points {
         let histogram = Histogram {
             count,
             sum: count,
@@ -183,7 +186,50 @@ fn increase_of_a_downsampled_histogram_counts_a_reset_once() {
             histogram,
         });
     }
-    let histograms = read(&[at_resolution(&samples, RESOLUTION_5M)], "increase").histograms;
+    at_resolution(&samples, resolution)
+}
+
+#[test]
+fn outage_of_one_ha_replica_does_not_change_the_increase() {
+    let points = counter([10; 720]);
+    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, *value)));
+    let without = |gap: std::ops::Range<usize>| [&points[..gap.start], &points[gap.end..]].concat();
+    for gap in [330..360, 300..330, 315..345, 350..380, 350..360, 350..500] {
+        let replicas = [stored(&without(gap.clone()), HOUR), stored(&other, HOUR)];
+        assert_eq!(increase(&read(&replicas, "increase").values), 7190.0, "{gap:?}");
+    }
+    let replicas = [histograms(&without(330..360), HOUR), histograms(&other, HOUR)];
+    let found = read(&replicas, "increase").histograms;
+    let counts = Vec::from_iter(found.iter().map(|sample| sample.histogram.count));
+    assert_eq!(increase(&counts), 11.0 * 600.0);
+}
+
+#[test]
+fn increase_of_a_histogram_that_begins_in_the_range_reports_the_missing_first_value() {
+    for (is_histogram, range_ms, expected) in [
+        (true, 20 * HOUR, true),
+        (true, 5 * HOUR, false),
+        (false, 20 * HOUR, false),
+    ] {
+        let points = counter([10; 720]);
+        let chunks = if is_histogram {
+            histograms(&points, HOUR)
+        } else {
+            stored(&points, HOUR)
+        };
+        let lacks = Arc::new(AtomicBool::new(false));
+        let noted = lacks.clone();
+        let on_use: OnUse = Arc::new(move |usage| _ = noted.fetch_or(usage.lacks_samples, Ordering::Relaxed));
+        let samples = projected_for(&[chunks], "increase", range_ms, &on_use);
+        seen(&*samples, WindowUse::Counter, 12 * HOUR, range_ms);
+        assert_eq!(lacks.load(Ordering::Relaxed), expected, "{is_histogram} {range_ms}");
+    }
+}
+
+#[test]
+fn increase_of_a_downsampled_histogram_counts_a_reset_once() {
+    let points = counter((0..3000).map(|minute| u8::from(minute != 400) * 10));
+    let histograms = read(&[histograms(&points, RESOLUTION_5M)], "increase").histograms;
     let counts: Vec<f64> = histograms.iter().map(|sample| sample.histogram.count).collect();
     // The tolerance allows for the first window, which has no earlier value to increase from.
     assert!((increase(&counts) - 29_941.0).abs() <= 50.0, "{}", increase(&counts));

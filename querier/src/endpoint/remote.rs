@@ -13,8 +13,9 @@ use super::{
     EndpointSettings,
     health::{EndpointStatus, Health},
     metrics::Calls,
-    scope::{Scope, scope},
+    scope::{Scope, holdings, scope},
 };
+use crate::fanout::Holdings;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
@@ -149,6 +150,14 @@ impl Endpoint {
                 false
             }
         }
+    }
+
+    /// Returns what the endpoint last announced for a read, even if it is down; `None` if it has never responded.
+    pub(super) fn holdings(&self, tenant: &Tenant, matchers: &[Matcher]) -> Option<Holdings> {
+        let info = self.shared.health.read().info.clone()?;
+        let mut held = holdings(&info, &self.shared.settings, tenant, matchers);
+        held.range.min = (self.shared.client.oldest_sample().into_iter()).fold(held.range.min, i64::max);
+        Some(held)
     }
 
     /// Returns whether the endpoint has described itself as a Thanos component.

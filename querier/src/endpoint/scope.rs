@@ -5,7 +5,10 @@
 //! label, so a matcher on that label is added to each request and the label is removed from the response.
 
 use super::EndpointSettings;
-use crate::narrowed::tenant_matcher;
+use crate::{
+    fanout::{EndpointKind, Holdings},
+    narrowed::tenant_matcher,
+};
 use model::{
     external::COPY_LABELS,
     label::{Labels, METRIC_NAME},
@@ -77,6 +80,45 @@ pub(super) fn scope(
         matchers: scoped,
         without,
     }))
+}
+
+/// Returns the part of what an endpoint announced that a read may select. In doubt, a label set is included.
+pub(super) fn holdings(
+    info: &EndpointInfo,
+    settings: &EndpointSettings,
+    tenant: &Tenant,
+    matchers: &[Matcher],
+) -> Holdings {
+    let kind = match &*info.component {
+        "sidecar" => EndpointKind::Sidecar,
+        "query" => EndpointKind::Querier(info.label_sets.iter().cloned().collect()),
+        _ => EndpointKind::Other,
+    };
+    let (label, announced) = (&*settings.tenant_label, &info.label_sets);
+    let has_tenants = may_have_tenants(announced, label);
+    let may_select = |set: &&Labels| {
+        let owner = set
+            .get(label)
+            .or((!has_tenants).then(|| settings.default_tenant.as_str()));
+        let is_foreign = !info.isolates_tenants && !tenant.is_all() && owner.is_some_and(|id| id != tenant.as_str());
+        // Responses may lack the tenant label and the replica labels of receivers.
+        let hides_copies = !matches!(kind, EndpointKind::Sidecar) && set.get(label).is_some();
+        let is_shown = |name: &str| name != label && !(hides_copies && COPY_LABELS.contains(&name));
+        let excludes = |matcher: &Matcher| {
+            is_shown(&matcher.name) && set.get(&matcher.name).is_some_and(|value| !matcher.matches(value))
+        };
+        !is_foreign && !matchers.iter().any(excludes)
+    };
+    let label_sets = match announced.is_empty() {
+        _ if !info.serves_series => Vec::new(),
+        true => vec![Labels::empty()],
+        false => announced.iter().filter(may_select).cloned().collect(),
+    };
+    Holdings {
+        kind,
+        label_sets,
+        range: info.range,
+    }
 }
 
 /// Returns the external labels that a Thanos component adds to series and that must be hidden, as [`model::external`]

@@ -40,7 +40,7 @@ pub struct EndpointSet {
     /// Whether every sample of an endpoint is also on other endpoints of the set.
     replicated: bool,
     pub(crate) fanout: Arc<Fanout>,
-    held: Mutex<BTreeMap<String, Endpoint>>,
+    held: Arc<Mutex<BTreeMap<String, Endpoint>>>,
     gaps: Arc<Mutex<Gaps>>,
     /// The number of times that the set of endpoints has changed.
     changes: AtomicU64,
@@ -84,6 +84,14 @@ impl EndpointSet {
         let gaps = Arc::<Mutex<Gaps>>::default();
         let reported = gaps.clone();
         fanout.add_gap_check(move |_| reported.lock().shown());
+        let held = Arc::<Mutex<BTreeMap<String, Endpoint>>>::default();
+        if !replicated {
+            let held = held.clone();
+            fanout.add_holdings(Box::new(move |address, tenant, matchers| {
+                let endpoint = held.lock().get(address).cloned();
+                endpoint?.holdings(tenant, matchers)
+            }));
+        }
         Self {
             gaps,
             env,
@@ -91,7 +99,7 @@ impl EndpointSet {
             group,
             replicated,
             fanout,
-            held: Mutex::default(),
+            held,
             changes: AtomicU64::new(0),
             verifier: OnceLock::new(),
         }

@@ -4,10 +4,15 @@
 //! place of the series' owner, so the rule counts failures among all those and ignores which series a member owns.
 
 use model::{
+    external::is_hidden,
+    label::Labels,
     select::{BucketStatus, BucketView},
-    time::Timestamp,
+    time::{TimeRange, Timestamp},
 };
 use std::collections::BTreeSet;
+
+/// How much later than a failed endpoint's data its replacement's may begin. HA replicas scrape at different times.
+const SCRAPE_OFFSET_MS: i64 = 60_000;
 
 /// How many replicated sources may fail before a result counts as incomplete, so that every write quorum still has a
 /// member that responds.
@@ -47,6 +52,26 @@ impl Zone {
     }
 }
 
+/// What an endpoint last announced, as far as it concerns one read.
+#[derive(Debug)]
+pub(crate) struct Holdings {
+    pub(crate) kind: EndpointKind,
+    /// The external label sets that the read may select. An empty set stands for any series.
+    pub(crate) label_sets: Vec<Labels>,
+    pub(crate) range: TimeRange,
+}
+
+/// What equal external labels say about the data of two endpoints.
+#[derive(Debug)]
+pub(crate) enum EndpointKind {
+    /// Sidecars that differ only in replica labels belong to an HA pair.
+    Sidecar,
+    /// Queriers read the same sources if all their label sets, which this holds, are equal.
+    Querier(BTreeSet<Labels>),
+    /// Nothing: Thanos receivers differ only in a replica label, yet hold different series.
+    Other,
+}
+
 /// The state of one source in a read.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Report<'a> {
@@ -61,6 +86,8 @@ pub(super) struct Report<'a> {
     pub(super) bucket: Option<&'a BucketStatus>,
     /// Whether the source has blocks to read from the bucket.
     pub(super) needs_blocks: bool,
+    /// What the source announced, if it is an endpoint outside the ring.
+    pub(super) holdings: Option<&'a Holdings>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,6 +118,10 @@ pub(super) enum Verdict {
 pub(super) struct Read<'a> {
     /// The start of the read's time range.
     pub(super) oldest: Timestamp,
+    /// The end of the read's time range.
+    pub(super) newest: Timestamp,
+    /// The labels by which the read's series are deduplicated.
+    pub(super) replica_labels: &'a [String],
     pub(super) tolerance: FailureTolerance,
     /// The zone that contains all lost disks. Set only if nothing else has left samples under-replicated since the
     /// zone's `since` time.
@@ -135,7 +166,7 @@ impl Read<'_> {
         let source = &self.sources[index];
         let is_replaced = match (source.has_failed, source.is_replica) {
             (true, true) => self.has_copies_without(|other| other.has_failed && other.is_replica),
-            (true, false) => self.has_twin(source),
+            (true, false) => self.has_twin(source) || self.has_other_holders(source),
             (false, _) if source.is_impaired() => self.has_other_gateway(source) || self.is_covered(source),
             (false, _) => return Verdict::Sound,
         };
@@ -193,6 +224,46 @@ impl Read<'_> {
         self.sources.iter().any(is_twin)
     }
 
+    /// Returns whether endpoints that have not failed hold each label set of `failed` that the read may select. That is also
+    /// the case if it may select none.
+    fn has_other_holders(&self, failed: &Report<'_>) -> bool {
+        let Some(lost) = failed.holdings else { return false };
+        let needed = lost.range.intersect(TimeRange::new(self.oldest, self.newest));
+        let others = (self.sources.iter().filter(|other| !other.has_failed)).filter_map(|other| other.holdings);
+        let spans = |held: &Holdings| {
+            held.range.min <= needed.min.saturating_add(SCRAPE_OFFSET_MS) && held.range.max >= needed.max
+        };
+        // A sidecar announces a time before 1970 if it does not know when its data begins, as beside an empty Prometheus.
+        let has_times = |held: &Holdings| lost.range.min < 0 || (held.range.min >= 0 && spans(held));
+        let covers = |held: &Holdings, set: &Labels| match (&lost.kind, &held.kind) {
+            (EndpointKind::Sidecar, EndpointKind::Sidecar) => {
+                has_times(held) && held.label_sets.iter().any(|other| self.are_replicas(set, other))
+            }
+            // Unrelated sites announce equal sets if their receivers have no external labels of their own. A querier that
+            // reaches further back has other sources, such as a site's bucket instead of its sidecars.
+            (EndpointKind::Querier(own), EndpointKind::Querier(other)) => {
+                own == other
+                    && set.iter().any(|(name, _)| !is_hidden(name))
+                    && held.range.min >= lost.range.min.saturating_sub(SCRAPE_OFFSET_MS)
+                    && spans(held)
+            }
+            _ => false,
+        };
+        (matches!(lost.kind, EndpointKind::Sidecar) && needed.is_empty())
+            || (lost.label_sets.iter()).all(|set| others.clone().any(|held| covers(held, set)))
+    }
+
+    /// Returns whether two Prometheus servers with these external labels are replicas of each other.
+    fn are_replicas(&self, one: &Labels, other: &Labels) -> bool {
+        let shared = |set: &Labels| set.without(|name| self.replica_labels.iter().any(|label| label == name));
+        let is_same_shard = |label: &String| operator_shard(one.get(label)) == operator_shard(other.get(label));
+        one != other
+            && !one.is_empty()
+            && !other.is_empty()
+            && shared(one) == shared(other)
+            && self.replica_labels.iter().all(is_same_shard)
+    }
+
     /// Returns whether a healthy source has an up-to-date list of the bucket and serves every block of `impaired`, a
     /// source that cannot read its bucket reliably.
     fn has_other_gateway(&self, impaired: &Report<'_>) -> bool {
@@ -210,6 +281,12 @@ impl Read<'_> {
         let covers = |other: &Report<'_>| !other.has_failed && !other.is_impaired() && other.includes(impaired);
         self.sources.iter().any(covers) && self.has_copies_without(is_lost)
     }
+}
+
+/// Returns the shard in a replica label such as `prometheus-k8s-shard-1-0`. The shards of the Prometheus Operator scrape
+/// different targets, but differ only in that label.
+fn operator_shard(replica: Option<&str>) -> Option<u32> {
+    replica?.rsplit_once("-shard-")?.1.split_once('-')?.0.parse().ok()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use super::{
     Options, Policy, Source,
-    completeness::{Member, Read, Report, Verdict},
+    completeness::{Holdings, Member, Read, Report, Verdict},
     observed::Trace,
 };
 use crate::merge::OnFailure;
@@ -13,12 +13,14 @@ use model::{
         ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
         compat::TIED_VALUES,
     },
-    select::{BucketStatus, BucketView, Samples, SelectError},
+    matcher::Matcher,
+    select::{BucketStatus, BucketView, Samples, SelectError, replicas},
+    tenant::Tenant,
     time::TimeRange,
 };
 use std::{
     collections::HashSet,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, OnceLock, atomic::Ordering},
 };
 use storage::{chunk::digest, merge::is_tied};
 
@@ -48,6 +50,29 @@ pub(super) struct Failures {
     /// push-down.
     pub(super) reported: Vec<String>,
     pub(super) trace: Trace,
+    /// What the read selects; `None` if the labels of endpoints cannot make up for a failure.
+    pub(super) selection: Option<Arc<Selection>>,
+}
+
+/// What one read selects.
+pub(super) struct Selection {
+    tenant: Tenant,
+    matchers: Vec<Matcher>,
+    replica_labels: Arc<[String]>,
+    /// What each source announced. It is looked up at the first failure.
+    holdings: OnceLock<Vec<Option<Holdings>>>,
+}
+
+impl Selection {
+    /// Describes the read of the current task.
+    pub(super) fn new(tenant: &Tenant, matchers: &[Matcher]) -> Arc<Self> {
+        Arc::new(Self {
+            tenant: tenant.clone(),
+            matchers: matchers.to_vec(),
+            replica_labels: replicas::labels(),
+            holdings: OnceLock::new(),
+        })
+    }
 }
 
 /// The state of one source's bucket during a read.
@@ -85,11 +110,27 @@ impl Failures {
             gaps: Vec::new(),
             reported: Vec::new(),
             trace: Trace::default(),
+            selection: None,
         }
+    }
+
+    /// Returns what each source announced, or nothing as long as no source has failed.
+    fn holdings(&self) -> &[Option<Holdings>] {
+        let Some(selection) = self.selection.as_ref().filter(|_| !self.failed.is_empty()) else {
+            return &[];
+        };
+        selection.holdings.get_or_init(|| {
+            let lookups = self.options.holdings.read();
+            let of = |source: &Source| {
+                (lookups.iter()).find_map(|lookup| lookup(&source.name, &selection.tenant, &selection.matchers))
+            };
+            self.sources.iter().map(of).collect()
+        })
     }
 
     /// Calls `decide` with the state that the read would have if the sources in `missing` failed as well.
     fn with_read<T>(&self, missing: &[usize], unqueried: usize, decide: impl FnOnce(&Read<'_>) -> T) -> T {
+        let holdings = self.holdings();
         let zones = self.options.zones.read();
         let own = self.sources[..self.local_count]
             .iter()
@@ -108,12 +149,16 @@ impl Failures {
                 view: self.views.get(index).copied().flatten(),
                 bucket: bucket.map(|bucket| &bucket.status),
                 needs_blocks: bucket.is_some_and(|bucket| bucket.needs_blocks),
+                // An HA replica that is merely slow is waited for, because it may fill a gap of the other.
+                holdings: (holdings.get(index).and_then(Option::as_ref)).filter(|_| !missing.contains(&index)),
             }
         };
         let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
         let tolerance = *self.options.tolerance.read();
         decide(&Read {
             oldest: self.range.min,
+            newest: self.range.max,
+            replica_labels: (self.selection.as_ref()).map_or(&[], |selection| &selection.replica_labels),
             tolerance,
             lost_zone: zones.lost.as_ref(),
             unqueried,

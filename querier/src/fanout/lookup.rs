@@ -19,7 +19,7 @@ type LabelCall<'a> = MaybeDone<BoxFuture<'a, Result<LabelList, SelectError>>>;
 
 impl TenantFanout {
     pub(super) async fn labels(&self, query: LabelQuery) -> Result<LabelList, SelectError> {
-        let mut failures = self.failures(query.range)?;
+        let mut failures = self.failures_of(&query.matchers, query.range)?;
         let (mut first, known) = self.first_labels(&query).await;
         let call = |source: usize| -> BoxFuture<'_, _> {
             if let Some(mut call) = first[source].take() {
@@ -42,7 +42,7 @@ impl TenantFanout {
             ..SelectRequest::new(query.matchers, query.range)
         };
         if !list.warnings.is_empty() && self.needs_catalogs(self.read_of(&request, false)) {
-            let mut planned = self.failures(query.range)?;
+            let mut planned = self.failures_of(&request.matchers, query.range)?;
             if self.fetch_catalogs(&request, None, false, &mut planned).await.is_ok() {
                 let replaced = planned.replaced_warnings(&failures);
                 list.warnings.retain(|warning| !replaced.contains(warning));

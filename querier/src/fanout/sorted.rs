@@ -48,7 +48,7 @@ impl TenantFanout {
 
     /// Merges all matching series of every source, without dividing blocks among the sources.
     pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
-        let failures = self.failures(request.range)?;
+        let failures = self.failures_of(&request.matchers, request.range)?;
         match self.topology.can_join(request) {
             true => self.merge_unless_alone(request, failures).await,
             false => (self.merge(request, &Assignment::everything(&self.topology), failures)).await,
@@ -63,7 +63,7 @@ impl TenantFanout {
         // Repeat in sorted order, because the caller relies on the order and a limit counts the series it has already
         // received.
         let request = &sorted(request);
-        let mut failures = self.failures(request.range)?;
+        let mut failures = self.failures_of(&request.matchers, request.range)?;
         if let Ok((catalogs, _)) = self.fetch_catalogs(request, None, false, &mut failures).await
             && failures.left_out().next().is_some()
             && let Ok(ReadPlan::SortedMerge(assignment) | ReadPlan::PushDown(assignment)) =

@@ -1,5 +1,5 @@
-//! One PromQL request with its parameters resolved. The querier's built-in frontend uses it to evaluate the parts of a
-//! split query.
+//! One PromQL request with its parameters resolved. The HTTP API, the gRPC Query API and rules all evaluate through it,
+//! and so does the built-in frontend for the parts of a split query.
 
 use super::{answer::ApiResult, cut, params::ApiRequest};
 use crate::{
@@ -108,6 +108,16 @@ impl<'a> Evaluation<'a> {
         })
     }
 
+    /// Takes the options of a rule's `query`, whose reads only `observer` records.
+    pub(super) fn of_rule(self, query: Query, observer: Option<Observer>) -> Self {
+        Self {
+            lookback_ms: query.lookback_ms.unwrap_or(self.lookback_ms),
+            query,
+            observer,
+            ..self
+        }
+    }
+
     pub(super) fn times(&self) -> Times {
         self.query.times
     }
@@ -130,7 +140,7 @@ impl<'a> Evaluation<'a> {
 
     pub(super) async fn run(&self, times: Times) -> Result<Evaluated, EvaluateError> {
         let (querier, tenant) = (self.querier, &self.api_request.tenant);
-        let downsampling = Downsampling::new(self.resolution, self.lookback_ms);
+        let downsampling = Downsampling::new(self.resolution, self.lookback_ms, self.needs_starts);
         let limits = &self.api_request.limits.metered();
         let sites = self.has_site_labels.then(|| {
             let select = |site| self.api_request.visible(Arc::new(site), self.resolution);
@@ -180,17 +190,17 @@ impl<'a> Evaluation<'a> {
         let mut evaluated = evaluated?;
         let result = &mut evaluated.result;
         result.infos.extend(downsampling.notice());
-        result.warnings.extend(downsampling.warning());
+        let parse = || {
+            let text = Some(&self.query.text).filter(|text| compiles_quickly(text))?;
+            promql::parse::parse(text, querier.parser).ok()
+        };
+        result.warnings.extend(downsampling.warnings(parse));
         result
             .warnings
             .extend(sites.iter().flat_map(|sites| sites.warnings(querier.cluster())));
-        if self.needs_starts {
-            result.warnings.extend(downsampling.starts_warning());
-            if querier.has_thanos_source.get().is_some_and(|has| has()) {
-                let text =
-                    "a Thanos endpoint is among the sources; samples that Thanos ingested have no start timestamps";
-                result.infos.push(text.to_owned());
-            }
+        if self.needs_starts && querier.has_thanos_source.get().is_some_and(|has| has()) {
+            let text = "a Thanos endpoint is among the sources; samples that Thanos ingested have no start timestamps";
+            result.infos.push(text.to_owned());
         }
         querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
         self.read

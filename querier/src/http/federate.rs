@@ -40,7 +40,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
     let now = querier.env.clock.now();
     let range = TimeRange::new(now - querier.settings.lookback.as_millis() as i64 + 1, now);
     let read_options = request.strict_read_options(&querier.settings).map_err(plain)?;
-    let select = querier.select_for(&request.tenants, &read_options, &request.limits);
+    let select = querier.select_reporting_omissions("federation", &request.tenants, &read_options, &request.limits);
     request.record_read(&querier, &sets);
     let items_max = querier.settings.items_max;
     let account = querier.evaluator.account(&request.tenant);

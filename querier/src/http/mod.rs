@@ -28,6 +28,7 @@ mod time;
 mod stream;
 mod admit;
 mod grpc;
+mod rule_query;
 mod search;
 mod read;
 mod admin;

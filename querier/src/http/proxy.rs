@@ -22,7 +22,7 @@ use crate::{
     access::SELECTOR_HEADER,
     activity::Activity,
     frontend::Frontend,
-    limits::{Limits, ReadLimits},
+    limits::{Limits, Purpose, ReadLimits},
     metrics::Metrics,
     service::{
         NotFinished, Origins,
@@ -31,8 +31,9 @@ use crate::{
         unless,
     },
     settings::QuerierSettings,
+    usage::RULE_HEADER,
 };
-use ::http::{HeaderName, Method, StatusCode};
+use ::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::{
     Router,
     body::Body,
@@ -49,7 +50,6 @@ use model::{
     error::ErrorKind,
     memory::Consumer,
     quota::{self, Quota},
-    tenant::Tenant,
 };
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use promql::engine::{Engine, EngineOptions, Query, QueryError, Times};
@@ -83,6 +83,8 @@ struct Proxy {
     downstream: Downstream,
     frontend: Frontend,
     gate: Gate,
+    /// Rules have slots of their own, as in a querier.
+    rules: Gate,
     activity: Arc<Activity>,
     retries: Counter,
     /// Callers whose range queries the downstream accepted.
@@ -126,6 +128,7 @@ pub fn routes_within(
     let origins = Origins::of(&settings);
     let proxy = Arc::new(Proxy {
         gate: Gate::new("query", settings.bounds(settings.queries_max), &metrics),
+        rules: Gate::new("rule", settings.rule_bounds(), &metrics),
         activity: Activity::new(env.clone(), settings.slow_query),
         accepted: Recent::new(ACCEPTED_PERIOD),
         foreign: Recent::new(FOREIGN_PERIOD),
@@ -153,12 +156,16 @@ impl Proxy {
     /// Runs `work` within `timeout`, in a slot of the tenant's queue that is held until the response is sent.
     async fn admitted(
         &self,
-        tenant: &Tenant,
+        request: &ApiRequest,
         timeout: Duration,
         work: impl Future<Output = Result<Response, ApiError>>,
     ) -> ApiResult<Response> {
+        let gate = match request.limits.purpose {
+            Purpose::Query => &self.gate,
+            Purpose::Rule => &self.rules,
+        };
         let admitted = async {
-            let permit = self.gate.enter(tenant).await?;
+            let permit = gate.enter(&request.tenant).await?;
             let response = work.await?;
             Ok(response.map(|body| self.holding(permit, body)))
         };
@@ -223,6 +230,10 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
         headers: proxy.forwarded(&parts.headers, false),
         body: body.clone(),
     };
+    // Access control has checked that the caller may send this header.
+    if matches!(parts.extensions.get(), Some(Purpose::Rule)) {
+        outgoing.headers.insert(RULE_HEADER, HeaderValue::from_static("true"));
+    }
     // Send a query string that is too long for the HTTP library as a form body.
     if let Some(WholeQuery(query)) = parts.extensions.get() {
         outgoing = Outgoing::form(Method::POST, &path, query.to_string(), outgoing.headers);
@@ -281,7 +292,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
         }
         send.await
     };
-    proxy.admitted(&api_request.tenant, timeout, checked).await
+    proxy.admitted(&api_request, timeout, checked).await
 }
 
 /// Returns whether a query failed to parse because of this process's depth or memory limits, so it may still be valid

@@ -11,6 +11,7 @@ use super::{
     stream::{self, Aborted},
 };
 use crate::{
+    dedup::ReadOptions,
     limits::{Exceeded, Limits},
     raw_only,
     service::{Querier, gate::Permit},
@@ -98,8 +99,18 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
     let limits = api_request.limits.counting_repeats();
     let select = match requires_raw {
         true => querier.select_requiring_raw(&api_request.tenants, &read_options, &limits),
-        false => querier.select_for(&api_request.tenants, &read_options, &limits),
+        false => querier.select_reporting_omissions("remote read", &api_request.tenants, &read_options, &limits),
     };
+    let mut omitted = Vec::new();
+    if api_request.headers.contains_key(raw_only::OMITTED_HEADER) {
+        let finest = querier.select_finest(&api_request.tenants, &ReadOptions::as_stored(read_options.dedup));
+        for request in &requests {
+            let span = querier
+                .within(timeout, raw_only::omitted(&*finest, request.clone()))
+                .await;
+            omitted.extend(span.ok_or_else(timed_out)??);
+        }
+    }
     let mut response = match form {
         ResponseType::Samples => {
             let claim = querier.evaluator.claim(&api_request.tenant);
@@ -128,6 +139,10 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
         response
             .headers_mut()
             .insert(raw_only::HEADER, HeaderValue::from_static("true"));
+    }
+    for span in omitted {
+        let value = HeaderValue::try_from(format!("{},{}", span.min, span.max)).expect("digits fit a header");
+        response.headers_mut().append(raw_only::OMITTED_HEADER, value);
     }
     Ok(response)
 }

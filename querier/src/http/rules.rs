@@ -14,6 +14,7 @@ use crate::{
 };
 use axum::extract::State;
 use model::{
+    error::compat::is_estimate,
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
     rules::{Alert, GroupStatus, RuleStatus},
@@ -67,7 +68,7 @@ fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: 
                 return false;
             };
             alerting.alerts.retain(is_permitted);
-            if let Some(error) = &mut rule.last_error {
+            if let Some(error) = rule.last_error.as_mut().filter(|text| !is_estimate(text)) {
                 "the error may name other series, so it needs a credential without a selector".clone_into(error);
             }
             !alerting.alerts.is_empty()
@@ -242,10 +243,10 @@ fn write_rule(json: &mut Json, rule: &RuleStatus, exclude_alerts: bool) {
             .for_each(|alert| write_alert(json, alert));
         json.raw("]");
     }
-    match (&rule.last_error, rule.last_evaluation) {
-        (Some(error), _) => json.text_member("health", "err").text_member("lastError", error),
-        (None, last) => json.text_member("health", last.map_or("unknown", |_| "ok")),
-    };
+    json.text_member("health", rule.health());
+    if let Some(error) = &rule.last_error {
+        json.text_member("lastError", error);
+    }
     let kind = if rule.alerting.is_some() {
         "alerting"
     } else {

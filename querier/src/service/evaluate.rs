@@ -3,17 +3,13 @@
 //! Series are loaded on async threads and evaluated on blocking ones. A disconnect or timeout cancels the evaluation,
 //! and the slot is freed only when it has stopped.
 
-use super::{
-    Querier,
-    gate::{Full, Gate, Permit},
-};
+use super::gate::{Full, Gate, Permit};
 use crate::{
-    dedup::ReadOptions,
     endpoint::sharing_calls,
     guards::{CancelOnDrop, ClaimAccount},
-    limits::{Exceeded, Limits},
+    limits::{Exceeded, Limits, Purpose},
     settings::QuerierSettings,
-    usage::{Observer, Reader},
+    usage::Observer,
 };
 use futures::future::{Either, select};
 use hashbrown::HashMap;
@@ -79,7 +75,9 @@ const TRIES_MAX: usize = 8;
 pub(crate) struct Evaluator {
     env: Env,
     engine: Engine,
-    gate: Gate,
+    queries: Gate,
+    /// Rules have slots of their own, so that they neither wait for dashboards nor make those wait.
+    rules: Gate,
     /// The pools that limit how many samples concurrent queries hold in memory; `None` if only the memory quota limits
     /// that.
     pools: Option<Pools>,
@@ -145,7 +143,7 @@ pub(crate) enum EvaluateError {
 
 impl Evaluator {
     /// Creates an evaluator whose queries together hold at most `samples_max` samples.
-    pub(crate) fn new(env: Env, engine: Engine, gate: Gate, samples_max: usize) -> Self {
+    pub(crate) fn new(env: Env, engine: Engine, (queries, rules): (Gate, Gate), samples_max: usize) -> Self {
         let options = engine.options();
         // Pools also count bytes, converted to the equivalent number of samples.
         let query_samples_max = options.samples_max.saturating_add(options.bytes_max / SAMPLE_BYTES);
@@ -153,7 +151,8 @@ impl Evaluator {
         Self {
             env,
             engine,
-            gate,
+            queries,
+            rules,
             pools,
         }
     }
@@ -227,7 +226,7 @@ impl Evaluator {
             // Parse before queueing, so that a syntax error is reported at once.
             true => (prepare(&self.engine, &query, observer)?, None),
             false => {
-                let early_permit = self.enter(tenant, deadline).await?;
+                let early_permit = self.enter(tenant, limits.purpose, deadline).await?;
                 let (prepared, early_permit) = self
                     .prepare_blocking(query, observer.cloned(), early_permit, deadline)
                     .await?;
@@ -239,7 +238,7 @@ impl Evaluator {
         let parsed = self.env.clock.monotonic();
         let permit = match early_permit {
             Some(permit) => permit,
-            None => self.enter(tenant, deadline).await?,
+            None => self.enter(tenant, limits.purpose, deadline).await?,
         };
         let entered = self.env.clock.monotonic();
         let clock = self.env.clock.clone();
@@ -286,8 +285,12 @@ impl Evaluator {
     }
 
     /// Waits for a permit until `deadline`.
-    async fn enter(&self, tenant: &Tenant, deadline: Duration) -> Result<Permit, EvaluateError> {
-        let permit = self.until(deadline, self.gate.enter(tenant));
+    async fn enter(&self, tenant: &Tenant, purpose: Purpose, deadline: Duration) -> Result<Permit, EvaluateError> {
+        let gate = match purpose {
+            Purpose::Query => &self.queries,
+            Purpose::Rule => &self.rules,
+        };
+        let permit = self.until(deadline, gate.enter(tenant));
         let permit = permit.instrument(trace_span!(target: "spans", "queue")).await;
         Ok(permit.ok_or_else(|| timed_out("query queue"))??)
     }
@@ -318,66 +321,6 @@ impl Evaluator {
         match select(pin!(work), self.env.clock.sleep(left)).await {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
-        }
-    }
-}
-
-impl Querier {
-    /// Evaluates a rule's query for this process, with the server's deduplication, limits and timeout.
-    /// Unless `partial` is set, a possibly incomplete result is an error.
-    pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
-        let limits = (self.limits()).of(
-            std::slice::from_ref(tenant),
-            crate::limits::Purpose::Rule,
-            &http::HeaderMap::new(),
-            self.env.clock.now(),
-        );
-        limits.check_text(&query.text).map_err(exceeded)?;
-        let observer = self.usage().observer(&tenant.clone().into(), Reader::Rule);
-        self.evaluate_within(tenant, query, partial, limits, observer).await
-    }
-
-    /// Like [`Self::evaluate`], without the tenant's query limits, for a query that the tenant did not write.
-    pub async fn evaluate_internal(
-        &self,
-        tenant: &Tenant,
-        query: Query,
-        partial: bool,
-    ) -> Result<QueryResult, QueryError> {
-        self.evaluate_within(tenant, query, partial, Limits::default(), None)
-            .await
-    }
-
-    async fn evaluate_within(
-        &self,
-        tenant: &Tenant,
-        query: Query,
-        partial: bool,
-        limits: Limits,
-        observer: Option<Observer>,
-    ) -> Result<QueryResult, QueryError> {
-        let read_options = ReadOptions {
-            partial,
-            replica_labels: self.settings.replica_labels.clone().into(),
-            dedup: self.settings.dedup,
-        };
-        let source = self.select_of(tenant, &read_options, &limits);
-        let run = self.evaluator.run(
-            tenant,
-            &*source,
-            query,
-            (self.settings.timeout, &limits),
-            observer.as_ref(),
-        );
-        let run = self.limits().quota.lease(tenant).scope(run);
-        let evaluated = match limits.values.timeout {
-            Some(timeout) => (self.within(timeout, run).await).ok_or_else(|| exceeded(limits.timed_out()))?,
-            None => run.await,
-        };
-        match evaluated {
-            Ok(evaluated) => Ok(evaluated.result),
-            Err(EvaluateError::Query(error)) => Err(error),
-            Err(EvaluateError::Full(full)) => Err(QueryError::PoolExhausted(full.to_string())),
         }
     }
 }

@@ -697,3 +697,101 @@ async fn querier_behind_another_querier_serves_its_current_endpoints_after_they_
     set.probe_all().await;
     assert!(set.statuses()[0].error.is_some());
 }
+
+/// Returns whether a strict query succeeds once the first endpoint is down. An endpoint is its component, its label sets, and
+/// the start of its data.
+async fn survives(endpoints: &[(&'static str, &str, i64)], query: &str, parameters: &str) -> bool {
+    let mut servers = Vec::new();
+    for &(component, labels, oldest) in endpoints {
+        let sets = labels.split(';');
+        let sets =
+            Vec::from_iter(sets.map(|set| Vec::from_iter(set.split(',').filter_map(|pair| pair.split_once('=')))));
+        let own = Description {
+            component,
+            ..description(
+                TimeRange::new(oldest, i64::MAX),
+                &Vec::from_iter(sets.iter().map(Vec::as_slice)),
+            )
+        };
+        servers.push(serve_as(Memory::new().shared(), own).await);
+    }
+    let fanout = Arc::new(Fanout::new(Vec::new()).with_policy(Policy::Partial));
+    let set = EndpointSet::new(env(), EndpointSettings::default(), "endpoints", false, fanout.clone());
+    set.update(&servers.iter().map(|server| server.address.to_string()).collect());
+    set.probe_all().await;
+    servers.remove(0).stop().await;
+    set.probe_all().await;
+    let settings = QuerierSettings {
+        replica_labels: vec!["ha".to_owned(), "receive_replica".to_owned()],
+        ..QuerierSettings::default()
+    };
+    let query = crate::common::api::encoded(query);
+    let path = format!("/api/v1/query?time=7200&partial_response=false&query={query}&{parameters}");
+    let body = Api::with(fanout, settings).get(&path).await.json();
+    let has_failed = body["errorType"] == "unavailable";
+    assert!(
+        has_failed || (body["status"] == "success" && body["warnings"].is_null()),
+        "{body}"
+    );
+    !has_failed
+}
+
+#[tokio::test]
+async fn sidecar_of_an_ha_pair_covers_for_the_other_while_it_has_the_selected_data() {
+    let (a, b) = (("sidecar", "site=eu,ha=a", 0), ("sidecar", "site=eu,ha=b", 20_000));
+    assert!(survives(&[a, b], "count_over_time(up[1d])", "").await);
+    assert!(!survives(&[a, b], "up", "dedup=false").await);
+    assert!(!survives(&[a, b], "up", "replicaLabels[]=other").await);
+    assert!(!survives(&[a, b], "up{ha='a'}", "").await);
+    assert!(!survives(&[a, a], "up", "").await);
+    assert!(!survives(&[a, ("sidecar", "site=us,ha=b", 0)], "up", "").await);
+    let young = ("sidecar", "site=eu,ha=b", 3_600_000);
+    assert!(survives(&[a, young], "up", "").await);
+    assert!(!survives(&[a, young], "count_over_time(up[1d])", "").await);
+    assert!(survives(&[young, a], "count_over_time(up[1d])", "").await);
+    let empty = ("sidecar", "site=eu,ha=b", -62_167_219_200_000);
+    assert!(!survives(&[a, empty], "up", "").await);
+    assert!(survives(&[empty, a], "up", "").await);
+    assert!(!survives(&[empty, ("sidecar", "site=us", 0)], "up", "").await);
+    assert!(survives(&[young, ("sidecar", "site=us", 0)], "up offset 90m", "").await);
+    let shard = ("sidecar", "ha=prometheus-k8s-shard-1-0", 0);
+    assert!(survives(&[shard, ("sidecar", "ha=prometheus-k8s-shard-1-1", 0)], "up", "").await);
+    assert!(!survives(&[shard, ("sidecar", "ha=prometheus-k8s-0", 0)], "up", "").await);
+}
+
+#[tokio::test]
+async fn only_sidecars_and_queriers_cover_for_each_other_by_labels() {
+    for kind in ["receive", "rule", "store", "debug", "query"] {
+        let pair = [
+            (kind, "site=eu,receive_replica=1", 0),
+            (kind, "site=eu,receive_replica=2", 0),
+        ];
+        assert!(!survives(&pair, "up", "").await, "{kind}");
+        assert!(
+            !survives(&[("sidecar", pair[0].1, 0), pair[1]], "up", "").await,
+            "{kind}"
+        );
+    }
+    assert!(!survives(&[("receive", "site=eu", 0); 2], "up", "").await);
+    assert!(survives(&[("query", "site=eu,ha=a", 0); 2], "up", "dedup=false").await);
+    let site = ("query", "site=eu", 3_600_000);
+    assert!(!survives(&[site, ("query", "site=eu;site=us", site.2)], "up", "").await);
+    assert!(!survives(&[site, ("query", "site=eu", 0)], "up", "").await);
+    for anonymous in ["", "tenant_id=default-tenant,receive_replica=0"] {
+        assert!(!survives(&[("query", anonymous, 0); 2], "up", "").await, "{anonymous}");
+    }
+}
+
+#[tokio::test]
+async fn failed_endpoint_does_not_matter_if_its_labels_exclude_the_query() {
+    for kind in ["sidecar", "receive", "query"] {
+        let sites = [(kind, "site=eu", 0), (kind, "site=us", 0)];
+        assert!(survives(&sites, "up{site='us'}", "").await, "{kind}");
+        assert!(!survives(&sites, "up{site=~'us|eu'}", "").await, "{kind}");
+        assert!(!survives(&sites, "up{site='us'} or up", "").await, "{kind}");
+        assert!(
+            !survives(&[(kind, "", 0), sites[1]], "up{site='us'}", "").await,
+            "{kind}"
+        );
+    }
+}

@@ -58,6 +58,11 @@ const KNOWN_DOWNSAMPLED_DIFFERENCES: &[(&[&str], Option<f64>, &str)] = &[
         "Thanos's extra sample at the start of a chunk shortens the extrapolation, and the rate dips",
     ),
     (
+        &["range-hq-classic-dedup_false"],
+        Some(0.02),
+        "where a series begins or ends, rate extrapolates by half a scrape interval, not half a window",
+    ),
+    (
         &["instant-long-count"],
         Some(0.01),
         "count_over_time counts samples, not windows",

@@ -4,6 +4,7 @@ mod administration;
 mod bounds;
 mod common;
 mod distributed;
+mod downsampled;
 mod endpoints;
 mod fanout;
 mod frontend;

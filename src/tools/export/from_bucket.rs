@@ -2,19 +2,19 @@
 
 use super::{
     progress,
-    selection::{Progress, Selected, Selection},
+    selection::{Progress, Selected, Selection, report_omitted},
 };
 use anyhow::{Context, bail};
 use model::{
     env::Env,
     external::COPY_LABEL,
-    select::{Select, SelectError, SelectRequest, SelectTenants as _, SeriesSet},
+    select::{Resolution, Select, SelectError, SelectRequest, SelectTenants as _, SeriesSet},
     tenant::Tenant,
     time::Moment,
 };
 use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
-use querier::raw_only::require_raw;
+use querier::raw_only::{omitted, require_raw};
 use std::{collections::BTreeSet, path::Path, sync::Arc};
 use storage::{
     gateway::{Gateway, GatewaySettings},
@@ -70,7 +70,17 @@ pub(super) async fn select(
 
     let source = match selection.requires_raw {
         true => require_raw(|resolution| gateway.tenant_at(&tenant, resolution)),
-        false => gateway.tenant(&tenant),
+        false => {
+            let (finest, mut spans) = (
+                gateway.tenant_at(&tenant, Resolution::RAW.with_fallback(i64::MAX)),
+                Vec::new(),
+            );
+            for matchers in &selection.selectors {
+                spans.extend(omitted(&*finest, SelectRequest::new(matchers.clone(), selection.range)).await?);
+            }
+            report_omitted(&spans);
+            gateway.tenant(&tenant)
+        }
     };
     Ok(Selected {
         series: union(&*source, selection, false).await?,

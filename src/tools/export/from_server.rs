@@ -6,7 +6,7 @@
 
 use super::{
     progress,
-    selection::{Selected, Selection},
+    selection::{Selected, Selection, report_omitted},
     spool::Spool,
 };
 use crate::tools::server::{Credentials, shown};
@@ -23,7 +23,7 @@ use proto::remote_read::ReadRequest;
 use querier::{http::received_error, raw_only};
 use reqwest::{
     Client, RequestBuilder,
-    header::{CONTENT_ENCODING, CONTENT_TYPE},
+    header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue},
 };
 use std::{path::Path, time::Duration};
 
@@ -54,6 +54,8 @@ pub(super) struct Server {
     deduplicates: bool,
     /// Whether all responses have confirmed the check for downsampled data.
     checks_raw: bool,
+    /// The times that responses have left out, because only downsampled data is left.
+    omitted: Vec<TimeRange>,
     bar: ProgressBar,
 }
 
@@ -64,6 +66,7 @@ impl Server {
             url: format!("{url}/api/v1/read"),
             deduplicates,
             checks_raw: true,
+            omitted: Vec::new(),
             bar: progress::counter("downloading {bytes}, {bytes_per_sec}, at {msg}"),
         })
     }
@@ -107,6 +110,7 @@ impl Server {
         if selection.requires_raw && !self.checks_raw {
             tracing::warn!("this server does not report times that have only downsampled data; the export omits them");
         }
+        report_omitted(&self.omitted);
         Ok(spool.finish())
     }
 
@@ -123,6 +127,10 @@ impl Server {
             .header(CONTENT_TYPE, "application/x-protobuf")
             .header(CONTENT_ENCODING, "snappy")
             .body(proto::compression::snappy(&message.encode()));
+        let request = match selection.requires_raw {
+            true => request,
+            false => request.header(raw_only::OMITTED_HEADER, "report"),
+        };
         match &selection.tenant {
             Some(tenant) => request.header(TENANT_HEADERS[0], tenant.as_str()),
             None => request,
@@ -159,6 +167,17 @@ impl Server {
             "{url} did not answer with a streamed remote read response"
         );
         self.checks_raw &= response.headers().contains_key(raw_only::HEADER);
+        let span = |value: &HeaderValue| {
+            let (min, max) = value.to_str().ok()?.split_once(',')?;
+            Some(TimeRange::new(min.parse().ok()?, max.parse().ok()?))
+        };
+        (self.omitted).extend(
+            response
+                .headers()
+                .get_all(raw_only::OMITTED_HEADER)
+                .iter()
+                .filter_map(span),
+        );
         loop {
             match response.chunk().await {
                 Ok(Some(bytes)) => {

@@ -1,7 +1,12 @@
 //! The request to a source, and its result.
 
 use indicatif::ProgressBar;
-use model::{matcher::Matcher, select::SeriesSet, tenant::Tenant, time::TimeRange};
+use model::{
+    matcher::Matcher,
+    select::SeriesSet,
+    tenant::Tenant,
+    time::{Moment, TimeRange},
+};
 use std::collections::BTreeSet;
 
 pub(super) struct Selection {
@@ -11,6 +16,14 @@ pub(super) struct Selection {
     pub(super) tenant: Option<Tenant>,
     /// Whether samples that exist only in downsampled form are an error.
     pub(super) requires_raw: bool,
+}
+
+/// Names the time from the first to the last of the `omitted` spans, for which only downsampled data is left.
+pub(super) fn report_omitted(omitted: &[TimeRange]) {
+    let (from, to) = (omitted.iter().map(|span| span.min), omitted.iter().map(|span| span.max));
+    if let Some((from, to)) = from.min().map(Moment).zip(to.max().map(Moment)) {
+        tracing::warn!("the export omits samples from {from} to {to}, of which only downsampled data is left");
+    }
 }
 
 pub(super) struct Selected {

@@ -192,6 +192,9 @@ fn incomplete_exports_fail_and_leave_no_file() -> Result<()> {
                 &format!("--tenant=acme --format=csv -o file {flag}"),
             )?;
             assert!(report.contains("exported 8640 samples of 3 series"), "{report}");
+            let is_named =
+                report.contains("omits samples from 2023-11-15T00:00:0") && report.contains("to 2023-11-16T23:59");
+            assert_eq!(is_named, flag.contains("omit"), "{report}");
         }
     }
     Ok(())

@@ -118,11 +118,13 @@ pub(crate) fn write(server: &Server, tenant: &str, name: &str, samples: &[(i64, 
     Ok(())
 }
 
-/// The `data` of a response that has no warnings.
+/// The `data` of a response that has no warnings, except that downsampled data may hide resets.
 pub(crate) fn get(server: &Server, tenant: &str, path: &str) -> Result<Value> {
     let response = client(server, tenant).get(&format!("/api/v1/{path}"))?;
     let mut body: Value = serde_json::from_slice(&response.body)?;
-    ensure!(response.status == 200 && body["warnings"].is_null(), "{path}: {body}");
+    let mut warnings = body["warnings"].as_array().into_iter().flatten();
+    let is_whole = warnings.all(|warning| warning.to_string().contains("the result of resets may be wrong"));
+    ensure!(response.status == 200 && is_whole, "{path}: {body}");
     Ok(body["data"].take())
 }
 

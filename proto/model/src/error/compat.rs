@@ -99,6 +99,11 @@ pub fn is_annotation(warning: &str) -> bool {
 /// Marks the info about a result that comes from coarser data than the query prefers.
 pub const DOWNSAMPLED: &str = "downsampled";
 
+/// Whether a warning says that a result may be wrong because it comes from downsampled data.
+pub fn is_estimate(warning: &str) -> bool {
+    is_annotation(warning) && says(warning, DOWNSAMPLED)
+}
+
 /// Marks the info about corrected histogram buckets.
 pub const MONOTONICITY: &str = "monotonicity";
 

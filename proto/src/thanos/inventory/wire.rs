@@ -6,6 +6,7 @@ use crate::thanos::{
     message::{LabelSet, PartialResponse},
 };
 use model::{
+    error::compat::is_estimate,
     label::Labels,
     rules::{self, AlertState, AlertingStatus, GroupStatus, RuleStatus},
     time::Timestamp,
@@ -246,11 +247,7 @@ impl RuleGroup {
 
 impl Rule {
     fn new(rule: RuleStatus, strategy: i32) -> Self {
-        let health = match (&rule.last_error, rule.last_evaluation) {
-            (Some(_), _) => "err",
-            (None, Some(_)) => "ok",
-            (None, None) => "unknown",
-        };
+        let health = rule.health();
         let common = RecordingRule {
             name: rule.name,
             query: rule.query,
@@ -326,7 +323,7 @@ impl Rule {
             name: common.name,
             query: common.query,
             labels: labels(common.labels)?,
-            last_error: (common.health == "err").then_some(common.last_error),
+            last_error: (common.health == "err" || is_estimate(&common.last_error)).then_some(common.last_error),
             last_evaluation: time(common.last_evaluation),
             evaluation_time: duration(common.evaluation_seconds),
             alerting,

@@ -128,6 +128,7 @@ fn requests_match_the_schema() {
         shard_info: Some(shard),
         stored_chunks: true,
         fallback_resolution_window: 9,
+        replica_labels: vec!["r".into()],
         without_replica_labels: vec!["r".into()],
         limit: 4,
         response_batch_size: 5,
@@ -278,6 +279,7 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
         narthex: Some(wire::NarthexInfo {
             isolates_tenants: true,
             replica_labels: None,
+            oldest_sample: Some(3),
         }),
     };
     assert_described("thanos.info.InfoResponse", &info.encode_to_vec());

@@ -10,10 +10,13 @@ use crate::{
 };
 use model::{
     label::Labels,
-    time::{TimeRange, Timestamp},
+    time::{Moment, TimeRange, Timestamp},
 };
 use promql::value::VectorSample;
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Once},
+};
 
 pub(super) type Series = HashSet<Labels>;
 
@@ -29,6 +32,7 @@ pub(super) struct Job {
     anchor: Timestamp,
     /// Later evaluations are left to the ruler, since their input may not have arrived.
     pub(super) latest: Timestamp,
+    warned: Once,
 }
 
 impl Job {
@@ -66,6 +70,7 @@ impl Job {
                 group: group.clone(),
                 anchor: stored.unwrap_or(scheduled - offset_ms),
                 latest,
+                warned: Once::new(),
             }));
         }
         Ok(jobs)
@@ -91,7 +96,14 @@ impl Job {
     ) -> Result<Result<Vec<VectorSample>, String>, Failure> {
         match server.retrying(|| self.group.record(&self.rule, at)).await {
             Err(Failure::Permanent(error)) => Ok(Err(error)),
-            outcome => outcome.map(Ok),
+            Err(failure) => Err(failure),
+            Ok((samples, warning)) => {
+                if let Some(warning) = warning {
+                    self.warned
+                        .call_once(|| tracing::warn!("{} at {}: {warning}", self.name, Moment(at)));
+                }
+                Ok(Ok(samples))
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     alerts::Alerts,
-    backend::{self, Failure},
+    backend::Failure,
     reads::Reads,
     spec::{RuleSpec, labels_of},
     template::{Expansion, Setting, Templates, expression_link},
@@ -49,6 +49,8 @@ pub(super) struct Rule {
     pub(super) is_read: bool,
     pub(super) backlog: Arc<Mutex<Backlog>>,
     last_error: Option<Failure>,
+    /// The warning of the last query, if downsampled data may have made its result wrong.
+    warning: Option<String>,
     pub(super) last_evaluation: Option<Timestamp>,
     pub(super) evaluation_time: Duration,
 }
@@ -85,9 +87,16 @@ pub(super) async fn record(
     at: Timestamp,
     memory: &mut RuleMemory,
 ) -> Result<Output, Failure> {
-    let (source, at) = (&inputs.context.source, inputs.data_time(at));
-    let value = source.query_exact(&inputs.tenant, &spec.expr, at, inputs.spec.partial_response);
-    let mut samples = backend::vector(value.await?)?;
+    named(inputs, spec, inputs.query_rule(spec, at).await?.0, memory)
+}
+
+/// Turns the result of a recording rule's query into its output.
+pub(super) fn named(
+    inputs: &Inputs,
+    spec: &RuleSpec,
+    mut samples: Vec<VectorSample>,
+    memory: &mut RuleMemory,
+) -> Result<Output, Failure> {
     charge(&samples, spec, memory)?;
     for sample in &mut samples {
         let named = sample.labels.with(METRIC_NAME, &spec.name);
@@ -124,6 +133,7 @@ impl Rule {
             is_read: false,
             backlog: Arc::default(),
             last_error: None,
+            warning: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
         }
@@ -190,6 +200,12 @@ impl Rule {
         timeouts: &mut u32,
     ) -> Result<Option<Written>, Failure> {
         let rule = self.spec.clone();
+        let (samples, warning) = inputs.query_rule(&rule, at).await?;
+        if let (Some(warning), None) = (&warning, &self.warning) {
+            let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &rule.name);
+            tracing::warn!(%tenant, ?file, ?group, ?rule, ?warning, "rule result may be wrong");
+        }
+        self.warning = warning;
         let (samples, current) = match &rule.alerting {
             Some(spec) => {
                 let evaluation = Evaluation {
@@ -198,9 +214,9 @@ impl Rule {
                     spec,
                     at,
                 };
-                output(self.alert(evaluation, timeouts).await?)?
+                output(self.alert(evaluation, samples, timeouts).await?)?
             }
-            None => record(inputs, &rule, at, &mut self.memory).await?,
+            None => named(inputs, &rule, samples, &mut self.memory)?,
         };
         if std::mem::take(&mut self.is_previous_unknown) && self.is_read && *timeouts == 0 {
             self.recall_previous(inputs, at, timeouts).await;
@@ -221,10 +237,14 @@ impl Rule {
         outcome.map(|()| written)
     }
 
-    /// Evaluates an alerting rule and updates its alerts. Returns their `ALERTS` and `ALERTS_FOR_STATE` samples.
-    async fn alert(&mut self, evaluation: Evaluation<'_>, timeouts: &mut u32) -> Result<Vec<VectorSample>, Failure> {
+    /// Updates the alerts from the query's `samples`. Returns their `ALERTS` and `ALERTS_FOR_STATE` samples.
+    async fn alert(
+        &mut self,
+        evaluation: Evaluation<'_>,
+        samples: Vec<VectorSample>,
+        timeouts: &mut u32,
+    ) -> Result<Vec<VectorSample>, Failure> {
         let Evaluation { inputs, rule, spec, at } = evaluation;
-        let samples = inputs.vector(&rule.expr, inputs.data_time(at)).await?;
         charge(&samples, rule, &mut self.memory)?;
         let mut found = self.expand(inputs, &samples, at).await?;
         if let Some(restoration) = &mut self.restoration {
@@ -326,7 +346,7 @@ impl Rule {
             name: self.spec.name.clone(),
             query: self.spec.formatted.clone(),
             labels: labels_of(&self.spec.labels),
-            last_error: self.last_error.as_ref().map(ToString::to_string),
+            last_error: (self.last_error.as_ref().map(ToString::to_string)).or_else(|| self.warning.clone()),
             last_evaluation: self.last_evaluation,
             evaluation_time: self.evaluation_time,
             alerting: self.spec.alerting.as_ref().map(|spec| AlertingStatus {

@@ -30,14 +30,14 @@ fn write(fs: &MemoryFs, tenant: &str, groups: &str) {
 }
 
 async fn start(site: &Arc<Site>, fs: &MemoryFs, bucket: Option<Arc<dyn ObjectStore>>) -> (Arc<Ruler>, DropGuard) {
-    start_with(site, fs, bucket, 0, None).await
+    start_with(site, fs, bucket, (8, 0), None).await
 }
 
 async fn start_with(
     site: &Arc<Site>,
     fs: &MemoryFs,
     bucket: Option<Arc<dyn ObjectStore>>,
-    spare_slots: usize,
+    (concurrency, spare_slots): (usize, usize),
     peers: Option<Arc<dyn Peers>>,
 ) -> (Arc<Ruler>, DropGuard) {
     let (env, stop, registry) = (
@@ -56,7 +56,7 @@ async fn start_with(
         parser: ParserOptions::default(),
         peers,
         notifier: Notifier::start(NotifierSettings::default(), Vec::new(), &env, registry, stop.clone()).await,
-        concurrency: 8,
+        concurrency,
         ready: watch::channel(true).1,
     };
     let options = RulerOptions {
@@ -123,11 +123,24 @@ async fn tenants_whose_queries_hang_do_not_delay_another_tenants_rules() {
             "z",
             "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}",
         );
-        let (ruler, _running) = start_with(&site, &fs, None, spare_slots, None).await;
+        let (ruler, _running) = start_with(&site, &fs, None, (8, spare_slots), None).await;
         pass(31).await;
         assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
         assert_eq!(ruler.metrics.late.get(), 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_limit_slow_groups_do_not_delay_a_quick_one_of_their_tenant() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    site.disturb(|expr, _| (expr == "slow").then_some(Fault::Hang));
+    let slow = (0..100).map(|n| format!("{{name: g{n}, interval: 1s, rules: [{{alert: A, expr: slow}}]}},"));
+    let quick = "{name: g, interval: 1s, rules: [{record: quick, expr: time()}]}";
+    write(&fs, "a", &(slow.collect::<String>() + quick));
+    let (ruler, _running) = start_with(&site, &fs, None, (usize::MAX, 0), None).await;
+    pass(31).await;
+    assert_eq!(site.value("count_over_time(quick[30s])", 30_000).await, Some(30.0));
+    assert_eq!(ruler.metrics.waiting.get(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -471,7 +484,7 @@ async fn while_the_bucket_is_unreachable_a_member_with_an_outdated_copy_runs_no_
         let members = Arc::<Mutex<[std::sync::Weak<Ruler>; 2]>>::default();
         let join = async |index: usize, bucket| {
             let peers = Arc::new(Pair(index, members.clone()));
-            let member = start_with(&site, &disks[index], bucket, 0, Some(peers)).await;
+            let member = start_with(&site, &disks[index], bucket, (8, 0), Some(peers)).await;
             members.lock()[index] = Arc::downgrade(&member.0);
             member
         };

@@ -54,11 +54,14 @@ fn is_complete_after_loss(
             view: (word[0] != b'x' && !has(word, b'0')).then_some(view),
             bucket: statuses[index].as_ref(),
             needs_blocks: false,
+            holdings: None,
         }
     };
     let sources = Vec::from_iter(words.iter().enumerate().map(report));
     let read = Read {
         oldest: OLDEST,
+        newest: Timestamp::MAX,
+        replica_labels: &[],
         tolerance,
         lost_zone,
         unqueried,

@@ -32,7 +32,8 @@ const IDENTIFYING: [&str; 5] = [
 const TRACING: [&str; 2] = ["traceparent", "tracestate"];
 
 /// Request headers that describe the body or the client. The downstream server's result may still depend on them.
-const DESCRIPTIVE: [&str; 12] = [
+const DESCRIPTIVE: [&str; 13] = [
+    crate::raw_only::OMITTED_HEADER,
     "accept",
     "cache-control",
     "content-encoding",
@@ -47,9 +48,10 @@ const DESCRIPTIVE: [&str; 12] = [
     "x-rule-uid",
 ];
 
-const RESPONSE_HEADERS: [&str; 7] = [
+const RESPONSE_HEADERS: [&str; 8] = [
     KIND_HEADER,
     crate::raw_only::HEADER,
+    crate::raw_only::OMITTED_HEADER,
     "cache-control",
     "content-encoding",
     "content-type",

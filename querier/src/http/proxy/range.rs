@@ -106,7 +106,7 @@ pub(super) async fn serve(State(proxy): State<Arc<Proxy>>, method: Method, reque
         .begin(&request.tenants, request.first("query"), times, &request.headers);
     let timeout = request.timeout().ok().flatten().unwrap_or(Duration::MAX);
     let response = proxy
-        .admitted(&request.tenant, timeout.min(proxy.settings.timeout), work)
+        .admitted(&request, timeout.min(proxy.settings.timeout), work)
         .await?;
     running.read = response.status().is_success().then_some((0, 0));
     Ok(response)

@@ -69,7 +69,7 @@ function Details({ rule }: { rule: Rule }) {
   return (
     <div class="stack">
       <pre>{rule.query}</pre>
-      {rule.lastError && <code class="bad">{rule.lastError}</code>}
+      {rule.lastError && <code class={rule.health === "ok" ? "warn" : "bad"}>{rule.lastError}</code>}
       <div class="controls">
         <a href={graph(rule.query)}>Graph the expression</a>
         <a href={graph(output)}>{isAlerting ? "Alert history" : "Recorded series"}</a>
