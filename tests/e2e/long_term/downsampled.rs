@@ -93,8 +93,11 @@ fn graph(node: &Node, query: &str, hours: Range<i64>, extra: &[(&str, &str)]) ->
     let response =
         loadtest::harness::api::Api::new(&node.launch.url, &[], crate::interop::fleet::TIMEOUT).get(&path)?;
     let body: Value = serde_json::from_slice(&response.body)?;
+    // The histogram begins in the first step's range, and no window keeps its first value.
+    let lacks_first = |warning: &Value| query.contains("latency[6h]") && warning.to_string().contains("single samples");
+    let mut warnings = body["warnings"].as_array().into_iter().flatten();
     ensure!(
-        body["status"] == "success" && body["warnings"].is_null(),
+        body["status"] == "success" && warnings.all(lacks_first),
         "{query}: {body}"
     );
     let series = body["data"]["result"].as_array().into_iter().flatten();
