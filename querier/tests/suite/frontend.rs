@@ -23,6 +23,8 @@ use querier::{
     cluster::{Cluster, topics::DataVersions},
     frontend::{Frontend, FrontendSettings},
     http::proxy::{self, Downstream},
+    limits::Purpose,
+    usage::RULE_HEADER,
 };
 use std::{
     future::ready,
@@ -431,6 +433,29 @@ async fn downstream_without_data_versions_has_failures_retried_and_results_cache
         front.get("/api/v1/labels", &[]).await.data(),
         serde_json::json!(["__name__", "i"])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_passes_a_proxy_whose_slots_are_taken_if_access_control_marks_it() {
+    let downstream = Router::new().fallback(async |request: axum::extract::Request| {
+        if !request.headers().contains_key(RULE_HEADER) {
+            std::future::pending::<()>().await;
+        }
+    });
+    let router = Front::proxy(downstream, env(), 86_400).api.router;
+    let send = |purpose: Purpose| {
+        let request = axum::extract::Request::get("/api/v1/query?query=1").header(RULE_HEADER, "true");
+        (router.clone()).oneshot(request.extension(purpose).body(Body::empty()).unwrap())
+    };
+    let queries = (0..=QuerierSettings::default().queries_max).map(|_| Box::pin(send(Purpose::Query)));
+    let rule = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        send(Purpose::Rule).await.unwrap().status()
+    };
+    tokio::select! {
+        _ = futures::future::select_all(queries) => panic!("a query has passed as a rule, or the rule has waited"),
+        status = rule => assert_eq!(status, StatusCode::OK),
+    }
 }
 
 #[tokio::test]
