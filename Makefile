@@ -211,7 +211,7 @@ differential: ## thousands of generated queries to Narthex and to two versions o
 	$(CARGO) test --release --test e2e -- --ignored --nocapture --test-threads 1 differential::thousands match_prometheus_3
 
 interop: peers ## Narthex with real Thanos components (NARTHEX_PEERS names a folder with thanos and prometheus-3.14; see docs/reference/thanos.md)
-	$(CARGO) test --release --test e2e interop:: -- --include-ignored --test-threads 2
+	$(CARGO) test --release --test e2e -- interop:: _thanos_ --include-ignored --test-threads 2
 	$(CARGO) test --locked --test suite prometheus_3_reads_our_blocks -- --ignored
 	./loadtest/manual/run_guides.py $(TARGET)/release/narthex migrate/thanos
 

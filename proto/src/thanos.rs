@@ -43,6 +43,9 @@ const NATIVE_VALUE: &str = "2";
 /// Response metadata key under which a ring member lists the members that it knows.
 pub const ROSTER_KEY: &str = "narthex-roster";
 
+/// Metadata key that marks a call for the query of a rule.
+const RULE_KEY: &str = "narthex-rule";
+
 /// The header that marks a StoreAPI response as coming from Narthex.
 const SERVER_KEY: &str = "narthex-store";
 

@@ -10,6 +10,7 @@ pub(crate) use projecting::Downsampling;
 use crate::{merge::exemplar, settings::Dedup};
 use gap_fill::join_replicas;
 use model::{
+    error::compat::is_substitution,
     matcher::Matcher,
     metadata::Metadata,
     select::{
@@ -143,7 +144,7 @@ impl Read {
 
     /// Turns the first warning of a list into an error, unless a partial response is allowed.
     fn checked<T>(&self, list: Listed<T>) -> SelectResult<Listed<T>> {
-        match list.warnings.first() {
+        match list.warnings.iter().find(|warning| !is_substitution(warning)) {
             Some(warning) if self.is_strict => Err(SelectError::Unavailable(warning.clone())),
             _ => Ok(list),
         }

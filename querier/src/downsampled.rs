@@ -327,13 +327,8 @@ impl WindowedSamples for Downsampled {
                 ..Usage::default()
             })
         });
-        Ok(Box::new(NarrowReader::new(
-            samples,
-            &counts,
-            &spans,
-            self.selector,
-            on_lacking,
-        )))
+        let reader = NarrowReader::new(samples, &counts, &spans, self.selector, on_lacking)?;
+        Ok(Box::new(reader))
     }
 }
 

@@ -44,9 +44,6 @@ use std::{
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
-/// How many queries of rules may run at once. A group runs one at a time, so this only bounds the number of threads.
-const RULE_QUERIES_MAX: usize = 128;
-
 /// Serves queries and lookups over the data of a [`SelectTenants`].
 pub struct Querier {
     pub(crate) has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -153,7 +150,7 @@ impl QuerierSettings {
 
     /// Returns the bounds of the queue for the queries of rules.
     pub(crate) fn rule_bounds(&self) -> Bounds {
-        self.bounds(self.queries_max.max(RULE_QUERIES_MAX))
+        self.bounds(self.queries_max.max(model::admission::RULE_SLOTS))
     }
 }
 

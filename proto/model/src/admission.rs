@@ -11,6 +11,9 @@ use std::{
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::{Mutex, MutexGuard};
 
+/// How many reads of rules a process serves at once, unless its limit for other reads is higher.
+pub const RULE_SLOTS: usize = 128;
+
 /// Limits the number of running and queued requests.
 #[derive(Clone)]
 pub struct Gate {

@@ -15,7 +15,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{
         Arc, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
 };
 use tracing_mutex::parkinglot::Mutex;
@@ -97,6 +97,7 @@ impl Quota {
             quota: self.clone(),
             tenant: tenant.clone(),
             used: AtomicUsize::new(0),
+            is_for_rule: AtomicBool::new(false),
             reserved: self.budget.charge(self.consumer),
         })
     }
@@ -108,6 +109,7 @@ pub struct Lease {
     quota: Arc<Quota>,
     tenant: Tenant,
     used: AtomicUsize,
+    is_for_rule: AtomicBool,
     /// The bytes reserved from the quota and charged to the budget. Changed only while the quota's lock is held.
     reserved: Charge,
 }
@@ -121,6 +123,11 @@ impl Lease {
     /// Returns the tenant that holds the lease.
     pub fn tenant(&self) -> &Tenant {
         &self.tenant
+    }
+
+    /// Marks the request as the query of a rule; see [`is_for_rule`].
+    pub fn mark_for_rule(&self) {
+        self.is_for_rule.store(true, Relaxed);
     }
 
     /// Returns the maximum bytes that one lease can hold.
@@ -276,6 +283,11 @@ pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
         Some(lease) => futures::future::Either::Left(lease.scope(work)),
         None => futures::future::Either::Right(work),
     }
+}
+
+/// Returns whether the current request reads for a rule. Such reads have their own slots in every process.
+pub fn is_for_rule() -> bool {
+    (CURRENT.try_with(|lease| lease.is_for_rule.load(Relaxed))).unwrap_or(false)
 }
 
 /// Wraps `work` so that it keeps the current lease on another thread.

@@ -1,7 +1,7 @@
 //! The state of rule groups, as `/api/v1/rules` and Thanos's Rules API report it.
 
 use crate::{
-    error::compat::is_estimate,
+    error::compat::is_caveat,
     label::Labels,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -72,7 +72,7 @@ pub struct RuleStatus {
     pub query: String,
     /// The labels of the rule and its group.
     pub labels: Labels,
-    /// Why the last evaluation failed, or else its warning about [estimates](is_estimate); see [`Self::failure`].
+    /// Why the last evaluation failed, or else its [caveat](is_caveat); see [`Self::failure`].
     pub last_error: Option<String>,
     /// When the last evaluation began; `None` before the first, when health is unknown.
     pub last_evaluation: Option<Timestamp>,
@@ -85,7 +85,7 @@ pub struct RuleStatus {
 impl RuleStatus {
     /// Why the last evaluation failed, if it did.
     pub fn failure(&self) -> Option<&str> {
-        self.last_error.as_deref().filter(|text| !is_estimate(text))
+        self.last_error.as_deref().filter(|text| !is_caveat(text))
     }
 
     /// The rule's `health` in the APIs of Prometheus and Thanos.

@@ -417,6 +417,7 @@ impl StoreClient {
         let (start, end) = convert::range_to_wire(query.range);
         let matchers = query.matchers.iter().map(convert::matcher_to_wire).collect();
         let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
+        let replica_labels = model::select::replicas::labels().to_vec();
         let response = match query.name.clone() {
             Some(label) => {
                 let request = wire::LabelValuesRequest {
@@ -426,6 +427,7 @@ impl StoreClient {
                     matchers,
                     limit,
                     hints,
+                    replica_labels,
                     ..Default::default()
                 };
                 self.unary(tenant_request(request, tenant)?, "/thanos.Store/LabelValues")
@@ -438,6 +440,7 @@ impl StoreClient {
                     matchers,
                     limit,
                     hints,
+                    replica_labels,
                     ..Default::default()
                 };
                 self.unary(tenant_request(request, tenant)?, "/thanos.Store/LabelNames")
@@ -664,6 +667,9 @@ fn tenant_request<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectEr
     request
         .metadata_mut()
         .insert(NATIVE_KEY, MetadataValue::from_static(NATIVE_VALUE));
+    if quota::is_for_rule() {
+        (request.metadata_mut()).insert(super::RULE_KEY, MetadataValue::from_static("1"));
+    }
     Ok(request)
 }
 

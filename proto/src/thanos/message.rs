@@ -289,6 +289,9 @@ pub(crate) struct LabelNamesRequest {
     pub(crate) without_replica_labels: Vec<String>,
     #[prost(int64, tag = "8")]
     pub(crate) limit: i64,
+    /// Narthex only: the labels by which the caller deduplicates.
+    #[prost(string, repeated, tag = "10903")]
+    pub(crate) replica_labels: Vec<String>,
 }
 
 /// The response of `Store.LabelNames`.
@@ -323,6 +326,9 @@ pub(crate) struct LabelValuesRequest {
     pub(crate) without_replica_labels: Vec<String>,
     #[prost(int64, tag = "9")]
     pub(crate) limit: i64,
+    /// Narthex only: the labels by which the caller deduplicates.
+    #[prost(string, repeated, tag = "10903")]
+    pub(crate) replica_labels: Vec<String>,
 }
 
 /// The response of `Store.LabelValues`.

@@ -30,7 +30,7 @@ use model::{
     quota::{self, Quota},
     select::{
         ExemplarSeries, Hints, Regroup, Resolution, Select, SelectError, SelectRequest, SelectTenants, SeriesSet,
-        SetLayer,
+        SetLayer, replicas,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -319,12 +319,12 @@ async fn label_names(
     let request = request.into_inner();
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
-    let mut list = select
-        .label_names(matchers, range, limit)
+    let replica_labels = [&request.replica_labels[..], &request.without_replica_labels].concat();
+    let mut list = replicas::scope(replica_labels.into(), select.label_names(matchers, range, limit))
         .await
         .map_err(|error| convert::status_of(&error))?;
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
-    check_partial_response(strategy, &list.warnings)?;
+    check_partial_response(strategy, &mut list.warnings)?;
     list.items.retain(|name| !request.without_replica_labels.contains(name));
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
@@ -350,12 +350,13 @@ async fn label_values(
     }
     let matchers = caller.series_matchers(service.compile(&request.matchers).await?);
     let (range, limit) = (TimeRange::new(request.start, request.end), limit_of(request.limit));
-    let mut list = select
-        .label_values(request.label, matchers, range, limit)
+    let replica_labels = [&request.replica_labels[..], &request.without_replica_labels].concat();
+    let list = select.label_values(request.label, matchers, range, limit);
+    let mut list = replicas::scope(replica_labels.into(), list)
         .await
         .map_err(|error| convert::status_of(&error))?;
     let strategy = wire::strategy(request.partial_response_strategy, request.partial_response_disabled);
-    check_partial_response(strategy, &list.warnings)?;
+    check_partial_response(strategy, &mut list.warnings)?;
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
     }
@@ -387,11 +388,11 @@ async fn exemplars(
         .into_iter()
         .map(|matchers| caller.series_matchers(matchers))
         .collect();
-    let found = select
+    let mut found = select
         .exemplars(selectors, TimeRange::new(request.start, request.end))
         .await
         .map_err(|error| convert::status_of(&error))?;
-    check_partial_response(request.partial_response_strategy, &found.warnings)?;
+    check_partial_response(request.partial_response_strategy, &mut found.warnings)?;
     let data = |series: ExemplarSeries| wire::ExemplarsResult::Data(convert::exemplars_to_wire(&series));
     let warnings = found.warnings.into_iter().map(wire::ExemplarsResult::Warning);
     let results = found.items.into_iter().map(data).chain(warnings);
@@ -406,11 +407,11 @@ async fn metadata(
     let (_, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let family = Some(request.metric).filter(|metric| !metric.is_empty());
-    let found = select
+    let mut found = select
         .metadata(family)
         .await
         .map_err(|error| convert::status_of(&error))?;
-    check_partial_response(request.partial_response_strategy, &found.warnings)?;
+    check_partial_response(request.partial_response_strategy, &mut found.warnings)?;
     let map = convert::metadata_to_wire(found.items, limit_of(i64::from(request.limit)));
     let warnings = found.warnings.into_iter().map(wire::MetadataResult::Warning);
     let results = std::iter::once(wire::MetadataResult::Metadata(map)).chain(warnings);
@@ -459,7 +460,7 @@ async fn serve_series(
         false => &request.without_replica_labels,
     };
     let opened = open(select, select_request, &request.without_replica_labels);
-    let opened = model::select::replicas::scope(replica_labels[..].into(), opened);
+    let opened = replicas::scope(replica_labels[..].into(), opened);
     let set = counted(usage.clone(), opened).await;
     let set = set.map_err(|error| convert::status_of(&error))?;
     let frames = Frames::new(set, &request, shard, blocks.is_some(), permit, service.encode);

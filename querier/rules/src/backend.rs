@@ -80,7 +80,7 @@ pub trait Source: Send + Sync {
     }
 
     /// Evaluates a rule's own expression like [`Self::query_exact`] if `is_stored` is set, and otherwise like
-    /// [`Self::query`]. Returns the query's warnings too.
+    /// [`Self::query`]. Returns the query's warnings and infos too.
     fn query_rule<'a>(
         &'a self,
         tenant: &'a Tenant,
@@ -150,7 +150,7 @@ impl Source for Querier {
     ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
         isolated(async move {
             let result = self.evaluate(tenant, instant(expr, at), partial).await?;
-            Ok((result.value, result.warnings))
+            Ok((result.value, [result.warnings, result.infos].concat()))
         })
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 use model::{
     admission::Gate,
     env::{Clock, Spawn},
-    error::compat::{has_only_conflicts, is_estimate},
+    error::compat::{has_only_conflicts, is_caveat},
     label::Labels,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
@@ -437,7 +437,7 @@ impl Inputs {
         let (source, at, partial) = (&self.context.source, self.data_time(at), self.spec.partial_response);
         let query = source.query_rule(&self.tenant, &rule.expr, at, partial, rule.alerting.is_none());
         let (value, mut warnings) = query.await?;
-        warnings.retain(|warning| is_estimate(warning));
+        warnings.retain(|warning| is_caveat(warning));
         Ok((
             backend::vector(value)?,
             (!warnings.is_empty()).then(|| warnings.join("; ")),

@@ -1,5 +1,6 @@
 //! Evaluates rules through the Prometheus HTTP API of other processes.
 
+mod expired;
 mod histogram;
 mod layout;
 mod stores;
@@ -10,6 +11,7 @@ use crate::{
     backend::{Failure, Source},
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
+use expired::Expired;
 use futures::future::{BoxFuture, join_all};
 use histogram::{Buckets, Certainty, Decoded, Layout};
 use model::{
@@ -33,12 +35,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::parkinglot::RwLock;
 
 const PATH: &str = "/api/v1/query";
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// The pause between searches for rules that are due for a [check](Expired::check).
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Estimated memory per byte of a response, covering both the text and its decoded form.
 const DECODED_BYTES_PER_BYTE: usize = 4;
@@ -54,6 +60,30 @@ pub struct RemoteQuery {
     partial_results: Counter,
     default_tenant: Tenant,
     quota: Arc<Quota>,
+    expired: Expired,
+}
+
+/// An instant query.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    tenant: &'a Tenant,
+    expr: &'a str,
+    at: Timestamp,
+    partial: bool,
+    /// The value of `max_source_resolution`, if the server is not to choose.
+    resolution: Option<&'a str>,
+}
+
+impl<'a> Request<'a> {
+    fn new(tenant: &'a Tenant, expr: &'a str, at: Timestamp, partial: bool) -> Self {
+        Self {
+            tenant,
+            expr,
+            at,
+            partial,
+            resolution: None,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -61,6 +91,8 @@ struct Response {
     data: Data,
     #[serde(default)]
     warnings: Vec<String>,
+    #[serde(default)]
+    infos: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -104,6 +136,13 @@ impl RemoteQuery {
     ) -> Arc<Self> {
         let source = Self::new(client::discover(&mut endpoints, PATH).await, default_tenant, env);
         let (this, clock) = (source.clone(), env.clock.clone());
+        client::spawn(env, "query-expiry", stop.clone(), async move {
+            loop {
+                clock.sleep(EXPIRY_INTERVAL).await;
+                this.expired.check(&this, clock.now()).await;
+            }
+        });
+        let (this, clock) = (source.clone(), env.clock.clone());
         client::spawn(env, "query-discovery", stop, async move {
             loop {
                 clock.sleep(DISCOVERY_INTERVAL).await;
@@ -132,22 +171,24 @@ impl RemoteQuery {
             partial_results: Counter::default(),
             default_tenant,
             quota: Quota::new(env.memory(), Consumer::Reads, 0),
+            expired: Expired::default(),
         })
     }
 
-    async fn query_one(
-        &self,
-        (url, client): &(String, Arc<Client>),
-        tenant: &Tenant,
-        expr: &str,
-        at: Timestamp,
-        partial: bool,
-    ) -> Attempt {
+    async fn query_one(&self, (url, client): &(String, Arc<Client>), request: Request<'_>) -> Attempt {
+        let Request {
+            tenant,
+            expr,
+            at,
+            partial,
+            resolution,
+        } = request;
         let time = format!("{:.3}", at as f64 / 1000.0);
         let mut form = vec![("query", expr), ("time", &time)];
         if self.sends_extensions.load(Ordering::Relaxed) {
             let partial = if partial { "true" } else { "false" };
             form.extend([("partial_response", partial), ("histogram_layout", "true")]);
+            form.extend(resolution.map(|resolution| ("max_source_resolution", resolution)));
         }
         let lease = self.quota.lease(tenant);
         let tenant = client.tenant_to_name(tenant, &self.default_tenant, url, &Default::default());
@@ -205,12 +246,12 @@ impl RemoteQuery {
 
     /// Tries the servers in turn until one returns a complete result or a final error. That server is preferred for
     /// later queries.
-    async fn query_any(&self, tenant: &Tenant, expr: &str, at: Timestamp, partial: bool) -> Result<Response, Failure> {
+    async fn query_any(&self, request: Request<'_>) -> Result<Response, Failure> {
         let servers = self.servers.read().clone();
         let first = self.choose(&servers).await;
         let mut best = Err(Failure::Temporary("no query endpoint is known".to_owned()));
         for index in (first..first + servers.len()).map(|index| index % servers.len()) {
-            best = match (self.query_one(&servers[index], tenant, expr, at, partial).await, best) {
+            best = match (self.query_one(&servers[index], request).await, best) {
                 (Attempt::Final(outcome), _) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return outcome;
@@ -246,7 +287,7 @@ impl Source for RemoteQuery {
         at: Timestamp,
         partial: bool,
     ) -> BoxFuture<'a, Result<Value, Failure>> {
-        Box::pin(async move { value(self.query_any(tenant, expr, at, partial).await?.data, at) })
+        Box::pin(async move { value(self.query_any(Request::new(tenant, expr, at, partial)).await?.data, at) })
     }
 
     fn query_exact<'a>(
@@ -268,19 +309,27 @@ impl Source for RemoteQuery {
         is_stored: bool,
     ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
         let further = move |expr: String| async move {
-            match self.query_any(tenant, &expr, at, partial).await?.data {
+            match self.query_any(Request::new(tenant, &expr, at, partial)).await?.data {
                 Data::Vector(series) => vector(series, at),
                 _ => Err(invalid()),
             }
         };
         Box::pin(async move {
-            let Response { data, warnings } = self.query_any(tenant, expr, at, partial).await?;
+            let Response {
+                data,
+                mut warnings,
+                infos,
+            } = self.query_any(Request::new(tenant, expr, at, partial)).await?;
             let value = match data {
                 Data::Vector(series) if is_stored => {
                     Value::Vector(layout::complete(expr, vector(series, at)?, further).await?)
                 }
                 data => value(data, at)?,
             };
+            warnings.extend(infos);
+            if self.sends_extensions.load(Ordering::Relaxed) {
+                warnings.extend(self.expired.warning(tenant, expr, at));
+            }
             Ok((value, warnings))
         })
     }

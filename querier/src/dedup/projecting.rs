@@ -16,7 +16,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
 };
 use storage::downsample::Projection;
@@ -30,6 +30,8 @@ pub(crate) struct Downsampling {
     uses_starts: bool,
     /// The coarsest resolution that was read in place of the preferred one; 0 if there was none.
     fallback_ms: AtomicI64,
+    /// Whether a function's result from such data is only a rough estimate.
+    is_rough: AtomicBool,
     flaws: Mutex<BTreeSet<Flaw>>,
 }
 
@@ -45,6 +47,9 @@ enum Flaw {
     /// A selector in a subquery is narrower than the windows that it has read.
     Subquery,
 }
+
+/// In a range of fewer windows, the one at its edge can change a result by more than 2 %.
+const WINDOWS_MIN: i64 = 50;
 
 /// The functions whose result depends on start timestamps.
 const START_FUNCTIONS: [&str; 5] = ["rate", "irate", "increase", "resets", "start_timestamp"];
@@ -62,20 +67,26 @@ impl Downsampling {
             lookback_ms,
             uses_starts,
             fallback_ms: AtomicI64::new(0),
+            is_rough: AtomicBool::new(false),
             flaws: Mutex::default(),
         })
     }
 
-    /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does.
+    /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does. That
+    /// of a rough estimate is an annotation, which rules show.
     pub(crate) fn notice(&self) -> Option<String> {
         let level = match self.fallback_ms.load(Ordering::Relaxed) / 60_000 {
             0 => return None,
             minutes if minutes % 60 == 0 => format!("{}h", minutes / 60),
             minutes => format!("{minutes}m"),
         };
-        Some(format!(
+        let notice = format!(
             "part of this result is estimated from data {DOWNSAMPLED} to {level}, because no finer data is available"
-        ))
+        );
+        Some(match self.is_rough.load(Ordering::Relaxed) {
+            true => format!("{ANNOTATION}info: {notice}; the estimate is rough, because single windows can change it"),
+            false => notice,
+        })
     }
 
     /// Returns the warnings for the result. They are annotations, because no source is missing: a strict query and a rule
@@ -127,9 +138,16 @@ impl Downsampling {
         let function = hints.function.clone();
         // A subquery's range is open on the left, so its first step always has a lead.
         let subquery_resolution = (hints.lead_ms > 0).then(|| Resolution::coarsest_for(hints).unwrap_or(0));
+        // The time over which errors average out. `delta` depends on the two ends of its range alone.
+        let width_ms = match subquery_resolution {
+            _ if function == "delta" => 0,
+            Some(_) => range.max.saturating_sub(range.min),
+            None => hints.range_ms,
+        };
         let on_use: OnUse = Arc::new(move |usage: Usage| {
             if usage.resolution > preferred {
                 this.fallback_ms.fetch_max(usage.resolution, Ordering::Relaxed);
+                (this.is_rough).fetch_or(width_ms / WINDOWS_MIN < usage.resolution, Ordering::Relaxed);
             }
             let flaws = [
                 (usage.is_uncertain && needs_sums).then_some(Flaw::Overlap),

@@ -135,6 +135,12 @@ pub(super) fn extrapolated(values: &Values, points: &[Point], window: TimeRange,
     (margin < limit).then(|| kept.into_iter().map(stretch).collect())
 }
 
+/// Returns an upper bound of the memory that [`weighted`] and its caller need for windows with these `counts`.
+pub(super) fn weighted_bytes(counts: &[f64]) -> usize {
+    let samples = counts.iter().sum::<f64>().min(WEIGHTED_SAMPLES_MAX) as usize + counts.len();
+    samples * (size_of::<(Timestamp, Value)>() + size_of::<(Timestamp, f64)>())
+}
+
 /// Repeats the value of each of `points`, which lie in `window`, in proportion to its number of samples.
 pub(super) fn weighted(points: &[Point], window: TimeRange) -> Values {
     let finest = points.iter().map(|point| point.resolution).min();

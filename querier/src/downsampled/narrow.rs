@@ -5,10 +5,11 @@
 //! The samples of a window are assumed to be spread evenly over it. Raw parts of the series are returned as they are.
 
 use super::{
-    estimate::{Method, Values, extrapolated, sample_count, weighted},
+    estimate::{Method, Values, extrapolated, sample_count, weighted, weighted_bytes},
     point::{Point, Value, share},
 };
 use model::{
+    quota::{Hold, Refusal},
     sample::SampleBuffer,
     select::{WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
@@ -39,6 +40,8 @@ pub(super) struct NarrowReader {
     selector: Selector,
     /// Called if the windows in a range lack values that the function needs, and that their raw samples had.
     on_lacking: Box<dyn Fn()>,
+    /// The charge for the samples into which the windows of one range may be expanded.
+    _expansion: Hold,
 }
 
 impl NarrowReader {
@@ -50,7 +53,11 @@ impl NarrowReader {
         mut spans: &[(TimeRange, i64)],
         selector: Selector,
         on_lacking: Box<dyn Fn()>,
-    ) -> Self {
+    ) -> Result<Self, Refusal> {
+        let expansion = Hold::of(match selector.method {
+            Method::Fitted | Method::Weighted => weighted_bytes(&counts.values),
+            _ => 0,
+        })?;
         let floats = samples
             .timestamps
             .into_iter()
@@ -91,6 +98,7 @@ impl NarrowReader {
             points,
             selector,
             on_lacking,
+            _expansion: expansion,
         };
         reader.find_ends();
         for point in reader.points.iter_mut().filter(|_| selector.method.follows_time()) {
@@ -99,7 +107,7 @@ impl NarrowReader {
                 _ => point.sampled.min.midpoint(point.sampled.max),
             };
         }
-        reader
+        Ok(reader)
     }
 
     /// Returns whether the series continues without a gap between the points at `index - 1` and `index`.

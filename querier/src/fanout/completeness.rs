@@ -110,6 +110,8 @@ pub(super) enum Verdict {
     Sound,
     /// The source failed or cannot rely on its bucket, but other sources have its data.
     Replaced,
+    /// The sidecar failed, but its HA replica spans the same time. Whether that one has gaps is unknown.
+    Substituted,
     /// The source failed or cannot rely on its bucket, and the result may lack its data.
     Gap,
 }
@@ -166,7 +168,12 @@ impl Read<'_> {
         let source = &self.sources[index];
         let is_replaced = match (source.has_failed, source.is_replica) {
             (true, true) => self.has_copies_without(|other| other.has_failed && other.is_replica),
-            (true, false) => self.has_twin(source) || self.has_other_holders(source),
+            (true, false) if self.has_twin(source) => true,
+            (true, false) => {
+                return source
+                    .holdings
+                    .map_or(Verdict::Gap, |lost| self.verdict_by_labels(lost));
+            }
             (false, _) if source.is_impaired() => self.has_other_gateway(source) || self.is_covered(source),
             (false, _) => return Verdict::Sound,
         };
@@ -224,10 +231,8 @@ impl Read<'_> {
         self.sources.iter().any(is_twin)
     }
 
-    /// Returns whether endpoints that have not failed hold each label set of `failed` that the read may select. That is also
-    /// the case if it may select none.
-    fn has_other_holders(&self, failed: &Report<'_>) -> bool {
-        let Some(lost) = failed.holdings else { return false };
+    /// Judges a failed endpoint by whether others hold each of its label sets that the read may select.
+    fn verdict_by_labels(&self, lost: &Holdings) -> Verdict {
         let needed = lost.range.intersect(TimeRange::new(self.oldest, self.newest));
         let others = (self.sources.iter().filter(|other| !other.has_failed)).filter_map(|other| other.holdings);
         let spans = |held: &Holdings| {
@@ -249,8 +254,13 @@ impl Read<'_> {
             }
             _ => false,
         };
-        (matches!(lost.kind, EndpointKind::Sidecar) && needed.is_empty())
-            || (lost.label_sets.iter()).all(|set| others.clone().any(|held| covers(held, set)))
+        let is_held = |set: &Labels| others.clone().any(|held| covers(held, set));
+        match lost.kind {
+            EndpointKind::Sidecar if needed.is_empty() || lost.label_sets.is_empty() => Verdict::Replaced,
+            _ if !lost.label_sets.iter().all(is_held) => Verdict::Gap,
+            EndpointKind::Sidecar => Verdict::Substituted,
+            _ => Verdict::Replaced,
+        }
     }
 
     /// Returns whether two Prometheus servers with these external labels are replicas of each other.

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use model::{
     error::{
         ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
-        compat::TIED_VALUES,
+        compat::{SUBSTITUTED, TIED_VALUES},
     },
     matcher::Matcher,
     select::{BucketStatus, BucketView, Samples, SelectError, replicas},
@@ -313,11 +313,15 @@ impl OnFailure for Failures {
             .map(|(index, error)| format!("source {}{SourceFailed}{error}", self.sources[*index].name));
         // Check the skipped buckets again, because the other sources that had their data may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
+        let is_substituted =
+            |index: usize| self.with_read(&[], self.unqueried, |read| read.verdict(index) == Verdict::Substituted);
+        let substituted = self.failed.iter().filter(|(index, _)| is_substituted(*index));
         failed
             .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))
             .chain(self.gaps.iter().cloned())
             .map(|text| format!("the result may be incomplete: {text}"))
             .chain(self.reported.iter().cloned())
+            .chain(substituted.map(|(index, _)| format!("source {} {SUBSTITUTED}", self.sources[*index].name)))
             .chain(self.has_tie.then(|| TIED_VALUES.to_owned()))
             .collect()
     }

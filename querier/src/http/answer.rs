@@ -13,7 +13,7 @@ use axum::{
 };
 use model::{
     admin::AdminError,
-    error::{KIND_HEADER, kind_id, with_kind},
+    error::{KIND_HEADER, compat, kind_id, with_kind},
     quota::Refusal,
     select::SelectError,
 };
@@ -61,6 +61,7 @@ impl ApiResponse {
 
     /// Returns the part of the envelope that follows the data.
     pub(crate) fn tail(warnings: &mut Vec<String>, infos: &mut Vec<String>) -> Vec<u8> {
+        demote_substitutions(warnings, infos);
         let mut json = Json::new();
         for (key, kind, list) in [("warnings", "warning", warnings), ("infos", "info", infos)] {
             list.sort();
@@ -78,6 +79,12 @@ impl ApiResponse {
         json.raw("}");
         json.out
     }
+}
+
+/// Turns the notices about HA replicas that stood in for others into infos. Clients take a warning for a partial response.
+pub(super) fn demote_substitutions(warnings: &mut Vec<String>, infos: &mut Vec<String>) {
+    let notices = warnings.extract_if(.., |warning| compat::is_substitution(warning));
+    infos.extend(notices.map(|notice| format!("{}info: {notice}", compat::ANNOTATION)));
 }
 
 impl IntoResponse for ApiResponse {

@@ -1,7 +1,11 @@
 //! One PromQL request with its parameters resolved. The HTTP API, the gRPC Query API and rules all evaluate through it,
 //! and so does the built-in frontend for the parts of a split query.
 
-use super::{answer::ApiResult, cut, params::ApiRequest};
+use super::{
+    answer::{ApiResult, demote_substitutions},
+    cut,
+    params::ApiRequest,
+};
 use crate::{
     cluster::{Members, Outcome, sites::SiteCheck, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
@@ -189,6 +193,7 @@ impl<'a> Evaluation<'a> {
         }
         let mut evaluated = evaluated?;
         let result = &mut evaluated.result;
+        demote_substitutions(&mut result.warnings, &mut result.infos);
         result.infos.extend(downsampling.notice());
         let parse = || {
             let text = Some(&self.query.text).filter(|text| compiles_quickly(text))?;

@@ -14,7 +14,7 @@ use crate::{
 };
 use axum::extract::State;
 use model::{
-    error::compat::is_estimate,
+    error::compat::is_caveat,
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
     rules::{Alert, GroupStatus, RuleStatus},
@@ -68,7 +68,7 @@ fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: 
                 return false;
             };
             alerting.alerts.retain(is_permitted);
-            if let Some(error) = rule.last_error.as_mut().filter(|text| !is_estimate(text)) {
+            if let Some(error) = rule.last_error.as_mut().filter(|text| !is_caveat(text)) {
                 "the error may name other series, so it needs a credential without a selector".clone_into(error);
             }
             !alerting.alerts.is_empty()

@@ -14,6 +14,9 @@ const PAUSE_MS: i64 = 5 * 60_000;
 const GAPS_MAX: usize = 4;
 const SERIES_MAX: usize = 16;
 
+/// In a read of at least this much, the first minutes are checked for every series. That adds a tenth to its cost.
+const LONG_READ_MS: i64 = 24 * 3_600_000;
+
 fn hull(one: TimeRange, other: TimeRange) -> TimeRange {
     TimeRange::new(one.min.min(other.min), one.max.max(other.max))
 }
@@ -69,6 +72,7 @@ impl Layer for Reporting {
             source: self.clone(),
             request: request.clone(),
             gaps: vec![old],
+            start: (old.max.saturating_sub(old.min) >= LONG_READ_MS).then_some(old.min),
         };
         Ok(watch.around(self.raw.select(request).await?))
     }
@@ -79,6 +83,9 @@ struct Watch {
     request: SelectRequest,
     /// The times in which no series so far has samples, ascending.
     gaps: Vec<TimeRange>,
+    /// The start of a long read. Some series may have expired there although others have not, as in a site with shorter
+    /// retention.
+    start: Option<Timestamp>,
 }
 
 /// Removes the time of a chunk from `gaps`, and what is then too short to be a gap.
@@ -97,10 +104,12 @@ impl Watch {
     async fn check_gaps(&mut self) {
         let (mut gaps, mut all) = (std::mem::take(&mut self.gaps), None);
         gaps.sort_by_key(|gap| Reverse(gap.max.saturating_sub(gap.min)));
-        for range in gaps.into_iter().take(GAPS_MAX) {
+        let start = (self.start.take()).map(|start| (TimeRange::new(start, start + PAUSE_MS), 0));
+        let gaps = gaps.into_iter().take(GAPS_MAX).map(|gap| (gap, SERIES_MAX));
+        for (range, limit) in gaps.chain(start) {
             let request = SelectRequest {
                 range,
-                limit: SERIES_MAX,
+                limit,
                 ..self.request.clone()
             };
             match omitted(&*self.source.finest, request).await {

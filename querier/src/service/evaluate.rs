@@ -196,6 +196,9 @@ impl Evaluator {
             promql = &query.text[..query.text.floor_char_boundary(TRACED_BYTES_MAX)]
         );
         let _syntax = hold_syntax(&query.text).map_err(QueryError::from)?;
+        if let (Purpose::Rule, Some(lease)) = (limits.purpose, quota::current()) {
+            lease.mark_for_rule();
+        }
         let mut known = Vec::new();
         loop {
             let spent = self.env.clock.monotonic().saturating_sub(started);

@@ -31,7 +31,7 @@ impl Querier {
         let report = move |span: TimeRange| {
             counter.inc();
             let (from, to) = (Moment(span.min), Moment(span.max));
-            tracing::warn!(tenant, api, %from, %to, "a response leaves out a time for which only downsampled data is left");
+            tracing::warn!(tenant, api, %from, %to, "a response leaves out at least this time, of which only downsampled data is left");
         };
         let source = Reporting {
             raw: tenants.select(&*self.select, Resolution::RAW),

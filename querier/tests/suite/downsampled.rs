@@ -258,3 +258,23 @@ async fn quantile_weighs_a_window_by_its_samples() {
         }
     }
 }
+
+#[tokio::test]
+async fn estimate_from_few_windows_is_marked_for_rules() {
+    let stored = api(&pod(0, END, MINUTE, 1), HOUR, 70 * HOUR);
+    for (query, is_rough) in [
+        ("count_over_time(gauge[90m] offset 2d)", true),
+        ("max_over_time(gauge[2m] offset 2d)", true),
+        ("gauge offset 2d", true),
+        ("delta(gauge[96h])", true),
+        ("sum_over_time(gauge[3h:5m] offset 2d)", true),
+        ("sum_over_time(gauge[96h:5m])", false),
+        ("increase(counter[96h]) / rate(counter[5m])", false),
+    ] {
+        let path = format!("/api/v1/query?time={}&query={}", END / 1000, encoded(query));
+        let body = stored.get(&path).await.json();
+        let mut infos = body["infos"].as_array().unwrap().iter();
+        let is_shown = infos.any(|info| model::error::compat::is_caveat(info.as_str().unwrap()));
+        assert_eq!(is_shown, is_rough, "{query}: {body}");
+    }
+}

@@ -698,9 +698,9 @@ async fn querier_behind_another_querier_serves_its_current_endpoints_after_they_
     assert!(set.statuses()[0].error.is_some());
 }
 
-/// Returns whether a strict query succeeds once the first endpoint is down. An endpoint is its component, its label sets, and
+/// Returns the response to a strict query once the first endpoint is down. An endpoint is its component, its label sets, and
 /// the start of its data.
-async fn survives(endpoints: &[(&'static str, &str, i64)], query: &str, parameters: &str) -> bool {
+async fn without_first(endpoints: &[(&'static str, &str, i64)], query: &str, parameters: &str) -> serde_json::Value {
     let mut servers = Vec::new();
     for &(component, labels, oldest) in endpoints {
         let sets = labels.split(';');
@@ -727,7 +727,11 @@ async fn survives(endpoints: &[(&'static str, &str, i64)], query: &str, paramete
     };
     let query = crate::common::api::encoded(query);
     let path = format!("/api/v1/query?time=7200&partial_response=false&query={query}&{parameters}");
-    let body = Api::with(fanout, settings).get(&path).await.json();
+    Api::with(fanout, settings).get(&path).await.json()
+}
+
+async fn survives(endpoints: &[(&'static str, &str, i64)], query: &str, parameters: &str) -> bool {
+    let body = without_first(endpoints, query, parameters).await;
     let has_failed = body["errorType"] == "unavailable";
     assert!(
         has_failed || (body["status"] == "success" && body["warnings"].is_null()),
@@ -794,4 +798,16 @@ async fn failed_endpoint_does_not_matter_if_its_labels_exclude_the_query() {
             "{kind}"
         );
     }
+}
+
+#[tokio::test]
+async fn result_says_so_only_if_an_ha_replica_has_stood_in() {
+    let pair = [("sidecar", "site=eu,ha=a", 0), ("sidecar", "site=eu,ha=b", 0)];
+    let infos = without_first(&pair, "absent(up)", "").await["infos"].clone();
+    assert!(
+        infos[0].as_str().is_some_and(model::error::compat::is_caveat),
+        "{infos}"
+    );
+    assert!(without_first(&pair, "up{ha='b'}", "").await["infos"].is_null());
+    assert!(without_first(&[("query", "site=eu", 0); 2], "up", "").await["infos"].is_null());
 }

@@ -78,7 +78,7 @@ fn write_history(dir: &Path, now: i64, replicas: &[&str], resolutions: [i64; 3])
     for (number, replica) in replicas.iter().enumerate() {
         for (part, resolution) in resolutions.into_iter().enumerate() {
             let (id, range) = (
-                format!("01HF{number}{part}{:020}", 0),
+                format!("01HF{part}{:021}", replica.as_bytes()[0]),
                 TimeRange::new(bounds[part], bounds[part + 1]),
             );
             let external = [("ha".to_owned(), replica.to_string())].into();
@@ -118,13 +118,14 @@ fn api(launch: &Launch) -> Api {
     Api::new(&launch.url, &[], TIMEOUT)
 }
 
-/// Checks that `node` records the results of `truth`, within `tolerance` or, for batch pods, four times that.
+/// Checks that, from now on, `node` records the results of `truth`, within `tolerance` or, for batch pods, four times that.
 fn check_recorded(node: &Node, truth: &Launch, tolerance: f64) -> Result<()> {
+    let since = now_ms();
     for (name, expr) in RULES {
         let (at, recorded) = eventually(|| {
             let found = api(&node.launch).instant(&format!("{name}[1m]"), now_ms())?;
             let newest = found.series.first().and_then(|series| series.samples.last());
-            newest.copied().with_context(|| format!("{name} is not recorded"))
+            (newest.copied().filter(|(at, _)| *at >= since)).with_context(|| format!("{name} is not recorded"))
         })?;
         let expected = api(truth).instant(expr, at)?.series[0].samples[0].1;
         let tolerance = if name.ends_with("batch") {
@@ -160,11 +161,16 @@ fn slo_rules_record_the_values_of_prometheus_on_a_node_and_on_a_ring() -> Result
         let flags = [&*bucket, "--query.replica-label=ha"];
         check_recorded(&ruler("receive", &RULES, &flags)?, &truth, tolerance)?;
 
-        let member = |flag: &str| ruler("receive", &RULES, &[&flags[..], &[flag]].concat());
-        let founder = member("--cluster.replication-factor=3")?;
+        let member = |zone: &str, flag: &str| {
+            let zone = format!("--cluster.zone={zone}");
+            ruler("receive", &RULES, &[&flags[..], &[&zone, flag]].concat())
+        };
+        let founder = member("a", "--cluster.replication-factor=3")?;
         let join = format!("--cluster.join={}", founder.grpc);
-        let ring = [member(&join)?, member(&join)?];
-        check_recorded(&ring[1], &truth, tolerance)?;
+        let (second, third) = (member("b", &join)?, member("c", &join)?);
+        check_recorded(&third, &truth, tolerance)?;
+        second.stop()?;
+        check_recorded(&third, &truth, tolerance)?;
     }
     Ok(())
 }
@@ -194,7 +200,19 @@ fn rules_read_downsampled_days_and_show_what_those_cannot_answer() -> Result<()>
         })?;
     }
 
-    for (days, count) in [(2, 0), (30, 1)] {
+    // One of two sites keeps raw samples longer, so a response from both has no gap.
+    let (long_dir, long) = self::bucket()?;
+    write_history(long_dir.path(), now, &["a"], [0; 3])?;
+    let (short_dir, short) = self::bucket()?;
+    write_history(short_dir.path(), now, &["b"], [HOUR, 5 * MINUTE, 0])?;
+    let site = |bucket: &str| Node::narthex(Some("store"))?.start(&[bucket]);
+    let sites = [site(&long)?, site(&short)?];
+    let global = Node::narthex(Some("query"))?.start(&[&sites[0].endpoint(), &sites[1].endpoint()])?;
+    eventually(|| {
+        ensure!(api(&global.launch).instant("ratio", now)?.series.len() == 2);
+        Ok(())
+    })?;
+    for (node, days, count) in [(&node, 2, 0), (&node, 30, 1), (&global, 2, 0), (&global, 30, 1)] {
         let request = ReadRequest::streamed(
             &[Matcher::equal("__name__", "ratio")],
             TimeRange::new(now - days * DAY, now),
@@ -211,4 +229,32 @@ fn rules_read_downsampled_days_and_show_what_those_cannot_answer() -> Result<()>
         ensure!(metrics.text().contains(&line), "no {line}");
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn rule_behind_a_thanos_querier_warns_if_its_raw_samples_have_expired() -> Result<()> {
+    let (now, (dir, bucket)) = (now_ms(), bucket()?);
+    write_history(dir.path(), now, &["a"], [HOUR, 5 * MINUTE, 0])?;
+    let store = Node::narthex(Some("store"))?.start(&[&bucket])?;
+    let querier = Node::thanos("query")?.start(&[&store.endpoint()])?;
+    eventually(|| {
+        ensure!(api(&querier.launch).instant("ratio", now)?.series.len() == 1);
+        Ok(())
+    })?;
+    let rules = [
+        ("raw", "avg_over_time(ratio[2d])"),
+        ("expired", "avg_over_time(ratio[90d])"),
+    ];
+    let ruler = ruler("rule", &rules, &[&format!("--query={}", querier.launch.url.authority)])?;
+    eventually(|| {
+        let body: Value = serde_json::from_slice(&api(&ruler.launch).get("/api/v1/rules")?.body)?;
+        let rules = &body["data"]["groups"][0]["rules"];
+        let warns = |index: usize| rules[index]["lastError"].to_string().contains("only raw samples");
+        ensure!(
+            [0, 1].map(warns) == [false, true] && rules[1]["health"] == "ok",
+            "{body}"
+        );
+        Ok(())
+    })
 }

@@ -81,7 +81,15 @@ pub(crate) const PARTIAL_HISTOGRAM: &str = "in this time range, so some may lack
 /// Returns whether a source's warning means that stored samples may be missing from its response. Only such a warning
 /// fails a read that allows no partial response.
 pub fn is_gap(warning: &str) -> bool {
-    !warning.ends_with(PARTIAL_HISTOGRAM) && !warning.ends_with(TIED_VALUES)
+    !warning.ends_with(PARTIAL_HISTOGRAM) && !warning.ends_with(TIED_VALUES) && !is_substitution(warning)
+}
+
+/// Ends the notice that an HA replica has stood in for another. Sources report it among their warnings.
+pub const SUBSTITUTED: &str = "did not respond, so the result lacks any samples that its HA replica has missed";
+
+/// Whether a source's warning only says that an HA replica has stood in for another.
+pub fn is_substitution(warning: &str) -> bool {
+    warning.ends_with(SUBSTITUTED)
 }
 
 /// Ends the warning about values between which the responding replicas cannot decide.
@@ -99,9 +107,9 @@ pub fn is_annotation(warning: &str) -> bool {
 /// Marks the info about a result that comes from coarser data than the query prefers.
 pub const DOWNSAMPLED: &str = "downsampled";
 
-/// Whether a warning says that a result may be wrong because it comes from downsampled data.
-pub fn is_estimate(warning: &str) -> bool {
-    is_annotation(warning) && says(warning, DOWNSAMPLED)
+/// Whether a rule shows this warning or info: its result may be wrong because of downsampled data or a missing HA replica.
+pub fn is_caveat(text: &str) -> bool {
+    is_annotation(text) && (says(text, DOWNSAMPLED) || says(text, SUBSTITUTED))
 }
 
 /// Marks the info about corrected histogram buckets.
@@ -120,7 +128,7 @@ pub fn without_position(annotation: &str) -> &str {
 
 /// Whether an info of the Prometheus API summarises the whole range of its query.
 pub fn is_summary(info: &str) -> bool {
-    [MONOTONICITY, OCCURRENCES, DOWNSAMPLED]
+    [MONOTONICITY, OCCURRENCES, DOWNSAMPLED, SUBSTITUTED]
         .iter()
         .any(|phrase| says(info, phrase))
 }

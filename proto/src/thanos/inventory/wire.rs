@@ -6,7 +6,7 @@ use crate::thanos::{
     message::{LabelSet, PartialResponse},
 };
 use model::{
-    error::compat::is_estimate,
+    error::compat::is_caveat,
     label::Labels,
     rules::{self, AlertState, AlertingStatus, GroupStatus, RuleStatus},
     time::Timestamp,
@@ -323,7 +323,7 @@ impl Rule {
             name: common.name,
             query: common.query,
             labels: labels(common.labels)?,
-            last_error: (common.health == "err" || is_estimate(&common.last_error)).then_some(common.last_error),
+            last_error: (common.health == "err" || is_caveat(&common.last_error)).then_some(common.last_error),
             last_evaluation: time(common.last_evaluation),
             evaluation_time: duration(common.evaluation_seconds),
             alerting,

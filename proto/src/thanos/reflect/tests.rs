@@ -143,6 +143,7 @@ fn requests_match_the_schema() {
         matchers: matchers(),
         without_replica_labels: vec!["r".into()],
         limit: 4,
+        replica_labels: vec!["r".into()],
     };
     assert_described("thanos.LabelNamesRequest", &names.encode_to_vec());
     let values = wire::LabelValuesRequest {
@@ -155,6 +156,7 @@ fn requests_match_the_schema() {
         matchers: matchers(),
         without_replica_labels: vec!["r".into()],
         limit: 4,
+        replica_labels: vec!["r".into()],
     };
     assert_described("thanos.LabelValuesRequest", &values.encode_to_vec());
     let exemplars = wire::ExemplarsRequest {

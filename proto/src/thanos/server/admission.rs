@@ -2,7 +2,8 @@
 
 use crate::thanos::convert::status_of;
 use model::{
-    admission::{Bounds, Gate},
+    admission::{Bounds, Gate, RULE_SLOTS},
+    quota,
     select::SelectError,
     tenant::Tenant,
 };
@@ -14,22 +15,33 @@ pub(super) use model::admission::Permit;
 const WAITING_PER_SLOT: usize = 10;
 
 #[derive(Clone)]
-pub(super) struct SeriesGate(Gate);
+pub(super) struct SeriesGate {
+    reads: Gate,
+    /// Rules have slots of their own, so that an alert waits neither for dashboards nor for a few slow groups.
+    rules: Gate,
+}
 
 impl SeriesGate {
     pub(super) fn new(count: usize) -> Self {
-        let bounds = Bounds {
-            running: count,
-            // Keep an eighth of the slots for other tenants, because one tenant's streams may stall for minutes.
-            tenant_running: count - count / 8,
-            waiting: count.max(1) * WAITING_PER_SLOT,
+        let gate = |count: usize| {
+            let bounds = Bounds {
+                running: count,
+                // Keep an eighth of the slots for other tenants, because one tenant's streams may stall for minutes.
+                tenant_running: count - count / 8,
+                waiting: count.max(1) * WAITING_PER_SLOT,
+            };
+            Gate::new("Series", bounds, |_, _| {})
         };
-        Self(Gate::new("Series", bounds, |_, _| {}))
+        Self {
+            reads: gate(count),
+            rules: gate(count.max(RULE_SLOTS)),
+        }
     }
 
     /// Waits for a slot, at most until the caller's gRPC deadline cancels the call.
     pub(super) async fn enter(&self, tenant: &Tenant) -> Result<Permit, Status> {
-        let entered = self.0.enter(tenant).await;
+        let gate = if quota::is_for_rule() { &self.rules } else { &self.reads };
+        let entered = gate.enter(tenant).await;
         entered.map_err(|full| status_of(&SelectError::Limit(format!("{full} (--store.concurrency)"))))
     }
 }
@@ -38,6 +50,18 @@ impl SeriesGate {
 mod tests {
     use super::*;
     use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn reads_of_rules_wait_neither_for_other_reads_nor_for_two_dozen_groups() {
+        let (gate, tenant) = (SeriesGate::new(1), Tenant::default());
+        let _dashboard = gate.enter(&tenant).await.unwrap();
+        let budget = model::memory::Budget::new(16 << 20);
+        let lease = quota::Quota::new(&budget, model::memory::Consumer::Reads, 0).lease(&tenant);
+        lease.mark_for_rule();
+        let rules = futures::future::try_join_all((0..25).map(|_| gate.enter(&tenant)));
+        assert!(lease.scope(rules).now_or_never().is_some_and(|slots| slots.is_ok()));
+        assert!(gate.enter(&tenant).now_or_never().is_none());
+    }
 
     #[tokio::test]
     async fn calls_over_the_limit_queue_until_the_queue_is_full() {

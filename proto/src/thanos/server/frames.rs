@@ -178,8 +178,8 @@ impl Frames {
                 Some(Ok(batch)) if self.left > 0 => self.batch = batch.into_iter(),
                 Some(Err(error)) => return Err(convert::status_of(&error)),
                 _ => {
-                    let warnings = set.warnings();
-                    check_partial_response(self.strategy, &warnings)?;
+                    let mut warnings = set.warnings();
+                    check_partial_response(self.strategy, &mut warnings)?;
                     self.warnings = warnings.into_iter();
                     self.blocks = self.reports_blocks.then(|| set.blocks());
                     self.set = None;
@@ -301,12 +301,14 @@ fn hints_frame(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult
     })
 }
 
-/// Fails if there are warnings and the request disallows partial responses.
-pub(super) fn check_partial_response(strategy: i32, warnings: &[String]) -> Result<(), Status> {
-    match warnings.first() {
-        Some(warning) if strategy == wire::PartialResponse::Abort as i32 => Err(Status::aborted(warning.clone())),
-        _ => Ok(()),
+/// Fails if there are warnings and the request disallows partial responses. An HA replica that stood in for another is no
+/// reason to fail, but such a caller would abort at the notice, so that is removed.
+pub(super) fn check_partial_response(strategy: i32, warnings: &mut Vec<String>) -> Result<(), Status> {
+    if strategy != wire::PartialResponse::Abort as i32 {
+        return Ok(());
     }
+    warnings.retain(|warning| !model::error::compat::is_substitution(warning));
+    (warnings.first()).map_or(Ok(()), |warning| Err(Status::aborted(warning.clone())))
 }
 
 /// Returns the status for a panic, which fails only its own call.

@@ -36,14 +36,17 @@ async fn rules(
 ) -> Result<ResponseStream<RulesResponse>, Status> {
     let caller = service.caller(request.metadata())?;
     let request = request.into_inner();
-    let Listed { mut items, warnings } = match &service.inventory {
+    let Listed {
+        mut items,
+        mut warnings,
+    } = match &service.inventory {
         Some(inventory) => inventory
             .rules(&caller.tenant)
             .await
             .map_err(|error| status_of(&error))?,
         None => Listed::default(),
     };
-    check_partial_response(request.partial_response_strategy, &warnings)?;
+    check_partial_response(request.partial_response_strategy, &mut warnings)?;
     if let 1 | 2 = request.kind {
         items.retain_mut(|group| {
             group
@@ -70,14 +73,14 @@ async fn targets(
         2 => TargetState::Dropped,
         _ => TargetState::Any,
     };
-    let Listed { items, warnings } = match &service.inventory {
+    let Listed { items, mut warnings } = match &service.inventory {
         Some(inventory) => inventory
             .targets(&caller.tenant, state)
             .await
             .map_err(|error| status_of(&error))?,
         None => Listed::default(),
     };
-    check_partial_response(request.partial_response_strategy, &warnings)?;
+    check_partial_response(request.partial_response_strategy, &mut warnings)?;
     let batches = stream::iter(items)
         .chunks(BATCH_TARGETS)
         .map(|batch| (Some(batch[..].into()), None));

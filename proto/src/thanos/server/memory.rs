@@ -1,7 +1,7 @@
 //! Middleware that charges each StoreAPI call to the memory quota for reads, until its response has been sent.
 
 use super::{
-    super::{convert, message as wire, metered::metered},
+    super::{RULE_KEY, convert, message as wire, metered::metered},
     StoreService,
     frames::panicked,
 };
@@ -75,6 +75,9 @@ pub(super) async fn lease(State(service): State<StoreService>, request: Request,
         return next.run(request).await;
     };
     let lease = quota.lease(&caller.tenant);
+    if request.headers().contains_key(RULE_KEY) {
+        lease.mark_for_rule();
+    }
     // Keep the bytes of a request charged only until the next response frame, because a session sends many requests in
     // one call.
     let received = Arc::new(Mutex::new(Hold::on(&lease)));

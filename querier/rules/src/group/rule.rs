@@ -49,7 +49,7 @@ pub(super) struct Rule {
     pub(super) is_read: bool,
     pub(super) backlog: Arc<Mutex<Backlog>>,
     last_error: Option<Failure>,
-    /// The warning of the last query, if downsampled data may have made its result wrong.
+    /// Why the result of the last query may be wrong.
     warning: Option<String>,
     pub(super) last_evaluation: Option<Timestamp>,
     pub(super) evaluation_time: Duration,
@@ -201,7 +201,7 @@ impl Rule {
     ) -> Result<Option<Written>, Failure> {
         let rule = self.spec.clone();
         let (samples, warning) = inputs.query_rule(&rule, at).await?;
-        if let (Some(warning), None) = (&warning, &self.warning) {
+        if let Some(warning) = warning.as_ref().filter(|_| warning != self.warning) {
             let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &rule.name);
             tracing::warn!(%tenant, ?file, ?group, ?rule, ?warning, "rule result may be wrong");
         }

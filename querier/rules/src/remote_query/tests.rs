@@ -6,7 +6,6 @@ use model::{
     env::memory::MemoryFs,
     histogram::{Histogram, ResetHint, Span},
 };
-use std::time::Duration;
 
 #[test]
 fn response_is_charged_to_the_memory_quota_before_it_is_decoded() {
@@ -39,6 +38,7 @@ async fn source(servers: usize, respond: fn(usize, &str) -> (u16, String)) -> Re
         partial_results: Counter::default(),
         default_tenant: Tenant::default(),
         quota: Quota::new(env.memory(), Consumer::Reads, 0),
+        expired: Expired::default(),
     }
 }
 
