@@ -204,7 +204,7 @@ impl Layer for Read {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> SelectResult<Listed<ExemplarSeries>> {
-        let mut found = self.checked(self.inner.exemplars(selectors, range).await?)?;
+        let mut found = self.checked(self.of_any_replica(self.inner.exemplars(selectors, range)).await?)?;
         if !self.replica_labels.is_empty() {
             found.items = exemplar::join_replicas(found.items, &self.replica_labels);
         }
@@ -212,7 +212,7 @@ impl Layer for Read {
     }
 
     async fn on_metadata(&self, family: Option<String>) -> SelectResult<Listed<Metadata>> {
-        self.checked(self.inner.metadata(family).await?)
+        self.checked(self.of_any_replica(self.inner.metadata(family)).await?)
     }
 }
 

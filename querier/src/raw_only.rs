@@ -42,7 +42,9 @@ impl Layer for RawOnly {
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         let range = request.range;
-        Ok(map_batches(self.0.select(request).await?, move |batch| {
+        // The caller wants every sample, so no HA replica may stand in for another.
+        let set = model::select::replicas::scope(Arc::default(), self.0.select(request)).await?;
+        Ok(map_batches(set, move |batch| {
             batch.iter().try_for_each(|series| check(series, range))?;
             Ok(batch)
         }))

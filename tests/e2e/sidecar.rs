@@ -532,6 +532,12 @@ fn replica_behind_a_site_querier_covers_for_the_other_since_its_oldest_sample() 
         ensure!(counts == [Some("1".to_owned()), None, None], "{counts:?}");
         let start = ((now - 8 * HOUR_MS) / 1000).to_string();
         let parameters = [("start", &*start), ("partial_response", "false")];
+        let total = get(
+            &global.launch,
+            "/api/v1/query",
+            &[("query", "sum(count_over_time(history[8h]))")],
+        )?;
+        ensure!(total["warnings"].is_null() && total["infos"].is_array(), "{total}");
         let names = get(&global.launch, "/api/v1/label/__name__/values", &parameters)?;
         let notice = names["infos"].to_string();
         ensure!(names["warnings"].is_null() && notice.contains("HA replica"), "{names}");

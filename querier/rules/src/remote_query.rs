@@ -326,6 +326,10 @@ impl Source for RemoteQuery {
                 }
                 data => value(data, at)?,
             };
+            // A Thanos querier passes on this notice of a Narthex endpoint as a plain warning.
+            let is_plain = |warning: &&mut String| compat::is_substitution(warning) && !compat::is_annotation(warning);
+            (warnings.iter_mut().filter(is_plain))
+                .for_each(|notice| *notice = format!("{}info: {notice}", compat::ANNOTATION));
             warnings.extend(infos);
             if self.sends_extensions.load(Ordering::Relaxed) {
                 warnings.extend(self.expired.warning(tenant, expr, at));

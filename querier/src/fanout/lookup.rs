@@ -91,14 +91,15 @@ impl TenantFanout {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Listed<ExemplarSeries>, SelectError> {
-        let mut failures = self.failures(range)?;
+        let matchers = if let [sole] = &selectors[..] { &sole[..] } else { &[] };
+        let mut failures = self.failures_of(matchers, range)?;
         let call = |source: usize| self.selects[source].exemplars(selectors.clone(), range);
         let lists = self.call_all(&mut failures, call).await?;
         Ok(merge(lists, &failures, |lists| merge_exemplars(joined(lists))))
     }
 
     pub(super) async fn all_metadata(&self, family: Option<String>) -> Result<Listed<Metadata>, SelectError> {
-        let mut failures = self.failures(TimeRange::ALL)?;
+        let mut failures = self.failures_of(&[], TimeRange::ALL)?;
         let call = |source: usize| self.selects[source].metadata(family.clone());
         let lists = self.call_all(&mut failures, call).await?;
         Ok(merge(lists, &failures, |lists| merge_metadata(joined(lists))))

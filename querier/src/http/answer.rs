@@ -87,11 +87,17 @@ pub(super) fn demote_substitutions(warnings: &mut Vec<String>, infos: &mut Vec<S
     infos.extend(notices.map(|notice| format!("{}info: {notice}", compat::ANNOTATION)));
 }
 
+/// Whether a later response may have more samples than one with these annotations.
+pub(super) fn may_be_incomplete(warnings: &[String], infos: &[String]) -> bool {
+    !warnings.is_empty() || infos.iter().any(|info| compat::is_substitution(info))
+}
+
 impl IntoResponse for ApiResponse {
     fn into_response(mut self) -> Response {
         let tail = Self::tail(&mut self.warnings, &mut self.infos);
         self.json.out.extend_from_slice(&tail);
-        json_response(StatusCode::OK, Body::from(self.json.out), !self.warnings.is_empty())
+        let body = Body::from(self.json.out);
+        json_response(StatusCode::OK, body, may_be_incomplete(&self.warnings, &self.infos))
     }
 }
 

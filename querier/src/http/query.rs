@@ -262,7 +262,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
         querier,
         json,
         (writer, result.held),
-        !result.warnings.is_empty(),
+        super::answer::may_be_incomplete(&result.warnings, &result.infos),
     ))
 }
 

@@ -103,7 +103,10 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
     };
     let mut omitted = Vec::new();
     if api_request.headers.contains_key(raw_only::OMITTED_HEADER) {
-        let finest = querier.select_finest(&api_request.tenants, &ReadOptions::as_stored(read_options.dedup));
+        // Without replica labels, this also fails an export that would lack an HA replica.
+        let mut as_stored = ReadOptions::as_stored(read_options.dedup);
+        as_stored.partial = read_options.partial;
+        let finest = querier.select_finest(&api_request.tenants, &as_stored);
         for request in &requests {
             let span = querier
                 .within(timeout, raw_only::omitted(&*finest, request.clone()))

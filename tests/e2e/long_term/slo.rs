@@ -244,7 +244,7 @@ fn rule_behind_a_thanos_querier_warns_if_its_raw_samples_have_expired() -> Resul
     })?;
     let rules = [
         ("raw", "avg_over_time(ratio[2d])"),
-        ("expired", "avg_over_time(ratio[90d])"),
+        ("expired", "avg_over_time(ratio[90d]) or avg_over_time(unknown[90d])"),
     ];
     let ruler = ruler("rule", &rules, &[&format!("--query={}", querier.launch.url.authority)])?;
     eventually(|| {

@@ -14,6 +14,9 @@ pub(super) use model::admission::Permit;
 /// Number of `Series` calls that may be queued for each call that may run concurrently.
 const WAITING_PER_SLOT: usize = 10;
 
+/// A query reads its selectors concurrently.
+const READS_PER_RULE: usize = 8;
+
 #[derive(Clone)]
 pub(super) struct SeriesGate {
     reads: Gate,
@@ -34,7 +37,7 @@ impl SeriesGate {
         };
         Self {
             reads: gate(count),
-            rules: gate(count.max(RULE_SLOTS)),
+            rules: gate(count.max(RULE_SLOTS * READS_PER_RULE)),
         }
     }
 

@@ -9,7 +9,7 @@ use model::{
     time::Timestamp,
 };
 use promql::ast::{DurationExpr, DurationTimes, Expr, ParserOptions};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,21 +18,29 @@ const HOUR_MS: i64 = 3_600_000;
 /// Thanos downsamples only blocks that span at least this long.
 const DOWNSAMPLED_AFTER_MS: i64 = 40 * HOUR_MS;
 
-/// The precision with which a check finds the start of a selector's data.
-const STEP_MS: i64 = 6 * HOUR_MS;
+/// A check counts the series in each period of this length, which must hold two windows of 1h data.
+const STEP_MS: i64 = 2 * HOUR_MS;
+
+/// The share by which that count can grow because a window ends later than its samples.
+const TOLERANCE: f64 = 0.001;
 
 /// The time between two checks of a rule. Each reads about as much as one evaluation.
 const CHECK_INTERVAL_MS: i64 = HOUR_MS;
+
+/// The pause after a failed check. It doubles up to [`CHECK_INTERVAL_MS`].
+const RETRY_MS: i64 = 10_000;
 
 /// What is known about the rules that were evaluated lately, by tenant and hash of the expression.
 #[derive(Default)]
 pub(super) struct Expired(Mutex<BTreeMap<(Tenant, u64), Watched>>);
 
 struct Watched {
-    /// The query for the start of the rule's data; `None` if the rule reads only recent samples.
-    probe: Option<String>,
+    /// A query for each selector that reaches back far enough.
+    probes: BTreeSet<String>,
     evaluated_at: Timestamp,
-    checked_at: Option<Timestamp>,
+    /// The first evaluation after this time causes a check.
+    due_at: Timestamp,
+    retry_ms: i64,
     is_expired: bool,
 }
 
@@ -42,12 +50,13 @@ impl Expired {
         let key = (tenant.clone(), xxh3_64(expr.as_bytes()));
         // Parse without the lock, which all groups share.
         let is_known = self.0.lock().contains_key(&key);
-        let probe = (!is_known).then(|| probe(expr)).flatten();
+        let probes = if is_known { BTreeSet::new() } else { probes(expr) };
         let mut rules = self.0.lock();
         let rule = rules.entry(key).or_insert(Watched {
-            probe,
+            probes,
             evaluated_at: at,
-            checked_at: None,
+            due_at: at,
+            retry_ms: RETRY_MS,
             is_expired: false,
         });
         rule.evaluated_at = at;
@@ -63,46 +72,67 @@ impl Expired {
     pub(super) async fn check(&self, source: &RemoteQuery, now: Timestamp) {
         let mut due = Vec::new();
         self.0.lock().retain(|key, rule| {
-            if rule
-                .checked_at
-                .is_none_or(|at| rule.evaluated_at - at >= CHECK_INTERVAL_MS)
-            {
-                rule.checked_at = Some(rule.evaluated_at);
-                due.extend((rule.probe.clone()).map(|probe| (key.clone(), probe, rule.evaluated_at)));
+            if rule.evaluated_at >= rule.due_at && !rule.probes.is_empty() {
+                due.push((key.clone(), rule.probes.clone(), rule.evaluated_at));
             }
             now - rule.evaluated_at < DOWNSAMPLED_AFTER_MS
         });
-        for (key, probe, at) in due {
-            match is_expired(source, Request::new(&key.0, &probe, at, false)).await {
-                Ok(found) => _ = self.0.lock().entry(key).and_modify(|rule| rule.is_expired = found),
-                Err(error) => tracing::warn!(%error, ?probe, "cannot check whether a rule's raw samples have expired"),
-            }
+        for (key, probes, at) in due {
+            let found = is_expired(source, &key.0, &probes, at).await;
+            self.0.lock().entry(key).and_modify(|rule| match found {
+                Ok(found) => (rule.is_expired, rule.due_at, rule.retry_ms) = (found, at + CHECK_INTERVAL_MS, RETRY_MS),
+                Err(error) => {
+                    tracing::warn!(%error, ?probes, "cannot check whether a rule's raw samples have expired");
+                    (rule.due_at, rule.retry_ms) = (at + rule.retry_ms, CHECK_INTERVAL_MS.min(2 * rule.retry_ms));
+                }
+            });
         }
     }
 }
 
-/// Returns whether the data that `probe` finds begins earlier if the server may use downsampled data.
-async fn is_expired(source: &RemoteQuery, probe: Request<'_>) -> Result<bool, Failure> {
-    let start = async |resolution| {
-        let seconds = match source.query_any(Request { resolution, ..probe }).await?.data {
-            Data::Vector(series) => series.first().and_then(|series| series.value.as_ref()?.1.parse().ok()),
-            _ => None,
+/// Returns whether one of `probes` finds more data if the server may use downsampled data.
+async fn is_expired(
+    source: &RemoteQuery,
+    tenant: &Tenant,
+    probes: &BTreeSet<String>,
+    at: Timestamp,
+) -> Result<bool, Failure> {
+    for probe in probes {
+        let count = async |resolution| {
+            let request = Request {
+                resolution,
+                ..Request::new(tenant, probe, at, false)
+            };
+            let count = match source.query_any(request).await?.data {
+                Data::Vector(series) => series.first().and_then(|series| series.value.as_ref()?.1.parse().ok()),
+                _ => None,
+            };
+            Ok::<f64, Failure>(count.unwrap_or(0.0))
         };
-        Ok::<f64, Failure>(seconds.unwrap_or(f64::INFINITY))
+        if count(Some("1h")).await? > count(None).await? * (1.0 + TOLERANCE) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns queries that count the series of each selector in `expr` over the time that may be downsampled.
+fn probes(expr: &str) -> BTreeSet<String> {
+    let mut reaches = BTreeMap::new();
+    if let Ok(expr) = promql::parse::parse(expr, ParserOptions::ALL) {
+        find_reaches(&expr, 0, &mut reaches);
+    }
+    reaches.retain(|_, reach_ms| *reach_ms > DOWNSAMPLED_AFTER_MS);
+    let probe = |(selector, reach_ms): (String, i64)| {
+        // Recent samples are left out, because more of them arrive between the two queries.
+        let (range, step) = ((reach_ms - 2 * STEP_MS) / 1000, STEP_MS / 1000);
+        format!("sum_over_time(count(last_over_time({selector}[{step}s]))[{range}s:{step}s] offset {step}s)")
     };
-    Ok(start(Some("1h")).await? < start(None).await?)
+    reaches.into_iter().map(probe).collect()
 }
 
-/// Returns a query for the time at which the data begins that `expr` reads furthest back, if that may be downsampled.
-fn probe(expr: &str) -> Option<String> {
-    let (reach_ms, selector) = furthest(&promql::parse::parse(expr, ParserOptions::ALL).ok()?)?;
-    let (range, step) = (reach_ms.saturating_sub(STEP_MS) / 1000, STEP_MS / 1000);
-    (reach_ms > DOWNSAMPLED_AFTER_MS)
-        .then(|| format!("min_over_time((group(last_over_time({selector}[{step}s])) * time())[{range}s:{step}s])"))
-}
-
-/// Returns how far back `expr` reads, in milliseconds, and the selector that does so.
-fn furthest(expr: &Expr) -> Option<(i64, String)> {
+/// Notes how far back each selector of `expr` reads, in milliseconds, if `expr` is evaluated up to `back_ms` ago.
+fn find_reaches(expr: &Expr, back_ms: i64, reaches: &mut BTreeMap<String, i64>) {
     let (range, shift, selector) = match expr {
         Expr::Vector(selector) => (None, Some(&selector.shift), Some(&**selector)),
         Expr::Matrix(matrix) => (
@@ -113,20 +143,20 @@ fn furthest(expr: &Expr) -> Option<(i64, String)> {
         Expr::Subquery(subquery) => (Some(&subquery.range), Some(&subquery.shift), None),
         _ => (None, None, None),
     };
-    let (inner_ms, selector) = match selector {
-        Some(selector) => (0, selector_text(&selector.matchers)),
-        None => expr.children().filter_map(furthest).max()?,
-    };
     let times = DurationTimes {
         step_ms: 0,
         range_ms: 0,
     };
     let durations = range.into_iter().chain(shift.and_then(|shift| shift.offset.as_ref()));
     let milliseconds = |duration: &DurationExpr| duration.resolve(times).ok();
-    Some((
-        durations.filter_map(milliseconds).fold(inner_ms, i64::saturating_add),
-        selector,
-    ))
+    let back_ms = durations.filter_map(milliseconds).fold(back_ms, i64::saturating_add);
+    match selector {
+        Some(selector) => {
+            let known = reaches.entry(selector_text(&selector.matchers)).or_default();
+            *known = back_ms.max(*known);
+        }
+        None => expr.children().for_each(|child| find_reaches(child, back_ms, reaches)),
+    }
 }
 
 #[cfg(test)]
@@ -134,22 +164,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_rules_that_reach_back_for_days_are_checked() {
-        let reach = |expr| furthest(&promql::parse::parse(expr, ParserOptions::ALL).unwrap());
-        let days = |count: i64, name: &str| Some((count * 24 * HOUR_MS, format!("{{__name__=\"{name}\"}}")));
-        assert_eq!(reach("rate(a[1d]) / b offset 7d"), days(7, "b"));
-        assert_eq!(
-            reach("max_over_time((rate(a[1d]) or b)[2d:1h] offset 1d)"),
-            days(4, "a")
+    fn each_selector_that_reaches_back_for_days_is_checked() {
+        let expr = "max_over_time((rate(a[1d]) or b)[2d:1h] offset 1d) / a offset 7d / rate(c[1d])";
+        let mut reaches = BTreeMap::new();
+        find_reaches(
+            &promql::parse::parse(expr, ParserOptions::ALL).unwrap(),
+            0,
+            &mut reaches,
         );
         assert_eq!(
-            [probe("rate(a[1d])"), probe("vector(1)"), probe("(")],
-            [None, None, None]
+            Vec::from_iter(reaches.into_values()),
+            [7, 3, 1].map(|days| days * 24 * HOUR_MS)
         );
-        promql::parse::parse(
-            &probe("sum(rate({'a.b', c=~'\\\\d'}[30d]))").unwrap(),
-            ParserOptions::ALL,
-        )
-        .unwrap();
+        assert_eq!([expr, "vector(1)", "("].map(|expr| probes(expr).len()), [2, 0, 0]);
+        let probe = probes("sum(rate({'a.b', c=~'\\\\d'}[30d]))").pop_first().unwrap();
+        promql::parse::parse(&probe, ParserOptions::ALL).unwrap();
     }
 }

@@ -185,7 +185,8 @@ impl Served {
             let join = Arc::new(move |parts| join_replicas(parts, dedup, &hints));
             replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }
-        let mut held = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone()).await?;
+        let scan = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone());
+        let mut held = model::select::replicas::scope(replica_labels.into(), scan).await?;
         let page = held.page()?;
         self.open = Some(OpenScan {
             held,
