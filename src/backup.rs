@@ -6,6 +6,7 @@ pub(crate) mod objects;
 pub(crate) mod deletions;
 pub(crate) mod identity;
 pub(crate) mod manifest;
+mod recheck;
 pub(crate) mod undo;
 pub(crate) mod prune;
 pub(crate) mod create;

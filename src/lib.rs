@@ -11,6 +11,7 @@ mod data_format;
 pub mod settings;
 mod budget;
 mod notices;
+mod backup_guard;
 mod mimir;
 pub mod server;
 pub mod ops;

@@ -137,6 +137,8 @@ pub(crate) struct RetentionNotice {
     default_tenant: String,
     #[serde(default)]
     downsamples: bool,
+    #[serde(default)]
+    pub(crate) limits_size: bool,
     /// The periods of raw, 5m and 1h data.
     default: [Duration; 3],
     tenants: BTreeMap<String, [Duration; 3]>,
@@ -157,9 +159,10 @@ impl RetentionNotice {
         });
         let keeps_all =
             retention.default == Periods::default() && retention.tenants.is_empty() && retention.series.is_empty();
-        (!keeps_all && settings.selector.is_empty()).then(|| Self {
+        ((!keeps_all || retention.bytes_max > 0) && settings.selector.is_empty()).then(|| Self {
             default_tenant: settings.default_tenant.to_string(),
             downsamples: settings.downsample,
+            limits_size: retention.bytes_max > 0,
             default: list(&retention.default),
             tenants: retention
                 .tenants

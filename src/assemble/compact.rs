@@ -2,6 +2,7 @@
 
 use super::{Build, local::Local, open_web};
 use crate::{
+    backup_guard::unless_backup,
     env::spawn,
     notices::{self, Posted, RetentionNotice},
     ops::{
@@ -96,7 +97,7 @@ pub fn assemble_compactor(
     let web = open_web(settings, address, &files)?;
     web.register_metrics(&mut registry);
     web.record_refusals_in(Refusals::without_receiver(env, &mut registry));
-    let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(store, env.clock.clone(), &mut registry);
+    let store: Arc<dyn ObjectStore> = MeteredBucket::wrap(unless_backup(store), env.clock.clone(), &mut registry);
     let compactor = settings.compactor(env)?;
     CompactSettings::warn_if_minutes(&compactor.retention);
     announce_retention(&compactor, &store, env, stop);

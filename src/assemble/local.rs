@@ -2,6 +2,7 @@
 
 use super::{Build, labels, translate};
 use crate::{
+    backup_guard::unless_backup,
     data_format,
     settings::{ServerSettings, bucket, compact::CompactSettings},
 };
@@ -72,7 +73,7 @@ impl Build<'_> {
             None if self.role.ingests() => bucket::open(settings, env)?,
             None => bucket::open_to_read(settings, env)?,
         };
-        let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), registry);
+        let store = MeteredBucket::wrap(unless_backup(bucket.store), env.clock.clone(), registry);
         let gateway_settings = translate::gateway(settings, env)?;
         // With an unwritable cache directory, every block would be quarantined and queries would return nothing.
         check_writable(env, &gateway_settings.cache_dir)?;
@@ -128,6 +129,7 @@ impl Build<'_> {
                 book: self.book.clone(),
                 ingester: ingester.clone(),
             }));
+            crate::ops::metrics::disk::watch(&settings.data_dir, registry, env, &self.stop);
             local.ingester = Some(ingester);
         }
         Ok(local)

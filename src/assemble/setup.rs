@@ -64,12 +64,8 @@ async fn report_mimir_layout(store: Arc<dyn ObjectStore>, gateway: Arc<Gateway>,
             .iter()
             .any(|own| own.min_time < block.max_time)
     };
-    let is_renamed = || {
-        gateway
-            .blocks()
-            .iter()
-            .any(|own| own.compaction.sources.contains(&block.ulid))
-    };
+    let is_copy = |own: &storage::block::BlockMeta| own.compaction.sources.contains(&block.ulid).then_some(());
+    let is_renamed = || !gateway.pick_blocks(is_copy).is_empty();
     while !Tenant::new(&tenant).is_ok_and(is_imported) && !is_renamed() {
         found.set(1);
         env.clock.sleep(PAUSE).await;

@@ -69,7 +69,11 @@ pub(crate) fn assemble_sidecar(
     let mut bucket_shown = String::new();
     if has_bucket {
         let bucket = bucket::open(settings, env)?;
-        let store = MeteredBucket::wrap(bucket.store, env.clock.clone(), &mut registry);
+        let store = MeteredBucket::wrap(
+            crate::backup_guard::unless_backup(bucket.store),
+            env.clock.clone(),
+            &mut registry,
+        );
         let uploads = ShipperSettings {
             dir: flags.tsdb_path.clone(),
             state_file: flags.shipper_meta_file_name.clone(),

@@ -84,7 +84,10 @@ pub(crate) async fn copy_block(
     let mut checksums = Checksums::from([(META_FILE.to_owned(), checksum)]);
     // Remove any deletion mark first. A compactor would treat a marked block without a `meta.json` as an interrupted
     // deletion, and finish it.
-    delete(target, &block_object(id, DELETION_MARK_FILE)).await?;
+    let mark = block_object(id, DELETION_MARK_FILE);
+    if get_optional(target, &mark).await?.is_some() {
+        delete(target, &mark).await?;
+    }
     for (name, size) in block_files(listing).filter(|(name, _)| *name != META_FILE) {
         let path = block_object(id, name);
         let copied = copy_object((source, target), &path, size, expected(name)).await;

@@ -4,19 +4,24 @@ use super::{
     copy::{BLOCKS_IN_FLIGHT, Checksum, block_files, copy_block, delete, get_optional, is_not_found, put},
     identity,
     inventory::{Block, Inventory},
-    manifest::{self, Entry, MARKER, Manifest, is_unchanged},
+    manifest::{self, Entry, Manifest, is_unchanged},
     objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR, delete_all},
     prune,
+    recheck::{self, Unread},
     undo::{self, Undo},
 };
+use crate::backup_guard::{MARKER, is_backup_bucket};
 use anyhow::{Result, anyhow, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use model::env::Env;
+use model::{env::Env, time::Timestamp};
 use object_store::{ObjectStore, path::Path};
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 use storage::{
     block::{BlockMeta, META_FILE},
-    bucket::{BlockListing, NoCompactMark, block_object, list_blocks, removed_blocks, write_mark},
+    bucket::{BlockListing, NoCompactMark, block_object, list_blocks, removed_blocks, vanished_blocks, write_mark},
     compact::{CompactError, QUARANTINE_REASON, find_damage, recover_metas},
 };
 use ulid::Ulid;
@@ -37,8 +42,15 @@ pub(crate) struct Backup<'a> {
     env: &'a Env,
     /// Where blocks without checksums are decoded.
     scratch: &'a std::path::Path,
-    /// The [`Manifest::verified`] blocks of the earlier backups.
-    verified: BTreeSet<Ulid>,
+    /// The [`Manifest::verified`] blocks of the earlier backups, each with the time at which it was last read.
+    verified: BTreeMap<Ulid, Timestamp>,
+    /// The newest earlier backup of each source.
+    last: BTreeMap<Option<Ulid>, Manifest>,
+    /// The bytes of earlier copies to read again.
+    pub(crate) verify_bytes: u64,
+    pub(crate) unread: Unread,
+    /// The last listing of the target.
+    pub(crate) stored: Inventory,
     source: &'a Arc<dyn ObjectStore>,
     target: &'a dyn ObjectStore,
     pub(crate) manifest: Manifest,
@@ -56,10 +68,15 @@ impl<'a> Backup<'a> {
         id: Ulid,
     ) -> Result<Self> {
         ensure!(
-            !manifest::is_backup_bucket(source).await?,
+            !is_backup_bucket(source).await?,
             "the source is itself a backup bucket; are the two buckets swapped?"
         );
-        if !manifest::is_backup_bucket(target).await? {
+        if is_backup_bucket(target).await? {
+            // This keeps an expiry rule from removing the marker. A bucket may forbid replacing objects.
+            if let Err(error) = put(target, &MARKER.into(), Default::default()).await {
+                tracing::debug!("cannot renew the marker of the backup bucket: {error:#}");
+            }
+        } else {
             let is_ours = |object: object_store::ObjectMeta| {
                 let first = object.location.as_ref().split('/').next().unwrap_or_default();
                 std::future::ready(first.starts_with("narthex-") || Ulid::from_string(first).is_ok())
@@ -69,19 +86,31 @@ impl<'a> Backup<'a> {
                 "the backup bucket holds data that is not a backup; give it an empty bucket or prefix"
             );
             put(target, &MARKER.into(), Default::default()).await?;
-            if manifest::is_backup_bucket(source).await? {
+            if is_backup_bucket(source).await? {
                 delete(target, &MARKER.into()).await?;
                 bail!("the source and the backup bucket are the same");
             }
         }
         // The newest backup must sort last, also after the clock was set back.
-        let newest = Manifest::ids(target).await?.pop();
-        let after_newest = newest.map(|newest| Ulid::from_parts(newest.timestamp_ms() + 1, id.random()));
-        let (earlier, _) = Manifest::read_all(target).await?;
+        let ids = Manifest::ids(target).await?;
+        let after_newest = (ids.last()).map(|newest| Ulid::from_parts(newest.timestamp_ms() + 1, id.random()));
+        let (mut verified, mut last) = (BTreeMap::new(), BTreeMap::new());
+        for id in ids {
+            // An unreadable manifest only means that its blocks are verified again.
+            if let Ok(earlier) = Manifest::read(target, id).await {
+                let checked = |block| earlier.checked.get(block).copied().unwrap_or(id.timestamp_ms() as i64);
+                verified.extend(earlier.verified.iter().map(|block| (*block, checked(block))));
+                last.insert(earlier.source, earlier);
+            }
+        }
         Ok(Self {
             env,
             scratch,
-            verified: earlier.into_iter().flat_map(|manifest| manifest.verified).collect(),
+            verified,
+            last,
+            verify_bytes: 0,
+            unread: Unread::default(),
+            stored: Inventory::default(),
             source,
             target,
             manifest: Manifest::new(id.max(after_newest.unwrap_or(id))),
@@ -127,11 +156,39 @@ impl<'a> Backup<'a> {
                         tracing::warn!("the source bucket has no identity, so --keep goes only by content: {error:#}")
                     }
                 }
-                self.manifest.retired = prune::retired(self.source, self.target, &self.manifest).await?;
+                self.note_vanished().await?;
+                drop((before, listing));
+                self.stored = Inventory::read(self.target, &self.stored).await?;
+                let last = self.last.get(&self.manifest.source);
+                self.manifest.retired = prune::retired(self.source, &self.stored, &self.manifest, last).await?;
                 return self.finish().await;
             }
         }
         bail!("the source bucket kept changing during {ROUNDS_MAX} attempts; repeat the backup, which resumes")
+    }
+
+    /// Records the blocks that the source lacks, so that a restored bucket warns of them too.
+    async fn note_vanished(&mut self) -> Result<()> {
+        for meta in vanished_blocks(self.source, self.env.clock.now()).await? {
+            let id = meta.ulid;
+            if !self.manifest.blocks.contains_key(&id) {
+                // A lifecycle rule may have removed it on purpose, so the backup still counts as complete.
+                tracing::warn!("block {id} is missing from the source; `tools bucket verify` names the remedies");
+                self.manifest.missing.push(meta);
+            }
+        }
+        Ok(())
+    }
+
+    /// Warns if copies that the last backup needs are gone.
+    fn check_last_backup(&self) {
+        let is_whole = |id: &&Ulid| self.stored.blocks.get(id).is_some_and(|block| block.whole().is_ok());
+        for last in self.last.values() {
+            let (id, count) = (last.id, last.blocks.keys().filter(|id| !is_whole(id)).count());
+            if count > 0 {
+                tracing::warn!("backup {id} has lost {count} blocks, as through an expiry rule of the backup bucket");
+            }
+        }
     }
 
     async fn copy_objects(&mut self, listing: &Inventory) -> Result<()> {
@@ -160,14 +217,27 @@ impl<'a> Backup<'a> {
 
     /// Copies the live blocks of which the target has no intact copy. Returns `false` if a block disappeared from the source.
     async fn copy_blocks(&mut self, listing: &Inventory) -> Result<bool> {
-        let stored = Inventory::read(self.target, &Inventory::default()).await?;
-        let live = BTreeSet::from_iter(listing.live().map(|block| block.listing.ulid));
+        self.stored = Inventory::read(self.target, &self.stored).await?;
+        self.check_last_backup();
+        let (stored, live) = (
+            &self.stored,
+            BTreeSet::from_iter(listing.live().map(|block| block.listing.ulid)),
+        );
+        let trusted = listing.live().filter_map(|block| {
+            let (copy, checked) = stored
+                .blocks
+                .get(&block.listing.ulid)
+                .zip(self.verified.get(&block.listing.ulid))?;
+            let is_sound = copy.whole().is_ok() && copy.quarantine.is_none() && block.quarantine.is_none();
+            is_sound.then_some((&**copy, *checked))
+        });
+        self.unread = recheck::unread(self.target, trusted.collect(), self.verify_bytes).await?;
         self.manifest.verified.retain(|id| live.contains(id));
         self.manifest.blocks.retain(|id, _| self.manifest.verified.contains(id));
         let left = listing
             .live()
             .filter(|block| !self.manifest.verified.contains(&block.listing.ulid));
-        let copies = left.map(async |block| match self.secure(block, &stored).await {
+        let copies = left.map(async |block| match self.secure(block, stored).await {
             Err(error) if !is_not_found(&error) && block.whole().is_ok() => {
                 Err(error.context(format!("block {}", block.listing.ulid)))
             }
@@ -177,7 +247,7 @@ impl<'a> Backup<'a> {
             .buffer_unordered(BLOCKS_IN_FLIGHT)
             .try_collect()
             .await?;
-        let (mut problems, mut is_whole) = (Vec::new(), true);
+        let (mut problems, mut missing, mut is_whole) = (Vec::new(), Vec::new(), true);
         for (id, secured) in copies {
             match secured {
                 Ok((entry, is_new, state)) => {
@@ -191,15 +261,21 @@ impl<'a> Backup<'a> {
                         )),
                         State::Unknown => {}
                     }
+                    let earlier = self.verified.get(&id).filter(|_| self.unread.blocks.contains(&id));
+                    (self.manifest.checked).insert(id, earlier.copied().unwrap_or(self.env.clock.now()));
                     self.manifest.blocks.insert(id, entry);
                 }
                 Err(error) if is_not_found(&error) => is_whole = false,
-                Err(error) => problems.push(format!("block {id} is damaged: {error}")),
+                Err(error) => {
+                    problems.push(format!("block {id} is damaged: {error}"));
+                    missing.extend(listing.blocks[&id].meta.clone());
+                }
             }
         }
         if is_whole {
             problems.sort();
             self.manifest.problems.append(&mut problems);
+            self.manifest.missing = missing;
         }
         Ok(is_whole)
     }
@@ -214,9 +290,10 @@ impl<'a> Backup<'a> {
             && let Ok(meta) = earlier.whole()
         {
             let is_doubted = is_suspect || earlier.quarantine.is_some();
-            let state = match is_unchanged(self.env, target, &earlier.listing).await? {
+            let is_unread = self.unread.blocks.contains(&id);
+            let state = match is_unread || is_unchanged(self.env, target, &earlier.listing).await? {
                 false => State::Damaged("its copy has changed (checksum mismatch)".to_owned()),
-                true if self.verified.contains(&id) && !is_doubted => State::Intact,
+                true if self.verified.contains_key(&id) && !is_doubted => State::Intact,
                 true => self.state(target, &earlier.listing, meta, is_doubted).await?,
             };
             // Only an intact original replaces the copy, since two damaged ones may have all samples between them.
@@ -296,10 +373,13 @@ impl<'a> Backup<'a> {
 
     /// Gives the copy of a block a quarantine mark if it is damaged, for later backups and restores.
     async fn note(&self, id: Ulid, state: &State, stored: &Inventory) -> Result<()> {
-        let State::Damaged(reason) = state else {
-            return stored.release(self.target, id).await;
+        let (reason, details) = match state {
+            State::Damaged(damage) => (QUARANTINE_REASON, &**damage),
+            _ if stored.release(self.target, id).await.is_ok() => return Ok(()),
+            // Without the permission to delete, another mark takes the place of the quarantine.
+            _ => ("manual", "the damaged copy was replaced"),
         };
-        let mark = NoCompactMark::new(id, QUARANTINE_REASON, reason, self.env.clock.now() / 1000);
+        let mark = NoCompactMark::new(id, reason, details, self.env.clock.now() / 1000);
         Ok(write_mark(self.target, id, &mark).await?)
     }
 
@@ -319,7 +399,12 @@ impl<'a> Backup<'a> {
         let mut readable = objects::deletions(self.target).await?;
         readable.extend(objects::list(self.target, RULES_DIR).await?);
         readable.retain(|path| !manifest.objects.contains_key(path.as_ref()));
-        delete_all(self.target, readable).await
+        if let Err(error) = delete_all(self.target, readable).await {
+            tracing::info!(
+                "removed rules and cancelled deletions stay in the backup bucket, but a restore ignores them: {error:#}"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -4,10 +4,7 @@ use super::copy::delete;
 use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectStore;
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 use storage::{
     block::BlockMeta,
     bucket::{
@@ -24,7 +21,7 @@ const READS_IN_FLIGHT: usize = 32;
 pub(crate) struct Block {
     pub(crate) listing: BlockListing,
     /// The parsed `meta.json`, or the reason why it is invalid.
-    meta: Result<BlockMeta, String>,
+    pub(super) meta: Result<BlockMeta, String>,
     pub(crate) quarantine: Option<String>,
 }
 
@@ -69,8 +66,10 @@ impl Block {
 #[derive(Default)]
 pub(crate) struct Inventory {
     pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
-    /// The intact blocks that are not marked for deletion, by resolution and source.
-    by_source: HashMap<(i64, Ulid), Vec<Arc<Block>>>,
+    /// The intact blocks that are not marked for deletion.
+    intact: Vec<Arc<Block>>,
+    /// A short hash of each of their sources with the block's position in `intact`, ascending. Old buckets have millions.
+    by_source: Vec<(u32, u32)>,
     /// Blocks marked as replaced whose replacement is lost. Filled by [`Self::find_orphans`].
     orphans: Vec<Ulid>,
 }
@@ -88,20 +87,24 @@ impl Inventory {
         let mut inventory = Self::default();
         for block in blocks.into_iter().flatten() {
             if let Some(meta) = block.intact().filter(|_| !block.listing.is_marked_for_deletion()) {
-                for source in sources(meta) {
-                    let relatives = inventory.by_source.entry((meta.resolution(), source));
-                    relatives.or_default().push(Arc::clone(&block));
-                }
+                let position = inventory.intact.len() as u32;
+                (inventory.by_source).extend(sources(meta).iter().map(|source| (short_hash(*source), position)));
+                inventory.intact.push(Arc::clone(&block));
             }
             inventory.blocks.insert(block.listing.ulid, block);
         }
+        inventory.by_source.sort_unstable();
         Ok(inventory)
     }
 
     /// Finds the blocks that are marked as replaced by compaction but whose replacement is lost, and treats them as
     /// live.
     pub(crate) async fn find_orphans(&mut self, store: &dyn ObjectStore) -> Result<()> {
-        let mut intact = self.blocks.values().filter_map(|block| block.intact());
+        let marked = self
+            .blocks
+            .values()
+            .filter(|block| block.listing.is_marked_for_deletion());
+        let mut intact = marked.filter_map(|block| block.intact());
         if intact.any(|meta| !self.holds(meta)) {
             self.orphans = missing_successors(store).await?;
         }
@@ -130,14 +133,18 @@ impl Inventory {
         let wanted = sources(meta);
         let replaces = |other: &BlockMeta| {
             let own = sources(other);
-            own.is_superset(&wanted)
+            wanted.iter().all(|source| own.binary_search(source).is_ok())
                 && (own.len(), other.compaction.level, other.ulid) >= (wanted.len(), meta.compaction.level, meta.ulid)
                 && (other.min_time <= meta.min_time && meta.max_time <= other.max_time)
         };
-        let first = wanted.first().map(|source| (meta.resolution(), *source));
-        let mut relatives = first.and_then(|key| self.by_source.get(&key)).into_iter().flatten();
+        let first = short_hash(*wanted.first()?);
+        let later = &self.by_source[self.by_source.partition_point(|(hash, _)| *hash < first)..];
+        let relatives = later.iter().take_while(|(hash, _)| *hash == first);
         relatives
-            .find(|block| block.meta.as_ref().is_ok_and(replaces))
+            .map(|(_, position)| &self.intact[*position as usize])
+            .find(|block| {
+                (block.meta.as_ref()).is_ok_and(|other| other.resolution() == meta.resolution() && replaces(other))
+            })
             .map(|block| block.listing.ulid)
     }
 
@@ -158,9 +165,15 @@ impl Inventory {
     }
 }
 
-fn sources(meta: &BlockMeta) -> BTreeSet<Ulid> {
-    let sources = meta.compaction.sources.iter().copied();
+/// The sources of a block, ascending.
+fn sources(meta: &BlockMeta) -> Vec<Ulid> {
+    let mut sources = meta.compaction.sources.clone();
+    sources.extend(sources.is_empty().then_some(meta.ulid));
+    sources.sort_unstable();
+    sources.dedup();
     sources
-        .chain(meta.compaction.sources.is_empty().then_some(meta.ulid))
-        .collect()
+}
+
+fn short_hash(id: Ulid) -> u32 {
+    crc32c::crc32c(&id.to_bytes())
 }

@@ -4,6 +4,8 @@ use super::{
     copy::{Checksums, get, get_optional, has_checksums, put},
     objects,
 };
+pub(super) use crate::backup_guard::CHECKSUMS_DIR;
+use crate::backup_guard::MANIFESTS_DIR;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use model::{env::Env, external::TENANT_LABEL, time::Timestamp};
@@ -18,11 +20,6 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// The object whose presence identifies a backup bucket.
-pub(super) const MARKER: &str = "narthex-backup/backup-bucket.marker";
-
-const MANIFESTS_DIR: &str = "narthex-backup/manifests";
-pub(super) const CHECKSUMS_DIR: &str = "narthex-backup/checksums";
 pub(super) const CONTENT_DIR: &str = "narthex-backup/content";
 
 const VERSION: u32 = 1;
@@ -50,10 +47,26 @@ pub(crate) struct Entry {
     pub(crate) max_time: Timestamp,
     pub(crate) samples: u64,
     pub(crate) bytes: u64,
+    /// The block's first and last source, by which its samples are recognised if the copy is lost.
+    #[serde(default)]
+    pub(crate) sources: Vec<Ulid>,
 }
 
 impl Entry {
+    /// As much of the `meta.json` of block `id` as this entry has; `None` in a backup of an earlier release.
+    pub(super) fn outline(&self, id: Ulid) -> Option<BlockMeta> {
+        let labels = self
+            .tenant
+            .iter()
+            .map(|tenant| (TENANT_LABEL.to_owned(), tenant.clone()));
+        let mut meta = BlockMeta::new(id, self.min_time, self.max_time).with_thanos(labels.collect(), "backup");
+        (meta.thanos.iter_mut()).for_each(|thanos| thanos.downsample.resolution = self.resolution);
+        meta.compaction.sources.clone_from(&self.sources);
+        (!self.sources.is_empty()).then_some(meta)
+    }
+
     pub(crate) fn new(meta: &BlockMeta, bytes: u64) -> Self {
+        let sources = Vec::from_iter(storage::compact::losses_by_upload(meta).into_keys());
         Self {
             tenant: (meta.thanos.as_ref()).and_then(|thanos| thanos.labels.get(TENANT_LABEL).cloned()),
             resolution: meta.resolution(),
@@ -61,6 +74,11 @@ impl Entry {
             max_time: meta.max_time,
             samples: meta.stats.num_samples,
             bytes,
+            sources: [sources.first(), sources.last()]
+                .into_iter()
+                .flatten()
+                .copied()
+                .collect(),
         }
     }
 }
@@ -80,7 +98,13 @@ pub(crate) struct Manifest {
     /// The blocks that are known to have been intact when their checksums were recorded.
     #[serde(default)]
     pub(super) verified: BTreeSet<Ulid>,
+    /// When the copy of each block was last read.
+    #[serde(default)]
+    pub(super) checked: BTreeMap<Ulid, Timestamp>,
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
+    /// The blocks that the source should have had, but of which this backup has no copy.
+    #[serde(default)]
+    pub(super) missing: Vec<BlockMeta>,
     /// The SHA-256 of each of the [`objects`], by its path.
     pub(crate) objects: BTreeMap<String, String>,
     /// The undo blocks among `blocks`, by deletion ID. They keep deleted samples so that the deletion can be cancelled.
@@ -99,7 +123,9 @@ impl Manifest {
             source: None,
             retired: BTreeSet::new(),
             verified: BTreeSet::new(),
+            checked: BTreeMap::new(),
             blocks: BTreeMap::new(),
+            missing: Vec::new(),
             objects: BTreeMap::new(),
             undo: BTreeMap::new(),
             limits: Limits::default(),
@@ -164,10 +190,6 @@ impl Manifest {
 /// The id in the name of a manifest or a checksum record.
 pub(super) fn id_of(path: &Path) -> Option<Ulid> {
     path.filename()?.strip_suffix(".json")?.parse().ok()
-}
-
-pub(crate) async fn is_backup_bucket(store: &dyn ObjectStore) -> Result<bool> {
-    Ok(get_optional(store, &MARKER.into()).await?.is_some())
 }
 
 pub(super) fn checksums_path(block: Ulid) -> Path {

@@ -7,7 +7,7 @@ use super::{
     objects::{self, delete_all},
 };
 use crate::notices::{self, RetentionNotice};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use model::env::Env;
 use object_store::ObjectStore;
 use std::{
@@ -16,8 +16,8 @@ use std::{
 };
 use storage::{
     block::BlockMeta,
-    bucket::{delete_block, list_blocks},
-    compact::{given_up_sources, losses_by_upload},
+    bucket::{NoCompactMark, delete_block, list_blocks, write_mark},
+    compact::{QUARANTINE_REASON, given_up_sources, losses_by_upload},
 };
 use ulid::Ulid;
 
@@ -29,18 +29,20 @@ const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 struct Holdings(BTreeMap<Ulid, Vec<(i64, BTreeSet<Ulid>)>>);
 
 impl Holdings {
+    /// What `manifest` holds of the uploads of the other blocks in `stored`.
     fn of(manifest: &Manifest, stored: &Inventory) -> Self {
-        let mut holdings = Self::default();
-        stored
-            .metas()
-            .filter(|meta| manifest.blocks.contains_key(&meta.ulid))
-            .for_each(|meta| holdings.add(meta));
+        let uploads = others(manifest, stored).flat_map(|meta| losses_by_upload(meta).into_keys());
+        let mut holdings = Self(uploads.map(|id| (id, Vec::new())).collect());
+        let own = stored.metas().filter(|meta| manifest.blocks.contains_key(&meta.ulid));
+        own.for_each(|meta| holdings.add(meta));
         holdings
     }
 
     fn add(&mut self, meta: &BlockMeta) {
         for (id, losses) in losses_by_upload(meta) {
-            self.0.entry(id).or_default().push((meta.resolution(), losses));
+            self.0
+                .entry(id)
+                .and_modify(|copies| copies.push((meta.resolution(), losses)));
         }
     }
 
@@ -55,19 +57,25 @@ impl Holdings {
     }
 }
 
+/// The blocks of the backup bucket that are not part of `manifest`.
+fn others<'a>(manifest: &'a Manifest, stored: &'a Inventory) -> impl Iterator<Item = &'a BlockMeta> {
+    stored.metas().filter(|meta| !manifest.blocks.contains_key(&meta.ulid))
+}
+
 /// The blocks of the backup bucket whose samples `current` lacks because of a retention, a deletion or an operator's mark.
+/// `last` is the backup of this source before `current`.
 pub(super) async fn retired(
     source: &dyn ObjectStore,
-    target: &dyn ObjectStore,
+    stored: &Inventory,
     current: &Manifest,
+    last: Option<&Manifest>,
 ) -> Result<BTreeSet<Ulid>> {
-    let (stored, now) = (
-        Inventory::read(target, &Inventory::default()).await?,
-        current.id.timestamp_ms() as i64,
-    );
-    let (earlier, _) = Manifest::read_all(target).await?;
-    let last = earlier.iter().rfind(|manifest| manifest.source == current.source);
-    let (held, given_up) = (Holdings::of(current, &stored), given_up_sources(source).await?);
+    let now = current.id.timestamp_ms() as i64;
+    let held = Holdings::of(current, stored);
+    if others(current, stored).all(|meta| held.lacks(meta, meta.resolution()).is_empty()) {
+        return Ok(BTreeSet::new());
+    }
+    let given_up = given_up_sources(source).await?;
     let policies = notices::read::<RetentionNotice>(source, now).await?;
     let is_retired = |meta: &&BlockMeta| {
         let lacking = held.lacks(meta, meta.resolution());
@@ -80,7 +88,10 @@ pub(super) async fn retired(
                 || policies.iter().any(explains)
                 || last.is_some_and(|last| last.retired.contains(&meta.ulid)))
     };
-    Ok(stored.metas().filter(is_retired).map(|meta| meta.ulid).collect())
+    Ok(others(current, stored)
+        .filter(is_retired)
+        .map(|meta| meta.ulid)
+        .collect())
 }
 
 /// Deletes the backups in `forget`, those before the newest `keep` complete ones of the source of `current`, and the objects
@@ -88,7 +99,7 @@ pub(super) async fn retired(
 pub(crate) async fn prune(
     env: &Env,
     target: &dyn ObjectStore,
-    current: &Manifest,
+    (current, known): (&Manifest, &Inventory),
     keep: Option<NonZeroUsize>,
     forget: &[Ulid],
 ) -> Result<(usize, Vec<String>)> {
@@ -109,7 +120,7 @@ pub(crate) async fn prune(
     });
     blocks.extend(partial.into_keys());
 
-    let stored = Inventory::read(target, &Inventory::default()).await?;
+    let stored = Inventory::read(target, known).await?;
     let (mut held, mut room) = (
         Holdings::of(current, &stored),
         keep.map_or(usize::MAX, NonZeroUsize::get),
@@ -142,6 +153,7 @@ pub(crate) async fn prune(
         blocks.retain(|id| !manifest.blocks.contains_key(id));
         contents.retain(|path| path.filename().is_some_and(|digest| !digests.contains(digest)));
     }
+    verify_successors(env, target, current, &stored, &blocks).await?;
     let deleted = old.len();
     delete_all(target, old).await?;
     for id in blocks {
@@ -149,6 +161,31 @@ pub(crate) async fn prune(
         delete(target, &manifest::checksums_path(id)).await?;
     }
     delete_all(target, contents).await.map(|()| (deleted, spared))
+}
+
+/// Reads the copies in `current` that are to take the place of the blocks in `doomed`, unless that backup has just read them.
+async fn verify_successors(
+    env: &Env,
+    target: &dyn ObjectStore,
+    current: &Manifest,
+    stored: &Inventory,
+    doomed: &BTreeSet<Ulid>,
+) -> Result<()> {
+    let doomed = stored.metas().filter(|meta| doomed.contains(&meta.ulid));
+    let uploads = BTreeSet::from_iter(doomed.flat_map(|meta| losses_by_upload(meta).into_keys()));
+    for meta in stored.metas().filter(|_| !uploads.is_empty()) {
+        let (id, started) = (meta.ulid, current.id.timestamp_ms() as i64);
+        if current.blocks.contains_key(&id)
+            && current.checked.get(&id).is_some_and(|at| *at < started)
+            && losses_by_upload(meta).keys().any(|upload| uploads.contains(upload))
+            && !is_unchanged(env, target, &stored.blocks[&id].listing).await?
+        {
+            let mark = NoCompactMark::new(id, QUARANTINE_REASON, "checksum mismatch", env.clock.now() / 1000);
+            write_mark(target, id, &mark).await?;
+            bail!("the copy of block {id} is damaged, so nothing was deleted; repeat the backup to copy it again");
+        }
+    }
+    Ok(())
 }
 
 /// Returns a block of the backup `old` with samples that are neither `held` nor retired. All such blocks count as held from
@@ -161,7 +198,7 @@ async fn last_copies(
     held: &mut Holdings,
 ) -> Result<Option<Ulid>> {
     let mut lost = None;
-    for meta in stored.metas().filter(|meta| old.blocks.contains_key(&meta.ulid)) {
+    for meta in others(current, stored).filter(|meta| old.blocks.contains_key(&meta.ulid)) {
         let is_undo = old.undo.values().any(|undo| undo.blocks.contains(&meta.ulid));
         if !is_undo && !current.retired.contains(&meta.ulid) && !held.lacks(meta, meta.resolution()).is_empty() {
             let block = &stored.blocks[&meta.ulid];

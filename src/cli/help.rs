@@ -94,7 +94,7 @@ fn advice(flag: &str) -> Option<&'static str> {
     Some(match flag.strip_prefix("--")? {
         "storage.tsdb.path" => "use --data.dir with a new directory; `narthex tools import` brings Prometheus's data",
         "storage.tsdb.retention" | "storage.tsdb.retention.time" => "use --retention",
-        "storage.tsdb.retention.size" => "Narthex expires data only by age: use --retention",
+        "storage.tsdb.retention.size" => "use --retention.size",
         "storage.remote.read-sample-limit" => "use --query.remote-read-samples-max",
         "storage.remote.read-concurrent-limit" => "use --query.remote-read-concurrency",
         "web.listen-address" => "use --http.address",

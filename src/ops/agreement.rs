@@ -254,7 +254,7 @@ impl Checker {
                 .peers
                 .gateway
                 .iter()
-                .any(|gateway| gateway.blocks().iter().any(is_sign))
+                .any(|gateway| !gateway.pick_blocks(|meta| is_sign(meta).then_some(())).is_empty())
         {
             self.compactor_seen = now;
         }

@@ -11,7 +11,7 @@ pub(super) mod reference;
 #[cfg(test)]
 mod tests;
 
-use super::metrics::{MetricsHandle, exposition};
+use super::metrics::{MetricsHandle, disk, exposition};
 pub(super) use condition::Problem;
 use condition::{Condition, Overview};
 use conditions::CONDITIONS;
@@ -36,6 +36,8 @@ pub(super) struct Status {
     pub(super) problems: Vec<Problem>,
     /// The number of series in the head; `None` if the process has no head.
     pub(super) series: Option<u64>,
+    /// The free bytes of the head's disk, and the days until it is full.
+    pub(super) disk: Option<(f64, f64)>,
     /// The samples that [`cluster_problems`] needs, in the text exposition format; `None` during `WARM_UP`.
     pub(super) shared: Option<String>,
     /// The minutes of the last hour in which the process ran, newest first.
@@ -89,12 +91,13 @@ impl Monitor {
         let shared = shared
             .iter()
             .map(|(labels, value)| exposition::line(labels.metric_name(), labels, *value));
-        let series = exposition::parse(&text, |name| name == "narthex_ingest_series");
+        let gauge = |wanted: &str| Some(exposition::parse(&text, |name| name == wanted).first()?.1);
         let minutes = self.readings.lock().await.minutes(clock.monotonic(), &text);
         let status = Arc::new(Status {
             minutes,
             problems: problems(history, clock.now(), &text).await?,
-            series: series.first().map(|(_, count)| *count as u64),
+            series: gauge("narthex_ingest_series").map(|count| count as u64),
+            disk: gauge(disk::FREE_BYTES).zip(gauge(disk::DAYS_LEFT)),
             shared: (clock.monotonic() >= self.started + WARM_UP).then(|| shared.collect()),
         });
         *last = Some((clock.monotonic(), status.clone()));

@@ -1,6 +1,7 @@
 //! Metrics of the process itself, under the names that every Prometheus client library uses.
 
 pub(crate) mod exposition;
+pub(crate) mod disk;
 pub(crate) mod dns;
 pub(crate) mod grpc;
 mod ring;

@@ -106,7 +106,7 @@ const VIEWS: &[(&str, &str)] = &[
     ("/api/v1/cluster/tenants", "The usage of all tenants."),
     (
         "/api/v1/cluster/nodes",
-        "The version, series, last upload and problems of each node.",
+        "The version, series, free disk space, last upload and problems of each node.",
     ),
     (
         "/api/v1/cluster/trends",

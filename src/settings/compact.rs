@@ -101,6 +101,10 @@ pub struct CompactSettings {
     #[arg(long = "retention.resolution-1h", env = "NARTHEX_RETENTION_RESOLUTION_1H", value_name = "DURATION", value_parser = period)]
     pub retention_1h: Option<Duration>,
 
+    /// Expire the oldest blocks of the embedded bucket while all together are larger than this, such as 80GiB; 0 for no limit
+    #[arg(long = "retention.size", env = "NARTHEX_RETENTION_SIZE", value_name = "BYTES", default_value = "0", value_parser = size)]
+    pub(super) retention_size: u64,
+
     /// Retention of exemplars; 0s keeps them as long as the samples of any resolution
     #[arg(long = "retention.exemplars", env = "NARTHEX_RETENTION_EXEMPLARS", value_name = "DURATION", default_value = "0s", value_parser = period)]
     pub retention_exemplars: Duration,
@@ -176,6 +180,14 @@ fn period(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a retention by size, and refuses one that probably lacks its unit.
+fn size(text: &str) -> Result<u64, String> {
+    match config::parse_bytes(text).map_err(|error| error.to_string())? {
+        1..0x10_0000 => Err("the least retention by size is 1MiB; give a unit, as in 80GiB".to_owned()),
+        bytes => Ok(bytes),
+    }
+}
+
 /// Returns the parts of the policy whose shortest period is so short that minutes were probably meant as months, with
 /// that period.
 fn short_periods(retention: &Retention) -> Vec<(String, Duration)> {
@@ -216,6 +228,9 @@ pub(crate) fn describe_retention(retention: &Retention) -> String {
         [raw, five, hour] if raw == five && raw == hour => raw,
         [raw, five, hour] => format!("{raw} raw, {five} at 5m, {hour} at 1h"),
     };
+    if retention.bytes_max > 0 {
+        text += &format!(", at most {:.2} GiB", retention.bytes_max as f64 / f64::from(1 << 30));
+    }
     if !retention.exemplars.is_zero() {
         text += &format!(", exemplars {}", shown(retention.exemplars));
     }
@@ -267,7 +282,7 @@ impl CompactSettings {
             five_minutes: self.retention_5m.unwrap_or(self.retention),
             one_hour: self.retention_1h.unwrap_or(self.retention),
         };
-        retention.exemplars = self.retention_exemplars;
+        (retention.exemplars, retention.bytes_max) = (self.retention_exemplars, self.retention_size);
         let (text, flag) = match (&self.retention_config, &self.retention_config_file) {
             (Some(text), _) => (text.clone(), "--retention.config"),
             (None, Some(path)) => (reload::read(env, path)?, "--retention.config-file"),

@@ -37,6 +37,11 @@ impl ServerSettings {
         settings.consistency_delay = flags.consistency_delay;
         settings.delete_delay = flags.delete_delay;
         settings.retention = flags.retention(env)?;
+        settings.shares_disk = !self.has_bucket();
+        ensure!(
+            settings.shares_disk || flags.retention_size == 0,
+            "--retention.size applies only to the embedded bucket; use --retention with a configured one"
+        );
         settings.selector = super::bucket::selector(&self.store, env)?;
         settings.downsample = !flags.downsampling_disable;
         settings.block_format = self.block_format(env);

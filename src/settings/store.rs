@@ -17,7 +17,7 @@ pub struct StoreSettings {
     #[arg(long = "store.max-time", env = "NARTHEX_STORE_MAX_TIME", value_name = "TIME", value_parser = time_bound, allow_hyphen_values = true, help_heading = "Store gateway and StoreAPI")]
     pub store_max_time: Option<TimeBound>,
 
-    /// Maintain a manifest in the bucket, which lets a process with an empty disk serve after one request
+    /// Maintain the block index in the bucket, which records missing blocks and lets a process with an empty disk serve quickly
     #[arg(long = "store.manifest", env = "NARTHEX_STORE_MANIFEST", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Store gateway and StoreAPI")]
     pub store_manifest: bool,
 

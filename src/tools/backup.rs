@@ -69,6 +69,9 @@ pub(crate) struct Backup {
     /// After a complete backup, delete this backup, even if --keep spares it (repeatable)
     #[arg(long, value_name = "ID")]
     forget: Vec<Ulid>,
+    /// How much of the earlier copies to read again, starting with those that have waited longest
+    #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = config::parse_bytes)]
+    verify_bytes: u64,
     #[command(flatten)]
     credentials: Credentials,
 }
@@ -86,6 +89,7 @@ impl Backup {
         }
         let scratch = TempDir::new(env);
         let mut backup = create::Backup::begin(env, &scratch.path, &source, &*target, id).await?;
+        backup.verify_bytes = self.verify_bytes;
         let mut flushed = Flushed::default();
         if !self.bucket_only {
             let prepared = self.flush().await;
@@ -110,6 +114,11 @@ impl Backup {
             manifest.id,
             manifest.blocks.len(),
         ));
+        if let (unread @ 1.., Some(round)) = (backup.unread.blocks.len(), backup.unread.round) {
+            say(format_args!(
+                "did not read {unread} earlier copies; --verify-bytes reads all of them in {round} backups"
+            ));
+        }
         // Failing to list the deletion requests only skips these warnings; the backup has copied them regardless.
         for stored in list_deletion_states(&*target).await.unwrap_or_default() {
             let (request, now) = (&stored.request, env.clock.now());
@@ -130,7 +139,7 @@ impl Backup {
             bail!("the backup is incomplete:\n{}", manifest.problems.join("\n"));
         }
         if self.keep.is_some() || !self.forget.is_empty() {
-            let pruned = prune(env, &*target, manifest, self.keep, &self.forget).await;
+            let pruned = prune(env, &*target, (manifest, &backup.stored), self.keep, &self.forget).await;
             let (deleted, spared) = pruned.context("delete old backups")?;
             say(format_args!("deleted {deleted} old backups"));
             ensure!(

@@ -2,6 +2,7 @@
 
 use super::{bucket::TempDir, exit_code};
 use crate::{
+    backup_guard::unless_backup,
     ops::banner::say,
     settings::{CompactSettings, ServerSettings, bucket, is_compactor_flag},
 };
@@ -103,7 +104,7 @@ impl Pass {
         CompactSettings::warn_if_minutes(&settings.retention);
         let mut compactor = Compactor::new(
             env.clone(),
-            self.open_bucket(env)?.store,
+            unless_backup(self.open_bucket(env)?.store),
             settings,
             &mut Registry::default(),
         );

@@ -9,10 +9,11 @@ use crate::{
     backup::{
         copy::{delete, get_optional, put},
         identity,
-        manifest::{Entry, Limits, Manifest, is_backup_bucket},
+        manifest::{Entry, Limits, Manifest},
         objects,
         restore::{self, Report, Selection},
     },
+    backup_guard::is_backup_bucket,
     ops::banner::say,
     settings::bucket::time_bound,
 };

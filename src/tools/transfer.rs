@@ -29,7 +29,8 @@ use std::{
 use storage::{
     block::{BlockFormat, BlockMeta},
     bucket::{
-        DeletionRequest, DeletionState, list_deletion_states, removed_blocks, upload_block, upload_block_with_labels,
+        DeletionRequest, DeletionState, expect_blocks, list_deletion_states, removed_blocks, settle_expected_blocks,
+        upload_block, upload_block_with_labels, vanished_blocks,
     },
     compact::BlockEditor,
 };
@@ -102,6 +103,15 @@ impl Replicate {
         let open = |store| BlockEditor::open(env.clone(), store, &scratch.path);
         let (originals, copies) = (open(source.clone()).await?, open(target.clone()).await?);
         let policies = notices::read::<RetentionNotice>(&*target, now).await?;
+        let mut lost = vanished_blocks(&*source, now).await?;
+        lost.retain(|meta| self.id.is_empty() && self.selects(meta, &selector) && !present.holds(meta));
+        expect_blocks(&*target, &Vec::from_iter(&lost), now).await?;
+        for meta in &lost {
+            tracing::warn!(
+                "block {} is missing from the source; `tools bucket verify` names the remedies",
+                meta.ulid
+            );
+        }
         let (mut copied, mut failed) = (0, 0);
         for block in blocks {
             let id = block.listing.ulid;
@@ -139,6 +149,9 @@ impl Replicate {
                 say(format_args!("{id}: {error:#}"));
                 failed += 1;
             }
+        }
+        if copied > 0 {
+            settle_expected_blocks(&*target, now).await?;
         }
         say(format_args!("{copied} blocks copied, {failed} failed"));
         Ok(exit_code(failed == 0))

@@ -35,6 +35,15 @@ const SYNCFS_FILE_SYSTEMS: [u32; 7] = [
 /// small tenants have kilobyte-sized blocks.
 const MAPPED_MIN: u64 = 8 << 10;
 
+/// The space that caches leave free, since the WAL may be on the same disk.
+pub(crate) const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// Returns how many bytes must be freed on the disk of `dir` before a cache may write `bytes` to it.
+pub(crate) fn lacking_space(fs: &dyn Fs, dir: &Path, bytes: u64) -> u64 {
+    let free = dir.ancestors().find_map(|dir| fs.free_space(dir).ok());
+    (bytes.saturating_add(FREE_BYTES_MIN)).saturating_sub(free.unwrap_or(u64::MAX))
+}
+
 /// The local file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Disk;

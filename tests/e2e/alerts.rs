@@ -34,7 +34,7 @@ scenarios! {
     dashboard::healthy_cluster: "ThanosCompactIsDown ThanosQueryIsDown ThanosReceiveIsDown ThanosRuleIsDown
         ThanosSidecarIsDown ThanosStoreIsDown NarthexDown NarthexNoCompactor",
     dashboard::ingesters_behind_a_router: "",
-    writes::full_disk: "NarthexWalUnwritable NarthexWritesFailing NarthexBlockCutFailing
+    writes::full_disk: "NarthexDiskFilling NarthexWalUnwritable NarthexWritesFailing NarthexBlockCutFailing
         ThanosReceiveHttpRequestErrorRateHigh",
     writes::slow_disk: "NarthexDiskHanging NarthexWritesSlow ThanosReceiveHttpRequestLatencyHigh",
     writes::exploding_label: "NarthexSamplesRejected NarthexSeriesExplosion ThanosReceiveTenantLimitedByHeadSeries",

@@ -14,6 +14,20 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: critical}
             exp_annotations: {summary: bad cannot be scraped, runbook: "docs/runbook.md#narthexdown"}
+  - name: NarthexDiskFilling
+    interval: 1m
+    input_series:
+      - {series: 'narthex_disk_days_left{job="narthex", instance="bad"}', values: 3x90}
+      - {series: 'narthex_disk_days_left{job="narthex", instance="good"}', values: 30x90}
+      - {series: 'narthex_disk_free_bytes{job="narthex", instance="bad"}', values: 1000000000x90}
+      - {series: 'narthex_disk_free_bytes{job="narthex", instance="good"}', values: 1000000000x90}
+    alert_rule_test:
+      - {alertname: NarthexDiskFilling, eval_time: 0m}
+      - alertname: NarthexDiskFilling
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: bad has under 256 MiB or 7 days of disk space left, runbook: "docs/runbook.md#narthexdiskfilling"}
   - name: NarthexWalUnwritable
     interval: 1m
     input_series:

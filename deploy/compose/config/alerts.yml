@@ -10,6 +10,11 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} cannot be scraped", runbook: "docs/runbook.md#narthexdown"}
+      - alert: NarthexDiskFilling
+        expr: narthex_disk_days_left < 7 or narthex_disk_free_bytes < 256 * 1024 ^ 2
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has under 256 MiB or 7 days of disk space left", runbook: "docs/runbook.md#narthexdiskfilling"}
       - alert: NarthexWalUnwritable
         expr: narthex_ingest_wal_healthy == 0
         for: 1m

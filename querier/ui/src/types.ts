@@ -49,6 +49,8 @@ export interface NodeStatus {
   role?: string;
   version?: string;
   series?: number | null;
+  diskFreeBytes?: number | null;
+  diskDaysLeft?: number | null;
   lastUploadAt?: number | null;
   problems?: NodeProblem[];
 }

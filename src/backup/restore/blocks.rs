@@ -6,17 +6,18 @@ use crate::{
         copy::{BLOCKS_IN_FLIGHT, admit, block_files, copy_block, known_damage},
         inventory::Inventory,
         manifest::{Entry, read_checksums},
-        objects::Kind,
+        objects::{Kind, OBJECTS_IN_FLIGHT},
     },
     notices::{self, RetentionNotice},
 };
 use anyhow::{Context, Result, anyhow, ensure};
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::tenant::Tenant;
 use object_store::path::Path;
 use std::collections::BTreeSet;
 use storage::{
     block::BlockMeta,
+    bucket::{expect_blocks, forget_retirement, settle_expected_blocks},
     compact::{BlockEditor, MergedBack, Wanted},
 };
 use ulid::Ulid;
@@ -41,6 +42,13 @@ impl Restore<'_> {
         let mut plan = target.plan_restore(&backup, blocks, &wanted).await?;
         report.present += plan.present.len();
         let mut arrived = BTreeSet::from_iter(plan.present);
+
+        let is_announced = self.announce(&plan.copies, stored, report).await?;
+        if !plan.copies.is_empty() && policies.iter().any(|policy: &RetentionNotice| policy.limits_size) {
+            let text =
+                "a running compactor has --retention.size, and expires the oldest blocks again if they do not fit";
+            report.warnings.push(text.to_owned());
+        }
 
         // Copy downsampled blocks first, or a compactor on the target would create them again from the raw blocks.
         plan.copies.sort_by_key(|id| -self.manifest.blocks[id].resolution);
@@ -105,7 +113,32 @@ impl Restore<'_> {
                 }
             }
         }
+        if is_announced {
+            settle_expected_blocks(self.target, self.env.clock.now()).await?;
+        }
         Ok(arrived)
+    }
+
+    /// Makes readers of the target warn of `copies` until they arrive, and of the selected blocks that the backup lacks.
+    /// Returns whether it has announced any.
+    async fn announce(&self, copies: &[Ulid], stored: &Inventory, report: &mut Report) -> Result<bool> {
+        let meta = |id: &Ulid| stored.blocks.get(id)?.meta.as_ref().ok();
+        let lost = copies.iter().filter(|id| meta(id).is_none());
+        let lost = Vec::from_iter(lost.filter_map(|id| self.manifest.blocks[id].outline(*id)));
+        let mut missing = Vec::from_iter(&self.manifest.missing);
+        missing.retain(|meta| self.selection.has_block(&Entry::new(meta, 0)));
+        let warning =
+            |meta: &&BlockMeta| format!("the backup lacks block {}, which its source should have had", meta.ulid);
+        report.warnings.extend(missing.iter().map(warning));
+        let expected = Vec::from_iter(copies.iter().filter_map(meta).chain(&lost).chain(missing));
+        if self.dry_run || expected.is_empty() {
+            return Ok(false);
+        }
+        // The record that a block was given up would count as the operator's consent to the gap.
+        let consents = stream::iter(copies).map(|id| forget_retirement(self.target, *id));
+        consents.buffer_unordered(OBJECTS_IN_FLIGHT).try_collect::<()>().await?;
+        expect_blocks(self.target, &expected, self.env.clock.now()).await?;
+        Ok(true)
     }
 
     /// Reports what a running compactor will remove again. `rules` are the series rules that had removed the samples.

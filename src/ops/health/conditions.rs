@@ -21,6 +21,16 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             than `narthex`, a target counts for a day after its last successful scrape.",
     },
     Condition {
+        name: "NarthexDiskFilling",
+        expr: "narthex_disk_days_left < 7 or narthex_disk_free_bytes < 256 * 1024 ^ 2",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has under 256 MiB or 7 days of disk space left",
+        runbook: "The node refuses writes once its disk is full. Grow the volume or, with the embedded bucket, set a\n\
+            [retention](operate/retention.md#recover-from-a-full-disk). With another bucket, check that uploads succeed.",
+    },
+    Condition {
         name: "NarthexWalUnwritable",
         expr: "narthex_ingest_wal_healthy == 0",
         hold: "1m",

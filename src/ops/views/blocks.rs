@@ -67,7 +67,7 @@ struct Block {
 }
 
 impl Block {
-    fn of(meta: BlockMeta) -> Self {
+    fn of(meta: &BlockMeta) -> Self {
         let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
         Self {
             id: meta.ulid,
@@ -78,7 +78,9 @@ impl Block {
             series: meta.stats.num_series,
             samples: meta.stats.num_samples,
             bytes: files.map(|file| file.size_bytes).sum(),
-            labels: meta.thanos.map(|thanos| thanos.labels).unwrap_or_default(),
+            labels: (meta.thanos.as_ref())
+                .map(|thanos| thanos.labels.clone())
+                .unwrap_or_default(),
         }
     }
 }
@@ -87,14 +89,14 @@ pub(super) fn serve(views: &Views) {
     let Some(gateway) = views.gateway.clone() else { return };
     let process = views.cluster.process();
     views.cluster.serve(move |ServedBlocks { listers }| {
-        let (metas, mut digest) = (gateway.blocks(), DefaultHasher::new());
-        metas.iter().for_each(|meta| meta.ulid.hash(&mut digest));
+        let (blocks, mut digest) = (gateway.pick_blocks(|meta| Some(Block::of(meta))), DefaultHasher::new());
+        blocks.iter().for_each(|block| block.id.hash(&mut digest));
         let listed = if listers.contains(&process) { BLOCKS_MAX } else { 0 };
         ready(Ok(Served {
             process,
             digest: digest.finish(),
-            total: metas.len(),
-            blocks: metas.into_iter().rev().take(listed).map(Block::of).collect(),
+            total: blocks.len(),
+            blocks: blocks.into_iter().rev().take(listed).collect(),
         }))
     });
 }

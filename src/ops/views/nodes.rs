@@ -93,6 +93,9 @@ impl Nodes {
                     ("role", json!(role)),
                     ("version", json!(env!("CARGO_PKG_VERSION"))),
                     ("series", json!(status.series)),
+                    ("diskFreeBytes", json!(status.disk.map(|(free, _)| free as u64))),
+                    // JSON has no infinity, so this is null for a disk that is not filling.
+                    ("diskDaysLeft", json!(status.disk.map(|(_, days)| days))),
                     ("lastUploadAt", json!(last_upload)),
                     ("problems", json!(Vec::from_iter(problems))),
                     (SHARED, json!(status.shared)),

@@ -264,6 +264,11 @@ impl BlockMeta {
         self.data_files().next().is_some() && self.data_files().all(|file| file.checksum().is_some())
     }
 
+    /// The value of the block's tenant label, if it has one.
+    pub(crate) fn tenant_label(&self) -> Option<&str> {
+        Some(self.thanos.as_ref()?.labels.get(model::external::TENANT_LABEL)?)
+    }
+
     /// Returns the milliseconds between samples; 0 for raw data.
     pub fn resolution(&self) -> i64 {
         self.thanos.as_ref().map_or(0, |thanos| thanos.downsample.resolution)

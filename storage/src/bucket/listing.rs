@@ -7,12 +7,15 @@ use super::{
 use crate::block::{BlockMeta, META_FILE};
 use futures::TryStreamExt as _;
 use model::time::Timestamp;
-use object_store::ObjectStore;
+use object_store::{ObjectStore, path::Path};
 use std::collections::BTreeMap;
 use ulid::Ulid;
 
 /// Size limit of `meta.json`. Thanos's largest, for blocks with thousands of sources, are far smaller.
 const META_BYTES_MAX: u64 = 16 << 20;
+
+/// After this many objects in a row that belong to no block, a listing checks whether any block is left.
+const FOREIGN_RUN: usize = 1000;
 
 /// The objects under one block's ULID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,23 +74,33 @@ impl BlockListing {
     }
 }
 
+/// Parses the name of a block's directory. Lowercase parses to the same ULID but is a different object name.
+fn block_id(name: &str) -> Option<Ulid> {
+    Ulid::from_string(name).ok().filter(|ulid| ulid.to_string() == name)
+}
+
 /// Lists all blocks by ULID, including partial ones. Objects outside a ULID prefix are ignored.
+///
+/// Blocks sort before nearly all other names, so a sorted listing ends early instead of paging through those.
 pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, BlockListing>, BucketError> {
     let mut blocks: BTreeMap<Ulid, BlockListing> = BTreeMap::new();
-    let mut objects = store.list(None);
-    while let Some(object) = objects
-        .try_next()
-        .await
-        .map_err(BucketError::store("list the bucket"))?
-    {
-        let Some((first, rel_path)) = object.location.as_ref().split_once('/') else {
+    let (mut objects, failed) = (store.list(None), || BucketError::store("list the bucket"));
+    let (mut previous, mut is_sorted, mut foreign) = (Path::default(), true, 0);
+    while let Some(object) = objects.try_next().await.map_err(failed())? {
+        is_sorted &= std::mem::replace(&mut previous, object.location.clone()) <= object.location;
+        let parts = object.location.as_ref().split_once('/');
+        let Some((ulid, rel_path)) = parts.and_then(|(first, rest)| Some((block_id(first)?, rest))) else {
+            foreign += 1;
+            // A directory may have been sorted by chance, so the names at the top must confirm the end.
+            if is_sorted && foreign == FOREIGN_RUN {
+                let top = store.list_with_delimiter(None).await.map_err(failed())?.common_prefixes;
+                if (top.iter().filter_map(|dir| block_id(dir.as_ref()))).all(|ulid| blocks.contains_key(&ulid)) {
+                    break;
+                }
+            }
             continue;
         };
-        let Ok(ulid) = Ulid::from_string(first) else { continue };
-        // Lowercase parses to the same ULID but is a different object name.
-        if ulid.to_string() != first {
-            continue;
-        }
+        foreign = 0;
         let block = blocks.entry(ulid).or_insert_with(|| BlockListing {
             ulid,
             files: BTreeMap::new(),

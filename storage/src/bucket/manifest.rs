@@ -1,9 +1,6 @@
-//! The manifest: one object that caches a bucket listing and every block's metadata.
-//!
-//! A gateway with an empty disk reads it and can serve immediately. It then lists the bucket as usual, corrects its
-//! view, and rewrites the manifest if it was missing, corrupt or stale. The gateway's local cache uses the same format.
-//! A bucket without a manifest, or with other writers, works the same, but a block that vanishes goes unnoticed. The
-//! first line holds a checksum of the rest:
+//! A manifest: the listing and the metadata of some blocks. It is the format of the bucket's index and of the
+//! gateway's local cache. Earlier releases keep all blocks in one such object, which must stay, because they would forget
+//! their vanished blocks without it. The first line holds a checksum of the rest:
 //!
 //! ```text
 //! narthex-manifest 1 <crc32c of what follows, in hex>
@@ -17,14 +14,17 @@ use object_store::{ObjectMeta, ObjectStore, path::Path};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The manifest's object name. Other tools ignore it because it is not a ULID.
+/// The name of the single manifest of earlier releases. Other tools ignore it because it is not a ULID.
 pub const MANIFEST_FILE: &str = "narthex-manifest.json";
 
 /// Prefix of the manifest's first line.
 const HEADER_PREFIX: &str = "narthex-manifest 1 ";
 
 /// Size limit for reading and writing a manifest: about 100,000 blocks.
-const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+pub(super) const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+
+/// Blocks in ascending order of their IDs.
+pub(super) type Blocks = Vec<Arc<ManifestBlock>>;
 
 /// A snapshot of the blocks in a bucket.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -11,7 +11,8 @@
 //!     no-query-mark.json       optional, Narthex only: excluded from queries
 //! narthex-deletions/01J….json  optional: deletion requests
 //! narthex-undo/                optional: undo blocks staged for a backup
-//! narthex-manifest.json        optional: a cached listing in one object
+//! narthex-index/               optional: a cached listing, and the record of missing blocks
+//! narthex-manifest.json        optional: the same in one object, from earlier releases
 //! ```
 //!
 //! The ingester uploads with [`upload_block`]; the gateway and the compactor list with [`list_blocks`].
@@ -25,6 +26,7 @@ mod deletion;
 mod listing;
 mod mark;
 mod manifest;
+pub(crate) mod index;
 mod metered;
 mod placing;
 mod folder;
@@ -34,7 +36,9 @@ mod download;
 mod removed;
 mod presence;
 mod vanished;
+mod audit;
 
+pub use audit::{settle_expected_blocks, vanished_blocks};
 pub use deletion::{
     BlockDeletions, DELETIONS_DIR, DeletionRequest, list_deletions, record_deletions, remove_intervals, write_deletion,
 };
@@ -48,6 +52,7 @@ pub use deletion::{
 pub(crate) use download::compare_with_file;
 pub use download::{DownloadError, check_files, download_block, list_block, object_checksum};
 pub use folder::{FolderBucket, LocalFile, StoredBytes};
+pub use index::expect_blocks;
 pub use layout::{
     DELETION_MARK_FILE, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, RESTORED_MARK_FILE,
     block_dir, block_object, chunks_object,
@@ -71,6 +76,8 @@ pub use upload::{
 };
 pub(crate) use upload::{publish_meta, upload_data};
 pub(crate) use vanished::Vanished;
+
+use std::io::ErrorKind;
 
 /// Re-exported so that crates that only pass a bucket along need no dependency on `object_store`.
 pub use object_store::ObjectStore;
@@ -100,6 +107,14 @@ impl BucketError {
     /// Whether the object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Store { error, .. } if matches!(error, object_store::Error::NotFound { .. }))
+    }
+
+    /// Whether the bucket is a directory on a full disk.
+    pub(crate) fn is_full(&self) -> bool {
+        let Self::Store { error, .. } = self else { return false };
+        let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+        let mut kinds = causes.filter_map(|cause| cause.downcast_ref().map(std::io::Error::kind));
+        kinds.any(|kind| matches!(kind, ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
     }
 
     pub(crate) fn is_missing_or_invalid(&self) -> bool {

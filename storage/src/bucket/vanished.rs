@@ -1,10 +1,11 @@
-//! Finds the blocks that have left the bucket with nothing to explain it.
+//! Finds the blocks that a bucket lacks with nothing to explain it.
 //!
-//! Only the manifest remembers such a block. Its entry stays, without files, until other blocks have its samples or an
-//! operator accepts the loss.
+//! Only the bucket's index remembers such a block. Its entry stays, without files, until other blocks have its
+//! samples or an operator accepts the loss.
 
 use super::{
-    BucketError, Manifest, ManifestBlock, manifest_tag,
+    BucketError, Manifest, ManifestBlock,
+    manifest::Blocks,
     removed::{KEPT_MS, Removals},
 };
 use crate::block::{
@@ -13,17 +14,33 @@ use crate::block::{
 };
 use model::time::Timestamp;
 use object_store::ObjectStore;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 use ulid::Ulid;
 
-/// The blocks that have vanished, or may have until [`Self::review`] has run.
+/// The blocks that are missing, or may be until [`Self::review`] has run.
 #[derive(Default)]
 pub(crate) struct Vanished {
+    /// The blocks that were in the bucket.
     pub(crate) blocks: BTreeMap<Ulid, Arc<ManifestBlock>>,
+    /// The blocks that a restore has announced, by the object of the index that names them.
+    pub(crate) expected: BTreeMap<String, Blocks>,
     removals: Removals,
 }
 
 impl ManifestBlock {
+    /// The entry of a block that the bucket lacks.
+    pub(super) fn absent(meta: &BlockMeta) -> Arc<Self> {
+        Arc::new(Self {
+            modified: 0,
+            files: BTreeMap::new(),
+            meta: meta.clone(),
+            deletion_time: Some(0),
+        })
+    }
+
     pub(crate) fn has_vanished(&self) -> bool {
         self.files.is_empty()
     }
@@ -34,23 +51,24 @@ impl Vanished {
     pub(crate) fn suspect(&mut self, block: &ManifestBlock, seen: Timestamp, now: Timestamp) {
         // Blocks without checksums are from writers that keep no records of what they remove, and old records are gone.
         let is_accountable = block.meta.has_checksums() && now.saturating_sub(seen) < KEPT_MS;
-        if block.has_vanished() || (is_accountable && block.deletion_time.is_none()) {
-            let entry = ManifestBlock {
-                modified: 0,
-                files: BTreeMap::new(),
-                meta: block.meta.clone(),
-                // This keeps earlier releases from serving the entry.
-                deletion_time: Some(0),
-            };
-            self.blocks.insert(block.meta.ulid, Arc::new(entry));
+        if is_accountable && block.deletion_time.is_none() {
+            self.blocks.insert(block.meta.ulid, ManifestBlock::absent(&block.meta));
         }
     }
 
     /// Notes the blocks that the writer of `manifest` found to have vanished.
-    pub(crate) fn adopt(&mut self, manifest: &Manifest) {
+    pub(super) fn adopt(&mut self, manifest: &Manifest) {
         let entries = manifest.blocks.iter().filter(|block| block.has_vanished());
         self.blocks
             .extend(entries.map(|block| (block.meta.ulid, Arc::clone(block))));
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<ManifestBlock>> {
+        self.blocks.values().chain(self.expected.values().flatten())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all().next().is_none()
     }
 
     /// Forgets the blocks whose samples are in other blocks or were removed on purpose. `present` are the bucket's
@@ -58,39 +76,76 @@ impl Vanished {
     pub(crate) async fn review(
         &mut self,
         store: &dyn ObjectStore,
+        has_index: bool,
         present: &[(&BlockMeta, bool)],
     ) -> Result<(), BucketError> {
+        if !has_index {
+            // The bucket has been replaced, or nothing could accept the loss.
+            self.blocks.clear();
+        }
         self.forget_explained(present);
-        if !self.blocks.is_empty() {
-            match manifest_tag(store).await? {
-                Some(_) => self.removals.refresh(store).await?,
-                // The bucket has been replaced, or nothing could accept the loss.
-                None => self.blocks.clear(),
-            }
+        if !self.is_empty() {
+            self.removals.refresh(store).await?;
             self.forget_explained(present);
         }
-        if self.blocks.is_empty() {
+        if self.is_empty() {
             self.removals = Removals::default();
         }
         Ok(())
     }
 
     fn forget_explained(&mut self, present: &[(&BlockMeta, bool)]) {
-        self.blocks.retain(|ulid, block| {
-            let (resolution, mut lost) = (block.meta.resolution(), sources_of(&block.meta));
-            lost.retain(|id| !is_revision(id) && !self.removals.sources.contains(&(resolution, *id)));
-            for (other, is_marked) in present {
-                // Queries do not read the marked blocks that this one replaced. A marked successor was given up.
-                let counts = !is_marked || other.ulid.timestamp_ms() >= ulid.timestamp_ms();
-                if counts && other.resolution() <= resolution && other.range().overlaps(block.meta.range()) {
-                    // A receiver that rewrites a block before it uploads it again names it only as a parent.
-                    let (sources, parents) = (sources_of(other), &other.compaction.parents);
-                    lost.retain(|id| {
-                        sources.binary_search(id).is_err() && parents.iter().all(|parent| parent.ulid != *id)
-                    });
-                }
-            }
-            !lost.is_empty() && !self.removals.is_retired(*ulid)
+        if self.is_empty() {
+            return;
+        }
+        let unmarked = present.iter().filter(|(_, is_marked)| !is_marked);
+        let ids = HashSet::<_>::from_iter(unmarked.map(|(meta, _)| meta.ulid));
+        let is_settled = |meta: &BlockMeta| ids.contains(&meta.ulid) || self.removals.is_retired(meta.ulid);
+        self.blocks.retain(|_, block| {
+            let (meta, mut lost) = (&block.meta, uploads(&block.meta));
+            lost.retain(|id| !self.removals.sources.contains(&(meta.resolution(), *id)));
+            !is_settled(meta) && !are_held(lost, meta, present.iter())
         });
+        // A restore is often meant to undo a removal, so neither the record of that nor the block's mark explains anything.
+        for blocks in self.expected.values_mut() {
+            blocks.retain(|block| {
+                let others = present.iter().filter(|(other, _)| other.ulid != block.meta.ulid);
+                !is_settled(&block.meta) && !are_held(uploads(&block.meta), &block.meta, others)
+            });
+        }
     }
+
+    pub(super) fn forget(&mut self, is_there: impl Fn(&ManifestBlock) -> bool) {
+        self.blocks.retain(|_, block| !is_there(block));
+        (self.expected.values_mut()).for_each(|blocks| blocks.retain(|block| !is_there(block)));
+    }
+}
+
+/// Whether `other` may hold samples of the block `lost`.
+pub(super) fn may_hold(other: &BlockMeta, lost: &BlockMeta) -> bool {
+    let tenants = || other.tenant_label().zip(lost.tenant_label());
+    other.range().overlaps(lost.range())
+        && other.resolution() <= lost.resolution()
+        && tenants().is_none_or(|(one, other)| one == other)
+}
+
+fn uploads(meta: &BlockMeta) -> Vec<Ulid> {
+    sources_of(meta).into_iter().filter(|id| !is_revision(id)).collect()
+}
+
+/// Whether `others` hold the `lost` uploads of the block `meta`.
+fn are_held<'a>(
+    mut lost: Vec<Ulid>,
+    meta: &BlockMeta,
+    others: impl Iterator<Item = &'a (&'a BlockMeta, bool)>,
+) -> bool {
+    for (other, is_marked) in others {
+        // Queries do not read the marked blocks that this one replaced. A marked successor was given up.
+        if may_hold(other, meta) && (!is_marked || other.ulid.timestamp_ms() >= meta.ulid.timestamp_ms()) {
+            // A receiver that rewrites a block before it uploads it again names it only as a parent.
+            let (sources, parents) = (sources_of(other), &other.compaction.parents);
+            lost.retain(|id| sources.binary_search(id).is_err() && parents.iter().all(|parent| parent.ulid != *id));
+        }
+    }
+    lost.is_empty()
 }

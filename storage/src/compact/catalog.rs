@@ -5,8 +5,8 @@ use super::{
     plan::Candidate,
     provenance::Provenance,
     reason::{Cause, Reason},
-    retention::{SeriesRule, has_expired, millis},
-    revision::add_revision,
+    retention::{Periods, SeriesRule, has_expired, millis},
+    revision::{add_revision, is_revision},
     settings::CompactorSettings,
     stream::Stream,
 };
@@ -24,7 +24,11 @@ use crate::{
 };
 use futures::StreamExt as _;
 use model::{external::TENANT_LABEL, label::Labels, time::Timestamp};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use ulid::Ulid;
 
 pub(super) use crate::block::revision::{own_sources, sources_of};
@@ -50,6 +54,10 @@ pub(super) struct Stored {
 impl Stored {
     pub(super) fn valid_meta(&self) -> Option<&BlockMeta> {
         self.meta.as_ref()?.as_ref().ok()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.listing.files.values().sum()
     }
 
     pub(super) fn cause(&self) -> Option<Cause> {
@@ -171,6 +179,8 @@ pub(super) struct Catalog {
     pub(super) unread: usize,
     /// Milliseconds by which the local clock is ahead of the bucket's; 0 if within the tolerance.
     pub(super) clock_lead: i64,
+    /// The end of the newest block that does not fit into the retention by size.
+    pub(super) size_cutoff: OnceLock<Option<Timestamp>>,
 }
 
 impl Catalog {
@@ -207,6 +217,50 @@ impl Catalog {
         self.scanned_at.saturating_sub(self.clock_lead)
     }
 
+    /// The retention periods of a tenant, shortened as far as the retention by size requires.
+    pub(super) fn periods(&self, settings: &CompactorSettings, tenant: &str) -> Periods {
+        let periods = settings.retention.periods(tenant);
+        let cutoff = self.size_cutoff.get_or_init(|| self.find_size_cutoff(settings));
+        let age = |end| Duration::from_millis(self.trusted_now().saturating_sub(end).max(1).unsigned_abs());
+        cutoff.map_or(periods, |end| periods.at_most(age(end)))
+    }
+
+    /// Counts the blocks that would stay without a limit on size, marked or not. Those that end last always stay.
+    fn find_size_cutoff(&self, settings: &CompactorSettings) -> Option<Timestamp> {
+        let bytes_max = Some(settings.retention.bytes_max).filter(|bytes| *bytes > 0)?;
+        let mut kept = self.owned(settings);
+        kept.retain(|(stored, meta, tenant, _)| {
+            let period = settings.retention.periods(tenant).of(meta.resolution());
+            matches!(stored.cause(), None | Some(Cause::Expired))
+                && !has_expired(period, meta.max_time, self.scanned_at)
+        });
+        let rank = |meta: &BlockMeta| (meta.compaction.sources.len(), meta.ulid);
+        // The inputs of a job lack their marks after a crash, or on a full disk.
+        let is_replaced = |meta: &BlockMeta| {
+            let mut others = kept.iter().map(|(_, other, ..)| *other);
+            let first = meta
+                .compaction
+                .sources
+                .iter()
+                .find(|id| !is_revision(id))
+                .unwrap_or(&meta.ulid);
+            others.any(|other| {
+                (other.resolution() == meta.resolution() && other.range().overlaps(meta.range()))
+                    && rank(other) > rank(meta)
+                    && other.compaction.sources.contains(first)
+            })
+        };
+        let blocks = kept.iter().filter(|(_, meta, ..)| !is_replaced(meta));
+        let mut blocks = Vec::from_iter(blocks.map(|(stored, meta, ..)| (meta.max_time, stored.bytes())));
+        blocks.sort_unstable();
+        let (newest, mut total) = (blocks.last()?.0, 0);
+        let mut ends = blocks.into_iter().rev().filter_map(|(end, bytes)| {
+            total += bytes;
+            (total > bytes_max).then_some(end)
+        });
+        ends.find(|end| *end < newest)
+    }
+
     /// Returns a copy for dry runs, in which the deletion requests that a pass would finalize are already final.
     pub(super) fn foresee(&self, settings: &CompactorSettings) -> Self {
         let mut copy = Self {
@@ -214,6 +268,7 @@ impl Catalog {
             deletions: self.deletions.clone(),
             errors: Vec::new(),
             held: self.held.clone(),
+            size_cutoff: OnceLock::new(),
             ..*self
         };
         copy.held.foresee(settings, self.trusted_now(), &mut copy.deletions);

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     block::{BlockMeta, META_FILE},
     bucket::{BucketError, ObjectStore, block_object, delete_block, list_block, record_removal, record_retirement},
+    disk::FREE_BYTES_MIN,
 };
 use model::{
     env::{Clock, Env},
@@ -39,6 +40,14 @@ pub(super) struct Garbage<'a> {
     /// The blocks that this one replaced. They must be deleted first. Otherwise they would look like blocks whose
     /// replacement has gone missing, and would be restored.
     pub(super) after: Vec<Ulid>,
+    /// Whether the block is due only while the disk is short of space.
+    pub(super) is_early: bool,
+}
+
+/// Whether the bucket's disk has less space than a twentieth of its blocks, within bounds. Caches have gone by then.
+pub(super) fn is_short_of_space(catalog: &Catalog, settings: &CompactorSettings, free: u64) -> bool {
+    let stored = || catalog.blocks.values().map(|stored| stored.bytes()).sum::<u64>();
+    settings.shares_disk && free < FREE_BYTES_MIN && free < (stored() / 20).max(4 << 20)
 }
 
 /// Whether a marked block or an abandoned upload is due for deletion at `now`.
@@ -65,6 +74,7 @@ fn is_redundant(catalog: &Catalog, stored: &Stored, settings: &CompactorSettings
         let sources = &successor.compaction.sources;
         other.marked_at.is_none()
             && successor.resolution() == meta.resolution()
+            && successor.range().overlaps(meta.range())
             && own.iter().all(|id| sources.contains(id))
             && sources.iter().all(|id| !is_revision(id) || own.contains(id))
             && !other.is_damaged()
@@ -76,8 +86,10 @@ fn is_redundant(catalog: &Catalog, stored: &Stored, settings: &CompactorSettings
         && catalog.described().any(has_all)
 }
 
-/// Finds the blocks that are due for deletion, in an order in which they can be deleted safely.
-pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings) -> Vec<Garbage<'a>> {
+/// Finds the blocks that are due for deletion, in an order in which they can be deleted safely. `free` is the free
+/// space of the work directory.
+pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSettings, free: u64) -> Vec<Garbage<'a>> {
+    let is_short = is_short_of_space(catalog, settings, free);
     let (live, orphans) = (Holdings::live(catalog), Orphans::find(catalog));
     // Replaced blocks whose replacement is also marked for deletion. The key is the block's resolution and one of its
     // source IDs that no unmarked block contains.
@@ -102,7 +114,10 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
         let is_due = is_due(stored, settings, catalog.trusted_now())
             || stored.valid_meta().is_some_and(is_purged)
             || is_redundant(catalog, stored, settings);
-        if !is_due || orphans.contains(&stored.listing.ulid) {
+        let awaits_deletion =
+            || stored.marked_at.is_some() && stored.valid_meta().is_some_and(|meta| settings.selector.selects(meta));
+        let is_early = !is_due && is_short && awaits_deletion();
+        if !(is_due || is_early) || orphans.contains(&stored.listing.ulid) {
             continue;
         }
         let (mut orphaned, mut after) = (None, Vec::new());
@@ -121,9 +136,10 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
             stored,
             orphaned,
             after,
+            is_early,
         });
     }
-    garbage.sort_by_key(|block| (!block.after.is_empty(), is_given_up(block.stored)));
+    garbage.sort_by_key(|block| (!block.after.is_empty(), is_given_up(block.stored), block.is_early));
     garbage
 }
 
@@ -187,6 +203,23 @@ pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
 }
 
 impl Garbage<'_> {
+    /// Records that the block's samples are removed on purpose. On a full disk, that succeeds only after the deletion.
+    async fn record(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        let ulid = self.stored.listing.ulid;
+        if let Some(meta) = self.stored.valid_meta().filter(|_| is_given_up(self.stored)) {
+            match record_retirement(store, ulid, meta.resolution(), &sources_of(meta)).await {
+                Err(error) if !error.is_full() => {
+                    tracing::warn!(block = %ulid, %error, "cannot record the removal; backups of the block may be kept");
+                }
+                recorded => recorded?,
+            }
+        }
+        match &self.orphaned {
+            Some(sources) => record_removal(store, ulid, sources).await,
+            None => Ok(()),
+        }
+    }
+
     /// Deletes the block unless it has changed since the scan, for example because its mark was removed.
     pub(super) async fn delete(&self, store: &dyn ObjectStore) -> Result<bool, BucketError> {
         let ulid = self.stored.listing.ulid;
@@ -197,16 +230,16 @@ impl Garbage<'_> {
         if self.stored.marked_at.is_none() && !recover_metas(store, &[&self.stored.listing]).await?.is_empty() {
             return Ok(false);
         }
-        // The deletion must go on without this record, because it may be what frees the disk.
-        if let Some(meta) = self.stored.valid_meta().filter(|_| is_given_up(self.stored))
-            && let Err(error) = record_retirement(store, ulid, meta.resolution(), &sources_of(meta)).await
+        let recorded = self.record(store).await;
+        if recorded.as_ref().is_err_and(|error| !error.is_full()) {
+            return recorded.map(|()| false);
+        }
+        delete_block(store, ulid).await?;
+        if recorded.is_err()
+            && let Err(error) = self.record(store).await
         {
             tracing::warn!(block = %ulid, %error, "cannot record the removal; backups of the block may be kept");
         }
-        if let Some(sources) = &self.orphaned {
-            record_removal(store, ulid, sources).await?;
-        }
-        delete_block(store, ulid).await?;
         let path = block_object(ulid, META_FILE);
         match store.head(&path).await {
             Ok(_) => Err(BucketError::invalid(

@@ -7,13 +7,13 @@ use super::{
 use crate::{
     block::{BlockFile, BlockFormat, BlockMeta, META_FILE},
     bucket::{
-        BlockListing, BucketError, ObjectStore, block_object, download_block, object, object_checksum, read_manifest,
-        read_meta_bytes,
+        BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block, index::Index,
+        object, object_checksum, read_meta_bytes,
     },
     chunk::sample_count,
 };
 use model::env::{Env, Fs};
-use std::{path::Path, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 use ulid::Ulid;
 
 /// Reads a block, and says what is wrong with it. If it has no checksums, or with `is_deep`, it is downloaded to `dir` and
@@ -78,23 +78,22 @@ pub(super) async fn file_damage(
     Ok((found != expected).then(|| format!("{} fails its checksum", file.rel_path)))
 }
 
-/// Gives `blocks`, whose `meta.json` is missing or invalid, the copy from the bucket's manifest. Returns those that it has.
+/// Gives `blocks`, whose `meta.json` is missing or invalid, the copy from the bucket's index. Returns those that it has.
 pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) -> Result<Vec<Ulid>, BucketError> {
     let mut recovered = Vec::new();
     if blocks.is_empty() {
         return Ok(recovered);
     }
-    let (manifest, _) = match read_manifest(store).await {
-        Err(BucketError::Invalid { .. }) => return Ok(recovered),
-        read => read?.unwrap_or_default(),
-    };
-    for known in manifest.blocks {
-        if blocks.iter().any(|listing| known.describes(listing)) {
-            let ulid = known.meta.ulid;
-            object::write(store, &block_object(ulid, META_FILE), known.meta.to_json()).await?;
-            tracing::warn!(block = %ulid, "{META_FILE} was missing or damaged, and is restored from the manifest");
-            recovered.push(ulid);
-        }
+    let listings = BTreeMap::from_iter(blocks.iter().map(|listing| (listing.ulid, *listing)));
+    let keep = |known: Arc<ManifestBlock>| known.describes(listings.get(&known.meta.ulid)?).then_some(known);
+    let mut index = Index::default();
+    let recorded = index.refresh(store, &mut Vanished::default(), &keep).await?;
+    // A caller deletes a block that cannot be recovered.
+    index.check_read()?;
+    for (ulid, known) in recorded.unwrap_or_default().blocks {
+        object::write(store, &block_object(ulid, META_FILE), known.meta.to_json()).await?;
+        tracing::warn!(block = %ulid, "{META_FILE} was missing or damaged, and is restored from the bucket's index");
+        recovered.push(ulid);
     }
     Ok(recovered)
 }

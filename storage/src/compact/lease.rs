@@ -41,6 +41,8 @@ pub(super) struct Leases {
     can_create: bool,
     /// Whether the store honours `If-Match`.
     can_update: bool,
+    /// Whether the disk was too full to probe the store.
+    pub(super) is_unprobed: bool,
 }
 
 impl Leases {
@@ -57,6 +59,7 @@ impl Leases {
             owner,
             can_create: false,
             can_update: false,
+            is_unprobed: false,
         };
         delete_object(&*store, &path).await?;
         let put = async |text: &'static str, mode: PutMode| store.put_opts(&path, text.into(), mode.into()).await;
@@ -66,7 +69,11 @@ impl Leases {
             leases.can_create = put("1", PutMode::Create).await.is_err_and(|error| is_conflict(&error));
         } else {
             let written = put("1", PutMode::Overwrite).await;
-            written.map_err(BucketError::store(format!("write {path}")))?;
+            if let Err(error) = written.map_err(BucketError::store(format!("write {path}"))) {
+                // The compactor may be what frees the disk.
+                leases.is_unprobed = true;
+                return if error.is_full() { Ok(leases) } else { Err(error) };
+            }
         }
         if let Some((_, version)) = leases.read(&path).await?
             && put("2", PutMode::Update(version.clone())).await.is_ok()
@@ -106,7 +113,10 @@ impl Leases {
                 Some((found, _)) if !self.is_taken(&found) => Err(BucketError::store(format!("write {path}"))(error)),
                 _ => Ok(false),
             },
-            Err(error) => Err(BucketError::store(format!("write {path}"))(error)),
+            Err(error) => match BucketError::store(format!("write {path}"))(error) {
+                error if error.is_full() => Ok(true),
+                error => Err(error),
+            },
         }
     }
 

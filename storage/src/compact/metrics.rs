@@ -32,6 +32,8 @@ model::metrics! {
         pub(super) scrubbed_bytes: Counter as "scrubbed_bytes",
         /// Blocks that are due for verification
         pub(super) scrub_pending: Gauge as "scrub_pending_blocks",
+        /// Time that scrubbing takes to verify every block once, within its budget
+        pub(super) scrub_round: Gauge as "scrub_round_seconds",
         /// Damaged blocks that scrubbing has healed without loss
         pub(super) healed: Counter as "blocks_healed",
         /// Failed operations; the next pass retries them

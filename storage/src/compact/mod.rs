@@ -202,7 +202,7 @@ impl Compactor {
     async fn pass(&mut self, progress: Progress<'_>) -> Result<Report, CompactError> {
         let _lock = self.lock().await?;
         if_exists(self.env.fs.remove_dir(&job::Scratch::root(&self.settings)))?;
-        let leases = match self.leases.take() {
+        let leases = match self.leases.take().filter(|leases| !leases.is_unprobed) {
             Some(leases) => leases,
             None => Leases::open(Arc::clone(&self.store), Arc::clone(&self.env.clock), self.id()).await?,
         };

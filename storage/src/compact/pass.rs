@@ -2,7 +2,7 @@
 
 use super::{
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON},
-    cleanup::{Garbage, Successor, await_uploads, find_garbage},
+    cleanup::{Garbage, Successor, await_uploads, find_garbage, is_short_of_space},
     clock,
     error::CompactError,
     input::Filter,
@@ -19,7 +19,10 @@ use super::{
     sharing,
     stream::Stream,
 };
-use crate::bucket::{ObjectStore, RESTORED_MARK_FILE, list_block, mark_for_deletion, prune_removals, record_removal};
+use crate::bucket::{
+    DELETION_MARK_FILE, ObjectStore, RESTORED_MARK_FILE, block_object, list_block, mark_for_deletion, object,
+    prune_removals, record_removal,
+};
 use model::env::Env;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -291,7 +294,7 @@ impl Pass<'_> {
     /// Deletes the blocks and abandoned uploads that are due. If it finds a damaged replacement block, it deletes
     /// nothing and returns `true`, so that the bucket is scanned again.
     async fn clean_up(&mut self, catalog: &Catalog) -> bool {
-        let mut garbage = find_garbage(catalog, self.settings);
+        let mut garbage = find_garbage(catalog, self.settings, self.settings.free_space(&*self.env.fs));
         // Do not delete blocks that should have been restored but whose deletion mark could not be removed.
         let wanted: HashSet<Ulid> = restorations(catalog, self.settings)
             .iter()
@@ -304,13 +307,18 @@ impl Pass<'_> {
         await_uploads(&garbage, &*self.env.clock).await;
         let mut deleted = HashSet::new();
         for block in garbage {
-            if !block.after.iter().all(|ulid| deleted.contains(ulid)) {
+            let is_short = || is_short_of_space(catalog, self.settings, self.settings.free_space(&*self.env.fs));
+            if !block.after.iter().all(|ulid| deleted.contains(ulid)) || (block.is_early && !is_short()) {
                 continue;
             }
             match block.delete(self.store).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    deleted.insert(block.stored.listing.ulid);
+                    let ulid = block.stored.listing.ulid;
+                    if block.is_early {
+                        tracing::warn!(block = %ulid, "the disk is nearly full; deleted a marked block before --delete-delay");
+                    }
+                    deleted.insert(ulid);
                     self.metrics.deleted.inc();
                     self.report.deleted += 1;
                 }
@@ -377,7 +385,14 @@ impl Pass<'_> {
                 }
                 mark_for_deletion(store, ulid, &details, now).await
             };
-            match mark.await {
+            let written = match mark.await {
+                // An empty file takes no space. Readers and the compactor take it for an operator's mark.
+                Err(error) if error.is_full() && reason == EXPIRED => {
+                    object::write(store, &block_object(ulid, DELETION_MARK_FILE), Vec::new()).await
+                }
+                written => written,
+            };
+            match written {
                 Ok(()) => marked += 1,
                 Err(error) => self.fail("mark a block for deletion", &error),
             }

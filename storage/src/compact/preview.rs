@@ -30,7 +30,7 @@ pub(super) fn policy(catalog: &Catalog, settings: &CompactorSettings, stream: &S
     Policy {
         now: catalog.scanned_at,
         trusted_now: catalog.trusted_now(),
-        retention: settings.retention.periods(&stream.tenant),
+        retention: catalog.periods(settings, &stream.tenant),
         expire: matches!(settings.scope, Scope::All | Scope::Retention),
         write: settings.scope != Scope::Cleanup,
         merge: matches!(settings.scope, Scope::All | Scope::Downsample),
@@ -115,7 +115,7 @@ impl Preview {
             stored.meta = restoration.meta.map(Ok).or(stored.meta.take());
         }
         if matches!(settings.scope, Scope::All | Scope::Cleanup) {
-            let garbage = find_garbage(&catalog, settings).into_iter();
+            let garbage = find_garbage(&catalog, settings, free).into_iter();
             preview
                 .steps
                 .extend(garbage.map(|block| format!("delete block {}", block.stored.listing.ulid)));

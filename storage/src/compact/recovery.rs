@@ -34,22 +34,32 @@ pub(super) struct Holdings(HashSet<(i64, Ulid)>);
 impl Holdings {
     /// Collects the sources of the undamaged blocks without a deletion mark.
     pub(super) fn live(catalog: &Catalog) -> Self {
-        let mut holdings = Self::default();
-        let live = catalog
-            .described()
-            .filter(|(stored, _)| stored.marked_at.is_none() && !stored.is_damaged());
-        live.for_each(|(_, meta)| holdings.add(meta));
-        holdings
+        Self::of(catalog, |stored, _| stored.marked_at.is_none())
     }
 
     /// Collects the source IDs of the undamaged downsampled blocks. Blocks marked for deletion count too: each has been
     /// replaced, will be restored, or was deleted on purpose.
     fn downsampled(catalog: &Catalog) -> Self {
-        let mut holdings = Self::default();
-        let blocks = catalog
+        Self::of(catalog, |_, meta| meta.resolution() > 0)
+    }
+
+    /// Collects the sources that the undamaged blocks which `counts` accepts share with marked blocks. Only those are ever
+    /// looked up, and the others are most of an old bucket's metadata.
+    fn of(catalog: &Catalog, counts: impl Fn(&Stored, &BlockMeta) -> bool) -> Self {
+        let marked = catalog.described().filter(|(stored, _)| stored.marked_at.is_some());
+        let (wanted, mut holdings) = (
+            BTreeSet::from_iter(marked.flat_map(|(_, meta)| sources_of(meta))),
+            Self::default(),
+        );
+        for (_, meta) in catalog
             .described()
-            .filter(|(stored, meta)| meta.resolution() > 0 && !stored.is_damaged());
-        blocks.for_each(|(_, meta)| holdings.add(meta));
+            .filter(|(stored, meta)| counts(stored, meta) && !stored.is_damaged())
+        {
+            let sources = sources_of(meta);
+            let between = wanted.range(sources[0]..=sources[sources.len() - 1]);
+            let shared = between.filter(|id| sources.binary_search(id).is_ok());
+            holdings.0.extend(shared.map(|id| (meta.resolution(), *id)));
+        }
         holdings
     }
 
@@ -263,7 +273,7 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
         let Some(reason) = &stored.reason else { continue };
         let is_authority =
             |is_set: bool| knows_retention && (is_set || !reason.by_tool || settings.scope == Scope::Retention);
-        let periods = settings.retention.periods(&tenant);
+        let periods = catalog.periods(settings, &tenant);
         let period = periods.of(meta.resolution());
         let is_expiry = reason.cause == Cause::Expired && is_authority(!period.is_zero());
         let may_downsample = || {

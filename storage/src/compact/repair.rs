@@ -18,8 +18,7 @@ use super::{
 use crate::{
     block::{BlockMeta, META_FILE},
     bucket::{
-        BucketError, Vanished, block_object, delete_block, delete_object, mark_for_deletion, publish_meta,
-        read_manifest, record_retirement,
+        block_object, delete_block, delete_object, mark_for_deletion, publish_meta, record_retirement, vanished_blocks,
     },
     chunk::aggregate::RESOLUTION_5M,
 };
@@ -87,35 +86,17 @@ impl BlockEditor {
         Ok(publish_meta(&*self.store, &meta).await?)
     }
 
-    /// Lists the blocks of the bucket's manifest that are gone, with no successor, retention or deletion to explain it.
+    /// Lists the blocks that the bucket had or expects, and lacks with no successor, retention or deletion to explain it.
     pub async fn vanished(&self) -> Result<Vec<BlockMeta>, CompactError> {
-        let (manifest, _) = match read_manifest(&*self.store).await {
-            Err(BucketError::Invalid { .. }) => return Ok(Vec::new()),
-            read => read?.unwrap_or_default(),
-        };
-        // A scan from before the manifest would lack its newest blocks.
-        let (mut catalog, mut vanished) = (self.catalog.foresee(&self.settings), Vanished::default());
-        catalog.scan(&*self.store, self.env.clock.now()).await?;
-        if let Some(error) = catalog.errors.pop().filter(|_| catalog.unread > 0) {
-            return Err(error.into());
-        }
-        for block in &manifest.blocks {
-            let stored = catalog.blocks.get(&block.meta.ulid);
-            if stored.is_none_or(|stored| stored.meta.is_none() && !block.describes(&stored.listing)) {
-                vanished.suspect(block, manifest.written, catalog.scanned_at);
-            }
-        }
-        let present = Vec::from_iter(
-            catalog
-                .described()
-                .map(|(stored, meta)| (meta, stored.marked_at.is_some())),
-        );
-        vanished.review(&*self.store, &present).await?;
-        Ok(vanished.blocks.values().map(|block| block.meta.clone()).collect())
+        Ok(vanished_blocks(&*self.store, self.env.clock.now()).await?)
     }
 
     /// Replaces a block that has vanished with its samples from `backup`. Fails unless that has all of them.
     pub async fn repair_vanished(&self, meta: &BlockMeta, backup: &Self) -> Result<Repair, CompactError> {
+        if meta.data_files().next().is_none() {
+            let reason = format!("its {META_FILE} is lost too, so only `tools restore` can bring it back");
+            return Err(CompactError::Refused(reason));
+        }
         // With its `meta.json`, it is a damaged block like any other.
         publish_meta(&*self.store, meta).await?;
         let repair = async {

@@ -26,6 +26,16 @@ impl Periods {
         }
     }
 
+    /// Shortens each period to at most `limit`.
+    pub(super) fn at_most(self, limit: Duration) -> Self {
+        let shorten = |period: Duration| if period.is_zero() { limit } else { period.min(limit) };
+        Self {
+            raw: shorten(self.raw),
+            five_minutes: shorten(self.five_minutes),
+            one_hour: shorten(self.one_hour),
+        }
+    }
+
     /// The longest of the periods; `None` if some resolution is kept forever.
     pub fn longest(&self) -> Option<Duration> {
         let all = [self.raw, self.five_minutes, self.one_hour];
@@ -71,6 +81,8 @@ pub struct Retention {
     pub exemplars: Duration,
     /// Exemplar retention overrides by tenant ID.
     pub tenant_exemplars: BTreeMap<String, Duration>,
+    /// The size of the blocks of all tenants beyond which the oldest expire; zero for no limit.
+    pub bytes_max: u64,
 }
 
 impl Retention {

@@ -89,6 +89,7 @@ impl Scrub<'_> {
         let progress = Progress::read(store).await?;
         let due = self.due(&progress);
         self.metrics.scrub_pending.set(due.len() as i64);
+        self.metrics.scrub_round.set(self.round_seconds());
         if due
             .first()
             .is_some_and(|(stored, _)| stored.is_damaged() || self.has_budget(&progress))
@@ -98,7 +99,21 @@ impl Scrub<'_> {
         Ok(())
     }
 
-    /// The blocks to read: those that are known to be damaged, and then those that have waited longest.
+    /// How long the budget takes to verify every block once.
+    fn round_seconds(&self) -> i64 {
+        let live = self
+            .catalog
+            .described()
+            .filter(|(stored, _)| stored.marked_at.is_none());
+        let own = live.filter(|(_, meta)| self.settings.selector.selects(meta));
+        let files = own.flat_map(|(stored, _)| stored.listing.files.values());
+        let bytes: u64 = files.map(|bytes| (*bytes).max(READ_BYTES_MIN)).sum();
+        let seconds = bytes as f64 / self.settings.scrub_bytes as f64 * 86_400.0;
+        seconds.max(self.settings.scrub_interval.as_secs_f64()) as i64
+    }
+
+    /// The blocks to read: those that are known to be damaged, and then those that have waited longest. Old blocks that were
+    /// never verified come in an order that is unrelated to their age, so that the budget is not spent on those about to expire.
     fn due(&self, progress: &Progress) -> Vec<(&Stored, &BlockMeta)> {
         let (mut blocks, now) = (Vec::from_iter(self.catalog.described()), self.env.clock.now());
         blocks.retain(|(stored, meta)| {
@@ -109,8 +124,13 @@ impl Scrub<'_> {
                 && (is_newly_damaged || !progress.checked.get(&meta.ulid).is_some_and(is_recent))
         });
         blocks.sort_by_cached_key(|(stored, meta)| {
-            let since = progress.checked.get(&meta.ulid).unwrap_or(&stored.listing.modified);
-            (!stored.is_damaged(), *since)
+            let is_new = |at: &Timestamp| now.saturating_sub(*at) < millis(self.settings.scrub_interval);
+            let since = (progress.checked.get(&meta.ulid).copied()).or(Some(stored.listing.modified).filter(is_new));
+            (
+                !stored.is_damaged(),
+                since,
+                xxhash_rust::xxh3::xxh3_64(&meta.ulid.to_bytes()),
+            )
         });
         blocks
     }

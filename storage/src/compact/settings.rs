@@ -71,6 +71,9 @@ pub struct CompactorSettings {
     pub scrub_bytes: u64,
     /// How long after its last verification a block is due again.
     pub scrub_interval: Duration,
+    /// Whether the bucket is on the disk of the work directory. If that is nearly full, blocks that are marked for deletion go
+    /// before the delete delay ends.
+    pub shares_disk: bool,
 }
 
 impl CompactorSettings {
@@ -94,6 +97,7 @@ impl CompactorSettings {
             redundant_delay: None,
             scrub_bytes: 4 << 30,
             scrub_interval: Duration::from_secs(7 * 86_400),
+            shares_disk: false,
         }
     }
 

@@ -8,6 +8,7 @@ mod recovery;
 mod cancellation;
 mod columnar;
 mod healing;
+mod space;
 
 use super::*;
 use crate::{

@@ -9,6 +9,7 @@
 //! 40-byte parts followed by 8 KiB parts left 64 MiB allocated here, and 101 MiB in `quick_cache` 0.6.24, which keeps
 //! its empty slots. An operation took 0.40 µs here and 0.34 µs there.
 
+use crate::disk::lacking_space;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::{
@@ -192,6 +193,17 @@ impl Cache {
             bytes[at] ^= 1 << (bit % 8);
             slot.bytes = bytes.into();
         }
+    }
+
+    /// Removes the files of the disk tier if the disk is short of space. Returns the bytes freed.
+    pub(super) fn give_up_disk(&self) -> u64 {
+        let mut disk = self.disk.lock();
+        let (bytes, count) = (disk.bytes(), disk.files.len());
+        if count == 0 || lacking_space(&*disk.fs, &disk.dir, 0) == 0 {
+            return 0;
+        }
+        disk.remove_oldest(count);
+        bytes
     }
 
     /// Returns the bytes used in memory and on disk.
@@ -416,29 +428,33 @@ impl DiskTier {
     fn flush(&mut self) {
         let number = self.next_number();
         let bytes = self.buffer.len() as u64;
-        let written = write_file(&*self.fs, &self.dir, number, &self.buffer);
+        let has_room = lacking_space(&*self.fs, &self.dir, bytes) == 0;
+        let written = has_room.then(|| write_file(&*self.fs, &self.dir, number, &self.buffer));
         self.buffer.clear();
+        if let Some(Err(error)) = &written {
+            tracing::warn!(%error, "cannot write the disk cache");
+        }
         match written {
-            Ok(()) => self.files.push_back(bytes),
-            Err(error) => {
-                tracing::warn!(%error, "cannot write the disk cache");
-                self.locations.retain(|_, location| location.file != number);
-            }
+            Some(Ok(())) => self.files.push_back(bytes),
+            _ => self.locations.retain(|_, location| location.file != number),
         }
         while self.files.len() > self.files_max || self.locations.len() > self.locations_max {
             if self.files.is_empty() {
                 break;
             }
             // Remove several files at once, since each removal scans the whole index.
-            let count = (self.files.len() / FILES_REMOVED_SHARE).max(1);
-            self.files.drain(..count);
-            let removed = self.first..self.first + count as u32;
-            self.first = removed.end;
-            self.locations.retain(|_, location| location.file >= removed.end);
-            self.mapped.retain(|(number, _)| *number >= removed.end);
-            for number in removed {
-                let _ = self.fs.remove_file(&file_path(&self.dir, number));
-            }
+            self.remove_oldest((self.files.len() / FILES_REMOVED_SHARE).max(1));
+        }
+    }
+
+    fn remove_oldest(&mut self, count: usize) {
+        self.files.drain(..count);
+        let removed = self.first..self.first + count as u32;
+        self.first = removed.end;
+        self.locations.retain(|_, location| location.file >= removed.end);
+        self.mapped.retain(|(number, _)| *number >= removed.end);
+        for number in removed {
+            let _ = self.fs.remove_file(&file_path(&self.dir, number));
         }
     }
 }

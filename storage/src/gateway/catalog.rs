@@ -51,8 +51,8 @@ impl TenantBlocks {
         let may_match = |block: &Arc<RemoteBlock>| rewrite_matchers(&request.matchers, &block.visible).is_some();
         blocks.retain(may_match);
         offered.retain(|block| may_match(block) && !needless.contains(&block.ulid()));
-        catalog.bucket_blocks = blocks.iter().map(|block| block.lineage.block.clone()).collect();
-        catalog.lineage = offered.iter().map(|block| block.lineage.clone()).collect();
+        catalog.bucket_blocks = blocks.iter().map(|block| block.lineage().block.clone()).collect();
+        catalog.lineage = offered.iter().map(|block| block.lineage().clone()).collect();
         catalog.bucket = shared.name.get().map(|name| {
             let mut status = BucketStatus::default();
             let recalled = shared.history.lock().recalled.clone();

@@ -10,7 +10,7 @@ use crate::{
 };
 use model::{select::Resolution, time::TimeRange};
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
 use ulid::Ulid;
@@ -18,41 +18,53 @@ use ulid::Ulid;
 /// Finds one tenant's blocks whose samples are all in other blocks of the same resolution. These are inputs of a
 /// compaction or rewrite, which stay in the bucket for a while, and discarded results whose inputs were restored.
 pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
-    let mut derived: HashMap<(i64, Ulid), Vec<&RemoteBlock>> = HashMap::new();
-    for block in blocks
-        .iter()
-        .filter(|block| block.sources.len() > 1 || !block.meta().compaction.parents.is_empty())
-    {
-        for source in &block.sources {
-            let key = (block.meta().resolution(), *source);
-            derived.entry(key).or_default().push(block);
-        }
-    }
     let is_marked = |block: &RemoteBlock| block.known.deletion_time.is_some();
-    let mut unmarked = HashSet::new();
-    if blocks.iter().any(|block| is_marked(block)) {
-        for block in blocks.iter().filter(|block| !is_marked(block)) {
-            unmarked.extend(block.sources.iter().map(|source| (block.meta().resolution(), *source)));
+    // Old blocks have thousands of sources, so look only at those that lie between the first and last of another block.
+    let mut firsts = Vec::from_iter(blocks.iter().map(|block| (block.sources()[0], &**block)));
+    firsts.sort_by_key(|(source, _)| *source);
+    let marked = blocks.iter().filter(|block| is_marked(block));
+    let mut unheld = BTreeSet::from_iter(marked.flat_map(|block| uploads(block)));
+    for block in blocks.iter().filter(|block| !is_marked(block)) {
+        let (resolution, (first, last)) = (block.meta().resolution(), span(block));
+        let between = unheld.range((resolution, first)..=(resolution, last));
+        for held in Vec::from_iter(between.copied().filter(|(_, source)| block.has_source(source))) {
+            unheld.remove(&held);
         }
     }
-    let is_given_up = |block: &RemoteBlock| {
-        let mut uploads = block.sources.iter().filter(|source| !is_revision(source)).peekable();
-        let is_held = |source: &Ulid| unmarked.contains(&(block.meta().resolution(), *source));
-        is_marked(block) && uploads.peek().is_some() && uploads.all(is_held)
+    let is_given_up = |block: &&Arc<RemoteBlock>| {
+        is_marked(block) && uploads(block).next().is_some() && !uploads(block).any(|upload| unheld.contains(&upload))
     };
     let replaces = |new: &RemoteBlock, old: &RemoteBlock| {
         let is_parent_of = |parent: &RemoteBlock, child: &RemoteBlock| {
             let mut parents = child.meta().compaction.parents.iter();
             parents.any(|listed| listed.ulid == parent.ulid())
         };
-        let is_later = new.sources.len() > old.sources.len() || (is_parent_of(old, new) && !is_parent_of(new, old));
-        is_later && (is_marked(old) || !is_marked(new)) && old.sources.iter().all(|source| new.has_source(source))
+        let is_later = new.sources().len() > old.sources().len() || (is_parent_of(old, new) && !is_parent_of(new, old));
+        is_later
+            && new.meta().resolution() == old.meta().resolution()
+            && (is_marked(old) || !is_marked(new))
+            && old.sources().iter().all(|source| new.has_source(source))
     };
-    let is_replaced = |old: &&Arc<RemoteBlock>| {
-        let candidates = derived.get(&(old.meta().resolution(), old.sources[0]));
-        is_given_up(old) || candidates.is_some_and(|candidates| candidates.iter().any(|new| replaces(new, old)))
-    };
-    blocks.iter().filter(is_replaced).map(|old| old.ulid()).collect()
+    let mut replaced = HashSet::from_iter(blocks.iter().filter(is_given_up).map(|block| block.ulid()));
+    for new in blocks {
+        let (first, last) = span(new);
+        let later = &firsts[firsts.partition_point(|(source, _)| *source < first)..];
+        let between = later.iter().take_while(|(source, _)| *source <= last);
+        replaced.extend(between.filter(|(_, old)| replaces(new, old)).map(|(_, old)| old.ulid()));
+    }
+    replaced
+}
+
+/// The first and the last source of a block.
+fn span(block: &RemoteBlock) -> (Ulid, Ulid) {
+    let sources = block.sources();
+    (sources[0], sources[sources.len() - 1])
+}
+
+/// The sources of a block that are not revisions, each with the block's resolution.
+fn uploads(block: &RemoteBlock) -> impl Iterator<Item = (i64, Ulid)> {
+    let uploads = block.sources().iter().filter(|source| !is_revision(source));
+    uploads.map(|source| (block.meta().resolution(), *source))
 }
 
 /// The blocks that a query reads, sorted by start time.
@@ -83,7 +95,7 @@ pub(super) fn around<'a>(
 /// Chooses which of `blocks` to read. Used when the request does not come with a querier's choice of blocks.
 pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Chosen {
     let mut chosen = Chosen::default();
-    let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
+    let lineage = Vec::from_iter(blocks.iter().map(|block| block.lineage()));
     for choice in choose_resolutions(&lineage, range, resolution) {
         let block = blocks[choice.index];
         chosen.blocks.push(Arc::clone(block));
@@ -98,7 +110,7 @@ pub(super) fn choose(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution:
 /// Returns those of `blocks` that a querier could use for `range`. The querier makes the final choice, based on what
 /// its other endpoints have.
 pub(super) fn offer(blocks: &[&Arc<RemoteBlock>], range: TimeRange, resolution: Resolution) -> Vec<Arc<RemoteBlock>> {
-    let lineage = Vec::from_iter(blocks.iter().map(|block| &block.lineage));
+    let lineage = Vec::from_iter(blocks.iter().map(|block| block.lineage()));
     let near = candidates(&lineage, with_neighbours(range, RESOLUTION_1H), resolution);
     near.into_iter().map(|index| Arc::clone(blocks[index])).collect()
 }

@@ -180,7 +180,7 @@ impl Shared {
         let is_own = |visible: &Labels| *visible == local.labels || local.label_sets.contains(visible);
         let is_held = |block: &RemoteBlock| {
             let is_same = is_own(&block.visible) && block.meta().resolution() == 0;
-            is_same && block.sources.iter().all(|source| local.blocks.contains(source))
+            is_same && block.sources().iter().all(|source| local.blocks.contains(source))
         };
         if !read.is_catalog {
             blocks.retain(|block| !is_held(block));
@@ -199,7 +199,7 @@ impl Shared {
                     .iter()
                     .all(|source| local.blocks.contains(source) || is_of_peer(source))
         };
-        let is_covered = |block: &RemoteBlock| is_of_ring(&block.visible, &block.sources);
+        let is_covered = |block: &RemoteBlock| is_of_ring(&block.visible, block.sources());
         let matching = |range: TimeRange| {
             let blocks = known.overlapping(tenant, range).into_iter();
             blocks.filter(|block| rewrite_matchers(read.matchers, &block.visible).is_some())

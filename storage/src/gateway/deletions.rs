@@ -300,7 +300,7 @@ pub fn part_for_copies(
 }
 
 impl Shared {
-    /// Syncs by listing the bucket. Repeats the sync if it only loaded the manifest.
+    /// Syncs by listing the bucket. Repeats the sync if it only loaded the bucket's index.
     async fn sync_listing(&self) -> Result<(), BucketError> {
         while self.sync().await?.from_manifest {}
         Ok(())

@@ -1,6 +1,7 @@
 //! Tracks which index headers are on disk and which are open. Both sets are bounded, with LRU eviction.
 
 use super::{header::Header, metrics::GatewayMetrics};
+use crate::disk::lacking_space;
 use model::{
     env::{Env, Fs},
     memory::{self, Charge, Consumer, Demand},
@@ -15,9 +16,6 @@ use ulid::Ulid;
 
 /// Default limit on the total size of the index headers cached on disk.
 const DISK_BYTES_DEFAULT: u64 = 10 << 30;
-
-/// Disk space that cached headers must leave free, since the WAL may be on the same disk.
-const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// File name of a cached index header within its block's cache directory.
 const HEADER_FILE: &str = "header";
@@ -171,8 +169,7 @@ impl HeaderCache {
     /// Makes room for a new index header of `bytes` bytes, and returns where to store it. If the header is not stored
     /// after all, call [`Self::discard`].
     pub(super) fn reserve(&self, ulid: Ulid, bytes: u64) -> Location {
-        let free = self.dir.ancestors().find_map(|dir| self.fs.free_space(dir).ok());
-        let lacking = (bytes.saturating_add(FREE_BYTES_MIN)).saturating_sub(free.unwrap_or(u64::MAX));
+        let lacking = lacking_space(&*self.fs, &self.dir, bytes);
         let mut state = self.state.lock();
         let excess = (state.disk_bytes.saturating_add(bytes)).saturating_sub(state.disk_bytes_max);
         let freed = self.free(&mut state, excess, lacking);
@@ -184,6 +181,12 @@ impl HeaderCache {
             self.set_disk_bytes(&mut state, ulid, bytes);
             Location::Disk
         }
+    }
+
+    /// Removes header files while the disk is short of space. Returns the bytes freed.
+    pub(super) fn give_up_disk(&self) -> u64 {
+        let lacking = lacking_space(&*self.fs, &self.dir, 0);
+        self.free(&mut self.state.lock(), 0, lacking)
     }
 
     /// Removes header files that are not in use, least recently used first. Frees `wanted` bytes if that much can be

@@ -1,7 +1,7 @@
 //! Persists when this disk was first used and when the bucket was last listed. The `coverage` module uses both times to
 //! decide whether local data can answer a query.
 
-use super::{Shared, cache_file::CacheFile, state::State};
+use super::{Shared, cache_file::CacheFile, resolutions::hash_of, state::State};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -54,17 +54,16 @@ impl History {
 /// Returns a fingerprint of the bucket's contents: the smallest hashes of the blocks' source IDs. See
 /// [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
 pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u64> {
-    let mut smallest = BTreeSet::new();
+    let (mut smallest, mut limit) = (BTreeSet::new(), u64::MAX);
     for meta in blocks {
         let sources = meta
             .compaction
             .sources
             .iter()
             .chain(meta.compaction.sources.is_empty().then_some(&meta.ulid));
-        for source in sources {
-            smallest.insert(hash(&[*source]));
-            if smallest.len() > ANCHORS {
-                smallest.pop_last();
+        for hash in sources.map(hash_of) {
+            if hash < limit && smallest.insert(hash) && smallest.len() > ANCHORS {
+                limit = smallest.pop_last().unwrap_or(limit);
             }
         }
     }

@@ -36,6 +36,7 @@ mod history;
 mod coverage;
 mod streams;
 mod owners;
+mod saved;
 mod sync;
 mod select;
 mod extras;
@@ -68,6 +69,7 @@ use metrics::GatewayMetrics;
 use model::{
     env::Env,
     label::Labels,
+    memory::{Charge, Consumer},
     select::{Resolution, Select, SelectTenants},
     tenant::Tenant,
     time::TimeRange,
@@ -114,6 +116,8 @@ struct Shared {
     /// The current snapshot of the blocks, replaced atomically by each sync. Each query keeps the snapshot it started
     /// with.
     state: RwLock<Arc<State>>,
+    /// The memory of the blocks' metadata.
+    metadata: Charge,
     /// How old `state` is.
     freshness: Freshness,
     /// The state carried between syncs, locked for the duration of a sync.
@@ -164,6 +168,7 @@ impl Gateway {
             shared: Arc::new(Shared {
                 admission: Admission::new(env.clock.clone(), settings.query_memory_bytes),
                 history: Mutex::new(History::new(env.clock.now())),
+                metadata: env.memory().charge(Consumer::Caches),
                 env,
                 bucket,
                 settings,
@@ -230,7 +235,7 @@ impl Gateway {
     /// Lists the bucket, starts serving new blocks, and stops serving deleted ones and those whose deletion mark is
     /// past its delay. If listing fails, the known blocks are kept. Concurrent calls are serialized.
     ///
-    /// The first call loads the manifest instead, if there is one, so that blocks are served quickly. Sync again soon:
+    /// The first call loads the bucket's index instead, if there is one, so that blocks are served quickly. Sync again soon:
     /// until then, responses warn that the newest blocks may be missing.
     pub async fn sync(&self) -> Result<SyncReport, BucketError> {
         self.shared.sync().await
@@ -253,16 +258,22 @@ impl Gateway {
 
     /// Returns the metadata of the served blocks, sorted by start time.
     pub fn blocks(&self) -> Vec<BlockMeta> {
-        let mut metas: Vec<BlockMeta> = self.shared.state().blocks().map(|block| block.meta().clone()).collect();
+        self.pick_blocks(|meta| Some(meta.clone()))
+    }
+
+    /// Like [`Self::blocks`], but returns only what `pick` takes from each block, since the whole metadata can be large.
+    pub fn pick_blocks<T>(&self, pick: impl Fn(&BlockMeta) -> Option<T>) -> Vec<T> {
+        let state = self.shared.state();
+        let mut metas = Vec::from_iter(state.blocks().map(|block| block.meta()));
         metas.sort_by_key(|meta| (meta.min_time, meta.ulid));
-        metas
+        metas.into_iter().filter_map(pick).collect()
     }
 
     /// Returns when the newest block uploaded by a receiver or sidecar was created, even if it has been compacted
     /// since.
     pub fn last_upload(&self) -> Option<model::time::Timestamp> {
         let state = self.shared.state();
-        let newest = state.blocks().filter_map(|block| block.sources.last()).max()?;
+        let newest = state.blocks().filter_map(|block| block.sources().last()).max()?;
         Some(newest.timestamp_ms() as i64)
     }
 

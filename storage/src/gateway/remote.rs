@@ -7,7 +7,11 @@ use super::{
     header::{Header, shards_of},
 };
 use crate::{
-    block::{BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame, revision::is_revision, select_error},
+    block::{
+        BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame,
+        revision::{is_revision, own_sources},
+        select_error,
+    },
     bucket::{BlockDeletions, ManifestBlock, block_object, chunks_object},
     chunk::windows::with_neighbours,
     columnar::Shard,
@@ -26,9 +30,12 @@ use model::{
     tenant::Tenant,
     time::TimeRange,
 };
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 use ulid::Ulid;
 
@@ -63,10 +70,9 @@ pub(super) struct RemoteBlock {
     pub(super) segments: Vec<u64>,
     /// The shards of a columnar block.
     shards: Vec<Shard>,
-    /// The level-1 blocks whose samples this block holds, ascending; never empty.
-    pub(super) sources: Vec<Ulid>,
-    /// The block's resolution, time range and sources, as needed to choose between it and blocks of other resolutions.
-    pub(super) lineage: Lineage,
+    /// [`Self::sources`], if the metadata does not have them in that form.
+    sorted_sources: Option<Vec<Ulid>>,
+    lineage: OnceLock<Lineage>,
     /// The losses that queries warn of.
     pub(super) losses: Vec<crate::block::Loss>,
     /// The pending deletions, whose samples are still in the block but must be hidden from queries.
@@ -176,31 +182,16 @@ impl RemoteBlock {
         segments: Vec<u64>,
         deletions: BlockDeletions,
     ) -> Self {
-        let mut sources = known.meta.compaction.sources.clone();
-        sources.extend(sources.is_empty().then_some(known.meta.ulid));
-        sources.sort_unstable();
-        sources.dedup();
-        let hash = super::resolutions::hash_of;
-        let block = CatalogBlock {
-            id: known.meta.ulid.to_string(),
-            stream: visible.stable_hash(),
-            range: known.meta.range(),
-        };
-        // The downsampled blocks of a salvaged block are not rebuilt. They lack its revisions, but are not outdated.
+        let sources = &known.meta.compaction.sources;
+        let sorted_sources = (sources.is_empty() || !sources.is_sorted_by(|one, next| one < next))
+            .then(|| Vec::from_iter(BTreeSet::from_iter(own_sources(&known.meta))));
         let mut losses = known.meta.losses();
-        let keeps_windows = !losses.is_empty() && known.listing().is_marked_no_downsample();
         losses.retain(|loss| !loss.accepted);
-        let compared = sources.iter().filter(|source| !(keeps_windows && is_revision(source)));
-        let mut lineage = Lineage::new(block, known.meta.resolution(), compared.map(hash).collect());
-        let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
-        lineage.backfill = Backfill::of(&known.meta).iter().map(backfill).collect();
-        let gaps = crate::downsample::gaps_of(&known.meta);
-        lineage.backfill.extend(gaps.into_iter().map(|gap| (gap, Vec::new())));
         let deleted_series = shards_of(&known.meta).map(|_| Default::default()).collect();
         Self {
             shards: known.meta.shards(),
-            sources,
-            lineage,
+            sorted_sources,
+            lineage: OnceLock::new(),
             losses,
             deletions,
             known,
@@ -247,8 +238,41 @@ impl RemoteBlock {
         if numbers.is_empty() { vec![0] } else { numbers }
     }
 
+    /// The level-1 blocks whose samples this block holds, ascending; never empty.
+    pub(super) fn sources(&self) -> &[Ulid] {
+        self.sorted_sources.as_ref().unwrap_or(&self.meta().compaction.sources)
+    }
+
     pub(super) fn has_source(&self, source: &Ulid) -> bool {
-        self.sources.binary_search(source).is_ok()
+        self.sources().binary_search(source).is_ok()
+    }
+
+    /// The memory of [`Self::lineage`], which is computed when a query first needs it.
+    pub(super) fn lineage_bytes(&self) -> usize {
+        self.lineage
+            .get()
+            .map_or(0, |lineage| size_of_val(&lineage.sources[..]))
+    }
+
+    /// The block's resolution, time range and sources, as needed to choose between it and blocks of other resolutions.
+    pub(super) fn lineage(&self) -> &Lineage {
+        self.lineage.get_or_init(|| {
+            let (meta, hash) = (self.meta(), super::resolutions::hash_of);
+            let block = CatalogBlock {
+                id: meta.ulid.to_string(),
+                stream: self.visible.stable_hash(),
+                range: meta.range(),
+            };
+            // The downsampled blocks of a salvaged block are not rebuilt. They lack its revisions, but are not outdated.
+            let keeps_windows = !meta.losses().is_empty() && self.known.listing().is_marked_no_downsample();
+            let compared = (self.sources().iter()).filter(|source| !(keeps_windows && is_revision(source)));
+            let mut lineage = Lineage::new(block, meta.resolution(), compared.map(hash).collect());
+            let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
+            lineage.backfill = Backfill::of(meta).iter().map(backfill).collect();
+            let gaps = crate::downsample::gaps_of(meta);
+            lineage.backfill.extend(gaps.into_iter().map(|gap| (gap, Vec::new())));
+            lineage
+        })
     }
 
     /// Returns `range` widened by two downsampling windows on each side, which is what a query reads from this block.

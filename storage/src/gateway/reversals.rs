@@ -47,8 +47,8 @@ impl Reversals {
                 let (id, deletions) = (old.ulid(), old.deletions.selectors());
                 let succeeds = |new: &Arc<RemoteBlock>| {
                     new.meta().resolution() == old.meta().resolution()
-                        && new.sources.len() > old.sources.len()
-                        && old.sources.iter().all(|source| new.has_source(source))
+                        && new.sources().len() > old.sources().len()
+                        && old.sources().iter().all(|source| new.has_source(source))
                 };
                 let is_forward = match by_id.get(&id) {
                     Some(new) => {

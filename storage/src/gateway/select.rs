@@ -344,8 +344,8 @@ impl TenantBlocks {
                 Some(_) => state.overlapping(&self.tenant, with_neighbours(request.range, RESOLUTION_1H)),
             };
             blocks.retain(|block| block.meta().resolution() <= resolution.max_ms());
-            blocks.retain(|block| has_tenant(block) && request.includes_bucket_block(&block.lineage.block.id));
-            let skipped = |block: &Arc<RemoteBlock>| (block.ulid(), skipped_by(&request, &block.lineage.block.id));
+            blocks.retain(|block| has_tenant(block) && request.includes_bucket_block(&block.lineage().block.id));
+            let skipped = |block: &Arc<RemoteBlock>| (block.ulid(), skipped_by(&request, &block.lineage().block.id));
             let skipped = blocks.iter().map(skipped).collect();
             Chosen { blocks, skipped }
         };

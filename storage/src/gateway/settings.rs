@@ -45,7 +45,7 @@ pub struct GatewaySettings {
     pub min_time: Option<TimeBound>,
     /// Only blocks that start at or before this time are served.
     pub max_time: Option<TimeBound>,
-    /// Whether to rewrite a missing, corrupt or stale manifest.
+    /// Whether to rewrite the missing, damaged or stale parts of the bucket's index.
     pub writes_manifest: bool,
     /// Selects the blocks to serve.
     pub selector: Selector,

@@ -117,7 +117,7 @@ pub(super) struct State {
     pub(super) unreadable: BTreeMap<Ulid, UnreadableBlock>,
     /// How many blocks are not served, by reason.
     pub(super) hidden: BTreeMap<Hidden, usize>,
-    /// Whether this state comes from the manifest and the bucket has not been listed yet.
+    /// Whether this state comes from the bucket's index and the bucket has not been listed yet.
     pub(super) is_from_manifest: bool,
     /// Whether every listing since startup has failed.
     pub(super) is_unlisted: bool,

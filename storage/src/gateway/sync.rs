@@ -1,13 +1,12 @@
 //! Bucket sync: discovers blocks, decides which to serve, and records why the others are not served.
 //!
-//! The first sync trusts the manifest, so that blocks are served without a listing. Every other sync lists the bucket,
-//! reads the `meta.json` of new blocks and serves them immediately, then loads the index headers of the newest blocks.
-//! Known metadata is saved in the cache directory in the manifest format.
+//! The first sync trusts the bucket's index, so that blocks are served without a listing. Every other sync lists the
+//! bucket, reads the `meta.json` of new blocks and serves them immediately, then loads the index headers of the newest
+//! blocks.
 
 use super::{
     Shared,
     all_tenants::StoredView,
-    cache_file::CacheFile,
     choose::replaced,
     coverage::recent_writers,
     failure::Failure,
@@ -20,9 +19,8 @@ use super::{
 use crate::{
     block::{BlockMeta, CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
     bucket::{
-        BlockDeletions, BlockListing, BucketError, DeletionMark, DeletionRequest, MANIFEST_FILE, Manifest,
-        ManifestBlock, Vanished, list_blocks, list_deletion_ids, manifest_tag, read_deletion, read_manifest, read_mark,
-        read_meta, write_manifest,
+        BlockDeletions, BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, Vanished,
+        index::Index, list_blocks, list_deletion_ids, read_deletion, read_mark, read_meta,
     },
 };
 use futures::StreamExt as _;
@@ -41,6 +39,9 @@ const READS_IN_FLIGHT: usize = 32;
 /// bucket that is really in use would receive a new block well within this time.
 const EMPTY_GRACE_MS: i64 = 24 * 3_600_000;
 
+/// The estimated memory of a block's metadata, without its sources.
+const BLOCK_BYTES: usize = 3 << 10;
+
 /// The result of a sync.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SyncReport {
@@ -58,7 +59,7 @@ pub struct SyncReport {
     pub left_out: usize,
     /// Number of valid blocks that are not served; see [`Hidden`].
     pub hidden: usize,
-    /// Whether the result comes from the manifest rather than a listing.
+    /// Whether the result comes from the bucket's index rather than a listing.
     pub from_manifest: bool,
 }
 
@@ -80,10 +81,11 @@ pub(super) struct Ledger {
     pub(super) deletions: Vec<Arc<DeletionRequest>>,
     /// Deletion requests that cannot be read.
     unreadable_deletions: Vec<Ulid>,
-    /// The blocks listed in the bucket's manifest and the manifest's version tag, as last read or written.
-    manifest: Option<(Vec<Arc<ManifestBlock>>, String)>,
-    /// The blocks whose metadata is saved in the cache directory.
-    saved: Vec<Ulid>,
+    index: Index,
+    /// Whether `index` has ever been read.
+    indexed: bool,
+    /// The files of metadata in the cache directory, each with the fingerprint of its blocks unless it is damaged.
+    pub(super) saved: BTreeMap<String, Option<u64>>,
 }
 
 /// Whether and why a block is served, hidden or unreadable.
@@ -98,24 +100,28 @@ impl Shared {
     pub(super) async fn sync(&self) -> Result<SyncReport, BucketError> {
         let mut ledger = self.syncing.lock().await;
         self.metrics.syncs.inc();
-        if !ledger.begun {
-            ledger.begun = true;
+        let is_first = !std::mem::replace(&mut ledger.begun, true);
+        if is_first {
             self.clean_temporary();
             self.headers.recall();
             self.recall(&mut ledger);
-            self.recall_history(&ledger.saved, || self.build_state(&ledger, &BTreeMap::new()));
-            if self.load_manifest(&mut ledger).await && self.sync_deletions(&mut ledger).await.is_ok() {
-                let mut state = self.build_state(&ledger, &BTreeMap::new());
-                state.is_from_manifest = true;
-                let report = SyncReport {
-                    from_manifest: true,
-                    ..SyncReport::default()
-                };
-                return Ok(self.install(state, report, &BTreeSet::new()));
-            }
+            let saved = Vec::from_iter(ledger.known.keys().copied());
+            self.recall_history(&saved, || self.build_state(&ledger, &BTreeMap::new()));
         }
+        self.give_up_disk_caches();
         let (started, started_at) = (self.env.clock.monotonic(), self.env.clock.now());
+        let loaded = self.read_index(&mut ledger).await;
+        if is_first && matches!(loaded, Ok(true)) && self.sync_deletions(&mut ledger).await.is_ok() {
+            let mut state = self.build_state(&ledger, &BTreeMap::new());
+            state.is_from_manifest = true;
+            let report = SyncReport {
+                from_manifest: true,
+                ..SyncReport::default()
+            };
+            return Ok(self.install(state, report, &BTreeSet::new()));
+        }
         let listing = async {
+            loaded?;
             let listed = list_blocks(&*self.bucket).await?;
             // Keep the known deletion requests if the bucket is empty: it may be unmounted, and they still apply to the
             // known blocks.
@@ -135,7 +141,7 @@ impl Shared {
             }
         })?;
         ledger.listed = true;
-        // A block that has lost only its `meta.json` stays served, and stays in the manifest, from which it is repaired.
+        // A block that has lost only its `meta.json` stays served, and stays in the index, from which it is repaired.
         for listing in listed.values_mut().filter(|listing| !listing.is_complete()) {
             let known = ledger.known.get(&listing.ulid).filter(|known| known.describes(listing));
             if let Some(size) = known.and_then(|known| known.files.get(META_FILE)) {
@@ -182,7 +188,12 @@ impl Shared {
         let report = self.install(state, report, &before);
         self.clean_cache(&ledger);
         if self.settings.writes_manifest && failures.is_empty() {
-            self.renew_manifest(&mut ledger).await;
+            let Ledger {
+                index, known, vanished, ..
+            } = &mut *ledger;
+            if let Err(error) = index.write(&*self.bucket, known, vanished, self.env.clock.now()).await {
+                tracing::warn!(%error, "cannot update the bucket's index; the next start will be slower");
+            }
         }
         Ok(report)
     }
@@ -236,23 +247,21 @@ impl Shared {
         now.saturating_sub(*ledger.emptied.get_or_insert(now)) < EMPTY_GRACE_MS
     }
 
-    /// Loads the bucket's manifest into `ledger`. Returns whether there was a usable one.
-    async fn load_manifest(&self, ledger: &mut Ledger) -> bool {
-        match read_manifest(&*self.bucket).await {
-            Ok(None) => false,
-            Ok(Some((manifest, tag))) => {
-                ledger.known_at = manifest.written;
-                ledger.vanished.adopt(&manifest);
-                let blocks = manifest.blocks.iter().filter(|block| !block.has_vanished()).cloned();
-                ledger.known = blocks.map(|block| (block.meta.ulid, block)).collect();
-                ledger.manifest = Some((manifest.blocks, tag));
-                true
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot use the manifest; listing the bucket instead");
-                false
-            }
-        }
+    /// Reads what has changed in the bucket's index. The first time, its blocks become the known ones; returns whether there
+    /// were any.
+    async fn read_index(&self, ledger: &mut Ledger) -> Result<bool, BucketError> {
+        let (known, is_first) = (&ledger.known, !ledger.indexed);
+        let keep = |block: Arc<ManifestBlock>| {
+            let same = known.get(&block.meta.ulid).filter(|known| is_first && **known == block);
+            is_first.then(|| same.cloned().unwrap_or(block))
+        };
+        let recorded = ledger.index.refresh(&*self.bucket, &mut ledger.vanished, &keep).await?;
+        ledger.indexed = true;
+        let Some(recorded) = recorded.filter(|_| is_first) else {
+            return Ok(false);
+        };
+        (ledger.known, ledger.known_at) = (recorded.blocks, recorded.seen);
+        Ok(true)
     }
 
     /// Updates `ledger` to match the listing. Returns the blocks whose `meta.json` cannot be read.
@@ -293,7 +302,11 @@ impl Shared {
                 .values()
                 .map(|block| (&block.meta, block.deletion_time.is_some())),
         );
-        if let Err(error) = ledger.vanished.review(&*self.bucket, &present).await {
+        if let Err(error) = ledger
+            .vanished
+            .review(&*self.bucket, ledger.index.exists(), &present)
+            .await
+        {
             tracing::warn!(%error, "cannot tell whether missing blocks were removed on purpose");
         }
     }
@@ -350,6 +363,8 @@ impl Shared {
         let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
         let now = self.env.clock.now();
         let metas = || ledger.known.values().map(|block| &block.meta);
+        let bytes = metas().map(|meta| BLOCK_BYTES + size_of_val(&meta.compaction.sources[..]));
+        (self.metadata).set(bytes.chain(before.blocks().map(|block| block.lineage_bytes())).sum());
         let mut state = State {
             unreadable_deletions: ledger.unreadable_deletions.clone(),
             anchors: anchors(metas()),
@@ -378,15 +393,18 @@ impl Shared {
                 Verdict::Unreadable(unreadable) => drop(state.unreadable.insert(*ulid, unreadable)),
             }
         }
-        for (ulid, block) in &ledger.vanished.blocks {
+        let expected = ledger.vanished.expected.values().flatten();
+        let expected = expected.map(|block| (block, "a restore has not brought it yet, or its backup lacks it"));
+        let vanished = (ledger.vanished.blocks.values()).map(|block| (block, "it has vanished from the bucket"));
+        for (block, reason) in vanished.chain(expected) {
             if self.exclusion(&block.meta, now).is_none()
                 && let Ok((tenant, visible)) = streams.owner(&block.meta)
             {
-                let reason = "it has vanished from the bucket; `narthex tools bucket verify` names the remedies";
+                let reason = format!("{reason}; `narthex tools bucket verify` names the remedies");
                 let (failure, owner) = (Failure::transient("vanished", reason), (tenant, block.meta.range()));
                 let mut unreadable = UnreadableBlock::new(failure, block.listing(), Some(owner));
                 unreadable.content = Some((visible, block.meta.compaction.sources.clone()));
-                state.unreadable.insert(*ulid, unreadable);
+                state.unreadable.insert(block.meta.ulid, unreadable);
             }
         }
         for (ulid, (listing, failure)) in failures {
@@ -592,81 +610,22 @@ impl Shared {
                 blocks.retain(|other| other.ulid() != block.ulid());
             }
             let mut unreadable = UnreadableBlock::new(failure, block.known.listing(), Some(owner_and_range));
-            unreadable.content = Some((block.visible.clone(), block.sources.clone()));
+            unreadable.content = Some((block.visible.clone(), block.sources().to_vec()));
             state.unreadable.insert(block.ulid(), unreadable);
         }
         state.by_tenant.retain(|_, blocks| !blocks.is_empty());
         state
     }
-
-    /// Rewrites the manifest if it differs from the known blocks. Every gateway writes the same content, whichever
-    /// shard it serves.
-    async fn renew_manifest(&self, ledger: &mut Ledger) {
-        let mut blocks = Vec::from_iter(ledger.known.values().chain(ledger.vanished.blocks.values()).cloned());
-        blocks.sort_by_key(|block| block.meta.ulid);
-        let tag = manifest_tag(&*self.bucket).await.ok().flatten();
-        let seen_tag = ledger.manifest.as_ref().map(|(_, tag)| tag);
-        if tag.is_none() {
-            ledger.manifest = None;
-        } else if tag.as_ref() != seen_tag {
-            // The tag has changed, so another gateway has rewritten the manifest, probably with the same blocks.
-            let stored = read_manifest(&*self.bucket).await.ok().flatten();
-            ledger.manifest = stored.map(|(manifest, tag)| (manifest.blocks, tag));
-        }
-        if ledger.manifest.as_ref().is_some_and(|(stored, _)| *stored == blocks) {
-            return;
-        }
-        let manifest = Manifest {
-            written: self.env.clock.now(),
-            blocks,
-        };
-        match write_manifest(&*self.bucket, &manifest).await {
-            Ok(tag) => ledger.manifest = Some((manifest.blocks, tag)),
-            Err(error) => tracing::warn!(%error, "cannot update the manifest; the next start will be slower"),
-        }
-    }
 }
 
-/// Persistence in the cache directory.
+/// Upkeep of the cache directory.
 impl Shared {
-    /// Loads the saved block metadata, if it is readable.
-    fn recall(&self, ledger: &mut Ledger) {
-        let Ok(bytes) = self.env.fs.read(&self.settings.cache_dir.join(MANIFEST_FILE)) else {
-            return;
-        };
-        match Manifest::from_bytes(&bytes) {
-            Ok(manifest) => {
-                let blocks = manifest.blocks.into_iter();
-                ledger.known = blocks.map(|block| (block.meta.ulid, block)).collect();
-                ledger.saved = ledger.known.keys().copied().collect();
-            }
-            Err(error) => tracing::warn!(%error, "the cached block metadata is damaged; fetching it again"),
-        }
-    }
-
-    /// Saves the block metadata if the set of blocks changed. A failure only slows the next startup.
-    fn save_metadata(&self, ledger: &mut Ledger) {
-        if ledger.saved.iter().eq(ledger.known.keys()) {
-            return;
-        }
-        let manifest = Manifest {
-            written: self.env.clock.now(),
-            blocks: ledger.known.values().cloned().collect(),
-        };
-        let path = self.settings.cache_dir.join(MANIFEST_FILE);
-        let saved = manifest
-            .to_bytes()
-            .map_err(|error| error.to_string())
-            .and_then(|bytes| {
-                let write = CacheFile::begin(self, &path).and_then(|mut copy| {
-                    copy.append(&bytes)?;
-                    copy.finish()
-                });
-                write.map_err(|error| error.to_string())
-            });
-        match saved {
-            Ok(()) => ledger.saved = ledger.known.keys().copied().collect(),
-            Err(error) => tracing::warn!(error, "cannot cache block metadata; the next start will be slower"),
+    /// Removes cached data while the disk is short of space, since the WAL may be on it.
+    fn give_up_disk_caches(&self) {
+        let parts = self.cache.give_up_disk();
+        let bytes = parts + self.headers.give_up_disk();
+        if bytes > 0 {
+            tracing::warn!(bytes, "the disk is nearly full; removed cached data of the bucket");
         }
     }
 

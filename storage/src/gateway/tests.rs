@@ -5,6 +5,7 @@ mod coverage;
 mod cost;
 mod damage;
 mod headers;
+mod index;
 mod joined;
 mod lifecycle;
 mod steps;
@@ -504,7 +505,8 @@ fn corrupt_cached_metadata_is_detected_on_restart() {
     let world = World::new();
     world.upload(1, 0, &[("tenant_id", "t")], &[up("x", &[1])]);
     world.sync();
-    let saved = world.dir.path().join("cache").join(crate::bucket::MANIFEST_FILE);
+    let dir = world.dir.path().join("cache/index");
+    let saved = dir.join(&Disk.list(&dir).unwrap()[0].name);
     let intact = Disk.read(&saved).unwrap();
     for bit in (0..intact.len() * 8).step_by(7) {
         let mut broken = intact.clone();

@@ -30,7 +30,7 @@ impl Disk {
     pub(super) fn mount(at: &Path) -> Result<Self> {
         fs::create_dir_all(at)?;
         run(Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=16m", "none"])
+            .args(["-t", "tmpfs", "-o", "size=320m", "none"])
             .arg(at))?;
         Ok(Self(at.to_owned()))
     }

@@ -11,7 +11,7 @@ pub(super) fn full_disk(rig: &Rig) -> Result<()> {
     let disk = Disk::mount(&launch.data)?;
     let node = rig.watch(launch.start()?)?;
     rig.keep_writing(&node);
-    let alerts = "NarthexWalUnwritable NarthexWritesFailing ThanosReceiveHttpRequestErrorRateHigh";
+    let alerts = "NarthexDiskFilling NarthexWalUnwritable NarthexWritesFailing ThanosReceiveHttpRequestErrorRateHigh";
     rig.fires(alerts, || {
         let url = launch.write_url();
         rig.repeat(move || write(&url, "large", 0..2000));

@@ -55,6 +55,9 @@ struct World {
     rng: Rng,
     /// Chooses the faults, so that they do not change which other steps a seed has.
     fault_rng: Rng,
+    index_rng: Rng,
+    /// The shards of the bucket's index as they were at its last fault.
+    old_index: BTreeMap<String, Vec<u8>>,
     /// The block formats that successive runs of the compactor write.
     formats: Vec<&'static str>,
     /// The start of the data, aligned to two days. In some runs the data crosses a 14-day boundary.
@@ -81,6 +84,8 @@ impl World {
         Ok(Self {
             rng,
             fault_rng: Rng::new(!seed),
+            index_rng: Rng::new(seed + (1 << 32)),
+            old_index: BTreeMap::new(),
             formats: [&["thanos"][..], &["columnar"], &["columnar", "thanos", "thanos"]][seed as usize % 3].to_vec(),
             start,
             model: Model::default(),
@@ -360,6 +365,7 @@ impl World {
         };
         self.log.push("restore into a new site".to_owned());
         self.site = self.storage.site(&format!("site{}", self.log.len()))?;
+        self.old_index.clear();
         self.site
             .run("tools restore", &[&self.backups.flag("objstore-backup")])?;
         (self.node, self.model) = (self.site.launch()?.start()?, model);

@@ -347,3 +347,129 @@ fn a_read_only_reader_that_is_named_confirms_a_deletion_or_causes_a_warning() ->
     assert_fails(delete(&node, ""), "did not confirm the request");
     Ok(())
 }
+
+#[test]
+fn a_gap_in_the_source_warns_in_a_restored_bucket_and_in_a_replica() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, restored, replica] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    let node = site.launch()?.start()?;
+    upload_four_blocks(&node)?;
+    // Listing the deletions starts with a sync.
+    get(&node, "main", "admin/tsdb/deletions")?;
+    node.kill()?;
+    let whole = format!(
+        "--backup={}",
+        &site.run("tools backup --bucket-only", &[&to])?["backup ".len()..][..26]
+    );
+    std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
+    assert!(
+        site.run("tools backup --bucket-only", &[&to])?
+            .contains("is missing from the source")
+    );
+    assert!(
+        restored
+            .run("tools restore", &[&to])?
+            .contains("the backup lacks block")
+    );
+    assert!(
+        site.run("tools bucket replicate", &[&replica.flag("objstore-to")])?
+            .contains("is missing from the source")
+    );
+    for copy in [restored, replica] {
+        let node = copy.launch()?.start()?;
+        get(&node, "main", "admin/tsdb/deletions")?;
+        assert_fails(
+            get(&node, "main", "query?query=count_over_time(m[9d])").map(|data| data.to_string()),
+            "its backup lacks it",
+        );
+        get(&node, "other", "query?query=count_over_time(m[9d])")?;
+        copy.run("tools restore", &[&to, &whole])?;
+        expect_count(&node, "main", Some("4"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_reads_old_copies_within_its_budget_and_before_it_prunes() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    let back_up = |flags: &str| site.run(&format!("tools backup --bucket-only {flags}"), &[&to]);
+    // Damage that leaves the time of the last modification as it is.
+    let rot = |block: &Path| {
+        let modified = std::fs::metadata(block.join("index"))?.modified()?;
+        damage(&backups.bucket.join(block.file_name().unwrap()))?;
+        let copy = backups.bucket.join(block.file_name().unwrap()).join("chunks/000001");
+        anyhow::Ok(std::fs::File::open(copy)?.set_modified(modified)?)
+    };
+    history(8, 1).write(&site.bucket)?;
+    back_up("--verify-bytes=0")?;
+    rot(&site.live_blocks()?[0].0)?;
+    assert!(back_up("--verify-bytes=0")?.contains("copied 0 new"));
+    let round = (0..4)
+        .map(|_| back_up("--verify-bytes=1"))
+        .collect::<Result<Vec<_>>>()?;
+    assert_eq!(round.iter().filter(|output| output.contains("copied 1 new")).count(), 1);
+    assert!(
+        round[0].contains("did not read 3 earlier copies; --verify-bytes reads all of them in 4 backups"),
+        "{}",
+        round[0]
+    );
+
+    site.run("compact --downsampling.disable", &NO_DELAYS)?;
+    back_up("--verify-bytes=0")?;
+    rot(&site.live_blocks()?[0].0)?;
+    assert_fails(back_up("--verify-bytes=0 --keep=1"), "nothing was deleted");
+    back_up("--verify-bytes=0 --keep=1")?;
+    assert_eq!(backups.live_blocks()?.len(), 1);
+    backups.run("tools bucket verify --deep", &[]).map(drop)
+}
+
+#[test]
+fn a_backup_bucket_outlives_its_marker_and_no_server_changes_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    upload_four_blocks(&site.launch()?.start()?)?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    std::fs::remove_file(backups.bucket.join("narthex-backup/backup-bucket.marker"))?;
+    std::fs::remove_dir_all(&backups.live_blocks()?[0].0)?;
+    assert!(
+        site.run("tools backup --bucket-only", &[&to])?
+            .contains("has lost 1 blocks")
+    );
+    std::fs::remove_file(backups.bucket.join("narthex-backup/backup-bucket.marker"))?;
+    let objects = || {
+        Command::new("find")
+            .arg(&backups.bucket)
+            .output()
+            .map(|found| found.stdout)
+    };
+    let before = objects()?;
+    assert_fails(backups.run("compact", &NO_DELAYS), "this is a backup bucket");
+    let node = backups.launch()?.start()?;
+    expect_count(&node, "main", Some("4"))?;
+    assert_fails(delete(&node, ""), "this is a backup bucket");
+    assert_eq!(objects()?, before);
+    Ok(())
+}
+
+#[test]
+fn a_copy_that_the_backup_has_lost_warns_until_an_older_backup_brings_its_inputs() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups, target] = sites(dir.path());
+    let to = backups.flag("objstore-backup");
+    history(8, 1).write(&site.bucket)?;
+    let older = format!(
+        "--backup={}",
+        &site.run("tools backup --bucket-only", &[&to])?["backup ".len()..][..26]
+    );
+    site.run("compact --downsampling.disable", &NO_DELAYS)?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    std::fs::remove_dir_all(backups.bucket.join(site.live_blocks()?[0].0.file_name().unwrap()))?;
+    assert_fails(target.run("tools restore", &[&to]), "missing from the backup bucket");
+    assert_fails(target.run("tools bucket verify", &[]), "vanished with samples");
+    target.run("tools restore", &[&to, &older])?;
+    target.run("tools bucket verify", &[]).map(drop)
+}

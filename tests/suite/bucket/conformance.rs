@@ -11,8 +11,8 @@ use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path as O
 use std::{path::Path, sync::Arc};
 use storage::{
     bucket::{
-        BucketError, DeletionMark, block_dir, delete_block, list_blocks, mark_for_deletion, read_manifest, read_mark,
-        read_meta, upload_block,
+        BucketError, DeletionMark, block_dir, delete_block, list_blocks, mark_for_deletion, read_mark, read_meta,
+        upload_block,
     },
     disk::Disk,
 };
@@ -92,10 +92,8 @@ async fn blocks(suite: &mut Suite, store: &Arc<dyn ObjectStore>, dir: &Path) -> 
     let report = first.sync().await?;
     suite.check("a gateway finds the block", report.blocks == 1 && !report.from_manifest);
     suite.check("and answers from it", count_series(&first).await? == SERIES);
-    suite.check(
-        "and leaves a manifest",
-        read_manifest(&**store).await?.is_some_and(|(m, _)| m.blocks.len() == 1),
-    );
+    let index = store.list_with_delimiter(Some(&"narthex-index".into())).await?;
+    suite.check("and leaves an index", index.objects.len() == 1);
     let second = gateway(store, &dir.join("cache-2"));
     let report = second.sync().await?;
     suite.check("which another believes", report.blocks == 1 && report.from_manifest);

@@ -65,6 +65,8 @@ function Figures({ session, facts }: Props) {
   const living = rings.map((ring) => ring.members.filter((member) => member.state !== "GONE"));
   const copies = Math.min(...rings.map((ring, index) => Math.min(ring.replication_factor, living[index]?.length ?? 0)));
   const members = living.flat();
+  const free = nodes.flatMap((node) => node.diskFreeBytes ?? []);
+  const days = Math.min(...nodes.map((node) => node.diskDaysLeft ?? Infinity));
   return (
     <div class="stats">
       {(rings.length > 0 || hasSamples(facts)) && (
@@ -100,6 +102,13 @@ function Figures({ session, facts }: Props) {
           label="Blocks"
           value={count(blocks.data.length)}
           note={`${blocks.warnings?.length ? "at least " : ""}${bytes(sum(blocks.data.map((block) => block.bytes)))} on Narthex sources`}
+        />
+      )}
+      {free.length > 0 && (
+        <Stat
+          label={free.length > 1 ? "Least free disk" : "Free disk"}
+          value={bytes(Math.min(...free))}
+          note={days < 3650 ? `full in about ${plural(Math.ceil(days), "day")}` : "no growth seen"}
         />
       )}
       {session.mayReadCluster && (upload > 0 || rings.length > 0) && (

@@ -263,24 +263,6 @@ fn a_rewritten_block_does_not_wait_for_the_consistency_delay() {
 }
 
 #[test]
-fn up_to_date_manifest_from_another_gateway_is_not_rewritten() {
-    let world = World::with(|settings| settings.writes_manifest = true);
-    world.upload(1, 0, &TENANT, &[up("x", &[1])]);
-    let other = world.restarted();
-    let tag = || block_on(crate::bucket::manifest_tag(&*world.bucket)).unwrap();
-    world.sync();
-    other.sync();
-    let before = tag();
-    world.upload(2, 0, &TENANT, &[up("x", &[2])]);
-    world.sync();
-    let written = tag();
-    assert_ne!(written, before);
-    other.sync();
-    world.sync();
-    assert_eq!(tag(), written);
-}
-
-#[test]
 fn block_that_is_read_in_part_is_not_left_to_its_local_copy() {
     let (world, series) = (World::new(), [up("x", &[1, HOUR + 1])]);
     world.derive(3, (&[2], 0..2, 0), &series, |_| {});

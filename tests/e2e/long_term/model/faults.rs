@@ -3,9 +3,13 @@
 use super::{DAY, DAYS, HOUR, METRICS, TENANTS, World, post, server_flag, write};
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{api::seconds, clock::now_ms, wait::eventually};
+use std::{collections::BTreeMap, process::Command, time::Duration};
 
 impl World {
     pub(super) fn maybe_fault(&mut self) -> Result<()> {
+        if self.index_rng.percent(15) {
+            self.disturb_index()?;
+        }
         if !self.fault_rng.percent(15) {
             return Ok(());
         }
@@ -19,6 +23,40 @@ impl World {
             _ => self.undo_purge(),
         }?;
         std::mem::swap(&mut self.rng, &mut self.fault_rng);
+        self.check()
+    }
+
+    /// Kills the node, and restarts it on an index whose shards are lost, damaged or as they were at the last such fault.
+    fn disturb_index(&mut self) -> Result<()> {
+        Command::new("kill")
+            .args(["-9", &self.node.pid().to_string()])
+            .status()?;
+        self.node.wait_end(Duration::from_secs(10))?;
+        let objects = self.storage.list(&self.site)?;
+        let mut shards = BTreeMap::new();
+        for path in objects
+            .into_iter()
+            .filter(|path| path.starts_with("narthex-index/blocks-"))
+        {
+            let (fault, old) = (
+                self.index_rng.of(&["lose", "damage", "delay", "keep"]),
+                self.old_index.remove(&path),
+            );
+            self.log.push(format!("{fault} {path}"));
+            self.storage.change(&self.site, &path, |bytes| {
+                shards.insert(path.clone(), bytes.clone());
+                match (fault, old) {
+                    ("damage", _) => bytes.truncate(bytes.len() / 2),
+                    ("delay", Some(old)) => *bytes = old,
+                    _ => {}
+                }
+            })?;
+            if fault == "lose" {
+                self.storage.remove(&self.site, &path)?;
+            }
+        }
+        self.log.push("restart".to_owned());
+        (self.old_index, self.node) = (shards, self.site.launch()?.start()?);
         self.check()
     }
 
@@ -48,6 +86,7 @@ impl World {
         match is_lost {
             true => self.storage.remove(site, &path),
             false => self.storage.change(site, &path, |bytes| {
+                let bytes = bytes.as_mut_slice();
                 bytes[self.rng.below(bytes.len())] ^= 1 << self.rng.below(8)
             }),
         }
@@ -110,6 +149,7 @@ impl World {
             .iter()
             .filter_map(|path| path.strip_prefix("narthex-backup/manifests/")?.strip_suffix(".json"));
         self.site = self.storage.site(&format!("site{}", self.log.len()))?;
+        self.old_index.clear();
         self.node = self.site.launch()?.start()?;
         write(&self.node, "other", "up", &[(now_ms(), 1.0)])?;
         let flags = [&*self.backups.flag("objstore-backup"), &server_flag(&self.node)];

@@ -72,7 +72,7 @@ impl Storage {
         })
     }
 
-    pub(super) fn change(&self, site: &Site, path: &str, change: impl FnOnce(&mut [u8])) -> Result<()> {
+    pub(super) fn change(&self, site: &Site, path: &str, change: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
         self.with(site, async |store| {
             let mut bytes = store.get(&path.into()).await?.bytes().await?.to_vec();
             change(&mut bytes);
