@@ -15,13 +15,13 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 use tempfile::TempDir;
 
 // Each entry is a service, or `WORK.work:SERVICE` for a thread or for blocking work that the service awaits.
-const INGESTER: &str = "ingest wal spill series-memory ingest-bucket ingest-admin gateway-sync compactor pushgateway \
+const INGESTER: &str = "disk-space ingest wal spill series-memory ingest-bucket ingest-admin gateway-sync compactor pushgateway \
     team-costs wal.work:wal cut.work:ingest-admin team-costs.work:team-costs";
 const PROCESS: &str = "signals compute-memory grpc watch-file readiness write-readiness health churn usage";
 const RING: &str = "cluster-caretaker deletions members member-labels ring-custody ring-history ring-holes ring-life \
     ring-rates ring-repair ring-shared-limits ring-sharing agreement";
 const RULES: &str = "ruler rule-group rule-reader alertmanager alertmanager-discovery";
-const REMOTE_RULES: &str = "query-discovery rule-catch-up";
+const REMOTE_RULES: &str = "query-discovery query-expiry rule-catch-up";
 const RULE_OUTPUT: &str = "rule-remote-write";
 const START_UP: &str = "ring-admission replay.work:ingest memory-budget.work:memory-budget capnproto.work:capnproto";
 const ROUTER: &str = "push-client";
