@@ -12,13 +12,22 @@ use super::{
 };
 use futures::{FutureExt as _, future::Either};
 use model::{
+    error::compat::is_substitution,
     label::Labels,
     select::{Chunk, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
     trace::BucketUsage,
 };
 use prost::Message as _;
-use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, vec};
+use std::{
+    collections::VecDeque,
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    vec,
+};
 use tonic::Status;
 
 /// Approximate chunk bytes per frame. Each response holds up to four copies of a frame (chunks, encoded series,
@@ -302,12 +311,21 @@ fn hints_frame(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult
 }
 
 /// Fails if there are warnings and the request disallows partial responses. An HA replica that stood in for another is no
-/// reason to fail, but such a caller would abort at the notice, so that is removed.
+/// reason to fail, but such a caller would abort at the notice, so that is logged for every hundredth call instead.
 pub(super) fn check_partial_response(strategy: i32, warnings: &mut Vec<String>) -> Result<(), Status> {
+    static WITHHELD: AtomicU64 = AtomicU64::new(0);
     if strategy != wire::PartialResponse::Abort as i32 {
         return Ok(());
     }
-    warnings.retain(|warning| !model::error::compat::is_substitution(warning));
+    if let Some(notice) = warnings.iter().find(|warning| is_substitution(warning))
+        && WITHHELD.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)
+    {
+        tracing::warn!(
+            notice,
+            "a caller that aborts on warnings got a result that may be incomplete, and may cache it"
+        );
+    }
+    warnings.retain(|warning| !is_substitution(warning));
     (warnings.first()).map_or(Ok(()), |warning| Err(Status::aborted(warning.clone())))
 }
 
