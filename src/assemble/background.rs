@@ -107,7 +107,7 @@ pub(super) fn follow_bucket(
     let clock = env.clock.clone();
     let follow = async move {
         loop {
-            let pause = match gateway.sync().await {
+            let pause = match gateway.refresh().await {
                 Ok(report) => {
                     sender.send_replace(true);
                     // This sync used the bucket's manifest, which may be stale, so sync again right away to list the

@@ -66,7 +66,11 @@ async fn report_mimir_layout(store: Arc<dyn ObjectStore>, gateway: Arc<Gateway>,
     };
     let is_copy = |own: &storage::block::BlockMeta| own.compaction.sources.contains(&block.ulid).then_some(());
     let is_renamed = || !gateway.pick_blocks(is_copy).is_empty();
-    while !Tenant::new(&tenant).is_ok_and(is_imported) && !is_renamed() {
+    loop {
+        gateway.load(&Tenant::all()).await;
+        if Tenant::new(&tenant).is_ok_and(is_imported) || is_renamed() {
+            break;
+        }
         found.set(1);
         env.clock.sleep(PAUSE).await;
     }

@@ -22,10 +22,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::{
-    block::{BlockFormat, BlockMeta},
-    gateway::Gateway,
-};
+use storage::{block::BlockFormat, gateway::Gateway};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before the first check. It doubles up to `INTERVAL`.
@@ -247,14 +244,13 @@ impl Checker {
 
     fn check_compactor(&mut self, has_notice: bool) {
         let (now, since) = (self.env.clock.monotonic(), self.env.clock.now() - COMPACTED_WITHIN_MS);
-        let is_sign = |meta: &BlockMeta| meta.compaction.level > 1 && meta.ulid.timestamp_ms() as i64 > since;
         if has_notice
             || !self.expects_compactor
             || self
                 .peers
                 .gateway
                 .iter()
-                .any(|gateway| !gateway.pick_blocks(|meta| is_sign(meta).then_some(())).is_empty())
+                .any(|gateway| gateway.last_compaction() > Some(since))
         {
             self.compactor_seen = now;
         }

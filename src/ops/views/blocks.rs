@@ -13,13 +13,13 @@ use axum::{
 };
 use model::{
     memory::{Budget, Charge, Consumer, Exhausted},
+    tenant::Tenant,
     time::Timestamp,
 };
 use querier::cluster::Topic;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
-    future::ready,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
 };
@@ -89,15 +89,19 @@ pub(super) fn serve(views: &Views) {
     let Some(gateway) = views.gateway.clone() else { return };
     let process = views.cluster.process();
     views.cluster.serve(move |ServedBlocks { listers }| {
-        let (blocks, mut digest) = (gateway.pick_blocks(|meta| Some(Block::of(meta))), DefaultHasher::new());
-        blocks.iter().for_each(|block| block.id.hash(&mut digest));
-        let listed = if listers.contains(&process) { BLOCKS_MAX } else { 0 };
-        ready(Ok(Served {
-            process,
-            digest: digest.finish(),
-            total: blocks.len(),
-            blocks: blocks.into_iter().rev().take(listed).collect(),
-        }))
+        let gateway = gateway.clone();
+        async move {
+            gateway.load(&Tenant::all()).await;
+            let (blocks, mut digest) = (gateway.pick_blocks(|meta| Some(Block::of(meta))), DefaultHasher::new());
+            blocks.iter().for_each(|block| block.id.hash(&mut digest));
+            let listed = if listers.contains(&process) { BLOCKS_MAX } else { 0 };
+            Ok(Served {
+                process,
+                digest: digest.finish(),
+                total: blocks.len(),
+                blocks: blocks.into_iter().rev().take(listed).collect(),
+            })
+        }
     });
 }
 

@@ -121,6 +121,9 @@ async fn search(
             .map(|meta| (Labelled(ingester.clone()).tenant(&tenant), meta))
             .collect()
     });
+    if let Some(gateway) = &gateway {
+        gateway.load(&tenant).await;
+    }
     let in_bucket = gateway.map(|gateway| {
         let source = |resolution| gateway.tenant_at(&tenant, Resolution::at_most(resolution));
         gateway

@@ -10,7 +10,11 @@ use crate::block::BlockMeta;
 use futures::{StreamExt as _, stream};
 use model::time::Timestamp;
 use object_store::ObjectStore;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
+use tracing_mutex::parkinglot::Mutex;
 use ulid::Ulid;
 
 const READS_IN_FLIGHT: usize = 32;
@@ -32,7 +36,20 @@ async fn find(store: &dyn ObjectStore, now: Timestamp) -> Result<Vanished, Bucke
     let mut listed = list_blocks(store).await?;
     let absent = recorded.blocks.values().filter(|block| !has(&listed, block));
     absent.for_each(|block| vanished.suspect(block, recorded.seen, now));
+    vanished.make_whole(store).await?;
     listed.retain(|_, listing| listing.is_complete() && !vanished.is_empty());
+    let far = Mutex::new(HashSet::new());
+    // The index tells which blocks cannot hold the missing samples.
+    let note = |block: Arc<ManifestBlock>| {
+        if !vanished.all().any(|lost| may_hold(&block.meta, &lost.meta)) {
+            far.lock().insert(block.meta.ulid);
+        }
+        None
+    };
+    Index::shards_only()
+        .refresh(store, &mut Vanished::default(), &note)
+        .await?;
+    listed.retain(|ulid, _| !far.lock().contains(ulid));
     let reads = Vec::from_iter(listed.into_values().map(|listing| async move {
         Ok::<_, BucketError>((read_meta(store, listing.ulid).await?, listing.is_marked_for_deletion()))
     }));

@@ -279,6 +279,13 @@ impl DeletionRequest {
         self.blocks.iter().flat_map(|group| &group.sources)
     }
 
+    /// Returns the sources from `first` to `last` by which the request knows a block, affected or not.
+    pub(super) fn named_between(&self, first: Ulid, last: Ulid) -> impl Iterator<Item = &Ulid> {
+        let sets = self.blocks.iter().map(|group| &group.sources);
+        sets.chain([&self.unaffected])
+            .flat_map(move |sources| sources.range(first..=last))
+    }
+
     /// Whether the request applies to the block, regardless of whether it has been applied yet.
     pub fn covers(&self, meta: &BlockMeta) -> bool {
         self.group_of(meta).is_some()

@@ -1,19 +1,23 @@
-//! The block index: the listing and the metadata of every block, in many small objects.
+//! The block index: the listing and the metadata of every block, in one object for each tenant.
 //!
-//! A gateway with an empty disk reads it and can serve immediately. It then lists the bucket as usual, and rewrites the
-//! shards that are missing, damaged or stale. The index is also a record: it remembers the blocks that have
-//! [vanished](super::vanished), and has a copy of each `meta.json`.
+//! A gateway that lists the bucket rewrites the shards that are missing, damaged or stale. The index is also a record:
+//! it remembers the blocks that have [vanished](super::vanished), and can restore each `meta.json`.
 //!
 //! ```text
-//! narthex-index/blocks-<shard>           the blocks of one tenant and period
+//! narthex-index/blocks-<tenant hash>     a shard: the tenant's blocks, the old ones abridged
+//! narthex-index/sources/<hash>           the whole list of sources of abridged blocks
 //! narthex-index/expected-<shard>-<hash>  blocks that a restore is to bring, or that its backup lacks
 //! narthex-index/migrated-<hash>          empty: the shards have the records of this version of the old manifest
+//! narthex-index/root                     in a large bucket: the version of each shard
+//! narthex-index/current                  in a large bucket: the version of the root, and the time of the last listing
 //! ```
 //!
-//! The first two have the format of a [`Manifest`]. Every gateway writes the same shards, whichever blocks it serves.
+//! All are compressed, with a checksum. Shards and expectations have the format of a [`Manifest`]. Every gateway writes
+//! the same shards, whichever blocks it serves.
 
 use super::{
     BucketError, Manifest, ManifestBlock, Vanished, delete_object,
+    lineage::{digest, form, is_abridged, read_whole},
     manifest::{Blocks, MANIFEST_BYTES_MAX},
     manifest_tag, object, read_manifest,
 };
@@ -21,7 +25,13 @@ use crate::block::BlockMeta;
 use futures::{StreamExt as _, TryStreamExt as _, future::join, stream};
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
-use std::{collections::BTreeMap, sync::Arc};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeMap,
+    io::{self, Read as _},
+    iter::repeat,
+    sync::Arc,
+};
 use ulid::Ulid;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -30,36 +40,40 @@ const SHARD: &str = "blocks-";
 const EXPECTED: &str = "expected-";
 const MIGRATED: &str = "migrated-";
 
-const DAY_MS: i64 = 86_400_000;
+const SOURCES_DIR: &str = "narthex-index/sources";
+pub(crate) const ROOT: &str = "root";
+pub(crate) const CURRENT: &str = "current";
 
-/// About how many sources the blocks of one resolution have together in a shard. Sources are most of its size.
-const SHARD_SOURCES: usize = 4096;
+/// The most blocks in one record of expected blocks.
+const EXPECTED_BLOCKS_MAX: usize = 256;
 
 const REQUESTS_IN_FLIGHT: usize = 16;
 
-/// Names the shard of a block. Blocks that will be compacted further share one for 14 days, and final ones for up to 448.
-fn shard_of(meta: &BlockMeta) -> String {
-    let ranges = match meta.max_time.saturating_sub(meta.min_time) > 2 * DAY_MS {
-        true => 1 << (SHARD_SOURCES / meta.compaction.sources.len().clamp(128, SHARD_SOURCES)).ilog2(),
-        false => 1,
-    };
-    let (days, tenant) = (14 * ranges, xxh3_64(meta.tenant_label().unwrap_or("").as_bytes()));
-    format!("{tenant:016x}-{days}d{}", meta.min_time.div_euclid(days * DAY_MS))
+/// Names the shard of the blocks with this tenant label.
+pub(crate) fn shard_of(tenant: Option<&str>) -> String {
+    format!("{SHARD}{:016x}", xxh3_64(tenant.unwrap_or("").as_bytes()))
 }
 
 /// Divides `blocks` into shards, by name.
 pub(crate) fn shards(blocks: impl Iterator<Item = Arc<ManifestBlock>>) -> BTreeMap<String, Blocks> {
     let mut shards = BTreeMap::<_, Blocks>::new();
-    blocks.for_each(|block| shards.entry(shard_of(&block.meta)).or_default().push(block));
-    (shards.values_mut()).for_each(|blocks| blocks.sort_by_key(|block| block.meta.ulid));
-    shards
+    for block in blocks {
+        let tenant = block.meta.tenant_label().unwrap_or("");
+        shards.entry(xxh3_64(tenant.as_bytes())).or_default().push(block);
+    }
+    let named = |mut blocks: Blocks| {
+        blocks.sort_by_key(|block| block.meta.ulid);
+        (shard_of(blocks[0].meta.tenant_label()), blocks)
+    };
+    shards.into_values().map(named).collect()
 }
 
-/// A hash that changes if a block is added, removed, marked or given other files.
+/// A hash that changes if a block is added, removed, marked, abridged or given other files.
 pub(crate) fn fingerprint(blocks: &[Arc<ManifestBlock>]) -> u64 {
     let mut hasher = Xxh3::new();
     for block in blocks {
         hasher.update(&block.meta.ulid.to_bytes());
+        hasher.update(&form(&block.meta).to_le_bytes());
         hasher.update(&block.modified.to_le_bytes());
         hasher.update(&block.deletion_time.unwrap_or(-1).to_le_bytes());
         for (name, size) in &block.files {
@@ -74,6 +88,101 @@ fn path_of(name: &str) -> Path {
     Path::from_iter([INDEX_DIR, name])
 }
 
+pub(crate) fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let mut compressor = zstd::bulk::Compressor::new(1)?;
+    compressor.include_checksum(true)?;
+    // The resolutions of a time range have equal sources, far apart.
+    compressor.window_log(22)?;
+    compressor.compress(bytes)
+}
+
+pub(crate) fn decompress(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    let mut plain = Vec::new();
+    let decoder = zstd::Decoder::with_buffer(bytes);
+    let read = decoder.and_then(|decoder| decoder.take(MANIFEST_BYTES_MAX).read_to_end(&mut plain));
+    read.map(|_| plain).map_err(|error| error.to_string())
+}
+
+async fn write_object(store: &dyn ObjectStore, path: &Path, plain: Vec<u8>) -> Result<u64, BucketError> {
+    let bytes = compress(&plain).map_err(|error| BucketError::invalid(path, error.to_string()))?;
+    drop(plain);
+    let size = bytes.len() as u64;
+    object::write(store, path, bytes).await.map(|()| size)
+}
+
+async fn read_object(store: &dyn ObjectStore, path: &Path) -> Result<Vec<u8>, BucketError> {
+    let (_, bytes) = object::read(store, path, MANIFEST_BYTES_MAX).await?;
+    decompress(&bytes).map_err(|reason| BucketError::invalid(path, reason))
+}
+
+async fn read_json<T: DeserializeOwned>(store: &dyn ObjectStore, path: &Path) -> Result<T, BucketError> {
+    serde_json::from_slice(&read_object(store, path).await?)
+        .map_err(|error| BucketError::invalid(path, error.to_string()))
+}
+
+/// Reads [`ROOT`] or [`CURRENT`].
+pub(crate) async fn read_record<T: DeserializeOwned>(store: &dyn ObjectStore, name: &str) -> Result<T, BucketError> {
+    read_json(store, &path_of(name)).await
+}
+
+/// Writes [`ROOT`] or [`CURRENT`], and returns its size.
+pub(crate) async fn write_record(
+    store: &dyn ObjectStore,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<u64, BucketError> {
+    let path = path_of(name);
+    write_object(store, &path, object::to_json(&path, value, MANIFEST_BYTES_MAX)?).await
+}
+
+fn sources_path(digest: u64) -> Path {
+    format!("{SOURCES_DIR}/{digest:016x}").into()
+}
+
+pub(super) async fn read_sources(store: &dyn ObjectStore, digest: u64) -> Result<Vec<Ulid>, BucketError> {
+    read_json(store, &sources_path(digest)).await
+}
+
+/// Stores the lists of sources that the abridged `blocks` lack, and deletes those that none needs. `whole` has some of
+/// the blocks as they were before; the others are read again.
+async fn write_sources<'a>(
+    store: &dyn ObjectStore,
+    blocks: impl Iterator<Item = &'a Arc<ManifestBlock>>,
+    whole: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+) -> Result<(), BucketError> {
+    let abridged = blocks.map(|block| &block.meta).filter(|meta| is_abridged(meta));
+    let mut wanted = BTreeMap::from_iter(abridged.map(|meta| (sources_path(digest(meta)), meta)));
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let listed = store.list(Some(&SOURCES_DIR.into())).map_ok(|object| object.location);
+    let listed = listed.try_collect::<Vec<_>>().await;
+    let mut unused = listed.map_err(BucketError::store("list the bucket's index"))?;
+    unused.retain(|path| wanted.remove(path).is_none());
+    let writes = Vec::from_iter(wanted.into_iter().map(|(path, meta)| async move {
+        let known = whole.get(&meta.ulid).map_or(meta, |block| &block.meta);
+        if let Some(whole) = read_whole(store, known)
+            .await?
+            .filter(|whole| digest(whole) == digest(meta))
+        {
+            let sources = object::to_json(&path, &whole.compaction.sources, MANIFEST_BYTES_MAX)?;
+            write_object(store, &path, sources).await?;
+        }
+        Ok::<_, BucketError>(())
+    }));
+    (stream::iter(writes)
+        .buffer_unordered(REQUESTS_IN_FLIGHT)
+        .try_collect::<()>())
+    .await?;
+    for path in unused {
+        // A writer may lack the permission to delete.
+        if delete_object(store, &path).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Writes the object `name` of the index, and returns its size.
 pub(super) async fn write_part(
     store: &dyn ObjectStore,
@@ -81,26 +190,25 @@ pub(super) async fn write_part(
     blocks: Blocks,
     written: Timestamp,
 ) -> Result<u64, BucketError> {
-    let bytes = Manifest { written, blocks }.to_bytes()?;
-    let size = bytes.len() as u64;
-    object::write(store, &path_of(name), bytes).await.map(|()| size)
+    write_object(store, &path_of(name), Manifest { written, blocks }.to_bytes()?).await
 }
 
 pub(super) async fn delete_part(store: &dyn ObjectStore, name: &str) -> Result<(), BucketError> {
     delete_object(store, &path_of(name)).await
 }
 
-async fn read_part(store: &dyn ObjectStore, path: &Path) -> Result<Manifest, BucketError> {
-    let (_, bytes) = object::read(store, path, MANIFEST_BYTES_MAX).await?;
-    Manifest::from_bytes(&bytes).map_err(|reason| BucketError::invalid(path, reason))
+pub(crate) async fn read_part(store: &dyn ObjectStore, name: &str) -> Result<Manifest, BucketError> {
+    let path = path_of(name);
+    Manifest::from_bytes(&read_object(store, &path).await?).map_err(|reason| BucketError::invalid(&path, reason))
 }
 
 /// Records that `blocks` belong in the bucket. Queries over their time warn until it has their samples.
 pub async fn expect_blocks(store: &dyn ObjectStore, blocks: &[&BlockMeta], now: Timestamp) -> Result<(), BucketError> {
-    let entries = blocks.iter().map(|meta| ManifestBlock::absent(meta));
-    let writes = Vec::from_iter(shards(entries).into_iter().map(|(shard, blocks)| async move {
-        let name = format!("{EXPECTED}{shard}-{:016x}", fingerprint(&blocks));
-        write_part(store, &name, blocks, now).await.map(drop)
+    let shards = shards(blocks.iter().map(|meta| ManifestBlock::expected(meta)));
+    let records = (shards.iter()).flat_map(|(shard, blocks)| blocks.chunks(EXPECTED_BLOCKS_MAX).zip(repeat(shard)));
+    let writes = Vec::from_iter(records.map(|(blocks, shard)| async move {
+        let name = format!("{EXPECTED}{shard}-{:016x}", fingerprint(blocks));
+        write_part(store, &name, blocks.to_vec(), now).await.map(drop)
     }));
     stream::iter(writes)
         .buffer_unordered(REQUESTS_IN_FLIGHT)
@@ -155,6 +263,14 @@ impl Recorded {
 }
 
 impl Index {
+    /// Creates an index that does not look for the old manifest.
+    pub(crate) fn shards_only() -> Self {
+        Self {
+            parts: BTreeMap::new(),
+            manifest: OldManifest::Absent,
+        }
+    }
+
     /// Reads the objects that have changed since the last call. Gives `vanished` their records of missing blocks, and returns
     /// the other blocks that `keep` accepts; `None` if no shard was read. Call it before listing the blocks, because a
     /// block of an index that is newer than the listing would seem to be missing.
@@ -172,8 +288,8 @@ impl Index {
                 None
             }
         };
-        let (listed, tag) = join(store.list(Some(&INDEX_DIR.into())).try_collect::<Vec<_>>(), tag).await;
-        let listed = listed.map_err(BucketError::store("list the bucket's index"))?;
+        let (listed, tag) = join(store.list_with_delimiter(Some(&INDEX_DIR.into())), tag).await;
+        let listed = listed.map_err(BucketError::store("list the bucket's index"))?.objects;
         let named = |object: ObjectMeta| Some((object.location.filename()?.to_owned(), object));
         let listed = BTreeMap::from_iter(listed.into_iter().filter_map(named));
         self.parts.retain(|name, _| listed.contains_key(name));
@@ -182,7 +298,7 @@ impl Index {
         let mut reads = Vec::new();
         for (name, object) in listed
             .iter()
-            .filter(|(name, _)| name.starts_with(SHARD) || name.starts_with(EXPECTED))
+            .filter(|(name, _)| name.starts_with(SHARD) || name.starts_with(EXPECTED) || *name == ROOT)
         {
             match self.parts.get(name) {
                 Some(Part::Read(known, _)) if known == object => {}
@@ -190,9 +306,8 @@ impl Index {
                     self.parts
                         .insert(name.clone(), Part::Read(object.clone(), Some(blocks)));
                 }
-                _ => {
-                    reads.push(async move { (name.clone(), object.clone(), read_part(store, &object.location).await) })
-                }
+                _ if name == ROOT => _ = self.parts.insert(name.clone(), Part::Read(object.clone(), None)),
+                _ => reads.push(async move { (name.clone(), object.clone(), read_part(store, name).await) }),
             }
         }
         let (mut reads, mut recorded) = (stream::iter(reads).buffered(REQUESTS_IN_FLIGHT), None::<Recorded>);
@@ -260,7 +375,7 @@ impl Index {
 
     /// Whether the bucket keeps a record of its blocks.
     pub(crate) fn exists(&self) -> bool {
-        !matches!(self.manifest, OldManifest::Absent) || self.parts.keys().any(|name| name.starts_with(SHARD))
+        !matches!(self.manifest, OldManifest::Absent) || self.parts.keys().any(|name| !name.starts_with(EXPECTED))
     }
 
     /// Fails unless the last refresh has read all that is not damaged.
@@ -277,38 +392,57 @@ impl Index {
         Ok(())
     }
 
-    /// Rewrites the shards that differ from `present` and `vanished`, and removes the expectations that are met. Concurrent
-    /// writers are safe: each writes its own view, and the next sync corrects it.
+    /// Whether the object `name` is not known to have the content with this fingerprint, and may be replaced.
+    fn is_outdated(&self, name: &str, fingerprint: u64) -> bool {
+        match self.parts.get(name) {
+            Some(&(Part::Read(_, Some(stored)) | Part::Written(_, stored))) => stored != fingerprint,
+            Some(Part::Unavailable) => false,
+            Some(Part::Read(_, None)) | None => true,
+        }
+    }
+
+    /// Writes the root, unless the bucket has this `version` of it.
+    pub(crate) async fn write_root(
+        &mut self,
+        store: &dyn ObjectStore,
+        root: &impl Serialize,
+        version: u64,
+    ) -> Result<(), BucketError> {
+        if self.is_outdated(ROOT, version) {
+            let size = write_record(store, ROOT, root).await?;
+            self.parts.insert(ROOT.to_owned(), Part::Written(size, version));
+        }
+        Ok(())
+    }
+
+    /// Rewrites the shards that differ from `present` and `vanished`, which the listing at `listed` found, and removes the
+    /// expectations that are met. `whole` has the blocks that were abridged since the last call, as they were. Returns
+    /// the fingerprint of each shard. Concurrent writers are safe: each writes its own view, and the next sync corrects it.
     pub(crate) async fn write(
         &mut self,
         store: &dyn ObjectStore,
-        present: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+        (present, whole): (&BTreeMap<Ulid, Arc<ManifestBlock>>, &BTreeMap<Ulid, Arc<ManifestBlock>>),
         vanished: &Vanished,
-        now: Timestamp,
-    ) -> Result<(), BucketError> {
-        let wanted = shards(present.values().chain(vanished.blocks.values()).cloned());
-        let mut wanted = BTreeMap::from_iter(
-            wanted
-                .into_iter()
-                .map(|(name, blocks)| (format!("{SHARD}{name}"), blocks)),
-        );
+        listed: Timestamp,
+    ) -> Result<BTreeMap<String, u64>, BucketError> {
+        let mut wanted = shards(present.values().chain(vanished.all()).cloned());
+        let versions = BTreeMap::from_iter(wanted.iter().map(|(name, blocks)| (name.clone(), fingerprint(blocks))));
         for name in self.parts.keys().filter(|name| name.starts_with(SHARD)) {
             wanted.entry(name.clone()).or_default();
         }
         let met = vanished.expected.iter().filter(|(_, blocks)| blocks.is_empty());
         wanted.extend(met.map(|(name, _)| (name.clone(), Blocks::new())));
-        wanted.retain(|name, blocks| match self.parts.get(name) {
-            Some(&(Part::Read(_, Some(stored)) | Part::Written(_, stored))) => stored != fingerprint(blocks),
-            Some(Part::Unavailable) => false,
-            Some(Part::Read(_, None)) | None => true,
-        });
+        wanted.retain(|name, blocks| self.is_outdated(name, fingerprint(blocks)));
+        if !wanted.is_empty() {
+            write_sources(store, present.values().chain(vanished.all()), whole).await?;
+        }
         let writes = Vec::from_iter(wanted.into_iter().map(|(name, blocks)| async move {
             // A writer may lack the permission to delete.
             if blocks.is_empty() && delete_part(store, &name).await.is_ok() {
                 return Ok((name, None));
             }
             let stored = fingerprint(&blocks);
-            let size = write_part(store, &name, blocks, now).await?;
+            let size = write_part(store, &name, blocks, listed).await?;
             Ok::<_, BucketError>((name, Some(Part::Written(size, stored))))
         }));
         let mut writes = stream::iter(writes).buffered(REQUESTS_IN_FLIGHT);
@@ -324,6 +458,6 @@ impl Index {
             object::write(store, &path_of(marker), Vec::new()).await?;
             self.manifest = OldManifest::Migrated;
         }
-        Ok(())
+        Ok(versions)
     }
 }

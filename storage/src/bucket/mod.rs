@@ -27,6 +27,7 @@ mod listing;
 mod mark;
 mod manifest;
 pub(crate) mod index;
+pub(crate) mod lineage;
 mod metered;
 mod placing;
 mod folder;

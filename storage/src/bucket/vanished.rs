@@ -5,6 +5,7 @@
 
 use super::{
     BucketError, Manifest, ManifestBlock,
+    lineage::{is_abridged, read_whole},
     manifest::Blocks,
     removed::{KEPT_MS, Removals},
 };
@@ -19,6 +20,9 @@ use std::{
     sync::Arc,
 };
 use ulid::Ulid;
+
+/// The modification time of an expected block, which tells it from one that has vanished.
+const NEVER: Timestamp = -1;
 
 /// The blocks that are missing, or may be until [`Self::review`] has run.
 #[derive(Default)]
@@ -41,6 +45,17 @@ impl ManifestBlock {
         })
     }
 
+    /// The entry of a block that a restore is to bring.
+    pub(super) fn expected(meta: &BlockMeta) -> Arc<Self> {
+        let mut block = Self::absent(meta);
+        Arc::make_mut(&mut block).modified = NEVER;
+        block
+    }
+
+    pub(crate) fn is_expected(&self) -> bool {
+        self.has_vanished() && self.modified == NEVER
+    }
+
     pub(crate) fn has_vanished(&self) -> bool {
         self.files.is_empty()
     }
@@ -57,13 +72,23 @@ impl Vanished {
     }
 
     /// Notes the blocks that the writer of `manifest` found to have vanished.
-    pub(super) fn adopt(&mut self, manifest: &Manifest) {
-        let entries = manifest.blocks.iter().filter(|block| block.has_vanished());
+    pub(crate) fn adopt(&mut self, manifest: &Manifest) {
+        let entries = (manifest.blocks.iter()).filter(|block| block.has_vanished() && !block.is_expected());
         self.blocks
             .extend(entries.map(|block| (block.meta.ulid, Arc::clone(block))));
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<ManifestBlock>> {
+    /// Gives the missing blocks all their sources, which [`Self::review`] and a repair need.
+    pub(crate) async fn make_whole(&mut self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        for block in self.blocks.values_mut().filter(|block| is_abridged(&block.meta)) {
+            if let Some(whole) = read_whole(store, &block.meta).await? {
+                *block = ManifestBlock::absent(&whole);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ManifestBlock>> {
         self.blocks.values().chain(self.expected.values().flatten())
     }
 
@@ -104,7 +129,7 @@ impl Vanished {
         self.blocks.retain(|_, block| {
             let (meta, mut lost) = (&block.meta, uploads(&block.meta));
             lost.retain(|id| !self.removals.sources.contains(&(meta.resolution(), *id)));
-            !is_settled(meta) && !are_held(lost, meta, present.iter())
+            !is_settled(meta) && (is_abridged(meta) || !are_held(lost, meta, present.iter()))
         });
         // A restore is often meant to undo a removal, so neither the record of that nor the block's mark explains anything.
         for blocks in self.expected.values_mut() {
@@ -115,7 +140,7 @@ impl Vanished {
         }
     }
 
-    pub(super) fn forget(&mut self, is_there: impl Fn(&ManifestBlock) -> bool) {
+    pub(crate) fn forget(&mut self, is_there: impl Fn(&ManifestBlock) -> bool) {
         self.blocks.retain(|_, block| !is_there(block));
         (self.expected.values_mut()).for_each(|blocks| blocks.retain(|block| !is_there(block)));
     }

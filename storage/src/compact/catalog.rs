@@ -17,15 +17,18 @@ use crate::{
         is_samples_file,
     },
     bucket::{
-        BlockListing, BucketError, DeletionMark, DeletionRequest, NoCompactMark, ObjectStore, check_files, list_block,
-        list_blocks, read_mark, read_meta,
+        BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, NoCompactMark, ObjectStore, Vanished,
+        check_files,
+        index::Index,
+        lineage::{Need, abridge_alone, is_abridged, revise},
+        list_block, list_blocks, read_mark, read_meta,
     },
     gateway::owners,
 };
 use futures::StreamExt as _;
 use model::{external::TENANT_LABEL, label::Labels, time::Timestamp};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -71,6 +74,11 @@ impl Stored {
                 .is_none_or(|meta| !file_problems(&self.listing, meta).is_empty())
     }
 
+    /// Whether only the planner can find work on the block.
+    fn is_at_rest(&self) -> bool {
+        !self.listing.is_marked_for_deletion() && !self.is_damaged()
+    }
+
     /// Reads a block's state. Returns `None` if the block was deleted after it was listed.
     async fn read_if_present(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
         let (ulid, is_marked) = (listing.ulid, listing.is_marked_for_deletion());
@@ -92,15 +100,18 @@ impl Stored {
         }
     }
 
-    async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Self, BucketError> {
-        let ulid = listing.ulid;
-        let mut stored = Self {
+    fn unread(listing: BlockListing) -> Self {
+        Self {
             listing,
             meta: None,
             marked_at: None,
             reason: None,
             quarantine: None,
-        };
+        }
+    }
+
+    async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Self, BucketError> {
+        let (ulid, mut stored) = (listing.ulid, Self::unread(listing));
         if stored.listing.is_complete() {
             stored.meta = match read_meta(store, ulid).await {
                 Ok(meta) => Some(Ok(meta)),
@@ -163,6 +174,15 @@ impl LiveBlock<'_> {
     }
 }
 
+/// Which blocks of a catalog have all their sources; see [`lineage`](crate::bucket::lineage).
+#[derive(Default)]
+pub(super) enum Sources {
+    #[default]
+    Whole,
+    /// Old blocks are abridged, unless they overlap one of these, or one that is marked for deletion or damaged.
+    AbridgedExcept(BTreeSet<Ulid>),
+}
+
 /// The blocks and deletion requests that the compactor found when it last scanned the bucket.
 #[derive(Default)]
 pub(super) struct Catalog {
@@ -181,24 +201,69 @@ pub(super) struct Catalog {
     pub(super) clock_lead: i64,
     /// The end of the newest block that does not fit into the retention by size.
     pub(super) size_cutoff: OnceLock<Option<Timestamp>>,
+    pub(super) sources: Sources,
+}
+
+/// Returns the abridged blocks of the bucket's index that are as `listed`, so that a first scan need not read them.
+async fn indexed(store: &dyn ObjectStore, listed: &BTreeMap<Ulid, BlockListing>) -> BTreeMap<Ulid, Arc<Stored>> {
+    let keep = |block: Arc<ManifestBlock>| {
+        let listing = listed.get(&block.meta.ulid)?;
+        let is_same = listing.files == block.files && listing.modified == block.modified;
+        (is_same && is_abridged(&block.meta) && listing.marks().is_empty()).then_some(block)
+    };
+    let recorded = Index::shards_only()
+        .refresh(store, &mut Vanished::default(), &keep)
+        .await;
+    let stored = |(ulid, block): (Ulid, Arc<ManifestBlock>)| {
+        let mut stored = Stored::unread(block.listing());
+        stored.meta = Some(Ok(Arc::unwrap_or_clone(block).meta));
+        (ulid, Arc::new(stored))
+    };
+    recorded
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+        .blocks
+        .into_iter()
+        .map(stored)
+        .collect()
 }
 
 impl Catalog {
+    /// Creates a catalog for plans and reports, in which old blocks are abridged.
+    pub(super) fn abridged() -> Self {
+        Self {
+            sources: Sources::AbridgedExcept(BTreeSet::new()),
+            ..Self::default()
+        }
+    }
+
     pub(super) async fn scan(&mut self, store: &dyn ObjectStore, now: Timestamp) -> Result<(), BucketError> {
         let listed = list_blocks(store).await?;
-        let known = std::mem::take(self).blocks;
-        self.scanned_at = now;
-        let mut reads = Vec::new();
+        let abridges = matches!(self.sources, Sources::AbridgedExcept(_));
+        if abridges && self.scanned_at == 0 {
+            self.blocks = indexed(store, &listed).await;
+        }
+        let before = std::mem::take(self);
+        let mut known = before.blocks;
+        (self.scanned_at, self.sources) = (now, before.sources);
+        let mut changed = Vec::new();
         for (ulid, listing) in listed {
-            match known.get(&ulid).filter(|known| known.listing == listing) {
-                Some(known) => drop(self.blocks.insert(ulid, Arc::clone(known))),
-                None => reads.push(Stored::read_if_present(store, listing)),
+            match known.remove(&ulid).filter(|known| known.listing == listing) {
+                Some(known) => drop(self.blocks.insert(ulid, known)),
+                None => changed.push(listing),
             }
         }
-        let mut reads = futures::stream::iter(reads).buffer_unordered(READS_IN_FLIGHT);
+        let reads = futures::stream::iter(changed).map(|listing| Stored::read_if_present(store, listing));
+        let mut reads = reads.buffer_unordered(READS_IN_FLIGHT).boxed();
         while let Some(read) = reads.next().await {
             match read {
-                Ok(Some(stored)) => drop(self.blocks.insert(stored.listing.ulid, Arc::new(stored))),
+                Ok(Some(mut stored)) => {
+                    if abridges && stored.is_at_rest() {
+                        stored.meta = stored.meta.map(|meta| Ok(abridge_alone(meta?, now)));
+                    }
+                    self.blocks.insert(stored.listing.ulid, Arc::new(stored));
+                }
                 Ok(None) => {}
                 Err(error) => self.errors.push(error),
             }
@@ -209,7 +274,29 @@ impl Catalog {
             Ok(requests) => (self.deletions, self.held) = requests,
             Err(error) => self.errors.push(error),
         }
+        self.revise_sources(store).await
+    }
+
+    async fn revise_sources(&mut self, store: &dyn ObjectStore) -> Result<(), BucketError> {
+        let Sources::AbridgedExcept(needed) = &self.sources else {
+            return Ok(());
+        };
+        let need = |stored: &Stored| match stored.is_at_rest() && !needed.contains(&stored.listing.ulid) {
+            true => Need::Comparable,
+            false => Need::Whole,
+        };
+        let blocks = Vec::from_iter(self.described().map(|(stored, meta)| (meta, need(stored))));
+        let requests = self.deletions.iter().flatten().chain(self.held.undecided());
+        for meta in revise(store, blocks, &Vec::from_iter(requests.cloned()), self.scanned_at).await? {
+            if let Some(stored) = self.blocks.get_mut(&meta.ulid) {
+                Arc::make_mut(stored).meta = Some(Ok(meta));
+            }
+        }
         Ok(())
+    }
+
+    pub(super) fn is_abridged(&self, ulid: &Ulid) -> bool {
+        (self.blocks.get(ulid).and_then(|stored| stored.valid_meta())).is_some_and(is_abridged)
     }
 
     /// Returns the time of the scan, corrected for a local clock that is ahead. Retention and deletion use this time.
@@ -269,6 +356,7 @@ impl Catalog {
             errors: Vec::new(),
             held: self.held.clone(),
             size_cutoff: OnceLock::new(),
+            sources: Sources::Whole,
             ..*self
         };
         copy.held.foresee(settings, self.trusted_now(), &mut copy.deletions);

@@ -7,7 +7,9 @@ use super::{
 use crate::{
     block::{BlockFile, BlockFormat, BlockMeta, META_FILE},
     bucket::{
-        BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block, index::Index,
+        BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block,
+        index::Index,
+        lineage::{read_whole, unmarked},
         object, object_checksum, read_meta_bytes,
     },
     chunk::sample_count,
@@ -91,7 +93,11 @@ pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) ->
     // A caller deletes a block that cannot be recovered.
     index.check_read()?;
     for (ulid, known) in recorded.unwrap_or_default().blocks {
-        object::write(store, &block_object(ulid, META_FILE), known.meta.to_json()).await?;
+        let meta = read_whole(store, &known.meta).await?.unwrap_or_else(|| {
+            tracing::warn!(block = %ulid, "the bucket's index has only some sources of the block; its samples are whole");
+            unmarked(&known.meta)
+        });
+        object::write(store, &block_object(ulid, META_FILE), meta.to_json()).await?;
         tracing::warn!(block = %ulid, "{META_FILE} was missing or damaged, and is restored from the bucket's index");
         recovered.push(ulid);
     }

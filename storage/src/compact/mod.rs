@@ -93,7 +93,7 @@ impl Compactor {
             env,
             store,
             settings,
-            catalog: Catalog::default(),
+            catalog: Catalog::abridged(),
             leases: None,
             logged_obstacles: Vec::new(),
         }

@@ -128,7 +128,8 @@ impl BlockOverview {
             // Scan into a copy, so that a cancelled request leaves no partial scan behind.
             let mut catalog = Catalog {
                 blocks: shared.blocks.clone(),
-                ..Catalog::default()
+                scanned_at: shared.scanned_at,
+                ..Catalog::abridged()
             };
             catalog.scan(&*self.store, now).await?;
             *shared = catalog;

@@ -1,7 +1,7 @@
 //! One pass over the bucket: scan, plan and execute in rounds until nothing more can be done.
 
 use super::{
-    catalog::{Catalog, LiveBlock, QUARANTINE_REASON},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Sources},
     cleanup::{Garbage, Successor, await_uploads, find_garbage, is_short_of_space},
     clock,
     error::CompactError,
@@ -25,7 +25,7 @@ use crate::bucket::{
 };
 use model::env::Env;
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
 };
 use ulid::Ulid;
@@ -115,6 +115,8 @@ pub(super) struct Pass<'a> {
 pub(super) struct State {
     /// Jobs already attempted. Nothing is tried twice, so the pass ends even if something keeps failing.
     tried_jobs: HashSet<Job>,
+    /// The abridged blocks on which there is work. The next scan reads all their sources.
+    needed: BTreeSet<Ulid>,
     /// The inputs of the jobs that have succeeded.
     finished: HashSet<Ulid>,
     tried_marks: HashSet<(Ulid, &'static str)>,
@@ -130,9 +132,16 @@ pub(super) struct State {
     obstacles: Vec<Obstacle>,
 }
 
+impl State {
+    fn attempts(&self) -> usize {
+        self.tried_jobs.len() + self.tried_marks.len() + self.needed.len()
+    }
+}
+
 impl Pass<'_> {
     pub(super) async fn run(mut self, catalog: &mut Catalog) -> Result<Report, CompactError> {
         loop {
+            catalog.sources = Sources::AbridgedExcept(self.state.needed.clone());
             catalog.scan(self.store, self.env.clock.now()).await?;
             for error in std::mem::take(&mut catalog.errors) {
                 self.fail("read the bucket", &error);
@@ -330,7 +339,7 @@ impl Pass<'_> {
 
     /// Plans and runs one round of work for each compaction group. Returns whether anything was attempted.
     async fn round(&mut self, catalog: &Catalog) -> Result<bool, CompactError> {
-        let attempts = self.state.tried_jobs.len() + self.state.tried_marks.len();
+        let attempts = self.state.attempts();
         for stored in catalog.blocks.values() {
             if let Some(Err(reason)) = &stored.meta
                 && stored.quarantine.is_none()
@@ -346,6 +355,10 @@ impl Pass<'_> {
         for (stream, blocks) in by_stream(&live, self.settings) {
             let policy = policy(catalog, self.settings, &stream, free);
             let mut plan = plan(&blocks, &policy);
+            plan.superseded.retain(|ulid| self.are_whole(catalog, [ulid]));
+            plan.expired.retain(|ulid| self.are_whole(catalog, [ulid]));
+            (plan.jobs)
+                .retain(|job| self.are_whole(catalog, job.inputs.iter().chain(&job.replaces).chain(&job.checks)));
             self.mark(&live, &plan.superseded, SUPERSEDED).await;
             self.report.expired += self.mark(&live, &plan.expired, EXPIRED).await;
             self.state.obstacles.append(&mut plan.obstacles);
@@ -367,7 +380,19 @@ impl Pass<'_> {
                 self.execute(catalog, &live, &stream, &job).await;
             }
         }
-        Ok(self.state.tried_jobs.len() + self.state.tried_marks.len() > attempts)
+        Ok(self.state.attempts() > attempts)
+    }
+
+    /// Whether `blocks` have all their sources, as work on them requires. If not, the next round has them.
+    fn are_whole<'b>(&mut self, catalog: &Catalog, blocks: impl IntoIterator<Item = &'b Ulid>) -> bool {
+        let abridged = Vec::from_iter(blocks.into_iter().filter(|ulid| catalog.is_abridged(ulid)));
+        let was_needed =
+            |ulid: &&&Ulid| matches!(&catalog.sources, Sources::AbridgedExcept(read) if read.contains(ulid));
+        if let Some(ulid) = abridged.iter().find(was_needed) {
+            self.fail("read the sources of a block", &format!("{ulid} has no valid meta.json"));
+        }
+        self.state.needed.extend(abridged.iter().copied());
+        abridged.is_empty()
     }
 
     /// Marks blocks for deletion and returns how many.

@@ -27,6 +27,9 @@ use std::{
 };
 use ulid::Ulid;
 
+/// A time of scan at which every block is old. Only those around marked blocks then keep all their sources.
+const ALL_OLD: Timestamp = Timestamp::MAX;
+
 /// The source IDs that a set of blocks contains, by resolution.
 #[derive(Default)]
 pub(super) struct Holdings(HashSet<(i64, Ulid)>);
@@ -177,11 +180,11 @@ impl Orphans {
 /// The blocks that are marked as replaced although their successor is missing or damaged. Their samples are lost if
 /// they are deleted, or left out of a copy of the bucket.
 pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, BucketError> {
-    let mut catalog = Catalog::default();
+    let mut catalog = Catalog::abridged();
     let mut orphans: Option<Vec<Ulid>> = None;
     // Scan twice: a listing made during a compaction can show the inputs' deletion marks but not yet the new block.
     for _ in 0..2 {
-        catalog.scan(store, 0).await?;
+        catalog.scan(store, ALL_OLD).await?;
         if let Some(error) = catalog.errors.pop().filter(|_| catalog.unread > 0) {
             return Err(error);
         }
@@ -196,8 +199,8 @@ pub async fn missing_successors(store: &dyn ObjectStore) -> Result<Vec<Ulid>, Bu
 
 /// The resolutions and sources of the blocks that retention, a deletion or an operator has recently removed or marked.
 pub async fn given_up_sources(store: &dyn ObjectStore) -> Result<BTreeSet<(i64, Ulid)>, BucketError> {
-    let (mut catalog, mut marked) = (Catalog::default(), Holdings::default());
-    catalog.scan(store, 0).await?;
+    let (mut catalog, mut marked) = (Catalog::abridged(), Holdings::default());
+    catalog.scan(store, ALL_OLD).await?;
     let given_up = catalog.described().filter(|(stored, _)| is_given_up(stored));
     given_up.for_each(|(_, meta)| marked.add(meta));
     Ok(retired_sources(store).await?.into_iter().chain(marked.0).collect())

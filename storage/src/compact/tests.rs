@@ -9,6 +9,7 @@ mod cancellation;
 mod columnar;
 mod healing;
 mod space;
+mod abridged;
 
 use super::*;
 use crate::{

@@ -40,6 +40,7 @@ impl TenantBlocks {
             overdue: shared.freshness.check(&*shared.env.clock).await,
             is_catalog: true,
         };
+        shared.load(&self.tenant, request.range).await;
         let state = shared.state();
         let (around, resolution) = (state.around(&self.tenant, request.range), self.resolution_for(request));
         let chosen = choose(&around, request.range, resolution).blocks;
@@ -63,7 +64,8 @@ impl TenantBlocks {
             status.is_covered = narrowed.ring_blocks.is_some();
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
             status.is_whole = self.own_part().is_none() && !settings.has_filters();
-            (status.is_current, status.warnings) = (shared.is_current(&state), catalog.warnings.clone());
+            status.is_current = shared.is_current_for(&state, &self.tenant, request.range);
+            status.warnings.clone_from(&catalog.warnings);
             status
         });
         catalog
@@ -82,7 +84,8 @@ impl TenantBlocks {
     pub(super) fn view(&self) -> Option<BucketView> {
         let (filters, state) = (self.shared.filters.get()?, self.shared.state());
         let firsts = state.by_tenant.values().filter_map(|blocks| blocks.first());
-        let oldest = firsts.map(|block| block.ulid()).min();
+        let unloaded = state.unloaded.values().map(|summary| summary.first);
+        let oldest = firsts.map(|block| block.ulid()).chain(unloaded).min();
         // A bucket that was listed and found empty has no oldest block. Use the nil ULID instead, so that all gateways
         // of that bucket still compute the same ID.
         let is_empty = || self.shared.history.lock().listed.is_some() && state.anchors.is_empty() && !state.is_unlisted;

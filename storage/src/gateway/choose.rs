@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{
     block::revision::is_revision,
+    bucket::lineage::is_comparable,
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
 };
 use model::{select::Resolution, time::TimeRange};
@@ -42,6 +43,7 @@ pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
         let is_later = new.sources().len() > old.sources().len() || (is_parent_of(old, new) && !is_parent_of(new, old));
         is_later
             && new.meta().resolution() == old.meta().resolution()
+            && is_comparable(new.meta(), old.meta())
             && (is_marked(old) || !is_marked(new))
             && old.sources().iter().all(|source| new.has_source(source))
     };

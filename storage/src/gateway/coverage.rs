@@ -8,6 +8,7 @@ use super::{
     Gateway, Shared,
     all_tenants::may_select,
     remote::RemoteBlock,
+    root::Summary,
     state::{State, UnreadableBlock},
 };
 use crate::{block::BlockMeta, merge::external_labels::rewrite_matchers};
@@ -156,10 +157,15 @@ impl Shared {
         !is_overdue && !is_failing && state.listing_warning().is_none() && !state.is_emptied
     }
 
+    /// Like [`Self::is_current`], and the blocks for this read are loaded.
+    pub(super) fn is_current_for(&self, state: &State, tenant: &Tenant, range: TimeRange) -> bool {
+        self.is_current(state) && state.unloaded_of(tenant, range).next().is_none()
+    }
+
     /// Removes the `blocks` that local data makes unnecessary.
     pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Narrowed {
         let (tenant, range) = (read.tenant, read.range);
-        let is_current = self.is_current(state);
+        let is_current = self.is_current_for(state, tenant, range);
         let needs_local_check = read.is_catalog || !is_current || !blocks.is_empty() || !state.unreadable.is_empty();
         let local = self.local.get().filter(|_| needs_local_check);
         let is_unselected = |block: &UnreadableBlock| {
@@ -204,18 +210,27 @@ impl Shared {
             let blocks = known.overlapping(tenant, range).into_iter();
             blocks.filter(|block| rewrite_matchers(read.matchers, &block.visible).is_some())
         };
+        let has_unloaded_writer = |range: TimeRange| {
+            let mut labels = known.unloaded_of(tenant, range).flat_map(Summary::labels);
+            labels.any(|visible| !is_own(&visible) && rewrite_matchers(read.matchers, &visible).is_some())
+        };
         let last_day = TimeRange::new(history.listed.unwrap_or(0).saturating_sub(24 * HOUR_MS), Timestamp::MAX);
         let times = || Times {
             now: self.env.clock.now(),
             first_start: history.first_start,
             listed: history.listed,
             local: local.since,
-            has_other_writer: !is_current && matching(last_day).any(|block| !is_own(&block.visible)),
+            has_other_writer: !is_current
+                && (matching(last_day).any(|block| !is_own(&block.visible)) || has_unloaded_writer(last_day)),
         };
         // Blocks known only from an earlier process's listing are not served, because their deletion requests are
         // unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
-        if range.min < local.since || range.min < times().covered_since() || lacks_recalled() {
+        if range.min < local.since
+            || range.min < times().covered_since()
+            || lacks_recalled()
+            || has_unloaded_writer(range)
+        {
             return uncovered();
         }
         if !is_current {

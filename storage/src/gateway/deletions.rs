@@ -4,7 +4,7 @@ use super::{
     Gateway, GatewaySettings, Shared,
     header::{Header, shards_of},
     streams::Streams,
-    sync::Ledger,
+    sync::Inventory,
 };
 use crate::{
     block::{
@@ -13,8 +13,8 @@ use crate::{
     },
     bucket::{
         BucketError, CORRECTION_TIME_MS, Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState,
-        StoredDeletion, cancel_deletion, list_deletion_parts, list_deletions, list_tenant_deletions, read_decision,
-        write_deletion,
+        ManifestBlock, StoredDeletion, cancel_deletion, list_deletion_parts, list_deletions, list_tenant_deletions,
+        read_decision, write_deletion,
     },
 };
 use futures::future::BoxFuture;
@@ -58,8 +58,8 @@ impl Gateway {
     /// deletion must already have been sent to every ingester. Returns warnings.
     pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
         let shared = &self.shared;
-        let mut warnings = shared.sync_for_deletion().await?;
-        let request = shared.covering(request.without_blocks(), request.requested_range(), |_| true);
+        let (known, mut warnings) = shared.sync_for_deletion().await?;
+        let request = shared.covering(&known, request.without_blocks(), request.requested_range(), |_| true);
         warnings.extend(shared.store(&request.await?).await?);
         Ok(warnings)
     }
@@ -69,9 +69,11 @@ impl Gateway {
     /// there are any.
     pub async fn store_deletion_part(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
         let shared = &self.shared;
-        let mut warnings = shared.sync_for_deletion().await?;
+        let (known, mut warnings) = shared.sync_for_deletion().await?;
         let part = request.part(shared.new_id(request.created()));
-        let part = shared.covering(part, request.requested_range(), |_| true).await?;
+        let part = shared
+            .covering(&known, part, request.requested_range(), |_| true)
+            .await?;
         if part.has_blocks() {
             warnings.extend(shared.store(&part).await?);
         }
@@ -83,7 +85,7 @@ impl Gateway {
     /// already applies are skipped.
     pub async fn extend_deletion(&self, missed: &DeletionRequest, local: &BTreeSet<Ulid>) -> Result<(), String> {
         let shared = &self.shared;
-        shared.sync_for_deletion().await?;
+        let (known, _) = shared.sync_for_deletion().await?;
         let parts = shared.parts_of(missed.tenant(), missed.deletion_id()).await?;
         let is_unknown = !parts.iter().any(|part| part.request.id() == missed.deletion_id());
         let is_wanted = |meta: &BlockMeta| {
@@ -92,7 +94,7 @@ impl Gateway {
             (is_earlier || local.contains(&meta.ulid)) && !parts.iter().any(|part| part.request.covers(meta))
         };
         let part = missed.part(shared.new_id(missed.created()));
-        let part = shared.covering(part, missed.written_range(), is_wanted).await?;
+        let part = shared.covering(&known, part, missed.written_range(), is_wanted).await?;
         if part.has_blocks() && !parts.iter().any(|part| part.state == DeletionState::Cancelled) {
             shared.store(&part).await?;
         }
@@ -113,9 +115,8 @@ impl Gateway {
         decision: &Decision,
     ) -> Result<Cancellation, String> {
         let (shared, text) = (&self.shared, |error: BucketError| error.to_string());
-        shared.sync_for_deletion().await?;
+        let (known, _) = shared.sync_for_deletion().await?;
         let parts = shared.parts_of(tenant.as_str(), id).await?;
-        let known: Vec<_> = shared.syncing.lock().await.known.values().cloned().collect();
         for part in parts.iter().filter(|part| part.state == DeletionState::Undecided) {
             let is_applied = |meta: &&BlockMeta| part.request.covers(meta) && !part.request.is_pending_for(meta);
             if let Some(meta) = known.iter().map(|block| &block.meta).find(is_applied) {
@@ -130,7 +131,7 @@ impl Gateway {
             Cancellation::Done(warnings) => warnings,
             other => return Ok(other),
         };
-        shared.sync_listing().await.map_err(text)?;
+        let listed = shared.sync_listing().await.map_err(text)?;
         // Read back the stored cancellation record, because an earlier attempt to cancel may have written it with other
         // corrections.
         let decision = read_decision(&*shared.bucket, id).await.map_err(text)?;
@@ -138,7 +139,7 @@ impl Gateway {
         if let Some(decision) = decision.filter(is_recent) {
             for part in &parts {
                 warnings.extend(
-                    self.delete_replaced(tenant, &part.request, &decision.corrections)
+                    self.delete_replaced(&listed, tenant, &part.request, &decision.corrections)
                         .await?,
                 );
             }
@@ -159,6 +160,7 @@ impl Gateway {
     /// cancellation does not restore them. Returns a warning instead if a limit is exceeded.
     async fn delete_replaced(
         &self,
+        known: &[Arc<ManifestBlock>],
         tenant: &Tenant,
         cancelled: &DeletionRequest,
         corrections: &Corrections,
@@ -177,7 +179,9 @@ impl Gateway {
         for ((min, max), selectors) in replaced {
             let range = TimeRange::new(min, max);
             let request = DeletionRequest::new(shared.new_id(shared.env.clock.now()), tenant, &selectors, range);
-            let request = shared.covering(request, range, |meta| cancelled.covers(meta)).await?;
+            let request = shared
+                .covering(known, request, range, |meta| cancelled.covers(meta))
+                .await?;
             shared.store(&request).await?;
         }
         Ok(None)
@@ -245,11 +249,11 @@ impl Gateway {
     /// The tenant's deletions in the bucket, cancelled ones included, oldest first.
     pub async fn deletion_reports(&self, tenant: &Tenant) -> Result<Vec<DeletionReport>, String> {
         let (shared, text) = (&self.shared, |error: BucketError| error.to_string());
-        shared.sync_listing().await.map_err(text)?;
+        let known = shared.sync_listing().await.map_err(text)?;
         let stored = list_tenant_deletions(&*shared.bucket, tenant.as_str())
             .await
             .map_err(text)?;
-        let (ledger, now) = (shared.syncing.lock().await, shared.env.clock.now());
+        let now = shared.env.clock.now();
         let mut reports = BTreeMap::new();
         for stored in stored {
             let request = &stored.request;
@@ -257,7 +261,7 @@ impl Gateway {
                 .entry(request.deletion_id())
                 .or_insert_with(|| request.report(stored.state, now));
             if !report.is_cancelled {
-                let blocks = ledger.known.values();
+                let blocks = known.iter();
                 report.status.pending_blocks += blocks.filter(|block| request.is_pending_for(&block.meta)).count();
             }
         }
@@ -300,15 +304,17 @@ pub fn part_for_copies(
 }
 
 impl Shared {
-    /// Syncs by listing the bucket. Repeats the sync if it only loaded the bucket's index.
-    async fn sync_listing(&self) -> Result<(), BucketError> {
-        while self.sync().await?.from_manifest {}
-        Ok(())
+    /// Syncs by listing the bucket, and returns its blocks.
+    async fn sync_listing(&self) -> Result<Vec<Arc<ManifestBlock>>, BucketError> {
+        let mut ledger = self.syncing.lock().await;
+        self.begin(&mut ledger);
+        Box::pin(self.list(&mut ledger, false)).await?;
+        Ok(ledger.inventory.known.values().cloned().collect())
     }
 
-    /// Syncs before a request is made or cancelled. Returns warnings.
-    async fn sync_for_deletion(&self) -> Result<Vec<String>, String> {
-        self.sync_listing().await.map_err(|error| error.to_string())?;
+    /// Syncs before a request is made or cancelled. Returns the bucket's blocks, and warnings.
+    async fn sync_for_deletion(&self) -> Result<(Vec<Arc<ManifestBlock>>, Vec<String>), String> {
+        let known = self.sync_listing().await.map_err(|error| error.to_string())?;
         let state = self.state();
         if state.is_emptied {
             return Err("the bucket is unexpectedly empty".to_owned());
@@ -318,7 +324,7 @@ impl Shared {
             .iter()
             .filter(|(_, block)| block.tenant.is_none() && !block.foreign);
         let warning = |(ulid, _)| format!("block {ulid} is unreadable and was not included; repeat the request later");
-        Ok(unreadable.map(warning).collect())
+        Ok((known, unreadable.map(warning).collect()))
     }
 
     fn new_id(&self, at: i64) -> Ulid {
@@ -333,13 +339,13 @@ impl Shared {
 
     /// Removes purged blocks from the known blocks; called when a listing is empty. A purge leaves no deletion mark, so
     /// the empty bucket would otherwise be mistaken for an unmounted directory.
-    pub(super) async fn forget_purged(&self, ledger: &mut Ledger) {
-        if !ledger.known.is_empty()
+    pub(super) async fn forget_purged(&self, inventory: &mut Inventory) {
+        if !inventory.known.is_empty()
             && let Ok(mut purges) = list_deletions(&*self.bucket).await
         {
             purges.retain(|request| request.is_purge());
             let is_purged = |meta: &BlockMeta| purges.iter().any(|purge| purge.covers(meta));
-            ledger.known.retain(|_, block| !is_purged(&block.meta));
+            inventory.known.retain(|_, block| !is_purged(&block.meta));
         }
     }
 
@@ -350,9 +356,9 @@ impl Shared {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<String>, String> {
-        let mut warnings = self.sync_for_deletion().await?;
+        let (known, mut warnings) = self.sync_for_deletion().await?;
         let request = DeletionRequest::new(self.new_id(self.env.clock.now()), tenant, selectors, range);
-        let request = self.covering(request, range, |_| true).await?;
+        let request = self.covering(&known, request, range, |_| true).await?;
         if request.has_blocks() {
             warnings.extend(self.store(&request).await?);
         }
@@ -372,7 +378,7 @@ impl Shared {
     }
 
     async fn make_room(&self, tenant: &str) -> Result<(), String> {
-        let requests = self.syncing.lock().await.deletions.clone();
+        let requests = self.syncing.lock().await.inventory.deletions.clone();
         let mut count = requests.iter().filter(|request| request.tenant() == tenant).count();
         if count >= TENANT_REQUESTS_MAX {
             let before = self.env.clock.now().saturating_sub(SPENT_AFTER_MS);
@@ -394,21 +400,21 @@ impl Shared {
         }
     }
 
-    /// Makes `request` apply to the blocks of its tenant that `is_wanted` accepts and that may hold matching samples in
+    /// Makes `request` apply to the `known` blocks of its tenant that `is_wanted` accepts and that may hold matching samples in
     /// `range`. This includes blocks that this gateway does not serve.
     async fn covering(
         &self,
+        known: &[Arc<ManifestBlock>],
         mut request: DeletionRequest,
         range: TimeRange,
         is_wanted: impl Fn(&BlockMeta) -> bool,
     ) -> Result<DeletionRequest, String> {
         let selectors = request.matchers().map_err(|error| error.to_string())?.to_vec();
-        let known: Vec<_> = self.syncing.lock().await.known.values().cloned().collect();
         let ha_labels = self.ha_labels.read().clone();
         let streams = Streams::new(&self.settings, &ha_labels, known.iter().map(|block| &block.meta));
         let served: BTreeSet<Ulid> = self.state().blocks().map(|block| block.ulid()).collect();
         let (mut span, mut unaffected) = (None::<TimeRange>, Vec::new());
-        for block in &known {
+        for block in known {
             let meta = &block.meta;
             if !content_span(meta).overlaps(range) || !is_wanted(meta) {
                 continue;
@@ -450,20 +456,17 @@ impl Shared {
         Ok(request)
     }
 
-    async fn deletion_statuses(&self, tenant: &Tenant) -> Vec<DeletionStatus> {
+    async fn deletion_statuses(&self, known: &[Arc<ManifestBlock>], tenant: &Tenant) -> Vec<DeletionStatus> {
         let ledger = self.syncing.lock().await;
         let status = |request: &Arc<DeletionRequest>| DeletionStatus {
             id: request.id().to_string(),
             created: request.id().timestamp_ms() as i64,
             selectors: request.selector_texts(),
             range: request.range(),
-            pending_blocks: ledger
-                .known
-                .values()
-                .filter(|block| request.is_pending_for(&block.meta))
-                .count(),
+            pending_blocks: known.iter().filter(|block| request.is_pending_for(&block.meta)).count(),
         };
         let own = ledger
+            .inventory
             .deletions
             .iter()
             .filter(|request| request.tenant() == tenant.as_str());
@@ -496,8 +499,8 @@ impl Administer for BucketDeletion {
     fn deletions<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
         Box::pin(async move {
             let synced = self.shared.sync_listing().await;
-            synced.map_err(|error| AdminError::Unavailable(error.to_string()))?;
-            Ok(self.shared.deletion_statuses(tenant).await)
+            let known = synced.map_err(|error| AdminError::Unavailable(error.to_string()))?;
+            Ok(self.shared.deletion_statuses(&known, tenant).await)
         })
     }
 

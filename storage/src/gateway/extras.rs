@@ -137,7 +137,9 @@ impl TenantBlocks {
             overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
             is_catalog: false,
         };
-        let (state, holding) = (self.shared.state(), extras::holding_exemplars(range));
+        let holding = extras::holding_exemplars(range);
+        self.shared.load(&self.tenant, holding).await;
+        let state = self.shared.state();
         let mut blocks = state.chosen(&self.tenant, holding, any_resolution()).blocks;
         let warnings = match self.is_beside_receivers && is_uncut(range, self.shared.env.clock.now()) {
             true => state.block_warnings(&self.tenant, range, |_| false),

@@ -39,7 +39,11 @@ impl Freshness {
         *self.schedule.lock() = Some((now, interval));
     }
 
-    /// Records a successful listing.
+    pub(super) fn interval(&self) -> Option<Duration> {
+        self.schedule.lock().map(|(_, interval)| interval)
+    }
+
+    /// Records a successful listing, by this process or by the one whose index it follows.
     pub(super) fn listed(&self, started: Duration, now: Duration) {
         *self.listing.lock() = Some((now, now.saturating_sub(started)));
         self.has_failed.store(false, Ordering::Relaxed);

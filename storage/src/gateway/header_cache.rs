@@ -124,6 +124,10 @@ impl HeaderCache {
         self.state.lock().disk_bytes_max = bytes;
     }
 
+    pub(super) fn is_bucket_local(&self) -> bool {
+        self.state.lock().is_bucket_local
+    }
+
     pub(super) fn set_bucket_local(&self) {
         self.state.lock().is_bucket_local = true;
     }

@@ -1,7 +1,7 @@
 //! Persists when this disk was first used and when the bucket was last listed. The `coverage` module uses both times to
 //! decide whether local data can answer a query.
 
-use super::{Shared, cache_file::CacheFile, resolutions::hash_of, state::State};
+use super::{Shared, cache_file::CacheFile, resolutions::hash_of, root::Root, state::State};
 use crate::block::BlockMeta;
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -70,19 +70,24 @@ pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u6
     smallest.into_iter().collect()
 }
 
-fn hash(blocks: &[Ulid]) -> u64 {
+fn hash<'a>(blocks: impl Iterator<Item = &'a Ulid>, root: Option<&Root>) -> u64 {
     let mut hasher = Xxh3::new();
-    blocks.iter().for_each(|ulid| hasher.update(&ulid.to_bytes()));
-    hasher.digest()
+    blocks.for_each(|ulid| hasher.update(&ulid.to_bytes()));
+    hasher.digest() ^ root.map_or(0, |root| root.version)
 }
 
 impl Shared {
-    /// Loads the history file, if it was saved for the same set of blocks as `blocks`. The callback `state` builds the
-    /// gateway state from those blocks' cached metadata.
-    pub(super) fn recall_history(&self, blocks: &[Ulid], state: impl FnOnce() -> State) {
+    /// Loads the history file, if it was saved for the same `blocks` and `root`. The callback `state` builds the gateway
+    /// state from their cached metadata.
+    pub(super) fn recall_history<'a>(
+        &self,
+        blocks: impl Iterator<Item = &'a Ulid>,
+        root: Option<&Root>,
+        state: impl FnOnce() -> State,
+    ) {
         let bytes = self.env.fs.read(&self.settings.cache_dir.join(FILE)).ok();
         let saved = bytes.and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
-        if let Some(saved) = saved.filter(|saved| saved.blocks == hash(blocks)) {
+        if let Some(saved) = saved.filter(|saved| saved.blocks == hash(blocks, root)) {
             let recalled = Some(Arc::new(state()));
             let mut history = self.history.lock();
             history.first_start = history.first_start.min(saved.first_start);
@@ -90,15 +95,20 @@ impl Shared {
         }
     }
 
-    /// Records a listing that began at `listed` and found `blocks`.
-    pub(super) fn record_listing(&self, listed: Timestamp, blocks: &[Ulid]) {
+    /// Records a listing that began at `listed` and found `blocks`, or of which a follower has loaded them.
+    pub(super) fn record_listing<'a>(
+        &self,
+        listed: Timestamp,
+        blocks: impl Iterator<Item = &'a Ulid>,
+        root: Option<&Root>,
+    ) {
         let (saved, before) = {
             let mut history = self.history.lock();
             history.listed = Some(listed);
             let saved = Saved {
                 first_start: history.first_start,
                 listed,
-                blocks: hash(blocks),
+                blocks: hash(blocks, root),
             };
             (saved, history.saved)
         };

@@ -36,8 +36,11 @@ mod history;
 mod coverage;
 mod streams;
 mod owners;
+mod root;
 mod saved;
+mod classify;
 mod sync;
+mod follow;
 mod select;
 mod extras;
 mod catalog;
@@ -61,6 +64,7 @@ use admission::Admission;
 use all_tenants::StoredView;
 use cache::Cache;
 use coverage::LocalCheck;
+use follow::Followed;
 use freshness::Freshness;
 use header_cache::HeaderCache;
 use history::History;
@@ -80,8 +84,9 @@ use reads::Reads;
 use select::TenantBlocks;
 use state::State;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, OnceLock, atomic::AtomicU64},
+    time::Duration,
 };
 use sync::Ledger;
 use tracing_mutex::parkinglot::{Mutex, RwLock};
@@ -122,6 +127,10 @@ struct Shared {
     freshness: Freshness,
     /// The state carried between syncs, locked for the duration of a sync.
     syncing: tokio::sync::Mutex<Ledger>,
+    /// The followed index; `None` while this process lists the bucket. Lock it after `syncing`, and to replace `state`.
+    followed: tokio::sync::Mutex<Option<Followed>>,
+    /// When each tenant's blocks were last read, on the monotonic clock.
+    used: Mutex<HashMap<Tenant, Duration>>,
     /// A lock held by the query that runs a sync because a block has vanished from the bucket.
     resyncing: tokio::sync::Mutex<()>,
     /// Ranged reads of the bucket.
@@ -182,6 +191,8 @@ impl Gateway {
                 state: RwLock::default(),
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),
+                followed: tokio::sync::Mutex::default(),
+                used: Mutex::default(),
                 resyncing: tokio::sync::Mutex::default(),
                 reads,
                 memory,
@@ -242,7 +253,7 @@ impl Gateway {
     }
 
     /// Declares that [`Self::sync`] is called every `interval`. From then on responses warn while listings are overdue.
-    pub fn expect_sync_every(&self, interval: std::time::Duration) {
+    pub fn expect_sync_every(&self, interval: Duration) {
         let shared = &self.shared;
         shared.freshness.expect_every(interval, shared.env.clock.monotonic());
     }
@@ -256,7 +267,7 @@ impl Gateway {
         is_stale || state.is_from_manifest || state.is_unlisted || !state.unreadable.is_empty()
     }
 
-    /// Returns the metadata of the served blocks, sorted by start time.
+    /// Returns the metadata of the served blocks, sorted by start time. Old blocks may list only some of their sources.
     pub fn blocks(&self) -> Vec<BlockMeta> {
         self.pick_blocks(|meta| Some(meta.clone()))
     }
@@ -273,8 +284,17 @@ impl Gateway {
     /// since.
     pub fn last_upload(&self) -> Option<model::time::Timestamp> {
         let state = self.shared.state();
-        let newest = state.blocks().filter_map(|block| block.sources().last()).max()?;
-        Some(newest.timestamp_ms() as i64)
+        let loaded = state.blocks().filter_map(|block| block.sources().last());
+        let unloaded = state.unloaded.values().map(|summary| &summary.last_upload);
+        Some(loaded.chain(unloaded).max()?.timestamp_ms() as i64)
+    }
+
+    /// Returns when the newest compacted block was created.
+    pub fn last_compaction(&self) -> Option<model::time::Timestamp> {
+        let state = self.shared.state();
+        let loaded = state.blocks().filter(|block| block.meta().compaction.level > 1);
+        let unloaded = state.unloaded.values().filter_map(|summary| summary.last_compacted);
+        Some(loaded.map(|block| block.ulid()).chain(unloaded).max()?.timestamp_ms() as i64)
     }
 
     /// Returns the metadata of one tenant's blocks, sorted by start time.
@@ -296,6 +316,11 @@ impl Gateway {
             let held = block.meta().range();
             range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
             labels.insert(block.visible.clone());
+        }
+        for summary in state.unloaded.values() {
+            let held = summary.range();
+            range = TimeRange::new(range.min.min(held.min), range.max.max(held.max));
+            labels.extend(summary.labels());
         }
         (labels, range)
     }

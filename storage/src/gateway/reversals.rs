@@ -38,9 +38,15 @@ impl Reversals {
     }
 
     /// Compares the served blocks `before` and `now`, and records the time ranges in which an earlier change was
-    /// undone. New blocks, compactions and new deletions undo nothing, so they add no entry.
-    pub(super) fn after(mut self, (before, was_replaced): Served<'_>, (now, is_replaced): Served<'_>) -> Self {
-        for (tenant, old_blocks) in before {
+    /// undone. New blocks, compactions and new deletions undo nothing, so they add no entry. Only the tenants that
+    /// are still loaded are compared.
+    pub(super) fn after(
+        mut self,
+        (before, was_replaced): Served<'_>,
+        (now, is_replaced): Served<'_>,
+        is_loaded: impl Fn(&Tenant) -> bool,
+    ) -> Self {
+        for (tenant, old_blocks) in before.iter().filter(|(tenant, _)| is_loaded(tenant)) {
             let new_blocks = now.get(tenant).map_or(&[][..], Vec::as_slice);
             let by_id: HashMap<Ulid, &RemoteBlock> = new_blocks.iter().map(|new| (new.ulid(), &**new)).collect();
             for old in old_blocks {

@@ -1,60 +1,87 @@
-//! Keeps the metadata of the known blocks in the cache directory, in the shards of the bucket's index.
+//! Keeps the metadata of the known blocks in the cache directory, in the shards of the bucket's index. A follower also
+//! keeps the root.
 
-use super::{Shared, cache_file::CacheFile, sync::Ledger};
+use super::{Shared, cache_file::CacheFile, root::Root, sync::Ledger};
 use crate::{
     bucket::{
-        MANIFEST_FILE, Manifest,
-        index::{fingerprint, shards},
+        MANIFEST_FILE, Manifest, ManifestBlock,
+        index::{ROOT, compress, decompress, fingerprint, shards},
     },
     file::if_exists,
 };
-use std::io;
+use std::{collections::BTreeMap, io, sync::Arc};
+use ulid::Ulid;
 
 const DIR: &str = "index";
 
 impl Shared {
-    /// Loads the saved block metadata, as far as it is readable.
-    pub(super) fn recall(&self, ledger: &mut Ledger) {
+    /// Loads the saved block metadata, as far as it is readable, and returns the saved root.
+    pub(super) fn recall(&self, ledger: &mut Ledger) -> Option<Root> {
         let (fs, dir) = (&self.env.fs, self.settings.cache_dir.join(DIR));
-        let mut load = |path: &std::path::Path| {
-            let manifest = Manifest::from_bytes(&fs.read(path).ok()?);
-            let manifest = manifest.inspect_err(|error| tracing::warn!(%error, "the cached block metadata is damaged"));
-            let blocks = manifest.ok()?.blocks;
+        let mut load = |bytes: &[u8]| {
+            let blocks = Manifest::from_bytes(bytes)?.blocks;
             let saved = fingerprint(&blocks);
-            (ledger.known).extend(blocks.into_iter().map(|block| (block.meta.ulid, block)));
-            Some(saved)
+            (ledger.inventory.known).extend(blocks.into_iter().map(|block| (block.meta.ulid, block)));
+            Ok(saved)
         };
+        let warn = |error: &String| tracing::warn!(%error, "the cached block metadata is damaged");
         // Earlier releases save all blocks in one file.
-        load(&self.settings.cache_dir.join(MANIFEST_FILE));
-        for file in fs.list(&dir).unwrap_or_default() {
-            let saved = load(&dir.join(&file.name));
-            ledger.saved.insert(file.name, saved);
+        if let Ok(bytes) = fs.read(&self.settings.cache_dir.join(MANIFEST_FILE)) {
+            let _ = load(&bytes).inspect_err(warn);
         }
+        let mut root = None;
+        for file in fs.list(&dir).unwrap_or_default() {
+            let bytes = fs.read(&dir.join(&file.name)).map_err(|error| error.to_string());
+            let saved = bytes.and_then(|bytes| match (&*file.name, decompress(&bytes)?) {
+                (ROOT, json) => (serde_json::from_slice::<Root>(&json).map(|read| root.insert(read).version))
+                    .map_err(|error| error.to_string()),
+                (_, shard) => load(&shard),
+            });
+            ledger.saved.insert(file.name, saved.inspect_err(warn).ok());
+        }
+        root
     }
 
-    /// Saves the shards that have changed. A failure only slows the next startup.
-    pub(super) fn save_metadata(&self, ledger: &mut Ledger) {
-        if let Err(error) = self.save_shards(ledger) {
+    /// Saves the files that have changed. A failure only slows the next startup.
+    pub(super) fn save_metadata(
+        &self,
+        ledger: &mut Ledger,
+        known: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+        root: Option<&Root>,
+    ) {
+        if let Err(error) = self.save_files(&mut ledger.saved, known, root) {
             tracing::warn!(%error, "cannot cache block metadata; the next start will be slower");
         }
     }
 
-    fn save_shards(&self, ledger: &mut Ledger) -> io::Result<()> {
+    fn save_files(
+        &self,
+        saved: &mut BTreeMap<String, Option<u64>>,
+        known: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+        root: Option<&Root>,
+    ) -> io::Result<()> {
         let (fs, dir) = (&self.env.fs, self.settings.cache_dir.join(DIR));
-        let wanted = shards(ledger.known.values().cloned());
-        let is_gone = |name: &String| !wanted.contains_key(name) && if_exists(fs.remove_file(&dir.join(name))).is_ok();
-        ledger.saved.retain(|name, _| !is_gone(name));
-        for (name, blocks) in wanted {
-            let (current, path) = (Some(fingerprint(&blocks)), dir.join(&name));
-            if ledger.saved.get(&name) != Some(&current) {
-                let written = self.env.clock.now();
+        let wanted = shards(known.values().cloned());
+        let is_wanted = |name: &String| wanted.contains_key(name) || (name == ROOT && root.is_some());
+        saved.retain(|name, _| is_wanted(name) || if_exists(fs.remove_file(&dir.join(name))).is_err());
+        let mut save = |name: &str, version: u64, content: &dyn Fn() -> io::Result<Vec<u8>>| {
+            if saved.get(name) != Some(&Some(version)) {
+                let path = dir.join(name);
                 let mut file = CacheFile::begin(self, &path)?;
-                file.append(&Manifest { written, blocks }.to_bytes().map_err(io::Error::other)?)?;
+                file.append(&compress(&content()?)?)?;
                 file.finish()?;
-                ledger.saved.insert(name, current);
+                saved.insert(name.to_owned(), Some(version));
                 if_exists(fs.remove_file(&self.settings.cache_dir.join(MANIFEST_FILE)))?;
             }
+            io::Result::Ok(())
+        };
+        for (name, blocks) in wanted {
+            let (version, written) = (fingerprint(&blocks), self.env.clock.now());
+            let shard = Manifest { written, blocks };
+            save(&name, version, &|| shard.to_bytes().map_err(io::Error::other))?;
         }
-        Ok(())
+        root.map_or(Ok(()), |root| {
+            save(ROOT, root.version, &|| Ok(serde_json::to_vec(root)?))
+        })
     }
 }

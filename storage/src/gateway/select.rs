@@ -200,6 +200,7 @@ impl TenantBlocks {
             overdue: self.shared.freshness.check(&*self.shared.env.clock).await,
             is_catalog: false,
         };
+        self.shared.load(&self.tenant, range).await;
         let mut may_retry = true;
         loop {
             let state = self.shared.state();

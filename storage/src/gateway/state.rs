@@ -6,11 +6,12 @@ use super::{
     failure::Failure,
     remote::RemoteBlock,
     reversals::Reversals,
+    root::Summary,
 };
 use crate::bucket::BlockListing;
 use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{Arc, OnceLock},
 };
 use ulid::Ulid;
@@ -99,6 +100,8 @@ impl Hidden {
 pub(super) struct State {
     /// Each tenant's served blocks, sorted by start time.
     pub(super) by_tenant: HashMap<Tenant, Vec<Arc<RemoteBlock>>>,
+    /// The tenants that have served blocks, which this process has not loaded.
+    pub(super) unloaded: Arc<HashMap<Tenant, Summary>>,
     /// The blocks that a read of all tenants ([`Tenant::all`]) sees. Computed on first use.
     pub(super) all: OnceLock<Vec<Arc<RemoteBlock>>>,
     pub(super) stored_view: Option<Arc<StoredView>>,
@@ -138,11 +141,40 @@ impl State {
         let mut tenants: Vec<Tenant> = self
             .by_tenant
             .keys()
+            .chain(self.unloaded.keys())
             .filter(|tenant| !tenant.is_all())
             .cloned()
             .collect();
         tenants.sort_unstable();
         tenants
+    }
+
+    /// The summaries of the blocks that a read of `tenant` over `range` lacks, because they are not loaded.
+    pub(super) fn unloaded_of(&self, tenant: &Tenant, range: TimeRange) -> impl Iterator<Item = &Summary> {
+        let all = tenant.is_all().then(|| self.unloaded.values()).into_iter().flatten();
+        (all.chain(self.unloaded.get(tenant))).filter(move |summary| summary.range().overlaps(range))
+    }
+
+    /// The blocks whose header could not be loaded.
+    pub(super) fn unloaded_headers(&self) -> BTreeSet<Ulid> {
+        let failed = self.unreadable.iter().filter(|(_, block)| block.content.is_some());
+        failed.map(|(ulid, _)| *ulid).collect()
+    }
+
+    /// Returns a copy in which the `failed` blocks are unreadable.
+    pub(super) fn without(&self, failed: Vec<(Arc<RemoteBlock>, Failure)>) -> Self {
+        let mut state = self.clone();
+        for (block, failure) in failed {
+            let owner_and_range = (block.tenant.clone(), block.meta().range());
+            if let Some(blocks) = state.by_tenant.get_mut(&block.tenant) {
+                blocks.retain(|other| other.ulid() != block.ulid());
+            }
+            let mut unreadable = UnreadableBlock::new(failure, block.known.listing(), Some(owner_and_range));
+            unreadable.content = Some((block.visible.clone(), block.sources().to_vec()));
+            state.unreadable.insert(block.ulid(), unreadable);
+        }
+        state.by_tenant.retain(|_, blocks| !blocks.is_empty());
+        state
     }
 
     /// The blocks of a tenant, by time.
@@ -191,6 +223,8 @@ impl State {
             warnings.extend(self.emptied_warning().map(str::to_owned));
         }
         warnings.extend(self.listing_warning().map(str::to_owned));
+        let unloaded = "the tenant's blocks could not be loaded from the bucket's index; their data is missing";
+        warnings.extend(self.unloaded_of(tenant, range).next().map(|_| unloaded.to_owned()));
         warnings
     }
 

@@ -1,4 +1,4 @@
-//! Bucket sync: discovers blocks, decides which to serve, and records why the others are not served.
+//! Bucket sync: lists the bucket, serves the blocks that it finds, and keeps the index current.
 //!
 //! The first sync trusts the bucket's index, so that blocks are served without a listing. Every other sync lists the
 //! bucket, reads the `meta.json` of new blocks and serves them immediately, then loads the index headers of the newest
@@ -6,29 +6,30 @@
 
 use super::{
     Shared,
-    all_tenants::StoredView,
     choose::replaced,
-    coverage::recent_writers,
     failure::Failure,
+    follow::LARGE_OBJECTS,
     header::{header_id, shards_of},
-    history::anchors,
     remote::RemoteBlock,
-    state::{Hidden, State, UnreadableBlock},
-    streams::Streams,
+    root::{Current, Root},
+    state::{Hidden, State},
 };
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, META_FILE, is_segment_name, segment_name},
+    block::META_FILE,
     bucket::{
-        BlockDeletions, BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, Vanished,
-        index::Index, list_blocks, list_deletion_ids, read_deletion, read_mark, read_meta,
+        BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, Vanished,
+        index::{Index, shard_of},
+        lineage::{Need, abridge_alone, is_abridged, revise},
+        list_blocks, list_deletion_ids, read_deletion, read_mark, read_meta,
     },
 };
 use futures::StreamExt as _;
-use model::{time::TimeRange, time::Timestamp};
+use model::{tenant::Tenant, time::Timestamp};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 use ulid::Ulid;
 
@@ -38,9 +39,6 @@ const READS_IN_FLIGHT: usize = 32;
 /// How long a bucket that has suddenly become empty is assumed to be misconfigured, such as an unmounted directory. A
 /// bucket that is really in use would receive a new block well within this time.
 const EMPTY_GRACE_MS: i64 = 24 * 3_600_000;
-
-/// The estimated memory of a block's metadata, without its sources.
-const BLOCK_BYTES: usize = 3 << 10;
 
 /// The result of a sync.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -63,56 +61,95 @@ pub struct SyncReport {
     pub from_manifest: bool,
 }
 
+/// Blocks by their IDs.
+type Known = BTreeMap<Ulid, Arc<ManifestBlock>>;
+
+/// What a process knows to be in the bucket.
+#[derive(Default)]
+pub(super) struct Inventory {
+    /// Complete blocks whose `meta.json` has been read.
+    pub(super) known: Known,
+    pub(super) vanished: Vanished,
+    /// Deletion requests, ascending by id.
+    pub(super) deletions: Vec<Arc<DeletionRequest>>,
+    /// Deletion requests that cannot be read.
+    pub(super) unreadable_deletions: Vec<Ulid>,
+}
+
 /// State carried from one sync to the next, locked by the running sync.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// Whether a sync has started.
     begun: bool,
-    /// Whether a listing has ever succeeded.
-    listed: bool,
+    /// When the last successful listing of this process began, and its result.
+    pub(super) listed: Option<(Timestamp, SyncReport)>,
     /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
-    /// Complete blocks whose `meta.json` has been read.
-    pub(super) known: BTreeMap<Ulid, Arc<ManifestBlock>>,
-    /// When `known` was last known to be right.
+    /// It has no blocks while this process follows the index.
+    pub(super) inventory: Inventory,
+    /// When `inventory` was last known to be right.
     known_at: Timestamp,
-    vanished: Vanished,
-    /// Deletion requests, ascending by id.
-    pub(super) deletions: Vec<Arc<DeletionRequest>>,
-    /// Deletion requests that cannot be read.
-    unreadable_deletions: Vec<Ulid>,
-    index: Index,
-    /// Whether `index` has ever been read.
+    pub(super) index: Index,
+    /// Whether the blocks of `index` are in `inventory`.
     indexed: bool,
-    /// The files of metadata in the cache directory, each with the fingerprint of its blocks unless it is damaged.
+    /// The files of metadata in the cache directory, each with the fingerprint of its content unless it is damaged.
     pub(super) saved: BTreeMap<String, Option<u64>>,
+    /// Whether to look for another lister. A small bucket has none, and a lister that restarts lists again.
+    pub(super) may_follow: bool,
+    /// The ID under which this process has published a listing.
+    pub(super) id: Option<u64>,
+    /// The last proof of another listing, and when it was first read on the monotonic clock.
+    pub(super) current: Option<(Current, Duration)>,
 }
 
-/// Whether and why a block is served, hidden or unreadable.
-enum Verdict {
-    Served(Arc<RemoteBlock>),
-    Hidden(Hidden),
-    Unreadable(UnreadableBlock),
+impl Ledger {
+    /// Drops all that only a lister needs. The next listing starts from the index again.
+    pub(super) fn forget_blocks(&mut self) {
+        (self.inventory.known, self.inventory.vanished) = Default::default();
+        (self.index, self.indexed, self.emptied) = Default::default();
+    }
 }
 
 impl Shared {
     /// See [`super::Gateway::sync`].
     pub(super) async fn sync(&self) -> Result<SyncReport, BucketError> {
         let mut ledger = self.syncing.lock().await;
+        let is_first = self.begin(&mut ledger);
+        Box::pin(self.list(&mut ledger, is_first)).await
+    }
+
+    /// Starts a sync. The first one recalls what the cache directory has; returns whether this is it.
+    pub(super) fn begin(&self, ledger: &mut Ledger) -> bool {
         self.metrics.syncs.inc();
         let is_first = !std::mem::replace(&mut ledger.begun, true);
         if is_first {
             self.clean_temporary();
             self.headers.recall();
-            self.recall(&mut ledger);
-            let saved = Vec::from_iter(ledger.known.keys().copied());
-            self.recall_history(&saved, || self.build_state(&ledger, &BTreeMap::new()));
+            let root = self.recall(ledger);
+            let known = &ledger.inventory.known;
+            let tenants = BTreeSet::from_iter(known.values().map(|block| block.meta.tenant_label()));
+            self.recall_history(known.keys(), root.as_ref(), || {
+                let mut state = self.build_state(&ledger.inventory, &BTreeMap::new());
+                let shards = BTreeSet::from_iter(tenants.iter().copied().map(shard_of));
+                (root.iter()).for_each(|root| state.summarise(root, |shard| shards.contains(shard)));
+                state
+            });
+            if root.is_some() {
+                let tenants = tenants.into_iter().filter_map(|id| Tenant::new(id?).ok());
+                (self.used.lock()).extend(tenants.map(|tenant| (tenant, self.env.clock.monotonic())));
+            }
+            ledger.may_follow = root.is_some() || known.is_empty();
         }
         self.give_up_disk_caches();
+        is_first
+    }
+
+    /// Syncs by listing the bucket, or if `is_first`, from whatever its index says.
+    pub(super) async fn list(&self, ledger: &mut Ledger, is_first: bool) -> Result<SyncReport, BucketError> {
         let (started, started_at) = (self.env.clock.monotonic(), self.env.clock.now());
-        let loaded = self.read_index(&mut ledger).await;
-        if is_first && matches!(loaded, Ok(true)) && self.sync_deletions(&mut ledger).await.is_ok() {
-            let mut state = self.build_state(&ledger, &BTreeMap::new());
+        let loaded = self.read_index(ledger).await;
+        if is_first && matches!(loaded, Ok(true)) && self.sync_deletions(&mut ledger.inventory).await.is_ok() {
+            let mut state = self.build_state(&ledger.inventory, &BTreeMap::new());
             state.is_from_manifest = true;
             let report = SyncReport {
                 from_manifest: true,
@@ -120,90 +157,114 @@ impl Shared {
             };
             return Ok(self.install(state, report, &BTreeSet::new()));
         }
+        let is_following = self.followed.lock().await.is_some();
+        let was_known = is_following || ledger.listed.is_some();
+        let failed = |_: &BucketError| {
+            self.metrics.sync_failures.inc();
+            self.freshness.failed();
+            if !was_known {
+                let mut state = State::clone(&self.state());
+                state.is_unlisted = true;
+                let before = served(&state);
+                self.install(state, SyncReport::default(), &before);
+            }
+        };
         let listing = async {
             loaded?;
             let listed = list_blocks(&*self.bucket).await?;
             // Keep the known deletion requests if the bucket is empty: it may be unmounted, and they still apply to the
             // known blocks.
             if !listed.is_empty() {
-                self.sync_deletions(&mut ledger).await?;
+                self.sync_deletions(&mut ledger.inventory).await?;
+            } else if is_following && !ledger.index.exists() && self.is_within_empty_grace(ledger) {
+                return Err(BucketError::invalid(
+                    &"bucket".into(),
+                    "it is empty, but had blocks before",
+                ));
             }
             Ok::<_, BucketError>(listed)
         };
-        let mut listed = listing.await.inspect_err(|_| {
-            self.metrics.sync_failures.inc();
-            self.freshness.failed();
-            if !ledger.listed {
-                let mut state = State::clone(&self.state());
-                state.is_unlisted = true;
-                let before = served(&state);
-                self.install(state, SyncReport::default(), &before);
-            }
-        })?;
-        ledger.listed = true;
+        let mut listed = listing.await.inspect_err(failed)?;
+        let is_large = listed.values().map(|listing| listing.files.len()).sum::<usize>() > LARGE_OBJECTS;
         // A block that has lost only its `meta.json` stays served, and stays in the index, from which it is repaired.
+        let mut undescribed = BTreeSet::new();
         for listing in listed.values_mut().filter(|listing| !listing.is_complete()) {
-            let known = ledger.known.get(&listing.ulid).filter(|known| known.describes(listing));
+            let known = ledger.inventory.known.get(&listing.ulid);
+            let known = known.filter(|known| known.describes(listing));
             if let Some(size) = known.and_then(|known| known.files.get(META_FILE)) {
                 listing.files.insert(META_FILE.to_owned(), *size);
+                undescribed.insert(listing.ulid);
             }
         }
         let all = listed.len();
-        let complete: BTreeMap<Ulid, BlockListing> = listed
-            .into_iter()
-            .filter(|(_, listing)| listing.is_complete())
-            .collect();
+        listed.retain(|_, listing| listing.is_complete());
         let report = SyncReport {
-            partial: all - complete.len(),
+            partial: all - listed.len(),
             ..SyncReport::default()
         };
         let before = served(&self.state());
-        if complete.is_empty() {
-            self.forget_purged(&mut ledger).await;
+        if listed.is_empty() {
+            self.forget_purged(&mut ledger.inventory).await;
         }
-        if complete.is_empty() && self.is_suspiciously_empty(&mut ledger) {
-            let mut state = self.build_state(&ledger, &BTreeMap::new());
-            state.is_emptied = true;
-            self.freshness.listed(started, self.env.clock.monotonic());
-            return Ok(self.install(state, report, &before));
+        let is_emptied = listed.is_empty() && self.is_suspiciously_empty(ledger);
+        let (mut failures, mut whole) = Default::default();
+        if !is_emptied {
+            ledger.emptied = None;
+            failures = self.refresh_metadata(ledger, listed).await;
+            undescribed.extend(failures.keys());
+            whole = (self.revise_sources(&mut ledger.inventory, &undescribed).await).inspect_err(failed)?;
+            self.review_vanished(ledger).await;
         }
-        ledger.emptied = None;
-        let failures = self.refresh_metadata(&mut ledger, complete).await;
-        self.review_vanished(&mut ledger).await;
-        let state = self.build_state(&ledger, &failures);
-        let unloaded = self
-            .state()
-            .unreadable
-            .iter()
-            .filter(|(_, block)| block.content.is_some())
-            .map(|(ulid, _)| *ulid)
-            .collect();
-        self.install(state, report, &before);
-        self.freshness.listed(started, self.env.clock.monotonic());
-        self.save_metadata(&mut ledger);
-        if !failures.values().any(|(_, failure)| failure.transient) {
-            self.record_listing(started_at, &Vec::from_iter(ledger.known.keys().copied()));
-        }
-        let state = self.prepare(&unloaded).await;
+        let mut state = self.build_state(&ledger.inventory, &failures);
+        state.is_emptied = is_emptied;
+        let unloaded = self.state().unloaded_headers();
+        let mut followed = self.followed.lock().await;
+        *followed = None;
         let report = self.install(state, report, &before);
-        self.clean_cache(&ledger);
-        if self.settings.writes_manifest && failures.is_empty() {
-            let Ledger {
-                index, known, vanished, ..
-            } = &mut *ledger;
-            if let Err(error) = index.write(&*self.bucket, known, vanished, self.env.clock.now()).await {
-                tracing::warn!(%error, "cannot update the bucket's index; the next start will be slower");
+        drop(followed);
+        (ledger.listed, ledger.may_follow) = (Some((started_at, report)), is_large);
+        self.freshness.listed(started, self.env.clock.monotonic());
+        if is_emptied {
+            return Ok(report);
+        }
+        let known = std::mem::take(&mut ledger.inventory.known);
+        self.save_metadata(ledger, &known, None);
+        ledger.inventory.known = known;
+        if !failures.values().any(|failure| failure.transient) {
+            self.record_listing(started_at, ledger.inventory.known.keys(), None);
+        }
+        // Other gateways wait for the index, so it comes before the headers.
+        if self.settings.writes_manifest {
+            let Inventory { known, vanished, .. } = &ledger.inventory;
+            let mut written = (ledger.index.write(&*self.bucket, (known, &whole), vanished, started_at)).await;
+            let is_shared = is_large && self.freshness.interval().is_some() && !self.headers.is_bucket_local();
+            if let Some(shards) = written.as_mut().ok().filter(|_| is_shared) {
+                let failures = failures.into_iter();
+                let root = Root {
+                    listed: started_at,
+                    shards: std::mem::take(shards),
+                    failures: Vec::from_iter(failures.map(|(ulid, failure)| (ulid, failure.reason, failure.transient))),
+                    partial: report.partial,
+                    ..Root::default()
+                };
+                written = self.publish(ledger, root, started).await.and(written);
+            }
+            if let Err(error) = written {
+                tracing::warn!(%error, "cannot update the bucket's index; starts are slower, and every gateway lists");
             }
         }
+        let failed = self.prepare(&unloaded).await;
+        let report = self.install(self.state().without(failed), report, &before);
+        self.clean_cache(&ledger.inventory.known);
         Ok(report)
     }
 
     /// Reads the deletion requests that are new, and forgets those that were removed.
-    async fn sync_deletions(&self, ledger: &mut Ledger) -> Result<(), BucketError> {
+    pub(super) async fn sync_deletions(&self, inventory: &mut Inventory) -> Result<(), BucketError> {
         let ids = list_deletion_ids(&*self.bucket).await?;
-        ledger.deletions.retain(|request| ids.contains(&request.id()));
+        inventory.deletions.retain(|request| ids.contains(&request.id()));
         let is_new = |id: &Ulid| {
-            ledger
+            inventory
                 .deletions
                 .binary_search_by_key(id, |request| request.id())
                 .is_err()
@@ -222,9 +283,9 @@ impl Shared {
                 Err(error) => return Err(error),
             }
         }
-        ledger.deletions.extend(new);
-        ledger.deletions.sort_by_key(|request| request.id());
-        ledger.unreadable_deletions = unreadable;
+        inventory.deletions.extend(new);
+        inventory.deletions.sort_by_key(|request| request.id());
+        inventory.unreadable_deletions = unreadable;
         Ok(())
     }
 
@@ -232,14 +293,13 @@ impl Shared {
     /// were not marked for deletion.
     fn is_suspiciously_empty(&self, ledger: &mut Ledger) -> bool {
         let marked = |block: &Arc<ManifestBlock>| block.deletion_time.is_some();
-        let blocks = ledger.known.values().filter(|block| !marked(block)).count();
-        if blocks == 0 {
-            return false;
-        }
+        !ledger.inventory.known.values().all(marked) && self.is_within_empty_grace(ledger)
+    }
+
+    fn is_within_empty_grace(&self, ledger: &mut Ledger) -> bool {
         let now = self.env.clock.now();
         if ledger.emptied.is_none() {
             tracing::error!(
-                blocks,
                 "the bucket is empty but had blocks before: check that it is the right one and that it is mounted; \
                  responses warn until it has blocks again, for at most a day"
             );
@@ -250,63 +310,103 @@ impl Shared {
     /// Reads what has changed in the bucket's index. The first time, its blocks become the known ones; returns whether there
     /// were any.
     async fn read_index(&self, ledger: &mut Ledger) -> Result<bool, BucketError> {
-        let (known, is_first) = (&ledger.known, !ledger.indexed);
+        let (Inventory { known, vanished, .. }, is_first) = (&mut ledger.inventory, !ledger.indexed);
+        if is_first {
+            // A cancelled read may have left parts behind whose blocks were dropped.
+            ledger.index = Index::default();
+        }
         let keep = |block: Arc<ManifestBlock>| {
             let same = known.get(&block.meta.ulid).filter(|known| is_first && **known == block);
             is_first.then(|| same.cloned().unwrap_or(block))
         };
-        let recorded = ledger.index.refresh(&*self.bucket, &mut ledger.vanished, &keep).await?;
+        let recorded = ledger.index.refresh(&*self.bucket, vanished, &keep).await?;
         ledger.indexed = true;
         let Some(recorded) = recorded.filter(|_| is_first) else {
             return Ok(false);
         };
-        (ledger.known, ledger.known_at) = (recorded.blocks, recorded.seen);
+        (*known, ledger.known_at) = (recorded.blocks, recorded.seen);
         Ok(true)
     }
 
-    /// Updates `ledger` to match the listing. Returns the blocks whose `meta.json` cannot be read.
+    /// Updates `ledger` to match the listing. Returns the blocks whose `meta.json` cannot be read. What is known about
+    /// those stays, since it can repair them.
     async fn refresh_metadata(
         &self,
         ledger: &mut Ledger,
         complete: BTreeMap<Ulid, BlockListing>,
-    ) -> BTreeMap<Ulid, (BlockListing, Failure)> {
-        let now = self.env.clock.now();
+    ) -> BTreeMap<Ulid, Failure> {
+        let (Inventory { known, vanished, .. }, now) = (&mut ledger.inventory, self.env.clock.now());
         let seen = std::mem::replace(&mut ledger.known_at, now);
-        for (_, block) in ledger.known.iter().filter(|(ulid, _)| !complete.contains_key(ulid)) {
-            ledger.vanished.suspect(block, seen, now);
+        for (_, block) in known.extract_if(.., |ulid, _| !complete.contains_key(ulid)) {
+            vanished.suspect(&block, seen, now);
         }
-        ledger.known.retain(|ulid, _| complete.contains_key(ulid));
-        let reads = complete.into_values().map(|listing| {
-            let known = ledger.known.get(&listing.ulid).cloned();
-            async { (listing.ulid, self.refresh_block(known, listing).await) }
-        });
-        let reads: Vec<_> = reads.collect();
-        let mut reads = futures::stream::iter(reads).buffer_unordered(READS_IN_FLIGHT);
-        let mut failures = BTreeMap::new();
-        while let Some((ulid, outcome)) = reads.next().await {
+        let is_same = |known: &ManifestBlock, listing: &BlockListing| {
+            (known.files == listing.files && known.modified == listing.modified)
+                && known.deletion_time.is_some() == listing.is_marked_for_deletion()
+        };
+        let changed = complete
+            .into_values()
+            .filter_map(|listing| match known.get(&listing.ulid) {
+                Some(known) if is_same(known, &listing) => None,
+                known => Some((known.cloned(), listing)),
+            });
+        let reads =
+            futures::stream::iter(Vec::from_iter(changed)).map(|(known, listing)| self.refresh_block(known, listing));
+        let (mut reads, mut failures) = (reads.buffer_unordered(READS_IN_FLIGHT).boxed(), BTreeMap::new());
+        while let Some(outcome) = reads.next().await {
             match outcome {
-                Ok(block) => drop(ledger.known.insert(ulid, block)),
-                Err(failure) => {
-                    ledger.known.remove(&ulid);
-                    failures.insert(ulid, failure);
-                }
+                Ok(block) => drop(known.insert(block.meta.ulid, block)),
+                Err((ulid, failure)) => drop(failures.insert(ulid, failure)),
             }
         }
         failures
     }
 
+    /// Abridges the sources of old blocks, except around the missing ones and the `undescribed`, whose `meta.json` is lost.
+    /// Returns the blocks that were whole before.
+    async fn revise_sources(
+        &self,
+        inventory: &mut Inventory,
+        undescribed: &BTreeSet<Ulid>,
+    ) -> Result<Known, BucketError> {
+        let Inventory {
+            known,
+            vanished,
+            deletions,
+            ..
+        } = inventory;
+        vanished.forget(|block| {
+            known
+                .get(&block.meta.ulid)
+                .is_some_and(|found| found.deletion_time.is_none())
+        });
+        vanished.make_whole(&*self.bucket).await?;
+        let need = |ulid| match undescribed.contains(ulid) {
+            true => Need::Whole,
+            false => Need::Comparable,
+        };
+        let mut blocks = Vec::from_iter(known.iter().map(|(ulid, block)| (&block.meta, need(ulid))));
+        blocks.extend(vanished.all().map(|block| (&block.meta, Need::Whole)));
+        let mut whole = Known::new();
+        for meta in revise(&*self.bucket, blocks, deletions, self.env.clock.now()).await? {
+            let Some(block) = known.get_mut(&meta.ulid) else {
+                continue;
+            };
+            let revised = ManifestBlock {
+                meta,
+                files: block.files.clone(),
+                ..**block
+            };
+            let before = std::mem::replace(block, Arc::new(revised));
+            whole.extend((!is_abridged(&before.meta)).then_some((before.meta.ulid, before)));
+        }
+        Ok(whole)
+    }
+
     async fn review_vanished(&self, ledger: &mut Ledger) {
-        let present = Vec::from_iter(
-            ledger
-                .known
-                .values()
-                .map(|block| (&block.meta, block.deletion_time.is_some())),
-        );
-        if let Err(error) = ledger
-            .vanished
-            .review(&*self.bucket, ledger.index.exists(), &present)
-            .await
-        {
+        let Inventory { known, vanished, .. } = &mut ledger.inventory;
+        let present = Vec::from_iter(known.values().map(|block| (&block.meta, block.deletion_time.is_some())));
+        if let Err(error) = vanished.review(&*self.bucket, ledger.index.exists(), &present).await {
             tracing::warn!(%error, "cannot tell whether missing blocks were removed on purpose");
         }
     }
@@ -315,20 +415,15 @@ impl Shared {
         &self,
         known: Option<Arc<ManifestBlock>>,
         listing: BlockListing,
-    ) -> Result<Arc<ManifestBlock>, (BlockListing, Failure)> {
+    ) -> Result<Arc<ManifestBlock>, (Ulid, Failure)> {
         let size = |files: &BTreeMap<String, u64>| files.get(META_FILE).copied();
         let known = known.filter(|known| size(&known.files) == size(&listing.files));
         let time = known.as_ref().and_then(|known| known.deletion_time);
-        if let Some(known) = &known
-            && known.files == listing.files
-            && known.modified == listing.modified
-            && time.is_some() == listing.is_marked_for_deletion()
-        {
-            return Ok(Arc::clone(known));
-        }
         let meta = match known {
             Some(known) => Ok(known.meta.clone()),
-            None => read_meta(&*self.bucket, listing.ulid).await,
+            None => {
+                (read_meta(&*self.bucket, listing.ulid).await).map(|meta| abridge_alone(meta, self.env.clock.now()))
+            }
         };
         let mark = match (listing.is_marked_for_deletion(), time) {
             (false, _) => Ok(None),
@@ -337,10 +432,7 @@ impl Shared {
                 .await
                 .map(|mark| mark.map(|mark| mark.deletion_time)),
         };
-        let meta = match meta {
-            Ok(meta) => meta,
-            Err(error) => return Err((listing, error.into())),
-        };
+        let meta = meta.map_err(|error| (listing.ulid, error.into()))?;
         let deletion_time = match mark {
             Ok(time) => time,
             // An invalid mark still shows the intent to delete. Treat its delay as expired.
@@ -357,170 +449,15 @@ impl Shared {
         }))
     }
 
-    /// Classifies every known block and builds the new state, without accessing the bucket.
-    fn build_state(&self, ledger: &Ledger, failures: &BTreeMap<Ulid, (BlockListing, Failure)>) -> State {
-        let before = self.state();
-        let served: BTreeMap<Ulid, &Arc<RemoteBlock>> = before.blocks().map(|block| (block.ulid(), block)).collect();
-        let now = self.env.clock.now();
-        let metas = || ledger.known.values().map(|block| &block.meta);
-        let bytes = metas().map(|meta| BLOCK_BYTES + size_of_val(&meta.compaction.sources[..]));
-        (self.metadata).set(bytes.chain(before.blocks().map(|block| block.lineage_bytes())).sum());
-        let mut state = State {
-            unreadable_deletions: ledger.unreadable_deletions.clone(),
-            anchors: anchors(metas()),
-            writers: recent_writers(metas(), now),
-            stored_view: self.stored_view.get().cloned(),
-            ..State::default()
-        };
-        let ha_labels = self.ha_labels.read();
-        let streams = Streams::new(
-            &self.settings,
-            &ha_labels,
-            ledger.known.values().map(|block| &block.meta),
-        );
-        for (ulid, block) in &ledger.known {
-            let held = served.get(ulid).map(|held| Arc::clone(held));
-            match self.classify(
-                &streams,
-                &ledger.deletions,
-                block,
-                held,
-                before.unreadable.get(ulid),
-                now,
-            ) {
-                Verdict::Served(block) => state.by_tenant.entry(block.tenant.clone()).or_default().push(block),
-                Verdict::Hidden(why) => *state.hidden.entry(why).or_default() += 1,
-                Verdict::Unreadable(unreadable) => drop(state.unreadable.insert(*ulid, unreadable)),
-            }
-        }
-        let expected = ledger.vanished.expected.values().flatten();
-        let expected = expected.map(|block| (block, "a restore has not brought it yet, or its backup lacks it"));
-        let vanished = (ledger.vanished.blocks.values()).map(|block| (block, "it has vanished from the bucket"));
-        for (block, reason) in vanished.chain(expected) {
-            if self.exclusion(&block.meta, now).is_none()
-                && let Ok((tenant, visible)) = streams.owner(&block.meta)
-            {
-                let reason = format!("{reason}; `narthex tools bucket verify` names the remedies");
-                let (failure, owner) = (Failure::transient("vanished", reason), (tenant, block.meta.range()));
-                let mut unreadable = UnreadableBlock::new(failure, block.listing(), Some(owner));
-                unreadable.content = Some((visible, block.meta.compaction.sources.clone()));
-                state.unreadable.insert(block.meta.ulid, unreadable);
-            }
-        }
-        for (ulid, (listing, failure)) in failures {
-            let unreadable = UnreadableBlock::new(failure.clone(), listing.clone(), None);
-            state.unreadable.insert(*ulid, unreadable);
-        }
-        state
-    }
-
-    fn classify(
-        &self,
-        streams: &Streams<'_>,
-        requests: &[Arc<DeletionRequest>],
-        block: &Arc<ManifestBlock>,
-        held: Option<Arc<RemoteBlock>>,
-        unreadable: Option<&UnreadableBlock>,
-        now: Timestamp,
-    ) -> Verdict {
-        if let Some(why) = self.hidden_reason(block, now) {
-            return Verdict::Hidden(why);
-        }
-        let owner = match self.stored_view.get().map(Arc::as_ref) {
-            Some(StoredView::Whole) => streams.owner_or_all(&block.meta),
-            Some(StoredView::Own { .. }) | None => streams.owner(&block.meta),
-        };
-        if let (Some(view), Ok((tenant, _))) = (self.stored_view.get(), &owner)
-            && view.excludes(tenant, &block.meta)
-        {
-            return Verdict::Hidden(Hidden::NotSelected);
-        }
-        let deletions = BlockDeletions::new(requests, &block.meta);
-        if let (Some(held), Ok((_, visible)), Ok(deletions)) = (held, &owner, &deletions)
-            && held.deletions == *deletions
-            && held.is(block)
-            && held.visible == *visible
-        {
-            return Verdict::Served(held);
-        }
-        let listing = block.listing();
-        if let Some(unreadable) = unreadable.filter(|unreadable| !unreadable.transient && unreadable.listing == listing)
-        {
-            return Verdict::Unreadable(unreadable.clone());
-        }
-        let owner = match owner {
-            Ok(owner) => owner,
-            Err(failure) => {
-                return Verdict::Unreadable(UnreadableBlock {
-                    foreign: streams.is_foreign(&block.meta),
-                    ..UnreadableBlock::new(failure, listing, None)
-                });
-            }
-        };
-        let deletions = deletions.map_err(|error| Failure {
-            transient: true,
-            ..error.into()
-        });
-        match segment_sizes(&listing).and_then(|segments| Ok((segments, deletions?))) {
-            Ok((segments, deletions)) => Verdict::Served(Arc::new(RemoteBlock::new(
-                Arc::clone(block),
-                owner,
-                segments,
-                deletions,
-            ))),
-            Err(failure) => {
-                let owner_and_range = (owner.0, block.meta.range());
-                Verdict::Unreadable(UnreadableBlock::new(failure, listing, Some(owner_and_range)))
-            }
-        }
-    }
-
-    /// Returns the reason to hide a valid block, if any.
-    fn hidden_reason(&self, block: &ManifestBlock, now: Timestamp) -> Option<Hidden> {
-        let (meta, settings) = (&block.meta, &self.settings);
-        let delay = settings.deletion_marks_delay.as_millis() as i64;
-        let marked = block.deletion_time.map(|seconds| seconds.saturating_mul(1000));
-        if marked.is_some_and(|marked| now.saturating_sub(marked) >= delay) {
-            return Some(Hidden::Marked);
-        }
-        if block.listing().is_marked_no_query() {
-            return Some(Hidden::NoQuery);
-        }
-        let source = meta.thanos.as_ref().map_or("", |thanos| &*thanos.source);
-        // Compacted blocks skip the consistency delay, because their inputs are about to be deleted.
-        let is_compacted =
-            matches!(source, "compactor" | "compactor.repair" | "bucket.repair") || !meta.compaction.parents.is_empty();
-        // Use the earlier of the two times, since the writer's or the store's clock may be ahead of ours.
-        let made = i64::try_from(meta.ulid.timestamp_ms())
-            .unwrap_or(i64::MAX)
-            .min(block.modified);
-        let consistency_delay = settings.consistency_delay.as_millis() as i64;
-        if !is_compacted && consistency_delay > 0 && now.saturating_sub(made) < consistency_delay {
-            return Some(Hidden::Fresh);
-        }
-        self.exclusion(meta, now)
-    }
-
-    /// Returns why the settings leave a block to other gateways, if they do.
-    fn exclusion(&self, meta: &BlockMeta, now: Timestamp) -> Option<Hidden> {
-        let settings = &self.settings;
-        let min = settings.min_time.map_or(i64::MIN, |bound| bound.at(now));
-        let max = settings.max_time.map_or(i64::MAX, |bound| bound.at(now));
-        if !meta.range().overlaps(TimeRange::new(min, max)) {
-            return Some(Hidden::Outside);
-        }
-        (!settings.selector.selects(meta)).then_some(Hidden::NotSelected)
-    }
-
     /// Publishes `state` to queries, and reports how it differs from the blocks served `before` the sync.
-    fn install(&self, mut state: State, mut report: SyncReport, before: &BTreeSet<Ulid>) -> SyncReport {
+    pub(super) fn install(&self, mut state: State, mut report: SyncReport, before: &BTreeSet<Ulid>) -> SyncReport {
         for blocks in state.by_tenant.values_mut() {
             blocks.sort_by_key(|block| (block.meta().min_time, block.ulid()));
         }
         state.all.take();
         state.replaced = state.by_tenant.values().flat_map(|blocks| replaced(blocks)).collect();
         let now = served(&state);
-        report.blocks = now.len();
+        report.blocks = now.len() + state.unloaded.values().map(|summary| summary.blocks).sum::<usize>();
         report.added = now.difference(before).count();
         report.dropped = before.difference(&now).count();
         report.aside = state.unreadable.len();
@@ -530,7 +467,10 @@ impl Shared {
             (&previous.by_tenant, &previous.replaced),
             (&state.by_tenant, &state.replaced),
         );
-        state.reversals = previous.reversals.clone().after(old, new);
+        state.reversals = previous
+            .reversals
+            .clone()
+            .after(old, new, |tenant| !state.unloaded.contains_key(tenant));
         for (ulid, block) in &state.unreadable {
             if previous
                 .unreadable
@@ -574,9 +514,9 @@ impl Shared {
         }
     }
 
-    /// Loads the headers of the newest blocks and of those that failed before. Blocks whose header fails to load become
-    /// unreadable.
-    async fn prepare(&self, failed: &BTreeSet<Ulid>) -> State {
+    /// Loads the headers of the newest blocks and of those that failed before. Returns the blocks whose header
+    /// cannot be loaded.
+    pub(super) async fn prepare(&self, failed: &BTreeSet<Ulid>) -> Vec<(Arc<RemoteBlock>, Failure)> {
         let state = self.state();
         let preloaded = self.preloaded(&state);
         let needs = |block: &&Arc<RemoteBlock>| {
@@ -600,21 +540,8 @@ impl Shared {
         let work: Vec<_> = work.collect();
         let in_flight = self.settings.loads_in_flight.max(1);
         let outcomes: Vec<_> = futures::stream::iter(work).buffer_unordered(in_flight).collect().await;
-        let mut state = (*state).clone();
-        for (block, failure) in outcomes
-            .into_iter()
-            .filter_map(|(block, failure)| Some((block, failure?)))
-        {
-            let owner_and_range = (block.tenant.clone(), block.meta().range());
-            if let Some(blocks) = state.by_tenant.get_mut(&block.tenant) {
-                blocks.retain(|other| other.ulid() != block.ulid());
-            }
-            let mut unreadable = UnreadableBlock::new(failure, block.known.listing(), Some(owner_and_range));
-            unreadable.content = Some((block.visible.clone(), block.sources().to_vec()));
-            state.unreadable.insert(block.ulid(), unreadable);
-        }
-        state.by_tenant.retain(|_, blocks| !blocks.is_empty());
-        state
+        let failed = outcomes.into_iter();
+        failed.filter_map(|(block, failure)| Some((block, failure?))).collect()
     }
 }
 
@@ -629,10 +556,10 @@ impl Shared {
         }
     }
 
-    /// Removes the headers of blocks that are gone or hidden.
-    fn clean_cache(&self, ledger: &Ledger) {
+    /// Removes the headers of blocks that are gone, hidden or no longer loaded.
+    pub(super) fn clean_cache(&self, known: &Known) {
         let state = self.state();
-        let unreadable = state.unreadable.keys().filter_map(|ulid| ledger.known.get(ulid));
+        let unreadable = state.unreadable.keys().filter_map(|ulid| known.get(ulid));
         let kept = state.blocks().map(|block| &block.known).chain(unreadable);
         let ids = kept.flat_map(|block| shards_of(&block.meta).map(|shard| header_id(block.meta.ulid, shard)));
         let ids = BTreeSet::from_iter(ids);
@@ -656,26 +583,6 @@ impl Shared {
     }
 }
 
-fn served(state: &State) -> BTreeSet<Ulid> {
+pub(super) fn served(state: &State) -> BTreeSet<Ulid> {
     state.blocks().map(|block| block.ulid()).collect()
-}
-
-/// Returns the sizes of a block's segments, which must be numbered consecutively from 1.
-fn segment_sizes(listing: &BlockListing) -> Result<Vec<u64>, Failure> {
-    let prefix = format!("{CHUNKS_DIR}/");
-    let segments = listing
-        .files
-        .iter()
-        .filter_map(|(path, size)| Some((path.strip_prefix(&prefix)?, *size)))
-        .filter(|(name, _)| is_segment_name(name));
-    let mut sizes = Vec::new();
-    for (name, size) in segments {
-        let expected = segment_name(sizes.len() as u32);
-        if name != expected {
-            let reason = format!("chunk segment {expected} is missing, found {name}");
-            return Err(Failure::permanent("chunks", reason));
-        }
-        sizes.push(size);
-    }
-    Ok(sizes)
 }

@@ -4,6 +4,7 @@ mod absent;
 mod coverage;
 mod cost;
 mod damage;
+mod follow;
 mod headers;
 mod index;
 mod joined;

@@ -93,7 +93,7 @@ impl Deletions {
                     }));
                 }
             }
-            Message::Sync => _ = self.gateway.sync().await.map_err(text)?,
+            Message::Sync => _ = self.gateway.refresh().await.map_err(text)?,
             Message::Cancel {
                 request,
                 decision,
@@ -115,7 +115,7 @@ impl Deletions {
                 } else {
                     // Sync now, so that this member's queries reflect the change without waiting for the next periodic
                     // sync.
-                    let sync = async { self.gateway.sync().await.map_err(text) };
+                    let sync = async { self.gateway.refresh().await.map_err(text) };
                     drop(self.within(super::LOOKUP_TIMEOUT, sync).await);
                 }
             }

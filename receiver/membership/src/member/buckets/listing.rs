@@ -46,13 +46,14 @@ impl Membership {
         });
     }
 
-    /// Returns once every other member that responds has listed the bucket.
+    /// Returns once every other member that responds has listed the bucket, and other readers have had time to sync.
     pub(crate) async fn wait_until_listed(&self, sync_interval: Duration) {
-        // Separate store gateways and earlier releases cannot be asked, and list the bucket once in this time.
-        self.env.clock.sleep(sync_interval).await;
         let silence_max = sync_interval.saturating_mul(SILENT_INTERVALS);
         let members = self.peer_addresses().into_iter();
         join_all(members.map(|member| self.wait_for_listing(member, silence_max))).await;
+        // Separate store gateways and earlier releases cannot be asked. In this time they list the bucket, or read the
+        // index that the members have just written.
+        self.env.clock.sleep(sync_interval).await;
     }
 
     async fn wait_for_listing(&self, member: String, silence_max: Duration) {

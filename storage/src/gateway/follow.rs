@@ -1,0 +1,286 @@
+//! Follows the index that another gateway keeps current, instead of listing the bucket.
+//!
+//! A follower polls one small object, and holds the shards of the tenants that it has recently read. If the index is
+//! missing, damaged or overdue, it lists the bucket. If it may write, it then is the lister, and the others follow it.
+
+use super::{
+    Gateway, Shared, SyncReport,
+    root::{Current, Root},
+    state::State,
+    sync::{Inventory, Ledger, served},
+};
+use crate::bucket::{
+    BucketError, Manifest, ManifestBlock,
+    index::{CURRENT, ROOT, fingerprint, read_part, read_record, shard_of},
+    list_deletion_ids,
+};
+use futures::{StreamExt as _, TryStreamExt as _, future::select, stream};
+use model::{tenant::Tenant, time::TimeRange};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+use ulid::Ulid;
+
+/// A bucket with more objects than this takes several requests to list, and is worth following.
+pub(super) const LARGE_OBJECTS: usize = 1000;
+
+/// How long a tenant's blocks and their cached headers stay after its last read.
+const KEEP: Duration = Duration::from_secs(24 * 3600);
+
+/// The same after a read of all tenants.
+const KEEP_ALL: Duration = Duration::from_secs(600);
+
+/// How long a read waits for its tenant's shard. After that it warns, and the next poll loads the shard.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The allowance for timers and clocks in the age of a listing.
+const SLACK: Duration = Duration::from_secs(2);
+
+/// How much older than its upload the ID of a block from a running receiver or compactor is expected to be.
+const UPLOAD_MS: i64 = 1_800_000;
+
+const READS_IN_FLIGHT: usize = 16;
+
+/// The part of the index that a follower holds.
+#[derive(Default)]
+pub(super) struct Followed {
+    pub(super) root: Arc<Root>,
+    /// The loaded shards, each with the fingerprint that the root had for it.
+    shards: BTreeMap<String, (u64, Manifest)>,
+    /// The blocks of `shards`, and the deletion requests.
+    inventory: Inventory,
+}
+
+impl Gateway {
+    /// Like [`Self::sync`], but in a large bucket it reads the index of the gateway that lists it, if that is current. The
+    /// result may then be two sync intervals old. It needs [`Self::expect_sync_every`].
+    pub async fn refresh(&self) -> Result<SyncReport, BucketError> {
+        self.shared.refresh().await
+    }
+
+    /// Loads the blocks of `tenant`, which may be [`Tenant::all`]. Queries do so themselves, but after [`Self::refresh`]
+    /// the methods that return blocks know only the loaded ones.
+    pub async fn load(&self, tenant: &Tenant) {
+        self.shared.load(tenant, TimeRange::ALL).await;
+    }
+}
+
+impl Shared {
+    pub(super) async fn refresh(&self) -> Result<SyncReport, BucketError> {
+        let mut ledger = self.syncing.lock().await;
+        let is_first = self.begin(&mut ledger);
+        if ledger.may_follow && !self.headers.is_bucket_local() {
+            match Box::pin(self.follow(&mut ledger, is_first)).await {
+                Ok(Some(report)) => return Ok(report),
+                Err(error) if !error.is_not_found() => {
+                    tracing::warn!(%error, "cannot follow the bucket's index; listing the bucket");
+                }
+                _ => {}
+            }
+            ledger.may_follow = !is_first;
+        }
+        Box::pin(self.list(&mut ledger, is_first)).await
+    }
+
+    /// Returns the age of another gateway's listing, if it is recent enough to follow.
+    fn age_of(&self, ledger: &mut Ledger, current: Current) -> Option<Duration> {
+        let (interval, clock) = (self.freshness.interval()?, &self.env.clock);
+        // The time since this process first read it bounds the age even if the lister's clock is ahead.
+        ledger.current.take_if(|(known, _)| *known != current);
+        let (_, first_read) = *ledger.current.get_or_insert((current, clock.monotonic()));
+        let apart = Duration::from_millis(clock.now().abs_diff(current.listed));
+        let age = apart.max(clock.monotonic().saturating_sub(first_read) + current.took);
+        let limit = (interval * 3 / 2).saturating_add(current.took.saturating_mul(2)) + SLACK;
+        (ledger.id != Some(current.lister) && age <= limit).then_some(age)
+    }
+
+    /// Whether a recently made block has changed since the listing. A new process checks that, because it may replace a
+    /// lister that uploaded its last blocks and stopped.
+    async fn has_recent_upload(&self, current: Current) -> Result<bool, BucketError> {
+        let first = Ulid::from_parts(current.listed.saturating_sub(UPLOAD_MS).max(0) as u64, 0);
+        let mut objects = self.bucket.list_with_offset(None, &first.to_string().into());
+        let mut foreign = 0;
+        while let Some(object) = objects
+            .try_next()
+            .await
+            .map_err(BucketError::store("list the bucket"))?
+        {
+            let directory = object.location.as_ref().split('/').next();
+            let is_block = directory.is_some_and(|name| Ulid::from_string(name).is_ok());
+            foreign += usize::from(!is_block);
+            // Stores round the time down to seconds.
+            if is_block && object.last_modified.timestamp_millis() + 1000 > current.listed {
+                return Ok(true);
+            }
+            if foreign > LARGE_OBJECTS / 2 {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Syncs from the index. Returns `None` if it is not current.
+    async fn follow(&self, ledger: &mut Ledger, is_first: bool) -> Result<Option<SyncReport>, BucketError> {
+        let current: Current = read_record(&*self.bucket, CURRENT).await?;
+        let Some(age) = self.age_of(ledger, current) else {
+            return Ok(None);
+        };
+        let started = self.env.clock.monotonic().saturating_sub(age);
+        let is_older = |own: i64| current.listed < own.saturating_add(SLACK.as_millis() as i64);
+        if let Some((_, report)) = ledger.listed.filter(|(own, _)| is_older(*own)) {
+            // This process has listed since. It waits for the other's next listing, or both would go on listing.
+            let requests = BTreeSet::from_iter(ledger.inventory.deletions.iter().map(|request| request.id()));
+            let is_same = list_deletion_ids(&*self.bucket).await? == requests;
+            return Ok((is_same && self.is_current(&self.state())).then_some(report));
+        }
+        if is_first && self.has_recent_upload(current).await? {
+            return Ok(None);
+        }
+        let known = self.followed.lock().await.as_ref().map(|known| known.root.clone());
+        let root = match known.filter(|root| root.version == current.root) {
+            Some(root) => root,
+            None => Arc::new(read_record(&*self.bucket, ROOT).await?),
+        };
+        if root.version != current.root && root.listed < current.listed {
+            return Ok(None);
+        }
+        self.sync_deletions(&mut ledger.inventory).await?;
+
+        let before = served(&self.state());
+        let mut guard = self.followed.lock().await;
+        let read = self.read_shards(guard.as_ref(), &root, &ledger.inventory.known).await?;
+        let followed = guard.get_or_insert_default();
+        followed.root = root.clone();
+        followed.inventory.deletions.clone_from(&ledger.inventory.deletions);
+        (followed.inventory.unreadable_deletions).clone_from(&ledger.inventory.unreadable_deletions);
+        ledger.forget_blocks();
+        let unloaded = self.state().unloaded_headers();
+        self.install_followed(followed, read);
+        self.freshness.listed(started, started + current.took);
+        let known = followed.inventory.known.clone();
+        drop(guard);
+
+        self.save_metadata(ledger, &known, Some(&root));
+        if !root.failures.iter().any(|(.., transient)| *transient) {
+            self.record_listing(current.listed, known.keys(), Some(&root));
+        }
+        // Reads may load further shards meanwhile.
+        let failed = self.prepare(&unloaded).await;
+        let guard = self.followed.lock().await;
+        let report = SyncReport {
+            partial: root.partial,
+            ..SyncReport::default()
+        };
+        let report = self.install(self.state().without(failed), report, &before);
+        self.clean_cache(guard.as_ref().map_or(&known, |followed| &followed.inventory.known));
+        Ok(Some(report))
+    }
+
+    /// The tenants of `root` whose shards this process does not need.
+    fn idle_tenants<'a>(&self, root: &'a Root) -> impl Iterator<Item = &'a String> + use<'a> {
+        let (mut used, now) = (self.used.lock(), self.env.clock.monotonic());
+        used.retain(|tenant, at| now.saturating_sub(*at) < if tenant.is_all() { KEEP_ALL } else { KEEP });
+        let needs_all = root.settings != self.summary_settings() || used.contains_key(&Tenant::all());
+        let used = BTreeSet::from_iter(used.keys().map(ToString::to_string));
+        (root.tenants.keys()).filter(move |tenant| !needs_all && !used.contains(*tenant))
+    }
+
+    /// Returns the shards that this process needs, with `None` for those that `followed` has. Blocks that it or `known`
+    /// has already are shared.
+    async fn read_shards(
+        &self,
+        followed: Option<&Followed>,
+        root: &Root,
+        known: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+    ) -> Result<Vec<(String, Option<(u64, Manifest)>)>, BucketError> {
+        let idle = BTreeSet::from_iter(self.idle_tenants(root).map(|tenant| shard_of(Some(tenant))));
+        let known = followed.map_or(known, |followed| &followed.inventory.known);
+        let needed = root.shards.iter().filter(|(name, _)| !idle.contains(*name));
+        let reads = Vec::from_iter(needed.map(|(name, &version)| async move {
+            let held = followed.and_then(|followed| followed.shards.get(name));
+            if held.is_some_and(|(held, _)| *held == version) {
+                return Ok((name.clone(), None));
+            }
+            let mut shard = read_part(&*self.bucket, name).await?;
+            if fingerprint(&shard.blocks) != version && shard.written <= root.listed {
+                return Err(BucketError::invalid(
+                    &name.as_str().into(),
+                    "the shard is older than the root",
+                ));
+            }
+            for block in &mut shard.blocks {
+                if let Some(same) = known.get(&block.meta.ulid).filter(|known| *known == block) {
+                    *block = same.clone();
+                }
+            }
+            Ok((name.clone(), Some((version, shard))))
+        }));
+        stream::iter(reads).buffered(READS_IN_FLIGHT).try_collect().await
+    }
+
+    /// Replaces the shards of `followed` with the result of [`Self::read_shards`], and serves their blocks.
+    fn install_followed(&self, followed: &mut Followed, read: Vec<(String, Option<(u64, Manifest)>)>) {
+        let mut held = std::mem::take(&mut followed.shards);
+        let shards = (read.into_iter()).filter_map(|(name, shard)| Some((name.clone(), shard.or(held.remove(&name))?)));
+        followed.shards = shards.collect();
+        let inventory = &mut followed.inventory;
+        (inventory.known, inventory.vanished) = Default::default();
+        for (name, (_, shard)) in &followed.shards {
+            let present = shard.blocks.iter().filter(|block| !block.has_vanished());
+            (inventory.known).extend(present.map(|block| (block.meta.ulid, block.clone())));
+            let expected = shard.blocks.iter().filter(|block| block.is_expected());
+            (inventory.vanished.expected).insert(name.clone(), expected.cloned().collect());
+            inventory.vanished.adopt(shard);
+        }
+        let mut state = self.build_state(inventory, &followed.root.failures());
+        state.summarise(&followed.root, |shard| followed.shards.contains_key(shard));
+        let report = SyncReport {
+            partial: followed.root.partial,
+            ..SyncReport::default()
+        };
+        self.install(state, report, &BTreeSet::new());
+    }
+
+    /// Notes a read of `tenant`, and loads its blocks if they are needed for `range`. A failure shows in the state's
+    /// warnings.
+    pub(super) async fn load(&self, tenant: &Tenant, range: TimeRange) {
+        let state = self.state();
+        let is_lacking = state.unloaded_of(tenant, range).next().is_some();
+        if is_lacking || tenant.is_all() || state.by_tenant.contains_key(tenant) {
+            self.used.lock().insert(tenant.clone(), self.env.clock.monotonic());
+        }
+        if is_lacking && self.is_current(&state) {
+            let load = Box::pin(self.load_used(tenant, range));
+            select(load, self.env.clock.sleep(LOAD_TIMEOUT)).await;
+        }
+    }
+
+    /// Loads the shards of all waiting reads together. If the index fails, the bucket is listed.
+    async fn load_used(&self, tenant: &Tenant, range: TimeRange) {
+        let is_loaded = || self.state().unloaded_of(tenant, range).next().is_none();
+        let mut guard = self.followed.lock().await;
+        let Some(followed) = guard.as_mut().filter(|_| !is_loaded()) else {
+            return;
+        };
+        match self.read_shards(Some(followed), &followed.root, &BTreeMap::new()).await {
+            Ok(read) => return self.install_followed(followed, read),
+            Err(error) => tracing::warn!(%error, "cannot load a tenant's blocks from the index; listing the bucket"),
+        }
+        drop(guard);
+        let mut ledger = self.syncing.lock().await;
+        if !is_loaded() && !self.freshness.has_failed() {
+            let _ = Box::pin(self.list(&mut ledger, false)).await;
+        }
+    }
+}
+
+impl State {
+    /// Adds what `root` says about the bucket, and about the tenants whose shard is not loaded.
+    pub(super) fn summarise(&mut self, root: &Root, is_loaded: impl Fn(&str) -> bool) {
+        let unloaded = (root.tenants.iter()).filter(|(tenant, _)| !is_loaded(&shard_of(Some(tenant))));
+        let unloaded = unloaded.filter_map(|(tenant, summary)| Some((Tenant::new(tenant).ok()?, summary.clone())));
+        (self.unloaded, self.anchors) = (Arc::new(HashMap::from_iter(unloaded)), root.anchors.clone());
+    }
+}
