@@ -226,7 +226,7 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) run --release -p loadtest --example soak
 
-rehearsal: peers ## a Prometheus HA pair pushes to six members through restarts, stalls, scaling and rollouts; fails on a dropped sample or a failed query (a quarter of an hour)
+rehearsal: peers ## a Prometheus HA pair pushes to six members on a year-old bucket through restarts, stalls, scaling and rollouts; fails on a dropped sample, a failed query, or a wrong 30-day graph or rule (a quarter of an hour)
 	$(CARGO) test --release --test e2e cluster::rehearsal::ordinary_operation_at -- --ignored --nocapture
 
 overload: peers build ## a quiet tenant beside one that explodes a label, floods a backlog and reads heavily, on a ring with 512 MiB per node (15 minutes)

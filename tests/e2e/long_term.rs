@@ -11,3 +11,4 @@ mod export;
 mod model;
 mod cancellation;
 mod slo;
+pub(crate) mod aged;

@@ -1,5 +1,6 @@
 //! Runs Narthex's main job as users do: a Prometheus HA pair pushes through a proxy to a ring, while targets are
-//! replaced and an operator works on the ring. No sample may be dropped, and no strict query may fail.
+//! replaced and an operator works on the ring. The bucket is aged. No sample may be dropped, no strict query may fail,
+//! and graphs and rules over 30 days must have the known values.
 //!
 //! `loadtest/README.md` describes the run.
 
@@ -12,12 +13,14 @@ mod site;
 mod history;
 mod pair;
 mod dashboards;
+mod months;
 mod memory;
 mod operations;
 mod compare;
 
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::s3::{self, Bucket};
+use months::Months;
 use observe::{Stop, all, step, until};
 use pair::Pair;
 use plan::Plan;
@@ -30,7 +33,7 @@ use std::{
 use targets::Targets;
 
 /// Performs the operator's work while targets are replaced and dashboards are refreshed.
-fn operate(plan: &Plan, site: &mut Site, pair: &Pair, history: &history::History) -> Result<()> {
+fn operate(plan: &Plan, site: &mut Site, pair: &Pair, history: &history::History, months: &Months<'_>) -> Result<()> {
     let (stop, rollouts, front) = (Stop::default(), AtomicUsize::new(0), site.proxy.plain.clone());
     let wait_rollouts = |count: usize| {
         until("targets are replaced", || {
@@ -59,21 +62,25 @@ fn operate(plan: &Plan, site: &mut Site, pair: &Pair, history: &history::History
     thread::scope(|scope| {
         let replacing = scope.spawn(|| stop.after(|| pair.replace_targets(plan, &front, &rollouts, &stop)));
         let querying = scope.spawn(|| dashboards::refresh(plan, &front, history, &stop));
+        let watching = scope.spawn(|| months.watch(&stop));
         let worked = stop.after(&mut work);
-        let others = [replacing, querying].map(|thread| thread.join().expect("the thread does not panic"));
+        let others = [replacing, querying, watching].map(|thread| thread.join().expect("the thread does not panic"));
         all([worked].into_iter().chain(others))
     })
 }
 
 fn run(plan: &Plan, dir: &Path, bucket: &Bucket) -> Result<()> {
+    let past = step("ageing the bucket", || months::age_bucket(plan, bucket))?;
     let mut site = Site::new(plan, dir, bucket)?;
     let history = step("founding the ring", || history::found_ring(&mut site))?;
+    let months = step("adding 30-day rules", || Months::start(plan, &site, past))?;
     let pair = Pair::start(plan, &site, Targets::serve(plan)?)?;
     let outcome = step("first scrapes", || pair.begin(plan, &site.proxy.plain)).and_then(|()| {
         all([
-            operate(plan, &mut site, &pair, &history),
+            operate(plan, &mut site, &pair, &history, &months),
             site.check_background_work(),
             step("last scrapes", || pair.end()),
+            step("30-day rules and the whole history", || months.check_all()),
             pair.check_load(plan),
             pair.check_nothing_failed(),
             step("comparison", || compare::compare(&pair, &site.proxy.plain)),

@@ -34,15 +34,17 @@ fn show(api: &mut Api, query: &str, is_graph: bool) -> Result<()> {
     Ok(())
 }
 
-/// Queries until `stop` is set, and then fails if any query did. No query is repeated.
-pub(super) fn refresh(plan: &Plan, ring: &Url, history: &History, stop: &Stop) -> Result<()> {
-    let (mut api, mut sent, mut failures, mut longest) = (strict_api(ring), 0, Vec::new(), Duration::ZERO);
+/// Calls `check` with the number of each round until `stop` is set, and then fails if any round did.
+pub(super) fn repeat(
+    what: &str,
+    pause: Duration,
+    stop: &Stop,
+    mut check: impl FnMut(usize) -> Result<()>,
+) -> Result<()> {
+    let (mut sent, mut failures, mut longest) = (0, Vec::new(), Duration::ZERO);
     while !stop.is_set() {
         let (time, started) = (time_of_day(), Instant::now());
-        let outcome = match PANELS.get(sent % (PANELS.len() + 1)) {
-            Some(query) => show(&mut api, query, sent % 2 == 0),
-            None => history.check(&mut api),
-        };
+        let outcome = check(sent);
         let taken = started.elapsed();
         failures.extend(
             outcome
@@ -50,11 +52,22 @@ pub(super) fn refresh(plan: &Plan, ring: &Url, history: &History, stop: &Stop) -
                 .map(|error| format!("{time}, after {taken:.1?}: {error:#}")),
         );
         (sent, longest) = (sent + 1, longest.max(taken));
-        stop.pause(Instant::now() + plan.query_pause);
+        stop.pause(Instant::now() + pause);
     }
     let failed = failures.len();
-    println!("{failed} of {sent} strict queries failed; the longest took {longest:.1?}");
+    println!("{failed} of {sent} {what} failed; the longest took {longest:.1?}");
     failures.truncate(FAILURES_SHOWN);
-    ensure!(failed == 0, "{failed} strict queries failed:\n{}", failures.join("\n"));
+    ensure!(failed == 0, "{failed} {what} failed:\n{}", failures.join("\n"));
     Ok(())
+}
+
+/// Queries until `stop` is set, and then fails if any query did. No query is repeated.
+pub(super) fn refresh(plan: &Plan, ring: &Url, history: &History, stop: &Stop) -> Result<()> {
+    let mut api = strict_api(ring);
+    repeat("strict queries", plan.query_pause, stop, |sent| {
+        match PANELS.get(sent % (PANELS.len() + 1)) {
+            Some(query) => show(&mut api, query, sent % 2 == 0),
+            None => history.check(&mut api),
+        }
+    })
 }

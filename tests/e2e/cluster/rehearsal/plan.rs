@@ -39,6 +39,10 @@ pub(super) struct Plan {
     pub(super) query_pause: Duration,
     /// `--store.sync-interval`, for which drains and repairs wait.
     pub(super) sync_interval: Duration,
+    /// The days of history that the bucket has at the start.
+    pub(super) aged_days: i64,
+    /// The tenants that have this history.
+    pub(super) aged_tenants: usize,
 }
 
 pub(super) const SHORT: Plan = Plan {
@@ -49,6 +53,8 @@ pub(super) const SHORT: Plan = Plan {
     rollouts_min: 6,
     query_pause: Duration::from_millis(200),
     sync_interval: Duration::from_secs(5),
+    aged_days: 45,
+    aged_tenants: 2,
 };
 
 pub(super) const LONG: Plan = Plan {
@@ -59,6 +65,8 @@ pub(super) const LONG: Plan = Plan {
     rollouts_min: 8,
     query_pause: Duration::from_millis(500),
     sync_interval: Duration::from_secs(60),
+    aged_days: 365,
+    aged_tenants: 20,
 };
 
 impl Plan {

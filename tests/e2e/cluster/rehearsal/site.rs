@@ -1,13 +1,16 @@
 //! The deployment, set up as in `docs/deploy/ring.md`: members in three zones with TLS, tokens, limits and rules, a
 //! compactor and the proxy.
 
-use crate::cluster::{
-    rehearsal::{
-        observe::{Metrics, TIMEOUT, until},
-        plan::{COPIES, MEMORY_MIB, Plan, ring_size_max},
-        proxy::Proxy,
+use crate::{
+    cluster::{
+        rehearsal::{
+            observe::{Metrics, TIMEOUT, until},
+            plan::{COPIES, MEMORY_MIB, Plan, ring_size_max},
+            proxy::Proxy,
+        },
+        ring::Node,
     },
-    ring::Node,
+    long_term::aged::bucket::RETENTION,
 };
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{
@@ -163,7 +166,8 @@ impl Site {
         let compactor = launch("compactor".to_owned(), "compact")?
             .with("--wait")
             .with(&format!("--wait-interval={sync}s"))
-            .with("--consistency-delay=0s");
+            .with("--consistency-delay=0s")
+            .with(RETENTION);
         let site = Self {
             dir: dir.to_owned(),
             nodes: members.into_iter().map(node).collect(),
