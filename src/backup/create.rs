@@ -3,17 +3,18 @@
 use super::{
     copy::{BLOCKS_IN_FLIGHT, Checksum, block_files, copy_block, delete, get_optional, is_not_found, put},
     identity,
-    inventory::{Block, Inventory},
-    manifest::{self, Entry, Manifest, is_unchanged},
+    inventory::{Block, READS_IN_FLIGHT},
+    manifest::{self, CONTENT_DIR, Entry, Manifest, Stamp, is_unchanged},
     objects::{self, OBJECTS_IN_FLIGHT, RULES_DIR, delete_all},
     prune,
     recheck::{self, Unread},
+    survey::{Health, Live, Survey},
     undo::{self, Undo},
 };
 use crate::backup_guard::{MARKER, is_backup_bucket};
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use model::{env::Env, time::Timestamp};
+use model::env::Env;
 use object_store::{ObjectStore, path::Path};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use std::{
 };
 use storage::{
     block::{BlockMeta, META_FILE},
-    bucket::{BlockListing, NoCompactMark, block_object, list_blocks, removed_blocks, vanished_blocks, write_mark},
+    bucket::{BlockListing, NoCompactMark, block_object, list_blocks, vanished_blocks, write_mark},
     compact::{CompactError, QUARANTINE_REASON, find_damage, recover_metas},
 };
 use ulid::Ulid;
@@ -37,20 +38,28 @@ enum State {
     Unknown,
 }
 
+/// What a backup has done about a block.
+enum Secured {
+    Kept(Entry, State),
+    Copied(Entry, State),
+    /// Neither bucket has all its files. The `meta.json` is there if it is valid.
+    Lost(String, Option<Box<BlockMeta>>),
+    /// The block was deleted after the listing.
+    Gone,
+}
+
 /// A backup in progress.
 pub(crate) struct Backup<'a> {
     env: &'a Env,
     /// Where blocks without checksums are decoded.
     scratch: &'a std::path::Path,
-    /// The [`Manifest::verified`] blocks of the earlier backups, each with the time at which it was last read.
-    verified: BTreeMap<Ulid, Timestamp>,
-    /// The newest earlier backup of each source.
-    last: BTreeMap<Option<Ulid>, Manifest>,
+    /// The backup before this one; empty if there is none.
+    last: Manifest,
     /// The bytes of earlier copies to read again.
     pub(crate) verify_bytes: u64,
     pub(crate) unread: Unread,
     /// The last listing of the target.
-    pub(crate) stored: Inventory,
+    pub(crate) stored: BTreeMap<Ulid, BlockListing>,
     source: &'a Arc<dyn ObjectStore>,
     target: &'a dyn ObjectStore,
     pub(crate) manifest: Manifest,
@@ -94,23 +103,15 @@ impl<'a> Backup<'a> {
         // The newest backup must sort last, also after the clock was set back.
         let ids = Manifest::ids(target).await?;
         let after_newest = (ids.last()).map(|newest| Ulid::from_parts(newest.timestamp_ms() + 1, id.random()));
-        let (mut verified, mut last) = (BTreeMap::new(), BTreeMap::new());
-        for id in ids {
-            // An unreadable manifest only means that its blocks are verified again.
-            if let Ok(earlier) = Manifest::read(target, id).await {
-                let checked = |block| earlier.checked.get(block).copied().unwrap_or(id.timestamp_ms() as i64);
-                verified.extend(earlier.verified.iter().map(|block| (*block, checked(block))));
-                last.insert(earlier.source, earlier);
-            }
-        }
+        let identity = identity::read(source).await.unwrap_or_default();
+        let last = Manifest::read_last(target, &ids, identity).await;
         Ok(Self {
             env,
             scratch,
-            verified,
-            last,
+            last: last.unwrap_or_else(|| Manifest::new(Ulid::nil())),
             verify_bytes: 0,
             unread: Unread::default(),
-            stored: Inventory::default(),
+            stored: BTreeMap::new(),
             source,
             target,
             manifest: Manifest::new(id.max(after_newest.unwrap_or(id))),
@@ -122,33 +123,37 @@ impl<'a> Backup<'a> {
     /// uploaded, is not in the source.
     pub(crate) async fn run(&mut self, uploaded: &[Ulid], staged: &Undo) -> Result<()> {
         // Readers go on serving a block that has lost its `meta.json`, but it would pass for an unfinished upload here.
-        let mut partial = list_blocks(self.source).await?;
-        partial.retain(|_, listing| !listing.is_complete() && !listing.is_marked_for_deletion());
-        if let Err(error) = recover_metas(self.source, &Vec::from_iter(partial.values())).await {
+        let listed = list_blocks(self.source).await?;
+        let partial = (listed.values()).filter(|listing| !listing.is_complete() && !listing.is_marked_for_deletion());
+        if let Err(error) = recover_metas(self.source, &Vec::from_iter(partial)).await {
             self.manifest
                 .problems
                 .push(format!("a block without {META_FILE} cannot be repaired: {error}"));
         }
-        let mut listing = Inventory::read(self.source, &Inventory::default()).await?;
-        let removed = removed_blocks(self.source).await?;
-        let is_missing = |id: &&Ulid| !listing.has_source(**id) && !removed.contains(id);
-        let missing = Vec::from_iter(uploaded.iter().filter(is_missing).copied());
+        let mut listing = Survey::of(self.source, listed, &Survey::default(), &self.last).await?;
+        let mut missing = BTreeSet::from_iter(uploaded.iter().copied());
+        listing.retain_missing(self.source, &mut missing).await?;
         for _ in 0..ROUNDS_MAX {
             let before = listing;
-            listing = Inventory::read(self.source, &before).await?;
-            if !is_settled(&before, &listing) {
+            listing = Survey::of(self.source, list_blocks(self.source).await?, &before, &self.last).await?;
+            if !listing.is_settled(self.source, &before).await? {
                 continue;
             }
-            if let Some(id) = missing.iter().find(|id| !listing.has_source(**id)) {
+            drop(before);
+            listing.retain_missing(self.source, &mut missing).await?;
+            if let Some(id) = missing.first() {
                 bail!(
                     "block {id}, which the server has just uploaded, is not in the source bucket; name the server's bucket"
                 );
             }
-            listing.find_orphans(self.source).await?;
+            self.manifest.marked = listing.find_orphans(self.source, &self.last).await?;
+            self.check_copies(&listing).await?;
             // Copy the small objects after listing the blocks, so that the backup has every deletion request older than
             // a listed block.
             self.copy_objects(&listing).await?;
             if self.copy_blocks(&listing).await? {
+                drop(listing);
+                self.stored.clear();
                 undo::back_up((self.source, self.target), staged, &mut self.manifest).await?;
                 match identity::establish(self.source, self.manifest.id).await {
                     Ok(id) => self.manifest.source = Some(id),
@@ -157,10 +162,13 @@ impl<'a> Backup<'a> {
                     }
                 }
                 self.note_vanished().await?;
-                drop((before, listing));
-                self.stored = Inventory::read(self.target, &self.stored).await?;
-                let last = self.last.get(&self.manifest.source);
-                self.manifest.retired = prune::retired(self.source, &self.stored, &self.manifest, last).await?;
+                self.stored = list_blocks(self.target).await?;
+                for (id, entry) in &mut self.manifest.blocks {
+                    let copy = self.stored.get(id).filter(|_| self.manifest.verified.contains(id));
+                    entry.copy = copy.map(Stamp::of);
+                }
+                let stores = (&**self.source, self.target);
+                prune::account_for_others(stores, &self.stored, &mut self.manifest, &self.last).await?;
                 return self.finish().await;
             }
         }
@@ -180,22 +188,63 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// Warns if copies that the last backup needs are gone.
-    fn check_last_backup(&self) {
-        let is_whole = |id: &&Ulid| self.stored.blocks.get(id).is_some_and(|block| block.whole().is_ok());
-        for last in self.last.values() {
-            let (id, count) = (last.id, last.blocks.keys().filter(|id| !is_whole(id)).count());
-            if count > 0 {
-                tracing::warn!("backup {id} has lost {count} blocks, as through an expiry rule of the backup bucket");
-            }
+    /// The listing of the copy of a block, if it has not changed since the last backup found it intact.
+    fn trusted_copy(&self, id: Ulid) -> Option<&BlockListing> {
+        let stamp = self.last.blocks.get(&id)?.copy?;
+        self.stored.get(&id).filter(|copy| Stamp::of(copy) == stamp)
+    }
+
+    /// The block's entry in the last backup, if neither the block nor its copy has changed since.
+    fn unchanged_entry(&self, block: &Live) -> Option<&Entry> {
+        let entry = self.last.blocks.get(&self.trusted_copy(block.listing.ulid)?.ulid)?;
+        (entry.original == Some(Stamp::of(&block.listing))).then_some(entry)
+    }
+
+    async fn read_copy(&self, id: Ulid) -> Result<Option<Block>> {
+        match self.stored.get(&id).filter(|copy| copy.is_complete()) {
+            Some(copy) => Ok(Block::read(self.target, copy.clone()).await?),
+            None => Ok(None),
         }
     }
 
-    async fn copy_objects(&mut self, listing: &Inventory) -> Result<()> {
+    /// Lists the target, warns if copies that the last backup needs are gone, and chooses the copies to read again.
+    async fn check_copies(&mut self, listing: &Survey) -> Result<()> {
+        self.stored = list_blocks(self.target).await?;
+        let changed = self.last.blocks.keys().filter(|id| self.trusted_copy(**id).is_none());
+        let is_lost = async |id: &Ulid| anyhow::Ok(self.read_copy(*id).await?.is_none_or(|copy| copy.whole().is_err()));
+        let checks = stream::iter(changed.map(is_lost)).buffer_unordered(READS_IN_FLIGHT);
+        let lost: Vec<_> = checks.try_collect().await?;
+        if let (id, count @ 1..) = (self.last.id, lost.into_iter().filter(|is_lost| *is_lost).count()) {
+            tracing::warn!("backup {id} has lost {count} blocks, as through an expiry rule of the backup bucket");
+        }
+        let sound = listing
+            .live
+            .iter()
+            .filter(|(_, block)| block.health != Health::Quarantined);
+        let trusted = sound.filter_map(|(id, _)| self.trusted_copy(*id).zip(self.last.checked.get(id).copied()));
+        self.unread = recheck::unread(self.target, trusted.collect(), self.verify_bytes).await?;
+        Ok(())
+    }
+
+    async fn copy_objects(&mut self, listing: &Survey) -> Result<()> {
         let (source, target) = (self.source, self.target);
         let mut paths = objects::deletions(source).await?;
         paths.extend(objects::list(source, RULES_DIR).await?);
-        paths.extend(listing.live().flat_map(|block| objects::marks(block)));
+        let (contents, mut kept) = (
+            BTreeSet::from_iter(objects::list(target, CONTENT_DIR).await?),
+            Vec::new(),
+        );
+        for (id, block) in &listing.live {
+            let is_trusted = self.unread.blocks.contains(id) && self.unchanged_entry(block).is_some();
+            for path in objects::marks(&block.listing, block.health == Health::Quarantined) {
+                match self.last.objects.get(path.as_ref()) {
+                    Some(digest) if is_trusted && contents.contains(&manifest::content_path(digest)) => {
+                        kept.push((path.to_string(), digest.clone()));
+                    }
+                    _ => paths.push(path),
+                }
+            }
+        }
         let copy = async |path: Path| {
             let Some(content) = get_optional(source, &path).await? else {
                 return anyhow::Ok(None);
@@ -212,36 +261,22 @@ impl<'a> Backup<'a> {
         };
         let copies = stream::iter(paths.into_iter().map(copy)).buffer_unordered(OBJECTS_IN_FLIGHT);
         self.manifest.objects = copies.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
+        self.manifest.objects.extend(kept);
         Ok(())
     }
 
     /// Copies the live blocks of which the target has no intact copy. Returns `false` if a block disappeared from the source.
-    async fn copy_blocks(&mut self, listing: &Inventory) -> Result<bool> {
-        self.stored = Inventory::read(self.target, &self.stored).await?;
-        self.check_last_backup();
-        let (stored, live) = (
-            &self.stored,
-            BTreeSet::from_iter(listing.live().map(|block| block.listing.ulid)),
-        );
-        let trusted = listing.live().filter_map(|block| {
-            let (copy, checked) = stored
-                .blocks
-                .get(&block.listing.ulid)
-                .zip(self.verified.get(&block.listing.ulid))?;
-            let is_sound = copy.whole().is_ok() && copy.quarantine.is_none() && block.quarantine.is_none();
-            is_sound.then_some((&**copy, *checked))
-        });
-        self.unread = recheck::unread(self.target, trusted.collect(), self.verify_bytes).await?;
-        self.manifest.verified.retain(|id| live.contains(id));
+    async fn copy_blocks(&mut self, listing: &Survey) -> Result<bool> {
+        self.manifest.verified.retain(|id| listing.live.contains_key(id));
         self.manifest.blocks.retain(|id, _| self.manifest.verified.contains(id));
         let left = listing
-            .live()
-            .filter(|block| !self.manifest.verified.contains(&block.listing.ulid));
-        let copies = left.map(async |block| match self.secure(block, stored).await {
-            Err(error) if !is_not_found(&error) && block.whole().is_ok() => {
-                Err(error.context(format!("block {}", block.listing.ulid)))
-            }
-            secured => Ok((block.listing.ulid, secured)),
+            .live
+            .iter()
+            .filter(|(id, _)| !self.manifest.verified.contains(id));
+        let copies = left.map(async |(id, block)| match self.secure(block).await {
+            Ok(secured) => Ok((*id, secured)),
+            Err(error) if is_not_found(&error) => Ok((*id, Secured::Gone)),
+            Err(error) => Err(error.context(format!("block {id}"))),
         });
         let copies: Vec<_> = stream::iter(copies)
             .buffer_unordered(BLOCKS_IN_FLIGHT)
@@ -249,28 +284,34 @@ impl<'a> Backup<'a> {
             .await?;
         let (mut problems, mut missing, mut is_whole) = (Vec::new(), Vec::new(), true);
         for (id, secured) in copies {
-            match secured {
-                Ok((entry, is_new, state)) => {
-                    if is_new {
-                        self.copied = (self.copied.0 + 1, self.copied.1 + entry.bytes);
-                    }
-                    match state {
-                        State::Intact => _ = self.manifest.verified.insert(id),
-                        State::Damaged(reason) => problems.push(format!(
-                            "block {id} has no intact copy, and is quarantined in the backup: {reason}"
-                        )),
-                        State::Unknown => {}
-                    }
-                    let earlier = self.verified.get(&id).filter(|_| self.unread.blocks.contains(&id));
-                    (self.manifest.checked).insert(id, earlier.copied().unwrap_or(self.env.clock.now()));
-                    self.manifest.blocks.insert(id, entry);
+            let (mut entry, state) = match secured {
+                Secured::Kept(entry, state) => (entry, state),
+                Secured::Copied(entry, state) => {
+                    self.copied = (self.copied.0 + 1, self.copied.1 + entry.bytes);
+                    (entry, state)
                 }
-                Err(error) if is_not_found(&error) => is_whole = false,
-                Err(error) => {
-                    problems.push(format!("block {id} is damaged: {error}"));
-                    missing.extend(listing.blocks[&id].meta.clone());
+                Secured::Lost(problem, meta) => {
+                    problems.push(format!("block {id} is damaged: {problem}"));
+                    missing.extend(meta.map(|meta| *meta));
+                    continue;
                 }
+                Secured::Gone => {
+                    is_whole = false;
+                    continue;
+                }
+            };
+            match state {
+                State::Intact => _ = self.manifest.verified.insert(id),
+                State::Damaged(reason) => problems.push(format!(
+                    "block {id} has no intact copy, and is quarantined in the backup: {reason}"
+                )),
+                State::Unknown => {}
             }
+            let block = &listing.live[&id];
+            entry.original = (block.health == Health::Intact).then(|| Stamp::of(&block.listing));
+            let earlier = self.last.checked.get(&id).filter(|_| self.unread.blocks.contains(&id));
+            (self.manifest.checked).insert(id, earlier.copied().unwrap_or(self.env.clock.now()));
+            self.manifest.blocks.insert(id, entry);
         }
         if is_whole {
             problems.sort();
@@ -280,20 +321,32 @@ impl<'a> Backup<'a> {
         Ok(is_whole)
     }
 
-    /// Leaves the best copy of a block in the target. Returns its entry, whether it is new, and its state.
-    async fn secure(&self, block: &Block, stored: &Inventory) -> Result<(Entry, bool, State)> {
-        let (source, target, id) = (&**self.source, self.target, block.listing.ulid);
+    /// Leaves the best copy of a block in the target.
+    async fn secure(&self, live: &Live) -> Result<Secured> {
+        let (source, target, id) = (&**self.source, self.target, live.listing.ulid);
+        let is_unread = self.unread.blocks.contains(&id);
+        if let Some(entry) = self.unchanged_entry(live)
+            && (is_unread || is_unchanged(self.env, target, &self.stored[&id]).await?)
+        {
+            return Ok(Secured::Kept(entry.clone(), State::Intact));
+        }
+        let (block, earlier) = (
+            Block::read(source, live.listing.clone()).await?,
+            self.read_copy(id).await?,
+        );
+        let Some(block) = &block else {
+            return Ok(Secured::Gone);
+        };
         let entry =
             |block: &Block, meta: &BlockMeta| Entry::new(meta, block_files(&block.listing).map(|(_, size)| size).sum());
         let is_suspect = block.quarantine.is_some();
-        if let Some(earlier) = stored.blocks.get(&id)
+        if let Some(earlier) = &earlier
             && let Ok(meta) = earlier.whole()
         {
             let is_doubted = is_suspect || earlier.quarantine.is_some();
-            let is_unread = self.unread.blocks.contains(&id);
             let state = match is_unread || is_unchanged(self.env, target, &earlier.listing).await? {
                 false => State::Damaged("its copy has changed (checksum mismatch)".to_owned()),
-                true if self.verified.contains_key(&id) && !is_doubted => State::Intact,
+                true if self.last.verified.contains(&id) && !is_doubted => State::Intact,
                 true => self.state(target, &earlier.listing, meta, is_doubted).await?,
             };
             // Only an intact original replaces the copy, since two damaged ones may have all samples between them.
@@ -308,12 +361,15 @@ impl<'a> Backup<'a> {
                 if let (State::Intact, Ok(current)) = (&state, block.whole()) {
                     self.update_deletions(meta, current).await?;
                 }
-                self.note(id, &state, stored).await?;
-                return Ok((entry(earlier, meta), false, state));
+                self.note(id, &state, Some(earlier)).await?;
+                return Ok(Secured::Kept(entry(earlier, meta), state));
             }
             tracing::warn!(block = %id, "the copy in the backup bucket is damaged; copying the block again");
         }
-        let meta = block.whole().map_err(|problem| anyhow!(problem))?;
+        let meta = match block.whole() {
+            Ok(meta) => meta,
+            Err(problem) => return Ok(Secured::Lost(problem, block.meta.clone().ok().map(Box::new))),
+        };
         let copied = copy_block((source, target), &block.listing, None).await?;
         put(
             target,
@@ -325,10 +381,10 @@ impl<'a> Backup<'a> {
         data.files.remove(META_FILE);
         // Reading the copy verifies both the original and the transfer.
         let state = self.state(target, &data, meta, is_suspect).await?;
-        self.note(id, &state, stored).await?;
+        self.note(id, &state, earlier.as_ref()).await?;
         copied.publish(target).await?;
         tracing::info!(block = %id, "copied a block");
-        Ok((entry(block, meta), true, state))
+        Ok(Secured::Copied(entry(block, meta), state))
     }
 
     /// Records in the `copy` of a block the deletions that have since been found not to affect it. Otherwise a purge would be
@@ -372,10 +428,11 @@ impl<'a> Backup<'a> {
     }
 
     /// Gives the copy of a block a quarantine mark if it is damaged, for later backups and restores.
-    async fn note(&self, id: Ulid, state: &State, stored: &Inventory) -> Result<()> {
-        let (reason, details) = match state {
-            State::Damaged(damage) => (QUARANTINE_REASON, &**damage),
-            _ if stored.release(self.target, id).await.is_ok() => return Ok(()),
+    async fn note(&self, id: Ulid, state: &State, earlier: Option<&Block>) -> Result<()> {
+        let (reason, details) = match (state, earlier) {
+            (State::Damaged(damage), _) => (QUARANTINE_REASON, &**damage),
+            (_, None) => return Ok(()),
+            (_, Some(earlier)) if earlier.release(self.target).await.is_ok() => return Ok(()),
             // Without the permission to delete, another mark takes the place of the quarantine.
             _ => ("manual", "the damaged copy was replaced"),
         };
@@ -390,8 +447,7 @@ impl<'a> Backup<'a> {
             "the source bucket has neither an intact block nor a rule group; no backup was recorded"
         );
         // A concurrent backup may have pruned blocks that this backup needs, so check that they are still there.
-        let stored = list_blocks(self.target).await?;
-        let is_lost = |id: &&Ulid| stored.get(id).is_none_or(|listing| !listing.is_complete());
+        let is_lost = |id: &&Ulid| self.stored.get(id).is_none_or(|listing| !listing.is_complete());
         if let Some(id) = manifest.blocks.keys().find(is_lost) {
             bail!("block {id} disappeared from the backup bucket; repeat the backup");
         }
@@ -406,14 +462,4 @@ impl<'a> Backup<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns whether every live block of `before` is still live in `after`, or compacted into a block of `after`. A
-/// listing is not atomic: it can show the inputs of a compaction as replaced but miss the output, which the next
-/// listing then has.
-fn is_settled(before: &Inventory, after: &Inventory) -> bool {
-    let live = BTreeSet::from_iter(after.live().map(|block| block.listing.ulid));
-    let is_kept =
-        |block: &Block| live.contains(&block.listing.ulid) || block.whole().is_ok_and(|meta| after.holds(meta));
-    before.live().all(|block| is_kept(block))
 }

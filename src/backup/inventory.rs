@@ -15,7 +15,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-const READS_IN_FLIGHT: usize = 32;
+pub(super) const READS_IN_FLIGHT: usize = 32;
 
 /// A block that has a `meta.json`.
 pub(crate) struct Block {
@@ -27,7 +27,7 @@ pub(crate) struct Block {
 
 impl Block {
     /// Reads a block's `meta.json` and quarantine mark. Returns `None` if the block was deleted after the listing.
-    async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
+    pub(super) async fn read(store: &dyn ObjectStore, listing: BlockListing) -> Result<Option<Self>, BucketError> {
         let meta = match read_meta(store, listing.ulid).await {
             Ok(meta) => Ok(meta),
             Err(BucketError::Invalid { reason, .. }) => Err(format!("meta.json: {reason}")),
@@ -57,12 +57,20 @@ impl Block {
         problems.is_empty().then_some(meta).ok_or_else(|| problems.join("; "))
     }
 
-    fn intact(&self) -> Option<&BlockMeta> {
+    pub(super) fn intact(&self) -> Option<&BlockMeta> {
         self.whole().ok().filter(|_| self.quarantine.is_none())
+    }
+
+    /// Removes the block's quarantine mark, if it has one. Call it after the block's files have been replaced.
+    pub(super) async fn release(&self, store: &dyn ObjectStore) -> Result<()> {
+        match self.quarantine {
+            Some(_) => delete(store, &block_object(self.listing.ulid, NO_COMPACT_MARK_FILE)).await,
+            None => Ok(()),
+        }
     }
 }
 
-/// One listing of a bucket.
+/// One listing of a bucket, with the whole `meta.json` of every block.
 #[derive(Default)]
 pub(crate) struct Inventory {
     pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
@@ -75,17 +83,13 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Lists the bucket. Blocks that are unchanged since the `known` listing are not read again.
-    pub(crate) async fn read(store: &dyn ObjectStore, known: &Self) -> Result<Self> {
-        let read = async |listing: BlockListing| match known.blocks.get(&listing.ulid) {
-            Some(block) if block.listing == listing => Ok(Some(Arc::clone(block))),
-            _ => Block::read(store, listing).await.map(|block| block.map(Arc::new)),
-        };
+    pub(crate) async fn read(store: &dyn ObjectStore) -> Result<Self> {
+        let read = |listing| Block::read(store, listing);
         let listed = list_blocks(store).await?.into_values();
         let reads = stream::iter(listed.filter(BlockListing::is_complete).map(read));
         let blocks: Vec<_> = reads.buffer_unordered(READS_IN_FLIGHT).try_collect().await?;
         let mut inventory = Self::default();
-        for block in blocks.into_iter().flatten() {
+        for block in blocks.into_iter().flatten().map(Arc::new) {
             if let Some(meta) = block.intact().filter(|_| !block.listing.is_marked_for_deletion()) {
                 let position = inventory.intact.len() as u32;
                 (inventory.by_source).extend(sources(meta).iter().map(|source| (short_hash(*source), position)));
@@ -131,42 +135,34 @@ impl Inventory {
     /// The block for which [`Self::holds`] is true.
     pub(crate) fn holder(&self, meta: &BlockMeta) -> Option<Ulid> {
         let wanted = sources(meta);
-        let replaces = |other: &BlockMeta| {
-            let own = sources(other);
-            wanted.iter().all(|source| own.binary_search(source).is_ok())
-                && (own.len(), other.compaction.level, other.ulid) >= (wanted.len(), meta.compaction.level, meta.ulid)
-                && (other.min_time <= meta.min_time && meta.max_time <= other.max_time)
-        };
         let first = short_hash(*wanted.first()?);
         let later = &self.by_source[self.by_source.partition_point(|(hash, _)| *hash < first)..];
         let relatives = later.iter().take_while(|(hash, _)| *hash == first);
         relatives
             .map(|(_, position)| &self.intact[*position as usize])
-            .find(|block| {
-                (block.meta.as_ref()).is_ok_and(|other| other.resolution() == meta.resolution() && replaces(other))
-            })
+            .find(|block| (block.meta.as_ref()).is_ok_and(|other| replaces((other, &sources(other)), (meta, &wanted))))
             .map(|block| block.listing.ulid)
-    }
-
-    /// Whether the uploaded block `id`, or any block that was made from it, is in the bucket.
-    pub(crate) fn has_source(&self, id: Ulid) -> bool {
-        let metas = self.blocks.values().filter_map(|block| block.meta.as_ref().ok());
-        metas
-            .into_iter()
-            .any(|meta| meta.ulid == id || meta.compaction.sources.contains(&id))
     }
 
     /// Removes the quarantine mark of block `id`, if it has one. Call it after the block's files have been replaced.
     pub(crate) async fn release(&self, store: &dyn ObjectStore, id: Ulid) -> Result<()> {
-        match self.blocks.get(&id).is_some_and(|block| block.quarantine.is_some()) {
-            true => delete(store, &block_object(id, NO_COMPACT_MARK_FILE)).await,
-            false => Ok(()),
+        match self.blocks.get(&id) {
+            Some(block) => block.release(store).await,
+            None => Ok(()),
         }
     }
 }
 
+/// Whether `other` is the block `meta`, or was compacted from it at the same resolution. Each comes with its [`sources`].
+pub(super) fn replaces((other, own): (&BlockMeta, &[Ulid]), (meta, wanted): (&BlockMeta, &[Ulid])) -> bool {
+    other.resolution() == meta.resolution()
+        && wanted.iter().all(|source| own.binary_search(source).is_ok())
+        && (own.len(), other.compaction.level, other.ulid) >= (wanted.len(), meta.compaction.level, meta.ulid)
+        && (other.min_time <= meta.min_time && meta.max_time <= other.max_time)
+}
+
 /// The sources of a block, ascending.
-fn sources(meta: &BlockMeta) -> Vec<Ulid> {
+pub(super) fn sources(meta: &BlockMeta) -> Vec<Ulid> {
     let mut sources = meta.compaction.sources.clone();
     sources.extend(sources.is_empty().then_some(meta.ulid));
     sources.sort_unstable();

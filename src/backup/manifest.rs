@@ -36,6 +36,29 @@ pub(crate) struct Limits {
     pub(crate) file: Option<String>,
 }
 
+/// Sums up the listing of a block. While it stays the same, so do the block's `meta.json` and marks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stamp(Timestamp, u32);
+
+impl Stamp {
+    pub(super) fn of(listing: &BlockListing) -> Self {
+        let add = |sum, (name, size): (&String, &u64)| {
+            crc32c::crc32c_append(crc32c::crc32c_append(sum, name.as_bytes()), &size.to_le_bytes())
+        };
+        Self(listing.modified, listing.files.iter().fold(0, add))
+    }
+}
+
+/// The blocks of the source that were marked for deletion, and that a backup did not need.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Marked {
+    /// Those that were compacted, by the block that has their samples.
+    pub(super) replaced: BTreeMap<Ulid, Vec<Ulid>>,
+    /// Those that were given up or damaged.
+    pub(super) discarded: BTreeMap<Ulid, Stamp>,
+}
+
 /// A block of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
@@ -50,6 +73,12 @@ pub(crate) struct Entry {
     /// The block's first and last source, by which its samples are recognised if the copy is lost.
     #[serde(default)]
     pub(crate) sources: Vec<Ulid>,
+    /// The block in the source, if it was intact.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) original: Option<Stamp>,
+    /// The copy, if it was intact.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copy: Option<Stamp>,
 }
 
 impl Entry {
@@ -79,6 +108,8 @@ impl Entry {
                 .flatten()
                 .copied()
                 .collect(),
+            original: None,
+            copy: None,
         }
     }
 }
@@ -95,6 +126,14 @@ pub(crate) struct Manifest {
     /// The blocks of earlier backups that the source gave up on purpose. The source itself forgets that after a while.
     #[serde(default)]
     pub(super) retired: BTreeSet<Ulid>,
+    /// The entries of the `retired` blocks, by which the next backup sees whether their samples may have returned.
+    #[serde(default)]
+    pub(super) retired_entries: BTreeMap<Ulid, Entry>,
+    /// The blocks of earlier backups, by a block of this one that has all their samples.
+    #[serde(default)]
+    pub(super) superseded: BTreeMap<Ulid, Vec<Ulid>>,
+    #[serde(default)]
+    pub(super) marked: Marked,
     /// The blocks that are known to have been intact when their checksums were recorded.
     #[serde(default)]
     pub(super) verified: BTreeSet<Ulid>,
@@ -122,6 +161,9 @@ impl Manifest {
             id,
             source: None,
             retired: BTreeSet::new(),
+            retired_entries: BTreeMap::new(),
+            superseded: BTreeMap::new(),
+            marked: Marked::default(),
             verified: BTreeSet::new(),
             checked: BTreeMap::new(),
             blocks: BTreeMap::new(),
@@ -155,6 +197,19 @@ impl Manifest {
             manifest.version
         );
         Ok(manifest)
+    }
+
+    /// Reads the newest of the backups `ids` that is of `source`, or else the newest of any source.
+    pub(super) async fn read_last(store: &dyn ObjectStore, ids: &[Ulid], source: Option<Ulid>) -> Option<Self> {
+        let mut newest = None;
+        for id in ids.iter().rev() {
+            match Self::read(store, *id).await {
+                Ok(manifest) if manifest.source == source => return Some(manifest),
+                // An unreadable manifest only means that its blocks are verified again.
+                other => newest = newest.or(other.ok()),
+            }
+        }
+        newest
     }
 
     /// The readable manifests, oldest first, and the errors of the others.

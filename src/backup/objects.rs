@@ -1,11 +1,13 @@
 //! The small objects that belong to a backup besides the blocks: rule groups, deletion requests and marks.
 
-use super::{copy::delete, inventory::Block};
+use super::copy::delete;
 use anyhow::{Context, Result};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore, path::Path};
-use storage::bucket::{DELETIONS_DIR, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object};
+use storage::bucket::{
+    BlockListing, DELETIONS_DIR, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE, NO_QUERY_MARK_FILE, block_object,
+};
 use ulid::{ULID_LEN, Ulid};
 
 pub(crate) const RULES_DIR: &str = "narthex-rules";
@@ -69,12 +71,11 @@ pub(crate) async fn deletions(store: &dyn ObjectStore) -> Result<Vec<Path>> {
 
 /// Returns the paths of a block's marker files. A quarantine mark is left out, because it applies only to the copy in
 /// this bucket.
-pub(crate) fn marks(block: &Block) -> impl Iterator<Item = Path> {
-    let is_set = |name: &&str| {
-        block.listing.files.contains_key(*name) && (*name != NO_COMPACT_MARK_FILE || block.quarantine.is_none())
-    };
+pub(crate) fn marks(listing: &BlockListing, is_quarantined: bool) -> impl Iterator<Item = Path> {
+    let is_set =
+        move |name: &&str| listing.files.contains_key(*name) && (*name != NO_COMPACT_MARK_FILE || !is_quarantined);
     let names = MARKS.into_iter().filter(is_set);
-    names.map(|name| block_object(block.listing.ulid, name))
+    names.map(|name| block_object(listing.ulid, name))
 }
 
 #[cfg(test)]

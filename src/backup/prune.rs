@@ -2,12 +2,13 @@
 
 use super::{
     copy::delete,
-    inventory::Inventory,
-    manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Manifest, is_unchanged},
+    lineage::{Batches, candidates, relatives},
+    manifest::{self, CHECKSUMS_DIR, CONTENT_DIR, Entry, Manifest, is_unchanged},
     objects::{self, delete_all},
 };
 use crate::notices::{self, RetentionNotice};
 use anyhow::{Result, bail};
+use futures::TryStreamExt as _;
 use model::env::Env;
 use object_store::ObjectStore;
 use std::{
@@ -16,7 +17,7 @@ use std::{
 };
 use storage::{
     block::BlockMeta,
-    bucket::{NoCompactMark, delete_block, list_blocks, write_mark},
+    bucket::{BlockListing, NoCompactMark, delete_block, write_mark},
     compact::{QUARANTINE_REASON, given_up_sources, losses_by_upload},
 };
 use ulid::Ulid;
@@ -24,74 +25,117 @@ use ulid::Ulid;
 /// The age after which an unchanged, partly copied block is assumed to belong to no running backup.
 const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 
-/// The uploads that some blocks hold, each with the resolution and the losses of every copy.
-#[derive(Default)]
-struct Holdings(BTreeMap<Ulid, Vec<(i64, BTreeSet<Ulid>)>>);
+/// The listing of the backup bucket.
+type Stored = BTreeMap<Ulid, BlockListing>;
 
-impl Holdings {
-    /// What `manifest` holds of the uploads of the other blocks in `stored`.
-    fn of(manifest: &Manifest, stored: &Inventory) -> Self {
-        let uploads = others(manifest, stored).flat_map(|meta| losses_by_upload(meta).into_keys());
-        let mut holdings = Self(uploads.map(|id| (id, Vec::new())).collect());
-        let own = stored.metas().filter(|meta| manifest.blocks.contains_key(&meta.ulid));
-        own.for_each(|meta| holdings.add(meta));
-        holdings
-    }
+/// What other blocks hold of the samples of a block.
+struct Holding {
+    /// The uploads that are not held as completely, at the block's resolution or a finer one.
+    lacking: BTreeSet<Ulid>,
+    /// The uploads that are not held as completely at any resolution.
+    lacking_windows: BTreeSet<Ulid>,
+    /// A block that alone leaves nothing lacking.
+    holder: Option<Ulid>,
+}
 
-    fn add(&mut self, meta: &BlockMeta) {
-        for (id, losses) in losses_by_upload(meta) {
-            self.0
-                .entry(id)
-                .and_modify(|copies| copies.push((meta.resolution(), losses)));
+/// What the copies `among` hold of each block of `batch`.
+async fn holdings<'a>(
+    target: &dyn ObjectStore,
+    batch: &[BlockMeta],
+    among: impl IntoIterator<Item = (&'a Ulid, &'a Entry)>,
+) -> Result<Vec<Holding>> {
+    let uploads = Vec::from_iter(batch.iter().map(losses_by_upload));
+    let mut holdings = Vec::from_iter(uploads.iter().map(|own| Holding {
+        lacking: own.keys().copied().collect(),
+        lacking_windows: own.keys().copied().collect(),
+        holder: None,
+    }));
+    let mut relatives = relatives(target, batch, among);
+    while let Some(relative) = relatives.try_next().await? {
+        let Some(other) = &relative.meta else { continue };
+        let held = losses_by_upload(other);
+        for position in relative.positions {
+            let (own, holding) = (&uploads[position], &mut holdings[position]);
+            let is_held = |id: &Ulid| held.get(id).is_some_and(|losses| losses.is_subset(&own[id]));
+            holding.lacking_windows.retain(|id| !is_held(id));
+            if other.resolution() <= batch[position].resolution() {
+                holding.lacking.retain(|id| !is_held(id));
+                holding.holder = holding
+                    .holder
+                    .or_else(|| own.keys().all(is_held).then_some(relative.id));
+            }
         }
     }
-
-    /// The uploads of a block that are not held as completely, at `resolution` or a finer one.
-    fn lacks(&self, meta: &BlockMeta, resolution: i64) -> Vec<Ulid> {
-        let mut uploads = losses_by_upload(meta);
-        uploads.retain(|id, own| {
-            let mut copies = self.0.get(id).into_iter().flatten();
-            !copies.any(|(at, losses)| *at <= resolution && losses.is_subset(own))
-        });
-        uploads.into_keys().collect()
-    }
+    Ok(holdings)
 }
 
 /// The blocks of the backup bucket that are not part of `manifest`.
-fn others<'a>(manifest: &'a Manifest, stored: &'a Inventory) -> impl Iterator<Item = &'a BlockMeta> {
-    stored.metas().filter(|meta| !manifest.blocks.contains_key(&meta.ulid))
+fn others(manifest: &Manifest, stored: &Stored) -> BTreeSet<Ulid> {
+    let live = (stored.values()).filter(|copy| copy.is_complete() && !copy.is_marked_for_deletion());
+    let ids = live.map(|copy| copy.ulid);
+    ids.filter(|id| !manifest.blocks.contains_key(id)).collect()
 }
 
-/// The blocks of the backup bucket whose samples `current` lacks because of a retention, a deletion or an operator's mark.
-/// `last` is the backup of this source before `current`.
-pub(super) async fn retired(
-    source: &dyn ObjectStore,
-    stored: &Inventory,
-    current: &Manifest,
-    last: Option<&Manifest>,
-) -> Result<BTreeSet<Ulid>> {
-    let now = current.id.timestamp_ms() as i64;
-    let held = Holdings::of(current, stored);
-    if others(current, stored).all(|meta| held.lacks(meta, meta.resolution()).is_empty()) {
-        return Ok(BTreeSet::new());
-    }
-    let given_up = given_up_sources(source).await?;
-    let policies = notices::read::<RetentionNotice>(source, now).await?;
-    let is_retired = |meta: &&BlockMeta| {
-        let lacking = held.lacks(meta, meta.resolution());
-        // The retention of one resolution does not explain why the samples are missing from the coarser ones too.
-        let explains = |policy: &RetentionNotice| {
-            policy.expires(meta, now) && (!policy.keeps_windows(meta, now) || held.lacks(meta, i64::MAX).is_empty())
-        };
-        !lacking.is_empty()
-            && (lacking.iter().all(|id| given_up.contains(&(meta.resolution(), *id)))
-                || policies.iter().any(explains)
-                || last.is_some_and(|last| last.retired.contains(&meta.ulid)))
+/// Records in `current` which other blocks of the backup bucket it supersedes, and which it lacks because of a retention,
+/// a deletion or an operator's mark. What the `last` backup found out stands unless related blocks have changed.
+pub(super) async fn account_for_others(
+    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    stored: &Stored,
+    current: &mut Manifest,
+    last: &Manifest,
+) -> Result<()> {
+    let (now, mut open) = (current.id.timestamp_ms() as i64, others(current, stored));
+    let is_kept = |id: &Ulid| {
+        let stamp = |manifest: &Manifest| manifest.blocks.get(id)?.copy;
+        stamp(current).is_some() && stamp(current) == stamp(last)
     };
-    Ok(others(current, stored)
-        .filter(is_retired)
-        .map(|meta| meta.ulid)
-        .collect())
+    let mut superseded = BTreeMap::new();
+    for (holder, blocks) in last.superseded.iter().filter(|(holder, _)| is_kept(holder)) {
+        let blocks = Vec::from_iter(blocks.iter().copied().filter(|id| open.remove(id)));
+        superseded.extend((!blocks.is_empty()).then_some((*holder, blocks)));
+    }
+    let was_retired = |id: &Ulid| last.source == current.source && last.retired.contains(id);
+    let (ids, entries): (Vec<Ulid>, Vec<Entry>) = (last.retired_entries.iter())
+        .filter(|(id, _)| was_retired(id) && open.contains(id))
+        .map(|(id, entry)| (*id, entry.clone()))
+        .unzip();
+    let changed = candidates(&entries, current.blocks.iter().filter(|(id, _)| !is_kept(id)));
+    let doubted = BTreeSet::from_iter(
+        changed
+            .into_iter()
+            .flat_map(|(_, positions)| positions)
+            .map(|at| ids[at]),
+    );
+    let mut retired = BTreeMap::from_iter(ids.into_iter().zip(entries).filter(|(id, _)| !doubted.contains(id)));
+    open.retain(|id| !retired.contains_key(id));
+
+    let (mut batches, mut given_up) = (Batches::new(target, open), None);
+    while let Some(batch) = batches.next().await? {
+        let policies = notices::read::<RetentionNotice>(source, now).await?;
+        for (meta, holding) in batch.iter().zip(holdings(target, &batch, &current.blocks).await?) {
+            if holding.lacking.is_empty() {
+                if let Some(holder) = holding.holder {
+                    superseded.entry(holder).or_default().push(meta.ulid);
+                }
+                continue;
+            }
+            // The retention of one resolution does not explain why the samples are missing from the coarser ones too.
+            let explains = |policy: &RetentionNotice| {
+                policy.expires(meta, now) && (!policy.keeps_windows(meta, now) || holding.lacking_windows.is_empty())
+            };
+            let is_retired = was_retired(&meta.ulid) || policies.iter().any(explains) || {
+                let given_up = match &given_up {
+                    Some(known) => known,
+                    None => &*given_up.insert(given_up_sources(source).await?),
+                };
+                (holding.lacking.iter()).all(|id| given_up.contains(&(meta.resolution(), *id)))
+            };
+            retired.extend(is_retired.then(|| (meta.ulid, Entry::new(meta, 0))));
+        }
+    }
+    current.retired = retired.keys().copied().collect();
+    (current.retired_entries, current.superseded) = (retired, superseded);
+    Ok(())
 }
 
 /// Deletes the backups in `forget`, those before the newest `keep` complete ones of the source of `current`, and the objects
@@ -99,7 +143,7 @@ pub(super) async fn retired(
 pub(crate) async fn prune(
     env: &Env,
     target: &dyn ObjectStore,
-    (current, known): (&Manifest, &Inventory),
+    (current, stored): (&Manifest, &Stored),
     keep: Option<NonZeroUsize>,
     forget: &[Ulid],
 ) -> Result<(usize, Vec<String>)> {
@@ -112,19 +156,18 @@ pub(crate) async fn prune(
             .filter_map(manifest::id_of),
     );
     let mut contents = objects::list(target, CONTENT_DIR).await?;
-    let mut partial = list_blocks(target).await?;
-    partial.retain(|_, listing| {
+    let abandoned = stored.values().filter(|listing| {
         !listing.is_complete()
             && !listing.contains_blocks()
             && listing.modified < current.id.timestamp_ms() as i64 - ABANDONED_AFTER_MS
     });
-    blocks.extend(partial.into_keys());
+    blocks.extend(abandoned.map(|listing| listing.ulid));
 
-    let stored = Inventory::read(target, known).await?;
-    let (mut held, mut room) = (
-        Holdings::of(current, &stored),
-        keep.map_or(usize::MAX, NonZeroUsize::get),
-    );
+    let mut unexplained = &others(current, stored) - &current.retired;
+    for id in current.superseded.values().flatten() {
+        unexplained.remove(id);
+    }
+    let (mut held, mut room) = (current.blocks.clone(), keep.map_or(usize::MAX, NonZeroUsize::get));
     let (mut old, mut spared) = (Vec::new(), Vec::new());
     for id in Manifest::ids(target).await?.into_iter().rev() {
         if forget.contains(&id) {
@@ -141,7 +184,7 @@ pub(crate) async fn prune(
             spared.push(format!(
                 "backup {id} is of another bucket, {source}: another node's, or this node's before it lost its data"
             ));
-        } else if let Some(lost) = last_copies(env, target, (&manifest, current), &stored, &mut held).await? {
+        } else if let Some(lost) = last_copies(env, target, &manifest, (stored, &unexplained), &mut held).await? {
             spared.push(format!(
                 "backup {id} holds samples that vanished without a retention or deletion, as in block {lost}"
             ));
@@ -153,7 +196,7 @@ pub(crate) async fn prune(
         blocks.retain(|id| !manifest.blocks.contains_key(id));
         contents.retain(|path| path.filename().is_some_and(|digest| !digests.contains(digest)));
     }
-    verify_successors(env, target, current, &stored, &blocks).await?;
+    verify_successors(env, target, current, stored, &blocks).await?;
     let deleted = old.len();
     delete_all(target, old).await?;
     for id in blocks {
@@ -168,18 +211,21 @@ async fn verify_successors(
     env: &Env,
     target: &dyn ObjectStore,
     current: &Manifest,
-    stored: &Inventory,
+    stored: &Stored,
     doomed: &BTreeSet<Ulid>,
 ) -> Result<()> {
-    let doomed = stored.metas().filter(|meta| doomed.contains(&meta.ulid));
-    let uploads = BTreeSet::from_iter(doomed.flat_map(|meta| losses_by_upload(meta).into_keys()));
-    for meta in stored.metas().filter(|_| !uploads.is_empty()) {
-        let (id, started) = (meta.ulid, current.id.timestamp_ms() as i64);
-        if current.blocks.contains_key(&id)
-            && current.checked.get(&id).is_some_and(|at| *at < started)
-            && losses_by_upload(meta).keys().any(|upload| uploads.contains(upload))
-            && !is_unchanged(env, target, &stored.blocks[&id].listing).await?
-        {
+    let is_unread = |id: &Ulid| (current.checked.get(id)).is_some_and(|at| *at < current.id.timestamp_ms() as i64);
+    let (mut batches, mut successors) = (Batches::new(target, doomed.iter().copied()), BTreeSet::new());
+    while let Some(batch) = batches.next().await? {
+        let uploads = BTreeSet::from_iter(batch.iter().flat_map(|meta| losses_by_upload(meta).into_keys()));
+        let shares = |meta: &BlockMeta| losses_by_upload(meta).keys().any(|upload| uploads.contains(upload));
+        let mut relatives = relatives(target, &batch, current.blocks.iter().filter(|(id, _)| is_unread(id)));
+        while let Some(relative) = relatives.try_next().await? {
+            successors.extend(relative.meta.as_ref().is_none_or(shares).then_some(relative.id));
+        }
+    }
+    for id in successors {
+        if !is_unchanged(env, target, &stored[&id]).await? {
             let mark = NoCompactMark::new(id, QUARANTINE_REASON, "checksum mismatch", env.clock.now() / 1000);
             write_mark(target, id, &mark).await?;
             bail!("the copy of block {id} is damaged, so nothing was deleted; repeat the backup to copy it again");
@@ -188,23 +234,28 @@ async fn verify_successors(
     Ok(())
 }
 
-/// Returns a block of the backup `old` with samples that are neither `held` nor retired. All such blocks count as held from
-/// then on, if they are intact.
+/// Returns an `unexplained` block of the backup `old` with samples that the blocks in `held` lack. All such blocks join
+/// `held`, if they are intact.
 async fn last_copies(
     env: &Env,
     target: &dyn ObjectStore,
-    (old, current): (&Manifest, &Manifest),
-    stored: &Inventory,
-    held: &mut Holdings,
+    old: &Manifest,
+    (stored, unexplained): (&Stored, &BTreeSet<Ulid>),
+    held: &mut BTreeMap<Ulid, Entry>,
 ) -> Result<Option<Ulid>> {
-    let mut lost = None;
-    for meta in others(current, stored).filter(|meta| old.blocks.contains_key(&meta.ulid)) {
-        let is_undo = old.undo.values().any(|undo| undo.blocks.contains(&meta.ulid));
-        if !is_undo && !current.retired.contains(&meta.ulid) && !held.lacks(meta, meta.resolution()).is_empty() {
-            let block = &stored.blocks[&meta.ulid];
+    let is_undo = |id: &Ulid| old.undo.values().any(|undo| undo.blocks.contains(id));
+    let ids = (old.blocks.keys().copied()).filter(|id| unexplained.contains(id) && !is_undo(id));
+    let (mut batches, mut lost) = (Batches::new(target, ids), None);
+    while let Some(batch) = batches.next().await? {
+        let holdings = holdings(target, &batch, &*held).await?;
+        for (meta, _) in batch
+            .iter()
+            .zip(holdings)
+            .filter(|(_, holding)| !holding.lacking.is_empty())
+        {
             lost = Some(meta.ulid);
-            if old.verified.contains(&meta.ulid) && is_unchanged(env, target, &block.listing).await? {
-                held.add(meta);
+            if old.verified.contains(&meta.ulid) && is_unchanged(env, target, &stored[&meta.ulid]).await? {
+                held.insert(meta.ulid, Entry::new(meta, 0));
             }
         }
     }

@@ -1,14 +1,12 @@
 //! Chooses the copies of earlier backups that a backup reads again.
 
-use super::{
-    inventory::Block,
-    manifest::{CHECKSUMS_DIR, id_of},
-};
+use super::manifest::{CHECKSUMS_DIR, id_of};
 use anyhow::{Context as _, Result};
 use futures::TryStreamExt as _;
 use model::time::Timestamp;
 use object_store::ObjectStore;
 use std::collections::{BTreeMap, BTreeSet};
+use storage::bucket::BlockListing;
 use ulid::Ulid;
 
 /// The least that a file counts against the budget, because requests are billed too.
@@ -26,7 +24,7 @@ pub(crate) struct Unread {
 /// been modified since are read, and then, within `budget` bytes, those that have waited longest.
 pub(super) async fn unread(
     target: &dyn ObjectStore,
-    mut copies: Vec<(&Block, Timestamp)>,
+    mut copies: Vec<(&BlockListing, Timestamp)>,
     budget: u64,
 ) -> Result<Unread> {
     let records = target.list(Some(&CHECKSUMS_DIR.into()));
@@ -36,18 +34,18 @@ pub(super) async fn unread(
         .await
         .context("list the checksums of the backup")?;
     copies.retain(|(copy, checked)| {
-        let recorded = records.get(&Some(copy.listing.ulid));
-        recorded.is_some_and(|at| copy.listing.modified.max(*at) <= *checked)
+        let recorded = records.get(&Some(copy.ulid));
+        recorded.is_some_and(|at| copy.modified.max(*at) <= *checked)
     });
     // The random part of an ID spreads the copies of one backup over all ages.
-    copies.sort_by_key(|(copy, checked)| (*checked, copy.listing.ulid.random()));
+    copies.sort_by_key(|(copy, checked)| (*checked, copy.ulid.random()));
     let (mut blocks, mut round, mut spent) = (BTreeSet::new(), 1, 0);
     for (copy, _) in copies {
         if spent >= budget {
             (round, spent) = (round + 1, 0);
         }
-        blocks.extend((round > 1).then_some(copy.listing.ulid));
-        spent += (copy.listing.files.values().map(|bytes| (*bytes).max(FILE_BYTES_MIN))).sum::<u64>();
+        blocks.extend((round > 1).then_some(copy.ulid));
+        spent += (copy.files.values().map(|bytes| (*bytes).max(FILE_BYTES_MIN))).sum::<u64>();
     }
     let round = (budget > 0).then_some(round);
     Ok(Unread { blocks, round })

@@ -100,8 +100,8 @@ impl Restore<'_> {
                  --tenant.default names their tenant"
             ));
         }
-        let stored = Inventory::read(self.backup, &Inventory::default()).await?;
-        let present = Inventory::read(self.target, &Inventory::default()).await?;
+        let stored = Inventory::read(self.backup).await?;
+        let present = Inventory::read(self.target).await?;
         self.check_undone(&mut report).await?;
         let mut undone = self.manifest.undo.clone();
         undone.retain(|id, _| self.selection.undone.contains(id));

@@ -39,7 +39,7 @@ pub(super) async fn back_up(
             continue;
         }
         let (staging, mut undo) = (undo_staging(source, &undo.tenant, *id), undo.clone());
-        let listed = Inventory::read(&staging, &Inventory::default()).await?;
+        let listed = Inventory::read(&staging).await?;
         for block in std::mem::take(&mut undo.blocks) {
             match copy_staged((&staging, target), &listed, block).await {
                 Ok(entry) => {

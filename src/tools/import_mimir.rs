@@ -93,7 +93,7 @@ impl ImportMimir {
             bail!("the source bucket has no tenant {name:?}");
         }
         let store = self.bucket.open(env)?;
-        let inventory = Inventory::read(&*store, &Inventory::default()).await?;
+        let inventory = Inventory::read(&*store).await?;
         let present = inventory.metas().flat_map(|meta| {
             let tenant = meta.thanos.as_ref().and_then(|thanos| thanos.labels.get(TENANT_LABEL));
             meta.compaction.sources.iter().map(move |id| (*id, tenant))

@@ -76,7 +76,7 @@ impl Replicate {
             open_given(env, &self.target, &self.target_file)?,
         );
         let target = target.context("give --objstore-to.config-file")?;
-        let mut listed = Inventory::read(&*source, &Inventory::default()).await?;
+        let mut listed = Inventory::read(&*source).await?;
         listed.find_orphans(&*source).await?;
         let mut blocks = Vec::from_iter(listed.live());
         let is_live = |id: &Ulid| blocks.iter().any(|block| block.listing.ulid == *id);
@@ -84,7 +84,7 @@ impl Replicate {
             bail!("block {id} is not in the bucket, or is marked for deletion");
         }
         blocks.retain(|block| self.id.is_empty() || self.id.contains(&block.listing.ulid));
-        let present = Inventory::read(&*target, &Inventory::default()).await?;
+        let present = Inventory::read(&*target).await?;
         let metas = blocks.iter().filter_map(|block| block.whole().ok());
         let selected = Vec::from_iter(metas.filter(|meta| self.selects(meta, &selector)));
         if selected.is_empty() {
@@ -275,7 +275,7 @@ async fn replicate_block(
     copied.verify(env, target).await?;
     admit(target, meta).await?;
     present.release(target, id).await?;
-    for path in objects::marks(block) {
+    for path in objects::marks(&block.listing, block.quarantine.is_some()) {
         put(target, &path, get(source, &path).await?).await?;
     }
     copied.publish(target).await

@@ -69,6 +69,13 @@ impl Reason {
     }
 }
 
+impl crate::bucket::DeletionMark {
+    /// Whether the mark says that another block has the samples of the marked one.
+    pub fn is_replacement(&self) -> bool {
+        Reason::parse(&self.details).cause == Cause::Replaced
+    }
+}
+
 /// Builds the `details` of a deletion mark. `text` is one of this module's constants, and `rules` are fingerprints of
 /// series retention rules.
 pub(super) fn details(text: &str, rules: &[String], by_tool: bool) -> String {

@@ -472,16 +472,65 @@ fn restore_brings_back_expired_and_damaged_blocks_and_old_backups_are_pruned() -
     Ok(())
 }
 
+/// Makes every `meta.json` and mark of a bucket unreadable, without changing its listing.
+fn garble_metadata(site: &Site) -> Result<()> {
+    for block in std::fs::read_dir(&site.bucket)? {
+        let block = block?.path();
+        for name in ["meta.json", "deletion-mark.json", "no-downsample-mark.json"] {
+            if let Ok(before) = std::fs::metadata(block.join(name)) {
+                std::fs::write(block.join(name), vec![b'?'; before.len() as usize])?;
+                std::fs::File::open(block.join(name))?.set_modified(before.modified()?)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn backup_reads_the_metadata_of_unchanged_blocks_only_to_verify_them() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, backups] = ["site", "backups"].map(|name| Site::new(dir.path(), name).unwrap());
+    history(8, 1).write(&site.bucket)?;
+    let to = backups.flag("objstore-backup");
+    site.run("tools backup --bucket-only", &[&to])?;
+    site.run("compact --consistency-delay=0s --downsampling.disable", &[])?;
+    std::fs::write(site.live_blocks()?[0].0.join("no-downsample-mark.json"), "{}")?;
+    site.run("tools backup --bucket-only", &[&to])?;
+    garble_metadata(&site)?;
+    garble_metadata(&backups)?;
+    site.run("tools backup --bucket-only --verify-bytes=0", &[&to])?;
+    let manifests = std::fs::read_dir(backups.bucket.join("narthex-backup/manifests"))?;
+    let mut paths = Vec::from_iter(manifests.flatten().map(|entry| entry.path()));
+    paths.sort();
+    let read = |n: usize| serde_json::from_slice::<Value>(&std::fs::read(&paths[n]).unwrap()).unwrap();
+    for field in ["blocks", "objects", "marked", "superseded"] {
+        assert!(
+            read(1)[field].as_object().is_some_and(|found| !found.is_empty()),
+            "{field}"
+        );
+        assert_eq!(read(1)[field], read(2)[field]);
+    }
+    assert_fails(
+        site.run("tools backup --bucket-only", &[&to]),
+        "neither an intact block",
+    );
+    Ok(())
+}
+
 #[test]
 fn backup_includes_source_blocks_if_their_compacted_block_is_lost() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, target] = ["site", "backups", "target"].map(|name| Site::new(dir.path(), name).unwrap());
     history(8, 1).write(&site.bucket)?;
     site.run("compact --consistency-delay=0s --downsampling.disable", &[])?;
+    let earlier = Site::new(dir.path(), "earlier")?;
+    site.run("tools backup --bucket-only", &[&earlier.flag("objstore-backup")])?;
     std::fs::remove_dir_all(&site.live_blocks()?[0].0)?;
-    site.run("tools backup --bucket-only", &[&backups.flag("objstore-backup")])?;
-    target.run("tools restore", &[&backups.flag("objstore-backup")])?;
-    assert_eq!(target.live_blocks()?.len(), 4);
+    for (backups, target) in [(backups, target), (earlier, Site::new(dir.path(), "second")?)] {
+        site.run("tools backup --bucket-only", &[&backups.flag("objstore-backup")])?;
+        target.run("tools restore", &[&backups.flag("objstore-backup")])?;
+        assert_eq!(target.live_blocks()?.len(), 4);
+    }
     Ok(())
 }
 
