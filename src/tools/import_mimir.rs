@@ -169,7 +169,10 @@ impl Target<'_> {
         let problems = check_files(&block.files, &original);
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         block.files.retain(|name, _| is_needed(name));
-        let meta = adopted(original, tenant, self.labels);
+        let mut meta = adopted(original, tenant, self.labels);
+        // Earlier deletions spare the block by this time.
+        let now = jiff::Timestamp::from_millisecond(self.env.clock.now())?;
+        meta.thanos.get_or_insert_default().upload_time = Some(now.to_string());
         if self
             .policies
             .iter()

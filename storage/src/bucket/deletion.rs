@@ -1,8 +1,9 @@
 //! Durable deletion requests: `narthex-deletions/<ULID>.json`, written once and never changed.
 //!
 //! A request names the blocks that were in the bucket when it was made, each by one of its `compaction.sources`. It
-//! therefore covers those blocks and everything compacted or downsampled from them, and no block that is uploaded
-//! later. No clocks are compared. A covered block is *pending* until its `meta.json` records the request's id under
+//! therefore covers those blocks and everything compacted or downsampled from them, without comparing clocks. It also
+//! covers the [`inputs`] of those blocks if they return, and no block that is uploaded later. A covered block is
+//! *pending* until its `meta.json` records the request's id under
 //! `thanos.rewrites`. Readers hide the deleted samples of pending blocks.
 //!
 //! A writer that derives a block from others must:
@@ -10,12 +11,13 @@
 //! 1. list the blocks first and call [`list_deletions`] afterwards, so that it knows every request that is older than
 //!    one of its inputs;
 //! 2. remove each input's own [`BlockDeletions`] from that input before merging;
-//! 3. keep the inputs' `compaction.sources` and call [`record_deletions`] on the result.
+//! 3. keep the inputs' `compaction.sources`, and call `DeletionRequest::pass_on` and then [`record_deletions`] on the result.
 //!
 //! It may do so only with requests that are final; see [`state`].
 
 mod apply;
 mod corrections;
+mod inputs;
 mod state;
 mod undo;
 
@@ -49,7 +51,7 @@ use ulid::Ulid;
 /// The prefix of deletion requests. It is not a ULID, so Thanos ignores it.
 pub const DELETIONS_DIR: &str = "narthex-deletions";
 
-/// Size limit for writing or reading a deletion request. It has room for about 500,000 blocks.
+/// Size limit for writing or reading a deletion request. It has room for about 80,000 compacted blocks.
 const REQUEST_BYTES_MAX: u64 = 16 << 20;
 
 /// Maximum number of deletion requests read from the bucket concurrently.
@@ -106,6 +108,9 @@ struct BlockGroup {
     visible_labels: BTreeSet<String>,
     /// One ID from `compaction.sources` of each block in this group.
     sources: BTreeSet<Ulid>,
+    /// What those blocks were made from. Earlier releases ignore this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    inputs: Vec<inputs::Inputs>,
 }
 
 impl DeletionRequest {
@@ -284,6 +289,11 @@ impl DeletionRequest {
         self.group_of(meta).is_some()
     }
 
+    /// Whether the request applies to the block by one of its sources, which is all that earlier releases go by.
+    pub(crate) fn names(&self, meta: &BlockMeta) -> bool {
+        self.overlaps(meta) && self.named_group(meta).is_some()
+    }
+
     /// Whether the block, or a block that it was derived from, was in the bucket when the request was made.
     pub(crate) fn knows(&self, meta: &BlockMeta) -> bool {
         self.covers(meta) || lineage(meta).any(|source| self.unaffected.contains(source))
@@ -291,15 +301,22 @@ impl DeletionRequest {
 
     /// Extends the request to a block. `visible_labels` names the external labels that queries see on its series.
     pub fn cover(&mut self, meta: &BlockMeta, visible_labels: BTreeSet<String>) {
-        let source = first_source(meta);
-        let mut groups = self.blocks.iter_mut();
-        match groups.find(|group| group.visible_labels == visible_labels) {
-            Some(group) => drop(group.sources.insert(source)),
-            None => self.blocks.push(BlockGroup {
-                visible_labels,
-                sources: BTreeSet::from([source]),
-            }),
-        }
+        let known = self
+            .blocks
+            .iter()
+            .position(|group| group.visible_labels == visible_labels);
+        let position = known.unwrap_or(self.blocks.len());
+        self.blocks.extend(known.is_none().then(|| BlockGroup {
+            visible_labels,
+            sources: BTreeSet::new(),
+            inputs: Vec::new(),
+        }));
+        let group = &mut self.blocks[position];
+        group.sources.insert(first_source(meta));
+        // A request without terms is meant only for the blocks that it names.
+        let inputs = inputs::Inputs::of(meta, group).filter(|_| self.terms.is_some());
+        let inputs = inputs.filter(|inputs| !group.inputs.contains(inputs));
+        group.inputs.extend(inputs);
     }
 
     /// The request's id.
@@ -336,12 +353,21 @@ impl DeletionRequest {
     }
 
     fn group_of(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
+        let find = || {
+            self.named_group(meta)
+                .or_else(|| self.blocks.get(self.group_of_input(meta)?))
+        };
+        self.overlaps(meta).then(find)?
+    }
+
+    fn overlaps(&self, meta: &BlockMeta) -> bool {
         // Check for an empty range too, because stored requests from earlier releases may end before they start.
-        if self.range().is_empty() || !content_span(meta).overlaps(self.range()) {
-            return None;
-        }
-        let covers = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));
-        self.blocks.iter().find(covers)
+        !self.range().is_empty() && content_span(meta).overlaps(self.range())
+    }
+
+    fn named_group(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
+        let names = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));
+        self.blocks.iter().find(names)
     }
 
     /// The compiled selectors.

@@ -428,8 +428,18 @@ impl JobRun<'_> {
             as_thanos: self.settings.keeps_copy_labels,
             ..Provenance::default()
         };
+        self.pass_on_deletions(&mut meta);
         self.record_filters(&mut meta, provenance);
         meta
+    }
+
+    fn pass_on_deletions(&self, result: &mut BlockMeta) {
+        let inputs = Vec::from_iter(self.inputs().into_iter().map(|block| block.meta));
+        DeletionRequest::pass_on(
+            self.deletions.iter().chain(self.catalog.held.undecided()),
+            &inputs,
+            result,
+        );
     }
 
     /// Describes the same samples under a new ID. Pending deletions apply to the new block as they did to the old.
@@ -447,6 +457,7 @@ impl JobRun<'_> {
             ..Provenance::of(&meta)
         };
         provenance.store(&mut meta);
+        self.pass_on_deletions(&mut meta);
         meta
     }
 

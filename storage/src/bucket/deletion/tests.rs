@@ -35,6 +35,48 @@ fn request_applies_to_blocks_compacted_from_its_blocks_but_not_to_later_uploads(
 }
 
 #[test]
+fn request_applies_to_the_inputs_of_its_blocks_but_not_to_other_streams_times_or_later_uploads() {
+    let covering = |request: DeletionRequest| {
+        let mut request = request;
+        request.cover(&block(30, &[10, 20]), BTreeSet::from(["zone".to_owned()]));
+        serde_json::from_slice::<DeletionRequest>(&serde_json::to_vec(&request).unwrap()).unwrap()
+    };
+    let new = |name| {
+        let selectors = [vec![Matcher::equal(name, "")]];
+        DeletionRequest::new(
+            Ulid::from_parts(5000, 0),
+            &Tenant::default(),
+            &selectors,
+            TimeRange::ALL,
+        )
+    };
+    let input = |labels: &[(&str, &str)], source: &str, uploaded: &str| {
+        let labels = labels.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        let mut meta = block(15, &[15]).with_thanos(labels.collect(), source);
+        meta.thanos.as_mut().unwrap().upload_time = Some(format!("1970-01-01T00:00:{uploaded}Z"));
+        meta
+    };
+    let (request, copy) = (covering(new("job").with_purge()), [("zone", "a"), ("replica", "2")]);
+    let returned = input(&copy, "receive", "04");
+    assert!(request.is_pending_for(&returned) && !request.names(&returned));
+    assert!(!covering(new("job")).covers(&returned), "a cancellation's request");
+    let by_replica = covering(new("replica").with_purge());
+    assert!(by_replica.covers(&returned) && !by_replica.covers(&input(&copy, "sidecar", "04")));
+    let mut later = returned.clone();
+    (later.min_time, later.max_time) = (1_000_000, 2_000_000);
+    for spared in [
+        input(&copy, "receive", "06"),
+        input(&[("zone", "b")], "receive", "04"),
+        input(&[("zone", "a"), ("tenant_id", "other")], "receive", "04"),
+        block(9, &[9]),
+        block(21, &[21]),
+        later,
+    ] {
+        assert!(!request.covers(&spared), "{spared:?}");
+    }
+}
+
+#[test]
 fn deletion_selectors_match_series_labels_and_visible_but_not_hidden_external_labels() {
     let meta = block(1, &[1]);
     let series = Labels::new([("job", "x"), ("replica", "own")]).unwrap();

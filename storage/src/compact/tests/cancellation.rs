@@ -6,8 +6,8 @@ use super::{
 };
 use crate::{
     bucket::{
-        Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState, cancel_deletion, list_blocks,
-        list_deletion_states, list_deletions, publish_meta, record_deletions, write_deletion,
+        Corrections, DELETIONS_DIR, Decision, DeletionRequest, DeletionState, cancel_deletion, delete_block,
+        list_blocks, list_deletion_states, list_deletions, publish_meta, record_deletions, write_deletion,
     },
     gateway::{Gateway, GatewaySettings},
 };
@@ -101,6 +101,40 @@ fn cancellable_deletion_allows_merges_and_cancelling_restores_all_samples() {
     world.clock.set(30 * DAY);
     world.compact();
     assert_eq!(world.query("t"), all);
+}
+
+#[test]
+fn deletion_covers_inputs_that_return_and_the_blocks_made_from_them() {
+    for is_cancelled in [false, true] {
+        let mut world = world();
+        let (before, all) = (world.fork(), world.query("t"));
+        let delay = std::mem::take(&mut world.settings.delete_delay);
+        world.compact();
+        world.settings.delete_delay = delay;
+        let [merged] = &world.blocks()[..] else {
+            panic!("not merged")
+        };
+        let deletion = store(&world, request(&world, "a"));
+        // The request names the first source, so that one stays away.
+        let mut inputs = block_on(list_blocks(&*before.bucket)).unwrap();
+        inputs.remove(&merged.compaction.sources[0]).unwrap();
+        block_on(delete_block(&*world.bucket, merged.ulid)).unwrap();
+        for (id, listing) in inputs {
+            (listing.files.keys()).for_each(|name| world.put(id, name, before.object(id, name)));
+        }
+        let names = |world: &World| Vec::from_iter(world.query_with_warnings("t").0.into_keys());
+        let left = Vec::from_iter(without(&all, "a").into_keys());
+        assert_eq!(names(&world), left);
+        world.clock.set(21 * DAY);
+        assert!(world.compact().compacted > 0);
+        assert_eq!(names(&world), left);
+        if is_cancelled {
+            cancel(&world, &deletion);
+        }
+        world.clock.set(30 * DAY);
+        assert_eq!(world.compact().rewritten, usize::from(!is_cancelled));
+        assert_eq!(names(&world).len(), if is_cancelled { 2 } else { 1 });
+    }
 }
 
 #[test]
