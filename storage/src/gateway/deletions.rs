@@ -287,7 +287,7 @@ pub fn part_for_copies(
         let Some((_, visible)) = owner.filter(|(owner, _)| owner.as_str() == first.tenant()) else {
             continue;
         };
-        if !parts.iter().any(|part| part.covers(meta)) && !rewrite_selectors(selectors, &visible).is_empty() {
+        if !parts.iter().any(|part| part.names(meta)) && !rewrite_selectors(selectors, &visible).is_empty() {
             part.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());
             let (held, before) = (content_span(meta), span.unwrap_or(content_span(meta)));
             span = Some(TimeRange::new(before.min.min(held.min), before.max.max(held.max)));
