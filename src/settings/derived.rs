@@ -38,6 +38,7 @@ impl ServerSettings {
         settings.delete_delay = flags.delete_delay;
         settings.retention = flags.retention(env)?;
         settings.shares_disk = !self.has_bucket();
+        settings.reserve_dir = settings.shares_disk.then(|| self.data_dir.clone());
         ensure!(
             settings.shares_disk || flags.retention_size == 0,
             "--retention.size applies only to the embedded bucket; use --retention with a configured one"

@@ -6,6 +6,7 @@
 mod file;
 mod removal;
 pub mod incremental_sync;
+pub mod reserve;
 
 use file::DiskFile;
 use model::env::{Entry, File, Fs, Mapped};

@@ -12,11 +12,27 @@ use model::{
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
-use storage::bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks};
+use storage::{
+    bucket::{Corrections, DeletionRequest, DeletionState, UndoBlocks},
+    disk::reserve::Loan,
+};
 use ulid::Ulid;
 
+/// How long a purge waits for the WAL to resume once there is space. It retries every second.
+const WAL_RESUMES_WITHIN: Duration = Duration::from_secs(3);
+
 impl Ingester {
+    /// Frees the reserve of the data directory for a purge, if its disk is nearly full.
+    pub async fn borrow_reserve(&self) -> Option<Loan> {
+        let loan = Loan::take(&*self.core.env.fs, &self.core.settings.dir)?;
+        if let Some(wal) = self.core.wal() {
+            model::env::within(&*self.core.env.clock, WAL_RESUMES_WITHIN, wal.working()).await;
+        }
+        Some(loan)
+    }
+
     /// Deletes samples from the head and the local blocks, and keeps a copy of them if the request can be cancelled.
     /// Selectors also match the external labels that queries see. Repeating the call also deletes samples written since
     /// the first call.

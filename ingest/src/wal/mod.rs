@@ -324,6 +324,16 @@ impl Wal {
         self.wakeup.notify_one();
     }
 
+    /// Completes when the writer has no failure to recover from.
+    pub(crate) async fn working(&self) {
+        // An error means that the writer has stopped.
+        let _ = self
+            .status
+            .subscribe()
+            .wait_for(|status| status.failure.is_none())
+            .await;
+    }
+
     /// Completes when the writer has stopped.
     pub(crate) async fn closed(&self) {
         // An error also means that the writer has stopped.

@@ -422,7 +422,15 @@ impl Administer for Deletions {
         let tenant = tenant.clone();
         Box::pin(self.detached(async move |this| {
             let request = this.new_request(&tenant, &selectors, range, purge);
-            this.delete_everywhere(&tenant, request).await
+            let loan = match purge {
+                true => this.ingester.borrow_reserve().await,
+                false => None,
+            };
+            let receipt = this.delete_everywhere(&tenant, request).await;
+            if let Some(loan) = loan {
+                loan.repay(&this.env).await;
+            }
+            receipt
         }))
     }
 

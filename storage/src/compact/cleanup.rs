@@ -14,7 +14,10 @@ use super::{
 use crate::{
     block::{BlockMeta, META_FILE},
     bucket::{BucketError, ObjectStore, block_object, delete_block, list_block, record_removal, record_retirement},
-    disk::FREE_BYTES_MIN,
+    disk::{
+        FREE_BYTES_MIN,
+        reserve::{self, Loan},
+    },
 };
 use model::{
     env::{Clock, Env},
@@ -30,6 +33,8 @@ const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 /// The pause before an upload that looks abandoned is checked again; it is deleted only if it is still unchanged. An
 /// upload in progress can look abandoned because hard links into a directory bucket keep their old modification time.
 const RECHECK_AFTER: Duration = Duration::from_secs(5);
+
+const RESERVE_BYTES_MIN: u64 = 8 << 20;
 
 /// A block that is due for deletion.
 pub(super) struct Garbage<'a> {
@@ -48,6 +53,35 @@ pub(super) struct Garbage<'a> {
 pub(super) fn is_short_of_space(catalog: &Catalog, settings: &CompactorSettings, free: u64) -> bool {
     let stored = || catalog.blocks.values().map(|stored| stored.bytes()).sum::<u64>();
     settings.shares_disk && free < FREE_BYTES_MIN && free < (stored() / 20).max(4 << 20)
+}
+
+/// Frees the reserve if a purge is waiting for space.
+pub(super) fn borrow_reserve(env: &Env, catalog: &Catalog, settings: &CompactorSettings) -> Option<Loan> {
+    let dir = settings.reserve_dir.as_ref()?;
+    let is_due = catalog
+        .described()
+        .any(|(_, meta)| awaits_purge(&catalog.deletions, meta));
+    is_due.then(|| Loan::take(&*env.fs, dir))?
+}
+
+/// Returns a `loan`, and grows the reserve to twice the largest block, within bounds, unless the disk would be short of
+/// space.
+pub(super) async fn keep_reserve(env: &Env, catalog: &Catalog, settings: &CompactorSettings, loan: Option<Loan>) {
+    if let Some(loan) = loan {
+        loan.repay(env).await;
+    }
+    let largest = catalog.blocks.values().map(|stored| stored.bytes()).max();
+    let Some((dir, largest)) = settings.reserve_dir.as_ref().zip(largest) else {
+        return;
+    };
+    let wanted = (largest.min(FREE_BYTES_MIN / 2).next_power_of_two() * 2).max(RESERVE_BYTES_MIN);
+    let (lacking, free) = (
+        wanted.saturating_sub(reserve::size(&*env.fs, dir)),
+        settings.free_space(&*env.fs),
+    );
+    if lacking > 0 && lacking <= free / 2 && !is_short_of_space(catalog, settings, free - lacking) {
+        reserve::grow(env, dir, wanted).await;
+    }
 }
 
 /// Whether a marked block or an abandoned upload is due for deletion at `now`.

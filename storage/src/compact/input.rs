@@ -198,6 +198,25 @@ impl<'a> Input<'a> {
         Ok(false)
     }
 
+    /// The share of the chunks of which the filter may leave a sample. Reads only the index.
+    pub(super) fn remaining_share(&self) -> Result<f64, CompactError> {
+        let (mut remaining, mut all) = (0, 0);
+        for ids in self.series_ids()?.chunks(1 << 14) {
+            let entries = self.map_entries()?;
+            let view = self.view(&entries);
+            for id in ids {
+                let (labels, chunks) = view.series(*id)?;
+                let removed = self.block.filter.intervals(&labels);
+                all += chunks.len();
+                remaining += chunks
+                    .iter()
+                    .filter(|chunk| outside(chunk.range(), &removed).into_iter().next().is_some())
+                    .count();
+            }
+        }
+        Ok(remaining as f64 / all.max(1) as f64)
+    }
+
     /// Whether the filter may remove a sample. Reads only the index.
     pub(super) fn is_affected(&self) -> Result<bool, CompactError> {
         let index = match &self.source {

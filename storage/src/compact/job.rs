@@ -7,6 +7,7 @@ use super::{
     background::in_background,
     build::{Build, Relabel, Share},
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Stored, file_problems},
+    deletions::awaits_purge,
     edges::Edges,
     error::CompactError,
     extras,
@@ -243,13 +244,31 @@ impl JobRun<'_> {
         let needed = growth.fold(self.job.bytes.saturating_mul(2), u64::saturating_add);
         self.env.fs.create_dir(&self.settings.work_dir)?;
         let free = self.env.fs.free_space(&self.settings.work_dir)?;
-        if needed > free {
+        let mut changed = self
+            .job
+            .inputs
+            .iter()
+            .chain(&self.job.replaces)
+            .filter_map(|id| self.live.get(id));
+        let may_free_disk =
+            self.settings.shares_disk && changed.any(|block| awaits_purge(&self.catalog.deletions, block.meta));
+        if needed > free && !may_free_disk {
             return Err(CompactError::DiskSpace { needed, free });
         }
         let downloads = self.inputs().into_iter().zip(listings);
         let downloads = downloads.map(|(block, listing)| self.download(block, listing, scratch.dir.join("inputs")));
         let downloads = stream::iter(downloads.collect::<Vec<_>>()).buffered(DOWNLOADS_IN_FLIGHT);
-        let (inputs, mut meta) = (downloads.try_collect().await?, self.new_meta());
+        let (inputs, mut meta): (Vec<_>, _) = (downloads.try_collect().await?, self.new_meta());
+        if needed > free {
+            // The inputs are hard links, so only what remains of them takes space.
+            let (fs, blocks) = (Arc::clone(&self.env.fs), inputs.clone());
+            let add = move |share: f64, block: &LocalBlock| Ok(share.max(Input::open(&*fs, block)?.remaining_share()?));
+            let share = in_background(self.env, move || blocks.iter().try_fold(0.0, add)).await?;
+            let needed = ((needed - self.job.bytes) as f64 * share) as u64;
+            if needed > free {
+                return Err(CompactError::DiskSpace { needed, free });
+            }
+        }
         let edges = self.consult_neighbours(&mut meta);
         Ok(Build {
             is_conversion: self.job.kind == Kind::Convert,

@@ -74,6 +74,8 @@ pub struct CompactorSettings {
     /// Whether the bucket is on the disk of the work directory. If that is nearly full, blocks that are marked for deletion go
     /// before the delete delay ends.
     pub shares_disk: bool,
+    /// The data directory in which to set space aside for a purge, if the bucket is on its disk.
+    pub reserve_dir: Option<PathBuf>,
 }
 
 impl CompactorSettings {
@@ -98,6 +100,7 @@ impl CompactorSettings {
             scrub_bytes: 4 << 30,
             scrub_interval: Duration::from_secs(7 * 86_400),
             shares_disk: false,
+            reserve_dir: None,
         }
     }
 
