@@ -2,7 +2,7 @@
 
 use super::{
     catalog::{Catalog, LiveBlock, QUARANTINE_REASON},
-    cleanup::{Garbage, Successor, await_uploads, find_garbage, is_short_of_space},
+    cleanup::{Garbage, Successor, await_uploads, borrow_reserve, find_garbage, is_short_of_space, keep_reserve},
     clock,
     error::CompactError,
     input::Filter,
@@ -132,6 +132,7 @@ pub(super) struct State {
 
 impl Pass<'_> {
     pub(super) async fn run(mut self, catalog: &mut Catalog) -> Result<Report, CompactError> {
+        let mut loan = None;
         loop {
             catalog.scan(self.store, self.env.clock.now()).await?;
             for error in std::mem::take(&mut catalog.errors) {
@@ -146,6 +147,7 @@ impl Pass<'_> {
             if self.restore(catalog).await {
                 continue;
             }
+            loan = loan.or_else(|| borrow_reserve(self.env, catalog, self.settings));
             self.check_clock(catalog).await;
             if self.settings.scope != Scope::Cleanup {
                 let now = catalog.trusted_now();
@@ -165,6 +167,7 @@ impl Pass<'_> {
                 break;
             }
         }
+        keep_reserve(self.env, catalog, self.settings, loan).await;
         if let Err(error) = prune_removals(self.store, catalog.trusted_now()).await {
             self.fail("prune the records of removed blocks", &error);
         }

@@ -1,13 +1,16 @@
 //! Retention by size, and a bucket on a full disk.
 
 use super::{days, world::World};
-use crate::bucket::{
-    block_object, delete_object,
-    faulty::{FaultyBucket, Injector, Outcome, Request},
-    list_blocks, removed_blocks,
+use crate::{
+    bucket::{
+        DeletionRequest, block_object, delete_object,
+        faulty::{FaultyBucket, Injector, Outcome, Request},
+        list_blocks, removed_blocks, write_deletion,
+    },
+    disk::reserve,
 };
 use futures::executor::block_on;
-use model::env::memory::MemoryFs;
+use model::{env::memory::MemoryFs, matcher::Matcher, time::TimeRange};
 use std::{
     io::ErrorKind,
     sync::atomic::{AtomicBool, Ordering},
@@ -94,6 +97,44 @@ fn retention_frees_a_disk_without_a_free_byte_and_records_the_removals() {
         block_on(removed_blocks(&*world.bucket)).unwrap(),
         [ids[0], ids[1]].into()
     );
+}
+
+#[test]
+fn purge_frees_a_disk_without_a_free_byte_and_leaves_the_reserve() {
+    let ((mut world, ids), fs) = (three_blocks(), MemoryFs::new());
+    (world.settings.shares_disk, world.settings.reserve_dir) = (true, Some("/work".into()));
+    let pass = || block_on(world.compactor(world.bucket.clone(), &fs).run_once(&|_| {})).unwrap();
+    pass();
+    let reserved = reserve::size(&fs, "/work".as_ref());
+    fs.set_capacity(Some(fs.used()));
+    purge(&world, vec![Matcher::equal("m", "a")]);
+    assert_eq!((pass().rewritten, reserve::size(&fs, "/work".as_ref())), (3, reserved));
+    let left = block_on(list_blocks(&*world.bucket)).unwrap();
+    assert!(left.len() == 3 && ids.iter().all(|id| !left.contains_key(id)));
+}
+
+#[test]
+fn purge_on_a_shared_disk_needs_space_only_for_the_samples_that_remain() {
+    for (purged, rewritten) in [("large", 1), ("small", 0)] {
+        let (mut world, fs) = (World::new(), MemoryFs::new());
+        (world.settings.shares_disk, world.settings.downsample) = (true, false);
+        let names = Vec::from_iter((0..200).map(|n| format!("m={} n={n}", if n == 0 { "small" } else { "large" })));
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        let id = world.upload(0, "receive tenant_id=t", &names, 0..120, |minute| (minute as f64).sin());
+        let bytes: u64 = block_on(list_blocks(&*world.bucket)).unwrap()[&id].files.values().sum();
+        // This bucket's blocks cannot be linked, so their download takes space too.
+        fs.set_capacity(Some(bytes * 3 / 2));
+        purge(&world, vec![Matcher::equal("m", purged)]);
+        let report = block_on(world.compactor(world.bucket.clone(), &fs).run_once(&|_| {})).unwrap();
+        assert_eq!((report.rewritten, report.failed), (rewritten, 1 - rewritten));
+    }
+}
+
+fn purge(world: &World, selector: Vec<Matcher>) {
+    let (id, tenant) = (ulid::Ulid::from_parts(2, 1), &world.settings.default_tenant);
+    let mut request = DeletionRequest::new(id, tenant, &[selector], TimeRange::ALL).with_purge();
+    (world.blocks().iter()).for_each(|meta| request.cover(meta, Default::default()));
+    block_on(write_deletion(&*world.bucket, &request)).unwrap();
 }
 
 #[test]
