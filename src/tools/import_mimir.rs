@@ -93,7 +93,7 @@ impl ImportMimir {
             bail!("the source bucket has no tenant {name:?}");
         }
         let store = self.bucket.open(env)?;
-        let inventory = Inventory::read(&*store, &Inventory::default()).await?;
+        let inventory = Inventory::read(&*store).await?;
         let present = inventory.metas().flat_map(|meta| {
             let tenant = meta.thanos.as_ref().and_then(|thanos| thanos.labels.get(TENANT_LABEL));
             meta.compaction.sources.iter().map(move |id| (*id, tenant))
@@ -169,7 +169,10 @@ impl Target<'_> {
         let problems = check_files(&block.files, &original);
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         block.files.retain(|name, _| is_needed(name));
-        let meta = adopted(original, tenant, self.labels);
+        let mut meta = adopted(original, tenant, self.labels);
+        // Earlier deletions spare the block by this time.
+        let now = jiff::Timestamp::from_millisecond(self.env.clock.now())?;
+        meta.thanos.get_or_insert_default().upload_time = Some(now.to_string());
         if self
             .policies
             .iter()

@@ -199,7 +199,7 @@ impl World {
         settings.default_tenant = self.settings.default_tenant.clone();
         let gateway = Gateway::new(self.env(&fs), self.bucket.clone(), settings, &mut Registry::default());
         let gateway = gateway.with_ha_labels(vec!["replica".to_owned()]);
-        block_on(gateway.sync()).unwrap();
+        while block_on(gateway.sync()).unwrap().from_manifest {}
         let select = gateway.tenant(&Tenant::new(tenant).unwrap());
         let mut set = block_on(select.select(SelectRequest::new(Vec::new(), TimeRange::ALL))).unwrap();
         let mut data = Data::new();

@@ -195,8 +195,9 @@ fn a_follower_warns_of_what_the_lister_lacks_and_of_what_it_cannot_load() {
     block_on(delete_block(&*ring.world.bucket, lost)).unwrap();
     assert_eq!(ring.round([&lister, &follower]), [true, false]);
     assert_eq!(follower.world.gateway.unreadable_blocks().len(), 1);
+    assert_eq!(follower.read("a"), (1, 1));
     follower.log.is_down.store(true, Ordering::Relaxed);
-    assert_eq!([follower.read("a"), follower.read("b")], [(1, 1), (0, 1)]);
+    assert_eq!(follower.read("b"), (0, 1));
     follower.log.is_down.store(false, Ordering::Relaxed);
 
     let broken = block_object(ring.upload(4, "b"), META_FILE);

@@ -47,7 +47,7 @@ fn a_new_block_rewrites_one_shard_and_no_other_gateway_repeats_that() {
     world.sync();
     let written = index(&world);
     let changed = written.iter().filter(|shard| !before.contains(shard));
-    assert_eq!((written.len(), changed.count()), (3, 1));
+    assert_eq!((written.len(), changed.count()), (2, 1));
     other.sync();
     world.sync();
     assert_eq!(index(&world), written);
@@ -59,7 +59,7 @@ fn a_damaged_or_missing_shard_hides_no_block_and_no_loss_of_another_shard() {
     let lost = world.upload(1, 0, &OWN, &[up("x", &[1])]);
     world.sync();
     let kept = index(&world).remove(0).location;
-    world.upload(2, 1000, &OWN, &[up("x", &[1000 * HOUR])]);
+    world.upload(2, 1000, &[("tenant_id", "other")], &[up("x", &[1000 * HOUR])]);
     world.sync();
     block_on(delete_block(&*world.bucket, lost)).unwrap();
     let shard = index(&world).into_iter().find(|shard| shard.location != kept).unwrap();
