@@ -11,12 +11,15 @@ use crate::{
     },
 };
 use anyhow::{Context, Result, ensure};
+use futures::TryStreamExt as _;
 use loadtest::harness::{
     api::seconds,
     clock::now_ms,
     http::{Client, form},
 };
 use model::{label::Labels, sample::SampleBuffer};
+use node::settings::bucket::open_document;
+use object_store::ObjectStoreExt as _;
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
 use storage::{
     block::{BlockMeta, BlockWriter},
@@ -142,6 +145,15 @@ pub(crate) fn fill_remote(document: &str, past: &Past) -> Result<()> {
     let dir = scratch()?;
     let site = Site::new(dir.path(), "aged")?;
     fill(&site, past)?;
-    let target = format!("--objstore-to.config={document}");
-    site.run("tools bucket replicate", &[&target]).map(drop)
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let env = node::env::real(tokio::runtime::Handle::current());
+        let (from, to) = (open_document(&site.document, &env)?, open_document(document, &env)?);
+        let (from, to) = (&from.store, &to.store);
+        let copied = from.list(None).try_for_each_concurrent(32, |object| async move {
+            let bytes = from.get(&object.location).await?.bytes().await?;
+            to.put(&object.location, bytes.into()).await.map(drop)
+        });
+        Ok(copied.await?)
+    })
 }
