@@ -244,7 +244,16 @@ async fn extend_deletions(
         };
         let emptied = Vec::from_iter(copies.iter().copied().filter(is_emptied));
         let is_doubtful = |meta: &&BlockMeta| !in_source.contains(&id) && is_older(meta, parts[0]) && !is_emptied(meta);
-        let doubtful = Vec::from_iter(missing.iter().copied().filter(is_doubtful));
+        let is_covered = |meta: &&BlockMeta| parts.iter().any(|part| part.covers(meta));
+        let (hidden, doubtful): (Vec<_>, Vec<_>) = missing.iter().copied().filter(is_doubtful).partition(is_covered);
+        for meta in hidden {
+            tracing::warn!(
+                "{} exists only in the target, and deletes samples from the copy of block {}. If that is other data, \
+                 keep the source and import the block with `tools bucket upload-blocks`",
+                describe(parts[0]),
+                meta.ulid
+            );
+        }
         let (extension, rest) = (target.plan(&parts, &emptied)?, target.plan(&parts, &doubtful)?);
         target.extend(&extension).await?;
         if extension.covered > 0 {

@@ -18,7 +18,7 @@
 use super::{
     BucketError, Manifest, ManifestBlock, Vanished, delete_object,
     lineage::{digest, form, is_abridged, read_whole},
-    manifest::{Blocks, MANIFEST_BYTES_MAX},
+    manifest::{Blocks, MANIFEST_BYTES_MAX, tag_of},
     manifest_tag, object, read_manifest,
 };
 use crate::block::BlockMeta;
@@ -123,6 +123,11 @@ async fn read_json<T: DeserializeOwned>(store: &dyn ObjectStore, path: &Path) ->
 /// Reads [`ROOT`] or [`CURRENT`].
 pub(crate) async fn read_record<T: DeserializeOwned>(store: &dyn ObjectStore, name: &str) -> Result<T, BucketError> {
     read_json(store, &path_of(name)).await
+}
+
+/// Returns a tag of the stored root that a copy of the object does not have; `None` if there is no root.
+pub(crate) async fn root_tag(store: &dyn ObjectStore) -> Result<Option<String>, BucketError> {
+    Ok(object::head(store, &path_of(ROOT)).await?.as_ref().map(tag_of))
 }
 
 /// Writes [`ROOT`] or [`CURRENT`], and returns its size.
@@ -421,7 +426,8 @@ impl Index {
     pub(crate) async fn write(
         &mut self,
         store: &dyn ObjectStore,
-        (present, whole): (&BTreeMap<Ulid, Arc<ManifestBlock>>, &BTreeMap<Ulid, Arc<ManifestBlock>>),
+        present: &BTreeMap<Ulid, Arc<ManifestBlock>>,
+        whole: &BTreeMap<Ulid, Arc<ManifestBlock>>,
         vanished: &Vanished,
         listed: Timestamp,
     ) -> Result<BTreeMap<String, u64>, BucketError> {

@@ -5,7 +5,11 @@
 //! source can therefore stand for all that the same blocks have. An *abridged* block lists only those representatives,
 //! and every such comparison has the same result. It must never be written as a `meta.json` or used to derive one.
 
-use super::{BucketError, DeletionRequest, index::read_sources, read_meta};
+use super::{
+    BucketError, DeletionRequest,
+    index::{read_part, read_sources, shard_of},
+    read_meta,
+};
 use crate::{
     block::{
         BlockMeta,
@@ -174,9 +178,28 @@ pub(crate) async fn read_whole(store: &dyn ObjectStore, meta: &BlockMeta) -> Res
         }
         Err(other) => return Err(other),
     };
+    Ok(with_sources(meta, sources))
+}
+
+fn with_sources(meta: &BlockMeta, sources: Vec<Ulid>) -> Option<BlockMeta> {
     let mut whole = unmarked(meta);
     whole.compaction.sources = sources;
-    Ok((self::digest(&whole) == digest).then_some(whole))
+    (digest(&whole) == digest(meta)).then_some(whole)
+}
+
+/// Makes a block whole from another one of the index that has the same sources, such as a downsampled one.
+pub(crate) async fn read_like_twin(
+    store: &dyn ObjectStore,
+    meta: &BlockMeta,
+) -> Result<Option<BlockMeta>, BucketError> {
+    let shard = read_part(store, &shard_of(meta.tenant_label())).await?;
+    for twin in shard.blocks.iter().filter(|twin| digest(&twin.meta) == digest(meta)) {
+        let sources = read_whole(store, &twin.meta).await?.map(|twin| twin.compaction.sources);
+        if let Some(whole) = sources.and_then(|sources| with_sources(meta, sources)) {
+            return Ok(Some(whole));
+        }
+    }
+    Ok(None)
 }
 
 /// Divides `blocks` into the groups of one tenant that overlap in time.

@@ -132,7 +132,7 @@ pub async fn manifest_tag(store: &dyn ObjectStore) -> Result<Option<String>, Buc
     Ok(object::head(store, &MANIFEST_FILE.into()).await?.as_ref().map(tag_of))
 }
 
-fn tag_of(object: &ObjectMeta) -> String {
+pub(super) fn tag_of(object: &ObjectMeta) -> String {
     let tag = object.e_tag.as_deref().unwrap_or("");
     format!("{} {} {tag}", object.size, object.last_modified.timestamp_millis())
 }

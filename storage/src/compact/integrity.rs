@@ -9,7 +9,7 @@ use crate::{
     bucket::{
         BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block,
         index::Index,
-        lineage::{read_whole, unmarked},
+        lineage::{read_like_twin, read_whole, unmarked},
         object, object_checksum, read_meta_bytes,
     },
     chunk::sample_count,
@@ -93,7 +93,11 @@ pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) ->
     // A caller deletes a block that cannot be recovered.
     index.check_read()?;
     for (ulid, known) in recorded.unwrap_or_default().blocks {
-        let meta = read_whole(store, &known.meta).await?.unwrap_or_else(|| {
+        let mut whole = read_whole(store, &known.meta).await?;
+        if whole.is_none() {
+            whole = read_like_twin(store, &known.meta).await?;
+        }
+        let meta = whole.unwrap_or_else(|| {
             tracing::warn!(block = %ulid, "the bucket's index has only some sources of the block; its samples are whole");
             unmarked(&known.meta)
         });

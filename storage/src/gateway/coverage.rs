@@ -226,11 +226,9 @@ impl Shared {
         // Blocks known only from an earlier process's listing are not served, because their deletion requests are
         // unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
-        if range.min < local.since
-            || range.min < times().covered_since()
-            || lacks_recalled()
-            || has_unloaded_writer(range)
-        {
+        // Only its sources tell whether a block is the ring's own.
+        let lacks_unloaded = known.unloaded_of(tenant, range).next().is_some();
+        if range.min < local.since || range.min < times().covered_since() || lacks_recalled() || lacks_unloaded {
             return uncovered();
         }
         if !is_current {

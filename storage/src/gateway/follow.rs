@@ -12,7 +12,7 @@ use super::{
 use crate::bucket::{
     BucketError, Manifest, ManifestBlock,
     index::{CURRENT, ROOT, fingerprint, read_part, read_record, shard_of},
-    list_deletion_ids,
+    list_deletion_ids, read_meta,
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::select, stream};
 use model::{tenant::Tenant, time::TimeRange};
@@ -36,18 +36,21 @@ const KEEP_ALL: Duration = Duration::from_secs(600);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The allowance for timers and clocks in the age of a listing.
-const SLACK: Duration = Duration::from_secs(2);
+pub(super) const SLACK: Duration = Duration::from_secs(2);
 
 /// How much older than its upload the ID of a block from a running receiver or compactor is expected to be.
 const UPLOAD_MS: i64 = 1_800_000;
 
 const READS_IN_FLIGHT: usize = 16;
 
+/// The needed shards by name: each with its fingerprint, or `None` if it is loaded already.
+type Shards = Vec<(String, Option<(u64, Manifest)>)>;
+
 /// The part of the index that a follower holds.
 #[derive(Default)]
 pub(super) struct Followed {
     pub(super) root: Arc<Root>,
-    /// The loaded shards, each with the fingerprint that the root had for it.
+    /// The loaded shards, each with its fingerprint.
     shards: BTreeMap<String, (u64, Manifest)>,
     /// The blocks of `shards`, and the deletion requests.
     inventory: Inventory,
@@ -121,6 +124,29 @@ impl Shared {
         Ok(false)
     }
 
+    /// Returns the root that `current` announces, unless this process can do better by listing.
+    async fn root_of(&self, current: Current) -> Result<Option<Arc<Root>>, BucketError> {
+        let known = self.followed.lock().await.as_ref().map(|known| known.root.clone());
+        let root = match known.filter(|root| root.version == current.root) {
+            Some(root) => root,
+            None if self.stored_root().await? != current.stored_root => return Ok(None),
+            None => Arc::new(read_record(&*self.bucket, ROOT).await?),
+        };
+        let adds_summaries =
+            self.settings.writes_manifest && root.settings.is_none() && self.summary_settings().is_some();
+        if root.version != current.root || adds_summaries {
+            return Ok(None);
+        }
+        // A failure may be the lister's own.
+        let transient = root.failures.iter().filter(|(.., transient)| *transient);
+        for (ulid, ..) in Vec::from_iter(transient.take(READS_IN_FLIGHT)) {
+            if read_meta(&*self.bucket, *ulid).await.is_ok() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(root))
+    }
+
     /// Syncs from the index. Returns `None` if it is not current.
     async fn follow(&self, ledger: &mut Ledger, is_first: bool) -> Result<Option<SyncReport>, BucketError> {
         let current: Current = read_record(&*self.bucket, CURRENT).await?;
@@ -128,9 +154,8 @@ impl Shared {
             return Ok(None);
         };
         let started = self.env.clock.monotonic().saturating_sub(age);
-        let is_older = |own: i64| current.listed < own.saturating_add(SLACK.as_millis() as i64);
-        if let Some((_, report)) = ledger.listed.filter(|(own, _)| is_older(*own)) {
-            // This process has listed since. It waits for the other's next listing, or both would go on listing.
+        if let Some((_, report)) = ledger.listed.filter(|(earliest, _)| current.listed < *earliest) {
+            // This process knows a later listing. It waits for the next, or two listers would both go on listing.
             let requests = BTreeSet::from_iter(ledger.inventory.deletions.iter().map(|request| request.id()));
             let is_same = list_deletion_ids(&*self.bucket).await? == requests;
             return Ok((is_same && self.is_current(&self.state())).then_some(report));
@@ -138,14 +163,9 @@ impl Shared {
         if is_first && self.has_recent_upload(current).await? {
             return Ok(None);
         }
-        let known = self.followed.lock().await.as_ref().map(|known| known.root.clone());
-        let root = match known.filter(|root| root.version == current.root) {
-            Some(root) => root,
-            None => Arc::new(read_record(&*self.bucket, ROOT).await?),
-        };
-        if root.version != current.root && root.listed < current.listed {
+        let Some(root) = self.root_of(current).await? else {
             return Ok(None);
-        }
+        };
         self.sync_deletions(&mut ledger.inventory).await?;
 
         let before = served(&self.state());
@@ -157,8 +177,9 @@ impl Shared {
         (followed.inventory.unreadable_deletions).clone_from(&ledger.inventory.unreadable_deletions);
         ledger.forget_blocks();
         let unloaded = self.state().unloaded_headers();
-        self.install_followed(followed, read);
+        let report = self.install_followed(followed, read);
         self.freshness.listed(started, started + current.took);
+        ledger.listed = Some((current.listed, report));
         let known = followed.inventory.known.clone();
         drop(guard);
 
@@ -169,10 +190,6 @@ impl Shared {
         // Reads may load further shards meanwhile.
         let failed = self.prepare(&unloaded).await;
         let guard = self.followed.lock().await;
-        let report = SyncReport {
-            partial: root.partial,
-            ..SyncReport::default()
-        };
         let report = self.install(self.state().without(failed), report, &before);
         self.clean_cache(guard.as_ref().map_or(&known, |followed| &followed.inventory.known));
         Ok(Some(report))
@@ -187,14 +204,13 @@ impl Shared {
         (root.tenants.keys()).filter(move |tenant| !needs_all && !used.contains(*tenant))
     }
 
-    /// Returns the shards that this process needs, with `None` for those that `followed` has. Blocks that it or `known`
-    /// has already are shared.
+    /// Returns the shards that this process needs. Blocks that `followed` or `known` has already are shared.
     async fn read_shards(
         &self,
         followed: Option<&Followed>,
         root: &Root,
         known: &BTreeMap<Ulid, Arc<ManifestBlock>>,
-    ) -> Result<Vec<(String, Option<(u64, Manifest)>)>, BucketError> {
+    ) -> Result<Shards, BucketError> {
         let idle = BTreeSet::from_iter(self.idle_tenants(root).map(|tenant| shard_of(Some(tenant))));
         let known = followed.map_or(known, |followed| &followed.inventory.known);
         let needed = root.shards.iter().filter(|(name, _)| !idle.contains(*name));
@@ -204,7 +220,8 @@ impl Shared {
                 return Ok((name.clone(), None));
             }
             let mut shard = read_part(&*self.bucket, name).await?;
-            if fingerprint(&shard.blocks) != version && shard.written <= root.listed {
+            let found = fingerprint(&shard.blocks);
+            if found != version && shard.written <= root.listed {
                 return Err(BucketError::invalid(
                     &name.as_str().into(),
                     "the shard is older than the root",
@@ -215,13 +232,13 @@ impl Shared {
                     *block = same.clone();
                 }
             }
-            Ok((name.clone(), Some((version, shard))))
+            Ok((name.clone(), Some((found, shard))))
         }));
         stream::iter(reads).buffered(READS_IN_FLIGHT).try_collect().await
     }
 
     /// Replaces the shards of `followed` with the result of [`Self::read_shards`], and serves their blocks.
-    fn install_followed(&self, followed: &mut Followed, read: Vec<(String, Option<(u64, Manifest)>)>) {
+    fn install_followed(&self, followed: &mut Followed, read: Shards) -> SyncReport {
         let mut held = std::mem::take(&mut followed.shards);
         let shards = (read.into_iter()).filter_map(|(name, shard)| Some((name.clone(), shard.or(held.remove(&name))?)));
         followed.shards = shards.collect();
@@ -240,7 +257,7 @@ impl Shared {
             partial: followed.root.partial,
             ..SyncReport::default()
         };
-        self.install(state, report, &BTreeSet::new());
+        self.install(state, report, &BTreeSet::new())
     }
 
     /// Notes a read of `tenant`, and loads its blocks if they are needed for `range`. A failure shows in the state's
@@ -265,7 +282,10 @@ impl Shared {
             return;
         };
         match self.read_shards(Some(followed), &followed.root, &BTreeMap::new()).await {
-            Ok(read) => return self.install_followed(followed, read),
+            Ok(read) => {
+                self.install_followed(followed, read);
+                return;
+            }
             Err(error) => tracing::warn!(%error, "cannot load a tenant's blocks from the index; listing the bucket"),
         }
         drop(guard);

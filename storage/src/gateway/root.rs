@@ -3,7 +3,7 @@
 use super::{Shared, failure::Failure, state::State, sync::Ledger};
 use crate::bucket::{
     BucketError,
-    index::{CURRENT, write_record},
+    index::{CURRENT, read_record, root_tag, write_record},
 };
 use model::{
     external::TENANT_LABEL,
@@ -29,6 +29,8 @@ pub(super) struct Current {
     pub(super) took: Duration,
     /// The [`Root::version`].
     pub(super) root: u64,
+    /// The [`Shared::stored_root`]. It tells the index from a copy in another bucket, which has other blocks.
+    pub(super) stored_root: u64,
 }
 
 /// The result of a listing, without the blocks. It is written when it changes.
@@ -113,6 +115,17 @@ impl Shared {
         summaries.collect()
     }
 
+    /// A hash that identifies the root's object.
+    pub(super) async fn stored_root(&self) -> Result<u64, BucketError> {
+        Ok(root_tag(&*self.bucket).await?.map_or(0, |tag| xxh3_64(tag.as_bytes())))
+    }
+
+    /// Whether another gateway has published a listing that began after the one at `listed`.
+    pub(super) async fn is_overtaken(&self, listed: Timestamp) -> bool {
+        let current = read_record::<Current>(&*self.bucket, CURRENT).await;
+        current.is_ok_and(|current| listed < current.listed && current.listed <= self.env.clock.now())
+    }
+
     /// Completes `root` from the installed state and publishes it. The listing began at `started` on the monotonic clock.
     pub(super) async fn publish(
         &self,
@@ -132,6 +145,7 @@ impl Shared {
             listed,
             took: self.env.clock.monotonic().saturating_sub(started),
             root: version,
+            stored_root: self.stored_root().await?,
         };
         write_record(&*self.bucket, CURRENT, &current).await.map(drop)
     }

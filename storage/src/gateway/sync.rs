@@ -8,7 +8,7 @@ use super::{
     Shared,
     choose::replaced,
     failure::Failure,
-    follow::LARGE_OBJECTS,
+    follow::{LARGE_OBJECTS, SLACK},
     header::{header_id, shards_of},
     remote::RemoteBlock,
     root::{Current, Root},
@@ -81,7 +81,7 @@ pub(super) struct Inventory {
 pub(super) struct Ledger {
     /// Whether a sync has started.
     begun: bool,
-    /// When the last successful listing of this process began, and its result.
+    /// The result of the last successful sync, and the earliest start of a listing that is not older than it.
     pub(super) listed: Option<(Timestamp, SyncReport)>,
     /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
@@ -222,7 +222,7 @@ impl Shared {
         *followed = None;
         let report = self.install(state, report, &before);
         drop(followed);
-        (ledger.listed, ledger.may_follow) = (Some((started_at, report)), is_large);
+        (ledger.listed, ledger.may_follow) = (Some((started_at + SLACK.as_millis() as i64, report)), is_large);
         self.freshness.listed(started, self.env.clock.monotonic());
         if is_emptied {
             return Ok(report);
@@ -234,22 +234,24 @@ impl Shared {
             self.record_listing(started_at, ledger.inventory.known.keys(), None);
         }
         // Other gateways wait for the index, so it comes before the headers.
-        if self.settings.writes_manifest {
-            let Inventory { known, vanished, .. } = &ledger.inventory;
-            let mut written = (ledger.index.write(&*self.bucket, (known, &whole), vanished, started_at)).await;
-            let is_shared = is_large && self.freshness.interval().is_some() && !self.headers.is_bucket_local();
-            if let Some(shards) = written.as_mut().ok().filter(|_| is_shared) {
+        let is_shared = is_large && self.freshness.interval().is_some() && !self.headers.is_bucket_local();
+        if self.settings.writes_manifest && !(is_shared && self.is_overtaken(started_at).await) {
+            let write = async {
+                let Inventory { known, vanished, .. } = &ledger.inventory;
                 let failures = failures.into_iter();
                 let root = Root {
                     listed: started_at,
-                    shards: std::mem::take(shards),
+                    shards: (ledger.index.write(&*self.bucket, known, &whole, vanished, started_at)).await?,
                     failures: Vec::from_iter(failures.map(|(ulid, failure)| (ulid, failure.reason, failure.transient))),
                     partial: report.partial,
                     ..Root::default()
                 };
-                written = self.publish(ledger, root, started).await.and(written);
-            }
-            if let Err(error) = written {
+                match is_shared {
+                    true => self.publish(ledger, root, started).await,
+                    false => Ok(()),
+                }
+            };
+            if let Err(error) = write.await {
                 tracing::warn!(%error, "cannot update the bucket's index; starts are slower, and every gateway lists");
             }
         }

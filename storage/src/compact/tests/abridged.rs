@@ -6,6 +6,7 @@ use crate::{
     bucket::{block_object, delete_block, lineage::is_abridged, read_meta, vanished_blocks},
     gateway::{Gateway, GatewaySettings},
 };
+use futures::TryStreamExt as _;
 use object_store::ObjectStoreExt as _;
 
 /// Two days from a ring of three, at two resolutions, a year later. Also returns a copy from before the compaction.
@@ -74,10 +75,17 @@ fn the_index_restores_the_whole_metadata_of_an_abridged_block() {
     let (world, _) = aged();
     indexed(&world);
     let meta = world.blocks().into_iter().find(|meta| meta.resolution() == 0).unwrap();
-    block_on(world.bucket.delete(&block_object(meta.ulid, META_FILE))).unwrap();
-    let listed = block_on(list_blocks(&*world.bucket)).unwrap();
-    block_on(recover_metas(&*world.bucket, &[&listed[&meta.ulid]])).unwrap();
-    assert_eq!(block_on(read_meta(&*world.bucket, meta.ulid)).unwrap(), meta);
+    let damaged = world.fork();
+    let lists = damaged.bucket.list(Some(&"narthex-index/sources".into()));
+    for list in block_on(lists.try_collect::<Vec<_>>()).unwrap() {
+        block_on(damaged.bucket.put(&list.location, "damage".into())).unwrap();
+    }
+    for bucket in [&*world.bucket, &*damaged.bucket] {
+        block_on(bucket.delete(&block_object(meta.ulid, META_FILE))).unwrap();
+        let listed = block_on(list_blocks(bucket)).unwrap();
+        block_on(recover_metas(bucket, &[&listed[&meta.ulid]])).unwrap();
+        assert_eq!(block_on(read_meta(bucket, meta.ulid)).unwrap(), meta);
+    }
 
     block_on(delete_block(&*world.bucket, meta.ulid)).unwrap();
     assert_eq!(block_on(vanished_blocks(&*world.bucket, 400 * DAY)).unwrap(), [meta]);

@@ -6,8 +6,9 @@ use crate::bucket::{
     faulty::{FaultyBucket, Injector, Outcome, Request, unavailable},
     index::shard_of,
 };
+use futures::TryStreamExt as _;
 use model::{env::Clock as _, select::SelectTenants as _};
-use object_store::path::Path;
+use object_store::{ObjectMeta, path::Path};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -16,6 +17,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 struct Log {
     requests: Mutex<Vec<String>>,
     is_down: AtomicBool,
+    denies_metas: AtomicBool,
 }
 
 impl Injector for Log {
@@ -25,7 +27,8 @@ impl Injector for Log {
             Request::Put(path, _) => format!("put {path}"),
             other => format!("{other:?}"),
         });
-        match self.is_down.load(Ordering::Relaxed) {
+        let is_meta = matches!(request, Request::Get(path) if path.filename() == Some(META_FILE));
+        match self.is_down.load(Ordering::Relaxed) || (is_meta && self.denies_metas.load(Ordering::Relaxed)) {
             true => Outcome::Failure(unavailable()),
             false => Outcome::Success,
         }
@@ -86,6 +89,23 @@ impl Ring {
         let member = self.member_with(name, |_| {});
         member.refresh();
         member
+    }
+
+    fn index(&self) -> Vec<(Path, bytes::Bytes)> {
+        let bucket = &self.world.bucket;
+        let read = |object: ObjectMeta| async move {
+            Ok((
+                object.location.clone(),
+                bucket.get(&object.location).await?.bytes().await?,
+            ))
+        };
+        block_on(bucket.list(Some(&"narthex-index".into())).and_then(read).try_collect()).unwrap()
+    }
+
+    fn restore(&self, index: &[(Path, bytes::Bytes)]) {
+        for (path, bytes) in index {
+            block_on(self.world.bucket.put(path, bytes.clone().into())).unwrap();
+        }
     }
 
     fn pass(&self, time: Duration) {
@@ -157,7 +177,8 @@ fn one_member_takes_over_from_a_lister_that_stops() {
     assert_eq!([second.read("a"), third.read("a")], [(2, 0); 2]);
     assert_eq!(ring.round([&first, &second, &third]), [false, true, false]);
     // Two list at the same moment.
-    (first.world.sync(), third.world.sync());
+    first.world.sync();
+    third.world.sync();
     for _ in 0..3 {
         assert_eq!(ring.round([&first, &second, &third]), [false, false, true]);
     }
@@ -226,13 +247,78 @@ fn a_gateway_with_filters_applies_them_to_the_index() {
     let ring = Ring::new();
     let later = |settings: &mut GatewaySettings| settings.min_time = Some(TimeBound::At(4 * HOUR));
     let (filtered, plain) = (ring.member_with("filtered", later), ring.member_with("plain", |_| {}));
-    for order in [[&filtered, &plain], [&plain, &filtered]] {
-        ring.pass(MINUTE);
-        order[0].world.sync();
-        assert_eq!(ring.round(order), [true, false]);
-        assert_eq!([filtered.read("a"), filtered.read("b")], [(0, 0), (1, 0)]);
-        assert_eq!([plain.read("a"), plain.read("b")], [(1, 0), (1, 0)]);
-    }
+    filtered.world.sync();
+    assert_eq!(
+        ring.round([&filtered, &plain]),
+        [true, true],
+        "only the plain one can summarise tenants"
+    );
+    ring.round([&plain, &filtered]);
+    assert_eq!(ring.round([&plain, &filtered]), [true, false]);
+    assert_eq!([filtered.read("a"), filtered.read("b")], [(0, 0), (1, 0)]);
+    assert_eq!([plain.read("a"), plain.read("b")], [(1, 0), (1, 0)]);
+}
+
+#[test]
+fn a_follower_never_returns_to_an_earlier_listing() {
+    let ring = Ring::new();
+    let (lister, follower) = (ring.start("lister"), ring.start("follower"));
+    ring.round([&lister, &follower]);
+    let earlier = ring.index();
+    ring.upload(3, "a");
+    ring.pass(MINUTE / 6);
+    lister.refresh();
+    follower.refresh();
+    assert_eq!(follower.read("a"), (2, 0));
+    ring.restore(&earlier);
+    follower.refresh();
+    assert_eq!(follower.read("a"), (2, 0));
+}
+
+#[test]
+fn a_copy_of_another_buckets_index_hides_no_block() {
+    let (original, mirror) = (Ring::new(), Ring::new());
+    original.start("lister");
+    mirror.upload(3, "a");
+    mirror.restore(&original.index());
+    assert_eq!(mirror.start("reader").read("a"), (2, 0));
+}
+
+#[test]
+fn a_follower_takes_over_from_a_lister_that_cannot_read_a_block() {
+    let ring = Ring::new();
+    let (lister, follower) = (ring.start("lister"), ring.start("follower"));
+    lister.log.denies_metas.store(true, Ordering::Relaxed);
+    ring.upload(3, "a");
+    assert_eq!(ring.round([&lister, &follower]), [true, true]);
+    assert_eq!(follower.read("a"), (2, 0));
+}
+
+#[test]
+fn a_shard_that_was_read_ahead_of_the_root_is_read_again() {
+    let ring = Ring::new();
+    let (lister, follower) = (ring.start("lister"), ring.start("follower"));
+    let mark = block_object(Ulid::from_parts(1, 1), crate::bucket::NO_QUERY_MARK_FILE);
+    ring.upload(3, "a");
+    ring.round([&lister, &follower]);
+    block_on(ring.world.bucket.put(&mark, "{}".into())).unwrap();
+    ring.round([&lister]);
+    assert_eq!(follower.read("a"), (1, 0));
+    block_on(ring.world.bucket.delete(&mark)).unwrap();
+    ring.round([&lister, &follower]);
+    assert_eq!(follower.read("a"), (2, 0));
+}
+
+#[test]
+fn local_data_does_not_stand_in_for_blocks_that_are_not_loaded() {
+    let ring = Ring::new();
+    let (hour, own) = (ring.clock.now() / HOUR, [("tenant_id", "c")]);
+    ring.world.upload(3, hour, &own, &[up("x", &[hour * HOUR])]);
+    let (_lister, follower) = (ring.start("lister"), ring.start("follower"));
+    (follower.world.gateway).set_local_data(|_, _| Some(LocalData::default()));
+    follower.log.is_down.store(true, Ordering::Relaxed);
+    let range = TimeRange::new(ring.clock.now(), i64::MAX);
+    assert_eq!(follower.world.read("c", vec![], range).unwrap().1.len(), 1);
 }
 
 #[test]
