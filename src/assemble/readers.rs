@@ -86,7 +86,12 @@ impl Build<'_> {
                     if !is_meant {
                         return Err("another process has its address".to_owned());
                     }
-                    while gateway.sync().await.map_err(|error| error.to_string())?.from_manifest {}
+                    while gateway
+                        .refresh()
+                        .await
+                        .map_err(|error| error.to_string())?
+                        .from_manifest
+                    {}
                     Ok(Bytes::new())
                 })
             }),

@@ -14,11 +14,15 @@ use crate::bucket::{
     index::{CURRENT, ROOT, fingerprint, read_part, read_record, shard_of},
     list_deletion_ids, read_meta,
 };
-use futures::{StreamExt as _, TryStreamExt as _, future::select, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    future::{Either, select},
+    stream,
+};
 use model::{tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use ulid::Ulid;
@@ -32,7 +36,7 @@ const KEEP: Duration = Duration::from_secs(24 * 3600);
 /// The same after a read of all tenants.
 const KEEP_ALL: Duration = Duration::from_secs(600);
 
-/// How long a read waits for its tenant's shard. After that it warns, and the next poll loads the shard.
+/// How long a read waits for its tenant's shard. After that, reads warn without waiting until the next poll has loaded it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The allowance for timers and clocks in the age of a listing.
@@ -53,7 +57,7 @@ pub(super) struct Followed {
     /// The loaded shards, each with its fingerprint.
     shards: BTreeMap<String, (u64, Manifest)>,
     /// The blocks of `shards`, and the deletion requests.
-    inventory: Inventory,
+    pub(super) inventory: Inventory,
 }
 
 impl Gateway {
@@ -180,6 +184,7 @@ impl Shared {
         let report = self.install_followed(followed, read);
         self.freshness.listed(started, started + current.took);
         ledger.listed = Some((current.listed, report));
+        self.is_load_overdue.store(false, Ordering::Relaxed);
         let known = followed.inventory.known.clone();
         drop(guard);
 
@@ -268,9 +273,11 @@ impl Shared {
         if is_lacking || tenant.is_all() || state.by_tenant.contains_key(tenant) {
             self.used.lock().insert(tenant.clone(), self.env.clock.monotonic());
         }
-        if is_lacking && self.is_current(&state) {
+        if is_lacking && self.is_current(&state) && !self.is_load_overdue.load(Ordering::Relaxed) {
             let load = Box::pin(self.load_used(tenant, range));
-            select(load, self.env.clock.sleep(LOAD_TIMEOUT)).await;
+            if let Either::Right(_) = select(load, self.env.clock.sleep(LOAD_TIMEOUT)).await {
+                self.is_load_overdue.store(true, Ordering::Relaxed);
+            }
         }
     }
 

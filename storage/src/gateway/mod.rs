@@ -85,7 +85,10 @@ use select::TenantBlocks;
 use state::State;
 use std::{
     collections::{BTreeSet, HashMap},
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 use sync::Ledger;
@@ -129,6 +132,8 @@ struct Shared {
     syncing: tokio::sync::Mutex<Ledger>,
     /// The followed index; `None` while this process lists the bucket. Lock it after `syncing`, and to replace `state`.
     followed: tokio::sync::Mutex<Option<Followed>>,
+    /// Whether a read has given up waiting for a shard since the last poll.
+    is_load_overdue: AtomicBool,
     /// When each tenant's blocks were last read, on the monotonic clock.
     used: Mutex<HashMap<Tenant, Duration>>,
     /// A lock held by the query that runs a sync because a block has vanished from the bucket.
@@ -192,6 +197,7 @@ impl Gateway {
                 freshness: Freshness::default(),
                 syncing: tokio::sync::Mutex::default(),
                 followed: tokio::sync::Mutex::default(),
+                is_load_overdue: AtomicBool::new(false),
                 used: Mutex::default(),
                 resyncing: tokio::sync::Mutex::default(),
                 reads,

@@ -157,7 +157,17 @@ impl Shared {
             };
             return Ok(self.install(state, report, &BTreeSet::new()));
         }
-        let is_following = self.followed.lock().await.is_some();
+        let followed = self.followed.lock().await;
+        // The index may have lost what this process has read from it.
+        if let Some(Inventory { known, vanished, .. }) = followed.as_ref().map(|followed| &followed.inventory) {
+            ledger.inventory.vanished.blocks.extend(vanished.blocks.clone());
+            for (ulid, block) in known {
+                ledger.inventory.known.entry(*ulid).or_insert_with(|| block.clone());
+            }
+            ledger.known_at = ledger.known_at.max(ledger.listed.map_or(0, |(listed, _)| listed));
+        }
+        let is_following = followed.is_some();
+        drop(followed);
         let was_known = is_following || ledger.listed.is_some();
         let failed = |_: &BucketError| {
             self.metrics.sync_failures.inc();

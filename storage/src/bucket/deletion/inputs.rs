@@ -68,6 +68,9 @@ fn uploaded_at(meta: &BlockMeta) -> Timestamp {
 impl DeletionRequest {
     /// The position of the group that applies to a block which the request does not name.
     pub(super) fn group_of_input(&self, meta: &BlockMeta) -> Option<usize> {
+        if meta.tenant_label().is_some_and(|tenant| tenant != self.tenant) {
+            return None;
+        }
         let inherited = meta.thanos.as_ref().and_then(|thanos| thanos.unknown.get(INHERITED));
         let inherited = inherited.and_then(|groups| groups.get(self.id.to_string())?.as_u64());
         let includes = |group: &BlockGroup| group.inputs.iter().any(|inputs| inputs.include(meta, self));

@@ -18,6 +18,7 @@ struct Log {
     requests: Mutex<Vec<String>>,
     is_down: AtomicBool,
     denies_metas: AtomicBool,
+    hangs: AtomicBool,
 }
 
 impl Injector for Log {
@@ -27,6 +28,9 @@ impl Injector for Log {
             Request::Put(path, _) => format!("put {path}"),
             other => format!("{other:?}"),
         });
+        if self.hangs.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
         let is_meta = matches!(request, Request::Get(path) if path.filename() == Some(META_FILE));
         match self.is_down.load(Ordering::Relaxed) || (is_meta && self.denies_metas.load(Ordering::Relaxed)) {
             true => Outcome::Failure(unavailable()),
@@ -225,6 +229,28 @@ fn a_follower_warns_of_what_the_lister_lacks_and_of_what_it_cannot_load() {
     block_on(ring.world.bucket.put(&broken, "{".into())).unwrap();
     assert_eq!(ring.round([&lister, &follower]), [true, false]);
     assert_eq!(follower.read("b"), (1, 1));
+
+    let shard = Path::from(format!("narthex-index/{}", shard_of(Some("a"))));
+    block_on(ring.world.bucket.put(&shard, "damage".into())).unwrap();
+    follower.world.sync();
+    assert_eq!(
+        follower.read("a"),
+        (1, 2),
+        "a takeover keeps the record of the vanished block"
+    );
+}
+
+#[test]
+fn only_one_read_waits_for_a_shard_that_does_not_come() {
+    let mut ring = Ring::new();
+    ring.clock = TestClock::with(ring.clock.now(), Sleep::Skip);
+    let (lister, follower) = (ring.start("lister"), ring.start("follower"));
+    follower.log.hangs.store(true, Ordering::Relaxed);
+    assert_eq!([follower.read("a"), follower.read("b")], [(0, 1); 2]);
+    assert_eq!(follower.log.requests.lock().len(), 1);
+    follower.log.hangs.store(false, Ordering::Relaxed);
+    ring.round([&lister, &follower]);
+    assert_eq!([follower.read("a"), follower.read("b")], [(1, 0); 2]);
 }
 
 #[test]
