@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// The method that makes a reader list its bucket. The request is the reader's name, or empty for any reader.
+/// The method that makes a reader apply new deletions. The request is the reader's name, or empty for any reader.
 const SYNC_PATH: &str = "/narthex.v1.Inspect/SyncBucket";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
