@@ -13,8 +13,8 @@ pub mod index;
 mod columnar;
 pub mod block;
 pub mod prometheus;
-pub mod bucket;
 pub mod downsample;
+pub mod bucket;
 pub mod gateway;
 pub mod compact;
 

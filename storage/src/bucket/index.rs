@@ -16,22 +16,19 @@
 //! the same shards, whichever blocks it serves.
 
 use super::{
-    BucketError, Manifest, ManifestBlock, Vanished, delete_object,
-    lineage::{digest, form, is_abridged, read_whole},
+    BucketError, Manifest, ManifestBlock, Vanished,
+    compressed::{read_json, read_object, write_object},
+    delete_object,
     manifest::{Blocks, MANIFEST_BYTES_MAX, tag_of},
     manifest_tag, object, read_manifest,
+    sources::{SOURCES_DIR, digest, form, is_abridged, read_whole, sources_path},
 };
 use crate::block::BlockMeta;
 use futures::{StreamExt as _, TryStreamExt as _, future::join, stream};
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
 use serde::{Serialize, de::DeserializeOwned};
-use std::{
-    collections::BTreeMap,
-    io::{self, Read as _},
-    iter::repeat,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, iter::repeat, sync::Arc};
 use ulid::Ulid;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -40,7 +37,6 @@ const SHARD: &str = "blocks-";
 const EXPECTED: &str = "expected-";
 const MIGRATED: &str = "migrated-";
 
-const SOURCES_DIR: &str = "narthex-index/sources";
 pub(crate) const ROOT: &str = "root";
 pub(crate) const CURRENT: &str = "current";
 
@@ -88,38 +84,6 @@ fn path_of(name: &str) -> Path {
     Path::from_iter([INDEX_DIR, name])
 }
 
-pub(crate) fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let mut compressor = zstd::bulk::Compressor::new(1)?;
-    compressor.include_checksum(true)?;
-    // The resolutions of a time range have equal sources, far apart.
-    compressor.window_log(22)?;
-    compressor.compress(bytes)
-}
-
-pub(crate) fn decompress(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let mut plain = Vec::new();
-    let decoder = zstd::Decoder::with_buffer(bytes);
-    let read = decoder.and_then(|decoder| decoder.take(MANIFEST_BYTES_MAX).read_to_end(&mut plain));
-    read.map(|_| plain).map_err(|error| error.to_string())
-}
-
-async fn write_object(store: &dyn ObjectStore, path: &Path, plain: Vec<u8>) -> Result<u64, BucketError> {
-    let bytes = compress(&plain).map_err(|error| BucketError::invalid(path, error.to_string()))?;
-    drop(plain);
-    let size = bytes.len() as u64;
-    object::write(store, path, bytes).await.map(|()| size)
-}
-
-async fn read_object(store: &dyn ObjectStore, path: &Path) -> Result<Vec<u8>, BucketError> {
-    let (_, bytes) = object::read(store, path, MANIFEST_BYTES_MAX).await?;
-    decompress(&bytes).map_err(|reason| BucketError::invalid(path, reason))
-}
-
-async fn read_json<T: DeserializeOwned>(store: &dyn ObjectStore, path: &Path) -> Result<T, BucketError> {
-    serde_json::from_slice(&read_object(store, path).await?)
-        .map_err(|error| BucketError::invalid(path, error.to_string()))
-}
-
 /// Reads [`ROOT`] or [`CURRENT`].
 pub(crate) async fn read_record<T: DeserializeOwned>(store: &dyn ObjectStore, name: &str) -> Result<T, BucketError> {
     read_json(store, &path_of(name)).await
@@ -138,14 +102,6 @@ pub(crate) async fn write_record(
 ) -> Result<u64, BucketError> {
     let path = path_of(name);
     write_object(store, &path, object::to_json(&path, value, MANIFEST_BYTES_MAX)?).await
-}
-
-fn sources_path(digest: u64) -> Path {
-    format!("{SOURCES_DIR}/{digest:016x}").into()
-}
-
-pub(super) async fn read_sources(store: &dyn ObjectStore, digest: u64) -> Result<Vec<Ulid>, BucketError> {
-    read_json(store, &sources_path(digest)).await
 }
 
 /// Stores the lists of sources that the abridged `blocks` lack, and deletes those that none needs. `whole` has some of

@@ -7,8 +7,8 @@
 
 use super::{
     BucketError, DeletionRequest,
-    index::{read_part, read_sources, shard_of},
-    read_meta,
+    index::{read_part, shard_of},
+    sources::{KEY, digest, form, hash, is_abridged, read_whole, with_sources},
 };
 use crate::{
     block::{
@@ -25,11 +25,7 @@ use std::{
     sync::Arc,
 };
 use ulid::Ulid;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
-
-/// The key in the `compaction` section of an abridged block. Its value is the [`digest`] of the whole list and the
-/// [`context`] in which the representatives were chosen.
-const KEY: &str = "narthex_abridged";
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Shorter lists of sources stay whole.
 const SOURCES_MIN: usize = 65;
@@ -44,36 +40,6 @@ const GROUPS_IN_FLIGHT: usize = 16;
 pub(crate) enum Need {
     Comparable,
     Whole,
-}
-
-fn marker(meta: &BlockMeta) -> Option<(u64, u64)> {
-    let value = meta.compaction.unknown.get(KEY)?;
-    Some((value.get(0)?.as_u64()?, value.get(1)?.as_u64()?))
-}
-
-pub(crate) fn is_abridged(meta: &BlockMeta) -> bool {
-    marker(meta).is_some()
-}
-
-/// Whether the sources of the two blocks, as listed, tell if `one` has all of `other`'s.
-pub(crate) fn is_comparable(one: &BlockMeta, other: &BlockMeta) -> bool {
-    !is_abridged(other) || one.range().overlaps(other.range())
-}
-
-/// A value that changes when the block is abridged in another way; 0 if it is whole.
-pub(super) fn form(meta: &BlockMeta) -> u64 {
-    marker(meta).map_or(0, |(_, context)| context)
-}
-
-fn hash<'a>(ids: impl IntoIterator<Item = &'a Ulid>, seed: u64) -> u64 {
-    let mut hasher = Xxh3::with_seed(seed);
-    ids.into_iter().for_each(|id| hasher.update(&id.to_bytes()));
-    hasher.digest()
-}
-
-/// A hash of the block's whole list of sources.
-pub(super) fn digest(meta: &BlockMeta) -> u64 {
-    marker(meta).map_or_else(|| hash(&meta.compaction.sources, 0), |(digest, _)| digest)
 }
 
 fn is_old(meta: &BlockMeta, now: Timestamp) -> bool {
@@ -153,38 +119,6 @@ pub(crate) fn abridge_alone(meta: BlockMeta, now: Timestamp) -> BlockMeta {
         true => abridge(&[&meta], named(&[&meta], &[])).remove(0),
         false => meta,
     }
-}
-
-/// Returns the block as if the sources that it lists were all.
-pub(crate) fn unmarked(meta: &BlockMeta) -> BlockMeta {
-    let mut meta = meta.clone();
-    meta.compaction.unknown.remove(KEY);
-    meta
-}
-
-/// Returns the block with all its sources: from its `meta.json`, or else from the index. `None` if both lack them.
-pub(crate) async fn read_whole(store: &dyn ObjectStore, meta: &BlockMeta) -> Result<Option<BlockMeta>, BucketError> {
-    let Some((digest, _)) = marker(meta) else {
-        return Ok(Some(meta.clone()));
-    };
-    let error = match read_meta(store, meta.ulid).await {
-        Ok(whole) => return Ok(Some(whole)),
-        Err(error) => error,
-    };
-    let sources = match read_sources(store, digest).await {
-        Ok(sources) => sources,
-        Err(other) if other.is_missing_or_invalid() => {
-            return error.is_missing_or_invalid().then_some(None).ok_or(error);
-        }
-        Err(other) => return Err(other),
-    };
-    Ok(with_sources(meta, sources))
-}
-
-fn with_sources(meta: &BlockMeta, sources: Vec<Ulid>) -> Option<BlockMeta> {
-    let mut whole = unmarked(meta);
-    whole.compaction.sources = sources;
-    (digest(&whole) == digest(meta)).then_some(whole)
 }
 
 /// Makes a block whole from another one of the index that has the same sources, such as a downsampled one.

@@ -26,6 +26,8 @@ mod deletion;
 mod listing;
 mod mark;
 mod manifest;
+pub(crate) mod compressed;
+pub(crate) mod sources;
 pub(crate) mod index;
 pub(crate) mod lineage;
 mod metered;

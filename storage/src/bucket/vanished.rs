@@ -5,9 +5,9 @@
 
 use super::{
     BucketError, Manifest, ManifestBlock,
-    lineage::{is_abridged, read_whole},
     manifest::Blocks,
     removed::{KEPT_MS, Removals},
+    sources::{is_abridged, read_whole},
 };
 use crate::block::{
     BlockMeta,

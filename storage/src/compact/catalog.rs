@@ -20,8 +20,9 @@ use crate::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, NoCompactMark, ObjectStore, Vanished,
         check_files,
         index::Index,
-        lineage::{Need, abridge_alone, is_abridged, revise},
+        lineage::{Need, abridge_alone, revise},
         list_block, list_blocks, read_mark, read_meta,
+        sources::is_abridged,
     },
     gateway::owners,
 };

@@ -9,8 +9,9 @@ use crate::{
     bucket::{
         BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block,
         index::Index,
-        lineage::{read_like_twin, read_whole, unmarked},
+        lineage::read_like_twin,
         object, object_checksum, read_meta_bytes,
+        sources::{read_whole, unmarked},
     },
     chunk::sample_count,
 };

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     block::revision::is_revision,
-    bucket::lineage::is_comparable,
+    bucket::sources::is_comparable,
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
 };
 use model::{select::Resolution, time::TimeRange};

@@ -5,7 +5,7 @@
 
 use super::{
     Gateway, Shared, SyncReport,
-    root::{Current, Root},
+    root::{Current, LARGE_OBJECTS, Root, SLACK},
     state::State,
     sync::{Inventory, Ledger, served},
 };
@@ -27,9 +27,6 @@ use std::{
 };
 use ulid::Ulid;
 
-/// A bucket with more objects than this takes several requests to list, and is worth following.
-pub(super) const LARGE_OBJECTS: usize = 1000;
-
 /// How long a tenant's blocks and their cached headers stay after its last read.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
 
@@ -38,9 +35,6 @@ const KEEP_ALL: Duration = Duration::from_secs(600);
 
 /// How long a read waits for its tenant's shard. After that, reads warn without waiting until the next poll has loaded it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The allowance for timers and clocks in the age of a listing.
-pub(super) const SLACK: Duration = Duration::from_secs(2);
 
 /// How much older than its upload the ID of a block from a running receiver or compactor is expected to be.
 const UPLOAD_MS: i64 = 1_800_000;

@@ -5,7 +5,8 @@ use super::{Shared, cache_file::CacheFile, root::Root, sync::Ledger};
 use crate::{
     bucket::{
         MANIFEST_FILE, Manifest, ManifestBlock,
-        index::{ROOT, compress, decompress, fingerprint, shards},
+        compressed::{compress, decompress},
+        index::{ROOT, fingerprint, shards},
     },
     file::if_exists,
 };

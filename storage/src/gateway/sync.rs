@@ -8,10 +8,9 @@ use super::{
     Shared,
     choose::replaced,
     failure::Failure,
-    follow::{LARGE_OBJECTS, SLACK},
     header::{header_id, shards_of},
     remote::RemoteBlock,
-    root::{Current, Root},
+    root::{Current, LARGE_OBJECTS, Root, SLACK},
     state::{Hidden, State},
 };
 use crate::{
@@ -19,8 +18,9 @@ use crate::{
     bucket::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, Vanished,
         index::{Index, shard_of},
-        lineage::{Need, abridge_alone, is_abridged, revise},
+        lineage::{Need, abridge_alone, revise},
         list_blocks, list_deletion_ids, read_deletion, read_mark, read_meta,
+        sources::is_abridged,
     },
 };
 use futures::StreamExt as _;

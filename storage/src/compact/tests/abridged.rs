@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     block::META_FILE,
-    bucket::{block_object, delete_block, lineage::is_abridged, read_meta, vanished_blocks},
+    bucket::{block_object, delete_block, read_meta, sources::is_abridged, vanished_blocks},
     gateway::{Gateway, GatewaySettings},
 };
 use futures::TryStreamExt as _;
