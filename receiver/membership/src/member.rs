@@ -135,6 +135,8 @@ pub struct Membership {
     has_gossiped: AtomicBool,
     /// Whether this data directory had never belonged to a ring before this process started.
     is_new: bool,
+    /// True from a new member's request to join until it is refused or has applied the ring.
+    joining: watch::Sender<bool>,
     /// An address in the ring file that leads to this node, other than the advertised one.
     alias: Mutex<Option<String>>,
     /// Notified whenever the ring changes.
@@ -247,6 +249,7 @@ impl Membership {
                 Some(group) => group.document().epoch == 0,
                 None => env.fs.size(&dir.join(file::CHANGE_TIME_FILE)).is_err(),
             },
+            joining: watch::Sender::new(false),
             alias: Mutex::default(),
             group,
             address,

@@ -2,7 +2,8 @@
 //! may be lost or rejected.
 
 use crate::cluster::ring::{Cluster, Load, under_load};
-use loadtest::harness::clock::now_ms;
+use crate::long_term::site::{get, write};
+use loadtest::harness::{clock::now_ms, process::narthex_binary};
 use std::time::Duration;
 
 const SAMPLES: u64 = 15_000;
@@ -10,6 +11,24 @@ const SAMPLES: u64 = 15_000;
 fn state_of<'a>(ring: &'a serde_json::Value, address: &str) -> Option<&'a str> {
     let members = ring["members"].as_array()?;
     members.iter().find(|member| member["address"] == address)?["state"].as_str()
+}
+
+#[test]
+fn queries_are_complete_while_several_members_join_together() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 3)?;
+    let founder = cluster.nodes[0].server.take().unwrap();
+    write(&founder, "a", "m", &[(now_ms(), 1.0)])?;
+    for _ in 0..4 {
+        cluster.spawn(narthex_binary()?, 3)?;
+    }
+    std::thread::scope(|scope| {
+        let joined = scope.spawn(|| cluster.wait_active(7));
+        while !joined.is_finished() {
+            let found = get(&founder, "a", "query?query=m&partial_response=false")?;
+            assert_eq!(found["result"][0]["value"][1], "1");
+        }
+        joined.join().unwrap()
+    })
 }
 
 #[test]

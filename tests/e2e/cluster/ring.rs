@@ -141,6 +141,15 @@ impl Cluster {
 
     /// Like `join`, with the given binary.
     pub(crate) fn join_with(&mut self, binary: PathBuf, copies: usize) -> anyhow::Result<()> {
+        self.spawn(binary, copies)?;
+        let node = self.nodes.last_mut().context("no node")?;
+        node.server.as_mut().context("the node runs")?.wait_ready(TIMEOUT)?;
+        self.balancer.add(node.http());
+        Ok(())
+    }
+
+    /// Starts another node without waiting for it, and without adding it to the balancer.
+    pub(crate) fn spawn(&mut self, binary: PathBuf, copies: usize) -> anyhow::Result<()> {
         let number = self.nodes.len();
         let home = self.dir.path().join(format!("node{number}"));
         std::fs::create_dir(&home)?;
@@ -175,10 +184,6 @@ impl Cluster {
             wires.set_pid(number, server.pid());
         }
         node.server = Some(server);
-        if let Some(server) = &mut node.server {
-            server.wait_ready(TIMEOUT)?;
-        }
-        self.balancer.add(node.http());
         self.nodes.push(node);
         Ok(())
     }

@@ -154,14 +154,18 @@ impl Lifecycle {
                         .bootstrap(address, zone, weight, newest_ms, self.factor)
                         .await
                 }
-                false => self.group.join(others, address, zone, weight, newest_ms).await,
-            };
-            match announced {
-                Ok(epoch) => {
-                    tracing::info!(epoch, address, "announced to the ring");
-                    self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
-                    return;
+                false => {
+                    self.membership.joining.send_replace(known.is_none());
+                    self.group.join(others, address, zone, weight, newest_ms).await
                 }
+            };
+            if let Ok(epoch) = announced {
+                tracing::info!(epoch, address, "announced to the ring");
+                self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
+            }
+            self.membership.joining.send_replace(false);
+            match announced {
+                Ok(_) => return,
                 // The address is taken, so this node's ring document must be outdated. Retry with a newer one, which
                 // shows which equivalent spelling of the address is unused.
                 Err(ProposeError::Refused(DocumentError::AddressTaken { .. })) if known.is_some() => {}

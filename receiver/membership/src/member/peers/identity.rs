@@ -21,6 +21,7 @@ use cluster::{
     member::{MemberId, is_same_address},
     peers::identity_request,
 };
+use model::env::within;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use proto::grpc::identity::{Check, IDENTITY_KEY, Verifier, unavailable};
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{Arc, OnceLock, Weak},
+    time::Duration,
 };
 use tracing_mutex::parkinglot::Mutex;
 
@@ -39,6 +41,10 @@ const READ_SERVICES: [&str; 5] = [
     "/thanos.Exemplars/",
     "/thanos.Metadata/",
 ];
+
+/// How long a read waits for a node that is joining. The other members list it before it has the ring itself, and would
+/// count several that join together as too many failures.
+const JOIN_WAIT: Duration = Duration::from_secs(5);
 
 /// A node's identity, sent as JSON in a header of each gRPC response.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -68,13 +74,17 @@ impl Identity {
 
 impl Membership {
     /// Adds this node's identity to all responses of the gRPC `services`. While a ring member cannot serve its
-    /// samples, reads fail at once, so that the caller uses the other copies.
+    /// samples, reads fail at once, so that the caller uses the other copies. Only one that is joining lets them wait.
     pub fn identify(self: &Arc<Self>, services: Router) -> Router {
         let node = Arc::clone(self);
         services.layer(from_fn(move |request: Request, next: Next| {
             let node = Arc::clone(&node);
             async move {
                 let is_read = READ_SERVICES.iter().any(|path| request.uri().path().starts_with(path));
+                if is_read && !node.is_placed() {
+                    let mut joining = node.joining.subscribe();
+                    within(&*node.env.clock, JOIN_WAIT, joining.wait_for(|joining| !joining)).await;
+                }
                 let mut response = match is_read.then(|| node.read_refusal()).flatten() {
                     Some(reason) => unavailable(reason),
                     None => next.run(request).await,
