@@ -19,7 +19,7 @@ use futures::{
     future::{Either, select},
     stream,
 };
-use model::{tenant::Tenant, time::TimeRange};
+use model::{memory::Demand, tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::{Arc, atomic::Ordering},
@@ -30,8 +30,8 @@ use ulid::Ulid;
 /// How long a tenant's blocks and their cached headers stay after its last read.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
 
-/// The same after a read of all tenants.
-const KEEP_ALL: Duration = Duration::from_secs(600);
+/// The same after a read of all tenants, or while memory is short.
+const KEEP_BRIEFLY: Duration = Duration::from_secs(600);
 
 /// How long a read waits for its tenant's shard. After that, reads warn without waiting until the next poll has loaded it.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -197,7 +197,11 @@ impl Shared {
     /// The tenants of `root` whose shards this process does not need.
     fn idle_tenants<'a>(&self, root: &'a Root) -> impl Iterator<Item = &'a String> + use<'a> {
         let (mut used, now) = (self.used.lock(), self.env.clock.monotonic());
-        used.retain(|tenant, at| now.saturating_sub(*at) < if tenant.is_all() { KEEP_ALL } else { KEEP });
+        let is_short = self.metadata.budget().available(Demand::Cache) == 0;
+        used.retain(|tenant, at| match tenant.is_all() || is_short {
+            true => now.saturating_sub(*at) < KEEP_BRIEFLY,
+            false => now.saturating_sub(*at) < KEEP,
+        });
         let needs_all = root.settings != self.summary_settings() || used.contains_key(&Tenant::all());
         let used = BTreeSet::from_iter(used.keys().map(ToString::to_string));
         (root.tenants.keys()).filter(move |tenant| !needs_all && !used.contains(*tenant))

@@ -7,11 +7,12 @@ use crate::bucket::{
     index::shard_of,
 };
 use futures::TryStreamExt as _;
-use model::{env::Clock as _, select::SelectTenants as _};
+use model::{env::Clock as _, memory::Budget, select::SelectTenants as _};
 use object_store::{ObjectMeta, path::Path};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const MINUTE: Duration = Duration::from_secs(60);
+const MEMORY: usize = 1 << 30;
 
 #[derive(Debug, Default)]
 struct Log {
@@ -77,6 +78,7 @@ impl Ring {
             fs: Arc::new(Disk),
             spawn: Arc::new(Inline),
         };
+        let env = env.with_memory(Budget::new(MEMORY));
         let mut settings = GatewaySettings::new(self.world.dir.path().join(name));
         settings.writes_manifest = true;
         change(&mut settings);
@@ -169,6 +171,22 @@ fn a_follower_polls_two_objects_and_loads_only_the_tenants_that_it_reads() {
     ring.pass(MINUTE * 24 * 60);
     ring.round([&lister, &follower]);
     assert_eq!((own.blocks().len(), follower.read("b")), (0, (2, 0)));
+}
+
+#[test]
+fn a_follower_that_is_short_of_memory_drops_idle_tenants_early() {
+    let ring = Ring::new();
+    let (lister, follower) = (ring.start("lister"), ring.start("follower"));
+    let gateway = &follower.world.gateway;
+    follower.read("a");
+    ring.pass(MINUTE * 10);
+    ring.round([&lister, &follower]);
+    assert_eq!((follower.read("b"), gateway.blocks().len()), ((1, 0), 2));
+    gateway.shared.env.memory().record_resident(MEMORY);
+    ring.round([&lister, &follower]);
+    assert_eq!(gateway.blocks().len(), 1);
+    gateway.shared.env.memory().record_resident(0);
+    assert_eq!(follower.read("a"), (1, 0));
 }
 
 #[test]
