@@ -1,11 +1,6 @@
 //! Creates, cancels and lists the deletion requests of the bucket.
 
-use super::{
-    Gateway, GatewaySettings, Shared,
-    header::{Header, shards_of},
-    streams::Streams,
-    sync::Inventory,
-};
+use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Inventory};
 use crate::{
     block::{
         BlockMeta,
@@ -428,14 +423,7 @@ impl Shared {
             // Use the index to skip blocks without a matching series, unless the block has exemplars: those can outlast
             // their series' entry in the index.
             if may_match && listed_size(meta, EXEMPLARS_FILE).is_none() && served.contains(&meta.ulid) {
-                may_match = false;
-                for shard in shards_of(meta) {
-                    let finds_none = |index: Arc<Header>| {
-                        own.iter()
-                            .all(|matchers| index.matching_exactly(matchers).is_ok_and(|ids| ids.is_empty()))
-                    };
-                    may_match = may_match || !self.header(block, shard).await.is_ok_and(finds_none);
-                }
+                may_match = self.may_match(block, &own).await;
             }
             if may_match {
                 request.cover(meta, visible.iter().map(|(name, _)| name.to_owned()).collect());

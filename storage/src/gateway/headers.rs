@@ -5,7 +5,7 @@ use super::{
     cache_file::CacheFile,
     failure::Failure,
     fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS},
-    header::{Header, header_id},
+    header::{Header, header_id, shards_of},
     header_cache::{HeaderCache, Location, MAPPED_BYTES_MIN},
     state::State,
 };
@@ -20,6 +20,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::Mapped,
     error::ErrorKind::Overload,
+    matcher::Matcher,
     memory::{Charge, Consumer},
 };
 use object_store::path::Path as ObjectPath;
@@ -97,6 +98,19 @@ impl Shared {
             Some(index) => Ok(index),
             None => Box::pin(self.load_header(block, shard, false)).await,
         }
+    }
+
+    /// Whether the block has a series that one of `selectors` matches, or an index that cannot be read.
+    pub(super) async fn may_match(&self, block: &ManifestBlock, selectors: &[Vec<Matcher>]) -> bool {
+        let finds_none = |index: Arc<Header>| {
+            (selectors.iter()).all(|matchers| index.matching_exactly(matchers).is_ok_and(|ids| ids.is_empty()))
+        };
+        for shard in shards_of(&block.meta) {
+            if !self.header(block, shard).await.is_ok_and(finds_none) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Like [`Self::header`]. With `force`, the cached copy is discarded and the header is downloaded again.

@@ -39,6 +39,7 @@ mod streams;
 mod owners;
 mod saved;
 mod classify;
+mod arrivals;
 mod sync;
 mod publish;
 mod follow;

@@ -89,6 +89,8 @@ pub(super) struct Ledger {
     pub(super) inventory: Inventory,
     /// When `inventory` was last known to be right.
     known_at: Timestamp,
+    /// The blocks that are new since an earlier listing, and have not been compared with the deletion requests.
+    arrived: BTreeSet<Ulid>,
     pub(super) index: Index,
     /// Whether the blocks of `index` are in `inventory`.
     indexed: bool,
@@ -267,6 +269,7 @@ impl Shared {
         }
         let failed = self.prepare(&unloaded).await;
         let report = self.install(self.state().without(failed), report, &before);
+        (self.check_arrivals(&mut ledger.arrived, &ledger.inventory.deletions)).await;
         self.clean_cache(&ledger.inventory.known);
         Ok(report)
     }
@@ -367,7 +370,11 @@ impl Shared {
         let (mut reads, mut failures) = (reads.buffer_unordered(READS_IN_FLIGHT).boxed(), BTreeMap::new());
         while let Some(outcome) = reads.next().await {
             match outcome {
-                Ok(block) => drop(known.insert(block.meta.ulid, block)),
+                Ok(block) => {
+                    let ulid = block.meta.ulid;
+                    let is_new = known.insert(ulid, block).is_none();
+                    ledger.arrived.extend((is_new && seen > 0).then_some(ulid));
+                }
                 Err((ulid, failure)) => drop(failures.insert(ulid, failure)),
             }
         }

@@ -2,11 +2,12 @@
 
 use super::{
     backup::{NO_DELAYS, assert_fails, cancel, delete, expect_count, upload_four_blocks},
-    site::{Site, damage, get, output_of},
+    site::{Site, damage, get, output_of, write},
 };
-use crate::compaction::history;
+use crate::{compaction::history, equivalence::deployment::cut};
 use anyhow::{Result, ensure};
 use loadtest::harness::{
+    clock::now_ms,
     process::{Launch, narthex_binary},
     wait::eventually,
 };
@@ -108,6 +109,45 @@ fn a_purge_is_undone_only_on_request() -> Result<()> {
 }
 
 #[test]
+fn a_copied_block_that_is_older_than_a_deletion_causes_a_warning_if_it_has_matching_series() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [site, other, spare] = sites(dir.path());
+    let (node, foreign) = (site.launch()?.start()?, other.launch()?.start()?);
+    let upload = |name, tenant, days: i64| {
+        write(&foreign, tenant, name, &[(now_ms() - days * 86_400_000, 1.0)])?;
+        cut(&foreign)?;
+        anyhow::Ok(other.live_blocks()?.pop().unwrap().0)
+    };
+    let (missed, other_series, other_tenant) = (upload("m", "main", 6)?, upload("n", "main", 7)?, upload("m", "b", 8)?);
+    upload_four_blocks(&node)?;
+    site.run("tools bucket replicate", &[&spare.flag("objstore-to")])?;
+    let input = spare.live_blocks()?.remove(2).0;
+    site.run("compact", &NO_DELAYS)?;
+    let deletion = delete(&node, "&purge=true")?;
+    site.run("compact", &NO_DELAYS)?;
+    let later = upload("m", "main", 9)?;
+
+    let id = |block: &Path| block.file_name().unwrap().to_str().unwrap().to_owned();
+    for block in [&other_series, &other_tenant, &later, &input, &missed] {
+        let staged = dir.path().join("staged");
+        ensure!(Command::new("cp").arg("-r").args([block, &staged]).status()?.success());
+        std::fs::rename(staged, site.bucket.join(id(block)))?;
+    }
+    expect_count(&node, "main", Some("2"))?;
+    eventually(|| {
+        let log = node.log();
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("older than a deletion")));
+        let has = |block: &Path, text| {
+            let parts = [&*id(block), &deletion, text];
+            lines.iter().any(|line| parts.iter().all(|part| line.contains(part)))
+        };
+        let is_right = has(&missed, "Repeat the request") && has(&input, "deletion applies");
+        ensure!(lines.len() == 2 && is_right, "{log}");
+        Ok(())
+    })
+}
+
+#[test]
 fn restore_if_empty_acts_once_and_continues_an_unfinished_restore() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [site, backups, target] = sites(dir.path());
@@ -192,11 +232,11 @@ fn only_a_new_data_directory_becomes_columnar_and_it_heals_and_compacts_after_a_
     };
     let version = |site: &Site| std::fs::read_to_string(site.bucket.with_file_name("format-version"));
     Launch::narthex(&dir.path().join("old"))?.start()?.kill()?;
-    let at = loadtest::harness::clock::now_ms() - 9 * 86_400_000;
+    let at = now_ms() - 9 * 86_400_000;
     for (name, site, expected) in [("old", &old, 1), ("new", &new, 2)] {
         let node = start(name)?;
-        super::site::write(&node, "main", "m", &[(at, 1.0)])?;
-        crate::equivalence::deployment::cut(&node)?;
+        write(&node, "main", "m", &[(at, 1.0)])?;
+        cut(&node)?;
         await_blocks(site, expected, &|_| true)?;
         assert_eq!(version(site)?, format!("{expected}\n"));
     }
@@ -313,7 +353,7 @@ fn a_cancellation_does_not_upload_samples_again() -> Result<()> {
     cancel(&node, &second)?;
     node.kill()?;
     let node = site.launch()?.start()?;
-    crate::equivalence::deployment::cut(&node)?;
+    cut(&node)?;
     assert_eq!(site.live_blocks()?, blocks);
     expect_count(&node, "main", Some("4"))
 }

@@ -66,6 +66,11 @@ fn uploaded_at(meta: &BlockMeta) -> Timestamp {
 }
 
 impl DeletionRequest {
+    /// Whether the block is in the requested time range, and had first reached a bucket when the request was made.
+    pub(crate) fn follows(&self, meta: &BlockMeta) -> bool {
+        self.requested_range().overlaps(meta.range()) && uploaded_at(meta) <= self.created()
+    }
+
     /// The position of the group that applies to a block which the request does not name.
     pub(super) fn group_of_input(&self, meta: &BlockMeta) -> Option<usize> {
         if meta.tenant_label().is_some_and(|tenant| tenant != self.tenant) {
