@@ -1,4 +1,4 @@
-//! Warns of blocks that are older than a deletion request, but were copied into the bucket after it.
+//! Warns of blocks that are older than a deletion request, but reached the bucket after it.
 //!
 //! A request recognises the inputs of its blocks by a summary, so it can miss a block that has deleted samples, and can
 //! take a block from another bucket for an input. Only the operator knows which was meant.
@@ -13,14 +13,15 @@ use ulid::Ulid;
 const CHECKS_MAX: usize = 16;
 
 impl Shared {
-    /// Checks some of the `arrived` blocks, and leaves the others for the next sync.
+    /// Checks some of the `arrived` blocks, and leaves the others and the unreadable ones for the next sync.
     pub(super) async fn check_arrivals(&self, arrived: &mut BTreeSet<Ulid>, requests: &[Arc<DeletionRequest>]) {
         let state = self.state();
         let blocks = state.blocks().filter(|block| arrived.contains(&block.ulid()));
         let doubtful = blocks.map(|block| (block, in_doubt(block, requests)));
         let mut doubtful = Vec::from_iter(doubtful.filter(|(_, requests)| !requests.is_empty()));
         let later = doubtful.drain(CHECKS_MAX.min(doubtful.len())..);
-        *arrived = later.map(|(block, _)| block.ulid()).collect();
+        arrived.retain(|ulid| state.unreadable.contains_key(ulid));
+        arrived.extend(later.map(|(block, _)| block.ulid()));
         for (block, requests) in doubtful {
             for request in requests {
                 let selectors = rewrite_selectors(request.matchers().unwrap_or_default(), &block.visible);
@@ -42,7 +43,9 @@ fn in_doubt<'a>(block: &RemoteBlock, requests: &'a [Arc<DeletionRequest>]) -> Ve
         let mut same = same.filter(|other| range.intersect(other.requested_range()) == range);
         same.any(|other| other.names(meta) || (other.covers(meta) && !request.covers(meta)))
     };
-    let earlier = own().filter(|request| request.created() < block.known.modified && request.follows(block.meta()));
+    // A request without terms may spare some of the blocks that were there, such as those with corrected values.
+    let was_absent = |request: &DeletionRequest| request.has_terms() || request.created() < block.known.modified;
+    let earlier = own().filter(|request| request.follows(block.meta()) && was_absent(request));
     earlier.filter(|request| !is_settled(request)).collect()
 }
 
@@ -52,12 +55,15 @@ fn warn(block: &RemoteBlock, request: &DeletionRequest) {
             "the deletion applies to it. If it is data from another bucket, keep the original and import it with \
              `tools bucket upload-blocks`"
         }
-        false => "the deletion does not apply to it. Repeat the request if its matching samples should stay deleted",
+        false => {
+            "the deletion does not apply to it. Repeat the request if queries still return deleted samples once all \
+             ring members are up"
+        }
     };
     tracing::warn!(
         block = %block.ulid(),
         deletion = %request.deletion_id(),
         tenant = request.tenant(),
-        "a block that is older than a deletion was copied into the bucket; {effect}"
+        "a block that is older than a deletion reached the bucket after it; {effect}"
     );
 }

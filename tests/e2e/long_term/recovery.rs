@@ -5,7 +5,7 @@ use super::{
     site::{Site, damage, get, output_of, write},
 };
 use crate::{compaction::history, equivalence::deployment::cut};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use loadtest::harness::{
     clock::now_ms,
     process::{Launch, narthex_binary},
@@ -130,9 +130,14 @@ fn a_copied_block_that_is_older_than_a_deletion_causes_a_warning_if_it_has_match
     let id = |block: &Path| block.file_name().unwrap().to_str().unwrap().to_owned();
     for block in [&other_series, &other_tenant, &later, &input, &missed] {
         let staged = dir.path().join("staged");
-        ensure!(Command::new("cp").arg("-r").args([block, &staged]).status()?.success());
+        ensure!(Command::new("cp").arg("-a").args([block, &staged]).status()?.success());
+        if block == &missed {
+            std::fs::remove_file(staged.join("index"))?;
+        }
         std::fs::rename(staged, site.bucket.join(id(block)))?;
     }
+    eventually(|| node.log().find(&id(&missed)).map(drop).context("not seen"))?;
+    std::fs::hard_link(missed.join("index"), site.bucket.join(id(&missed)).join("index"))?;
     expect_count(&node, "main", Some("2"))?;
     eventually(|| {
         let log = node.log();
