@@ -234,7 +234,7 @@ fn measure(core: &Core, refs: &[SeriesRef], order: &[u32], steps: std::ops::Rang
         let batches = scrape(refs, order, step);
         let begin = thread_cpu();
         for batch in &batches {
-            let committed = commit(core, batch, batch.floats[0].at);
+            let committed = commit(core, Default::default(), batch, batch.floats[0].at);
             assert_eq!(committed.written as usize, batch.floats.len());
             bytes += core.wal().expect("it is ready").discard();
             samples += batch.floats.len();

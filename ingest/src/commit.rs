@@ -23,7 +23,7 @@ use crate::{
     wal::{format::RecordKind, log::Log},
 };
 use model::{
-    push::{Exception, SampleKind, SeriesId, WriteBatch, WriteOutcome},
+    push::{Exception, Origin, SampleKind, SeriesId, WriteBatch, WriteOutcome},
     time::{SECONDS, Timestamp},
     verdict::{Reason, Verdict},
 };
@@ -66,7 +66,7 @@ pub(crate) struct UndecidedSample {
 }
 
 /// Commits a batch that arrived at `now`.
-pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committed {
+pub(crate) fn commit(core: &Core, origin: Origin, batch: &WriteBatch, now: Timestamp) -> Committed {
     let mut committed = Committed::default();
     let Some(wal) = core.wal() else { return committed };
     let durable = wal.durable();
@@ -105,7 +105,7 @@ pub(crate) fn commit(core: &Core, batch: &WriteBatch, now: Timestamp) -> Committ
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut ooo = OooStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
     // Create series first, so that they precede their samples in the WAL.
-    step.resolve(&mut committer, &mut log, &mut committed);
+    step.resolve(origin, &mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
     step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
     step.ooo(ooo, &mut committer, &mut log, &mut committed);
@@ -225,7 +225,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     };
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut ooo = OooStep::refusing(core, &batch.tenant, acceptable);
-    step.resolve(&mut committer, &mut log, &mut committed);
+    step.resolve(Origin::Admitted, &mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
     step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
     committer.tenants[tenant as usize].end_commit(oldest_before);

@@ -30,7 +30,7 @@ use model::{
     histogram::Histogram,
     label::Labels,
     matcher::Matcher,
-    push::{Push, PushError, SampleKind, SeriesId, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, SampleKind, SeriesId, WriteBatch, WriteOutcome},
     sample::SampleBuffer,
     select::{Select, SelectTenants},
     tenant::Tenant,
@@ -283,7 +283,7 @@ impl Ingester {
             .blocks
             .all()
             .into_iter()
-            .filter(|block| block.state().shipped.is_none());
+            .filter(|block| block.state().shipped().is_none());
         Some(local.map(|block| block.range().min).fold(open, Timestamp::min))
     }
 
@@ -381,14 +381,19 @@ impl Ingester {
     }
 
     /// Commits a batch and waits until it is durable, or fails if it cannot be accepted now.
-    async fn push_batch(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    async fn push_batch(
+        &self,
+        origin: Origin,
+        batch: &WriteBatch,
+        received: Timestamp,
+    ) -> Result<WriteOutcome, PushError> {
         let wal = self.admit(&batch.tenant).map_err(|reason| self.unavailable(&reason))?;
         // `received` may come from another member's clock. Use the later of the two clocks: a slow one would reject
         // current samples as too far in the future, and senders drop those.
         let received = received.max(self.core.env.clock.now());
         let prepared = self.core.starts.prepare_for(batch);
         prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
-        let commit = || commit(&self.core, batch, received);
+        let commit = || commit(&self.core, origin, batch, received);
         let mut committed = self.maintenance.unless_frozen(&batch.tenant, commit).await;
         if let Some(reason) = committed.retry {
             self.core.ooo_memory.pressure.notify_one();
@@ -612,7 +617,7 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
         maintenance.replace_log(&wal).await;
     }
     core.settle_replayed_exemplars();
-    (core.series_admission).restore(&core.env, &core.settings.dir, &core.head, core.is_replica);
+    core.series_admission.restore(&core.env, &core.settings.dir);
     // Set last, because this publishes the WAL to writers.
     let _ = core.wal.set(wal);
     core.series_admission.attention.notify_one();
@@ -681,7 +686,16 @@ impl Push for Ingester {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        Box::pin(self.push_batch(batch, received))
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        Box::pin(self.push_batch(origin, batch, received))
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {

@@ -23,7 +23,7 @@ use crate::{
     settings::SyncPolicy,
     state::{
         Core,
-        local_blocks::{BlockState, LocalBlock},
+        local_blocks::{BlockState, Health, LocalBlock, Upload},
         millis, spill,
     },
     wal::{Wal, format::FileKind, tombstones::Deletion},
@@ -270,7 +270,8 @@ impl Maintenance {
             this.flush().await.map_err(|error| error.to_string())?;
             this.drop_undo_blocks().await.map_err(|error| error.to_string())?;
             let mut copies = this.core.blocks.all();
-            let is_removable = |state: BlockState| state.shipped.is_some() && state.absorbed && state.forgotten;
+            let is_removable =
+                |state: BlockState| state.shipped().is_some() && state.is_absorbed() && state.is_forgotten();
             copies.retain(|local| is_removable(local.state()));
             let core = Arc::clone(&this.core);
             this.background("retention", move || local_retention::remove(&core, &copies))
@@ -345,8 +346,8 @@ impl Maintenance {
         let core = Arc::clone(&self.core);
         let needs_rewrite = move |local: &Arc<LocalBlock>| {
             tenant.as_ref().is_none_or(|tenant| local.tenant == *tenant)
-                && local.state().shipped.is_none()
-                && !local.state().awaits_restart
+                && local.state().shipped().is_none()
+                && local.state().health != Health::AwaitsRestart
                 && local.block.has_tombstones()
         };
         let rewritten = self.background("rewrite", move || {
@@ -381,7 +382,7 @@ impl Maintenance {
                 let state = local.state();
                 // Do not upload a block from before the restart while the bucket check runs: a compactor may already
                 // have replaced it.
-                let is_in_doubt = state.inherited && this.checking.try_lock().is_err();
+                let is_in_doubt = state.upload == Upload::Inherited && this.checking.try_lock().is_err();
                 this.core.env.clock.monotonic() >= state.not_before && !is_in_doubt && !local.block.has_tombstones()
             };
             ship::ship(&this.core, &*this.bucket, &this.more_blocks, is_due).await;
@@ -424,7 +425,7 @@ impl Maintenance {
         failures.extend(ship::ship(&self.core, &*self.bucket, &Notify::new(), |_| true).await);
         ship::quarantine_unusable(&self.core);
         failures.extend(self.truncate(wal).await);
-        let in_bucket = waiting.iter().filter(|local| local.state().shipped.is_some());
+        let in_bucket = waiting.iter().filter(|local| local.state().shipped().is_some());
         let blocks = in_bucket.map(|local| CutBlock::of(local)).collect();
         match failures.is_empty() {
             true => Ok(blocks),
@@ -437,7 +438,7 @@ impl Maintenance {
             .blocks
             .all()
             .into_iter()
-            .filter(|local| local.state().shipped.is_none())
+            .filter(|local| local.state().shipped().is_none())
             .collect()
     }
 
@@ -568,12 +569,12 @@ impl Maintenance {
             let now = core.env.clock.now();
             // Limit how long queries can delay dropping a block's samples from the head, in case one never finishes.
             let waited_enough = |local: &LocalBlock| {
-                let shipped = local.state().shipped;
+                let shipped = local.state().shipped();
                 shipped.is_some_and(|at| now.saturating_sub(at) > millis(READERS_TIME_MAX))
             };
             let safe: Vec<_> = droppable_blocks(&core)
                 .into_iter()
-                .filter(|local| !local.state().forgotten)
+                .filter(|local| !local.state().is_forgotten())
                 .filter(|local| core.blocks.is_known_to_readers(local) || waited_enough(local))
                 .collect();
             leave_to_bucket(&core);
@@ -653,9 +654,9 @@ impl Maintenance {
             .all()
             .iter()
             .map(|local| local.state())
-            .filter(|s| !s.absorbed)
+            .filter(|s| !s.is_absorbed())
             .collect();
-        let all_shipped = states.iter().all(|state| state.shipped.is_some());
+        let all_shipped = states.iter().all(|state| state.shipped().is_some());
         let is_needed = self.core.replay.needs_checkpoint.load(Ordering::Relaxed);
         is_needed || (!states.is_empty() && all_shipped) || self.wal_headroom(wal) == 0
     }
@@ -682,13 +683,13 @@ impl Maintenance {
     async fn write_checkpoint(&self, wal: &Arc<Wal>) -> Result<(), String> {
         let number = wal.roll().await.map_err(|reason| reason.to_string())?;
         // The checkpoint omits the samples of blocks that were dropped from the head or uploaded.
-        let is_omitted = |local: &Arc<LocalBlock>| local.state().forgotten || local.state().shipped.is_some();
+        let is_omitted = |local: &Arc<LocalBlock>| local.state().is_forgotten() || local.state().shipped().is_some();
         let safe: Vec<_> = self.core.blocks.all().into_iter().filter(is_omitted).collect();
         let (core, dir, wal) = (Arc::clone(&self.core), self.wal_dir.clone(), Arc::clone(wal));
         let written = self.background("image", move || {
             for local in safe
                 .iter()
-                .filter(|local| local.state().shipped.is_none() && !local.state().absorbed)
+                .filter(|local| local.state().shipped().is_none() && !local.state().is_absorbed())
             {
                 // Only this block and the WAL segments have these samples, so verify the block before the segments are
                 // deleted.
@@ -698,8 +699,7 @@ impl Maintenance {
             let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
             core.metrics.checkpoints.inc();
             core.replay.needs_checkpoint.store(false, Ordering::Relaxed);
-            safe.iter()
-                .for_each(|local| local.change(|state| state.absorbed = true));
+            safe.iter().for_each(|local| local.change(BlockState::set_absorbed));
             delete_segments(&core, &dir, &wal, number).map_err(|error| error.to_string())?;
             Ok::<u64, String>(bytes)
         });
@@ -736,7 +736,7 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
     let mut waiting: BTreeMap<_, Vec<Arc<LocalBlock>>> = BTreeMap::new();
     let mut safe = Vec::new();
     for local in core.blocks.all() {
-        if local.state().shipped.is_some() {
+        if local.state().shipped().is_some() {
             safe.push(local);
         } else {
             waiting.entry(local.tenant.clone()).or_default().push(local);
@@ -750,7 +750,7 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
     };
     for mut blocks in waiting.into_values() {
         blocks.truncate(blocks.len().saturating_sub(max));
-        for local in blocks.into_iter().filter(|local| !local.state().forgotten) {
+        for local in blocks.into_iter().filter(|local| !local.state().is_forgotten()) {
             match local.verify() {
                 Ok(Ok(())) => safe.push(local),
                 Ok(Err(reason)) => tracing::error!(block = %local.ulid, reason, "an unshipped block is damaged"),

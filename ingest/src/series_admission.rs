@@ -2,17 +2,15 @@
 //!
 //! Limits apply per selector, per tenant, per process and by the memory budget. They count *active* series: those that
 //! this node owns and that have not ended. A new series is refused for good only when active series fill a limit and no
-//! explosion can make room, or when a tenant's churn exceeds its bound. If other series take the memory, the sender
-//! retries while an early cut removes them. Far from every limit, series are admitted in bulk and nothing is tracked
-//! per series or metric.
+//! larger pair of job and metric can make room, or when a tenant's churn exceeds its bound. If other series take the
+//! memory, the sender retries while an early cut removes them. Far from every limit, series are admitted in bulk.
 //!
 //! Locks are taken in this order: the commit lock, the ledger, the index, a shard.
 
 mod footprint;
 mod family;
-mod pattern;
-mod explosion;
-mod offender;
+mod ages;
+mod ranking;
 mod ledger;
 mod census;
 mod partial;
@@ -47,10 +45,13 @@ use std::sync::{
 use tokio::sync::Notify;
 
 /// The kind of limit that refused a series.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Limit {
-    Selector,
+    /// The tenant's limit for the selector at this position.
+    Selector(usize),
     Tenant,
+    /// The tenant's limit, applied to the series that this node holds in place of their owners.
+    StandIn,
     /// The process's `active_series_max`.
     Process,
     /// The share of the memory budget for series, or one of the budget's thresholds.
@@ -105,7 +106,7 @@ impl SeriesAdmission {
             charge: env.memory().charge(Consumer::Series),
             assumed_bytes: AtomicUsize::new(0),
             extras: env.memory().charge(Consumer::Series),
-            refusals: metrics::register(registry, &ledger, env),
+            refusals: metrics::register(registry, &ledger),
             notes: RefusalNotes::default(),
             partial: PartialHistograms::default(),
             has_closed: AtomicBool::new(false),

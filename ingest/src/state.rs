@@ -263,12 +263,10 @@ impl TenantState {
         self.delay_ms = delay_of(lag_ms);
     }
 
-    /// Returns what `delay_ms` becomes with a sample at `at` that arrives at `now`.
+    /// Returns how far the tenant's newest sample is behind the clock, given one at `at` that arrives at `now`. A request
+    /// that is retried after an outage is thus no later than those before it.
     pub(crate) fn delay_with(&self, at: Timestamp, now: Timestamp) -> i64 {
-        match at > self.newest {
-            true => delay_of(clamp_time(now) - clamp_time(at)),
-            false => self.delay_ms,
-        }
+        delay_of(clamp_time(now) - clamp_time(at.max(self.newest)))
     }
 
     /// Makes samples before `at` take the path of backfill, which needs no memory of the series that left the head.

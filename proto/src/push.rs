@@ -27,9 +27,9 @@ mod write;
 pub use read::{read_client_message, read_server_message};
 #[cfg(feature = "grpc")]
 pub(crate) use read::{read_note, read_push_header};
-#[cfg(feature = "grpc")]
-pub(crate) use write::write_note;
 pub use write::{Name, PushWriter, Sent, Written, write_hello, write_outcome, write_ping, write_pong};
+#[cfg(feature = "grpc")]
+pub(crate) use write::{write_note, write_origin};
 
 use crate::{histogram::HistogramError, protobuf::WireError};
 use model::{
@@ -150,6 +150,9 @@ mod field {
     pub(super) const EXEMPLAR: u32 = 12;
     pub(super) const METADATA: u32 = 13;
     pub(super) const COMPRESSED_LABELS: u32 = 14;
+    /// The origin of the series, as an index into `ORIGINS`. Older servers skip this field.
+    #[cfg(feature = "grpc")]
+    pub(super) const ORIGIN: u32 = 15;
 
     pub(super) const VERSION: u32 = 3;
     pub(super) const UNAVAILABLE: u32 = 4;
@@ -180,6 +183,13 @@ const WITH_COUNTS: u64 = 2;
 /// Verdict codes. A rejection is `REASONS_FROM` plus the index of its reason in [`REASONS`].
 const DUPLICATE: u64 = 0;
 const REASONS_FROM: u64 = 1;
+
+/// Origins in wire order. New ones must be appended.
+#[cfg(feature = "grpc")]
+const ORIGINS: [model::push::Origin; 3] = {
+    use model::push::Origin::*;
+    [New, Admitted, Moved]
+};
 
 /// Rejection reasons in wire order. New ones must be appended.
 const REASONS: [model::verdict::Reason; 13] = {

@@ -10,7 +10,7 @@ pub use crate::{
 use crate::{limits::LimitSource, replicate::Replicator, series::rewrite::RewriteRules, write::Receiver};
 use formats::{otlp::Options, text::prometheus::Created};
 use model::{label::Labels, push::Push, tenant::Tenant};
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 impl Receiver {
     #[doc(hidden)]
@@ -55,6 +55,12 @@ impl Receiver {
 }
 
 impl Replicator {
+    /// Stale markers are not counted; [`Self::take_missed_writes`] names the owners that may lack some.
+    #[doc(hidden)]
+    pub fn take_undelivered(&self) -> BTreeMap<(Tenant, String), u64> {
+        BTreeMap::new()
+    }
+
     #[doc(hidden)]
     pub fn away(&self) -> usize {
         self.unreachable_count()

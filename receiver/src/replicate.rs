@@ -7,10 +7,8 @@
 mod ballot;
 mod catalog;
 mod identities;
-mod lone_refusals;
 mod missed;
 mod part;
-mod markers;
 pub mod quorum;
 mod reachability;
 mod stand_ins;
@@ -43,7 +41,6 @@ use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
 use std::{
-    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize},
@@ -60,8 +57,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// the cause.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// An owner begins its [explanation](Push::explain_refusal) with this text if the series that it refused may fit their
-/// limit. Such refusals stand only beside a certain one.
+/// Members of earlier releases begin some explanations of a refusal with this text. It has no effect.
+#[doc(hidden)]
 pub const UNCERTAIN_REFUSAL: &str = "a member at a series limit may have missed stale markers";
 
 /// A [`Push`] that replicates writes across the ring.
@@ -87,7 +84,6 @@ impl Replicator {
         let shared = Shared {
             catalog: Catalog::new(&*env.rng, series_max, env.memory()),
             notes: RefusalNotes::default(),
-            lone_refusals: Default::default(),
             env,
             local,
             metrics: ReplicationMetrics::new(registry),
@@ -95,7 +91,6 @@ impl Replicator {
             local_samples: AtomicUsize::new(0),
             process,
             missed: Default::default(),
-            undelivered: Default::default(),
             logged_duplicate_process: AtomicBool::new(false),
         };
         Arc::new(Self {
@@ -111,7 +106,8 @@ impl Replicator {
         self.connect.follow(&placement);
         self.shared.catalog.set_copies(placement.replication_factor());
         self.shared.catalog.set_grouping(&placement.grouping());
-        let view = View::new(placement, own, before.as_deref(), &*self.connect);
+        let now = self.shared.env.clock.monotonic();
+        let view = View::new(placement, own, before.as_deref(), &*self.connect, now);
         *self.view.write() = Some(Arc::new(view));
     }
 
@@ -158,10 +154,13 @@ impl Replicator {
         std::mem::take(&mut self.shared.missed.lock())
     }
 
-    /// Returns how many acknowledged stale markers did not reach an owner since the last call, by tenant and by the
-    /// [name](crate::ring::Node::name) of that owner. Those of many tenants are counted for [`Tenant::all`].
-    pub fn take_undelivered(&self) -> BTreeMap<(Tenant, String), u64> {
-        std::mem::take(&mut self.shared.undelivered.lock())
+    /// Returns whether this node has an open push session with the process that has this id.
+    pub fn reaches(&self, process: u64) -> bool {
+        let view = self.view.read();
+        let mut replicas = view.iter().flat_map(|view| &view.replicas);
+        replicas.any(
+            |replica| matches!(replica, view::Replica::Remote(peer) if peer.is_up() && peer.process() == Some(process)),
+        )
     }
 
     /// Returns whether every copy that this node has sent was stored or counted as missed.

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use cluster::group::Group;
 use serde_json::{Value, json};
 use std::{
+    cell::Cell,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
@@ -172,10 +173,20 @@ impl Ring {
     }
 }
 
-/// Requests a repair, and returns why redundancy is not whole yet.
-async fn request_repair(client: &reqwest::Client, base: &str) -> anyhow::Result<Option<String>> {
-    let url = format!("{base}/repair");
-    let response = call(client.post(&url).json(&json!({})), &url).await?;
+/// Requests a repair, and returns why redundancy is not whole yet. `until` keeps the time of the first request, so that
+/// copies which are missed later do not count.
+async fn request_repair(client: &reqwest::Client, base: &str, until: &Cell<Value>) -> anyhow::Result<Option<String>> {
+    let (url, sent) = (format!("{base}/repair"), until.take());
+    let request = async |body: Value| call(client.post(&url).json(&body), &url).await;
+    let mut response = match sent {
+        Value::Null => request(json!({})).await?,
+        // A balancer may choose a member of an earlier release, which refuses the field.
+        sent => match request(json!({"until": sent})).await {
+            Ok(response) => response,
+            Err(_) => request(json!({})).await?,
+        },
+    };
+    until.set(response.pointer_mut("/data/until").map(Value::take).unwrap_or_default());
     let reasons = response["data"]["under_replicated"].as_array();
     let reasons = reasons.context("the response does not report redundancy")?;
     Ok((!reasons.is_empty()).then(|| Vec::from_iter(reasons.iter().filter_map(Value::as_str)).join("; ")))
@@ -185,9 +196,9 @@ async fn request_repair(client: &reqwest::Client, base: &str) -> anyhow::Result<
 /// starting.
 async fn wait_until_whole(client: &reqwest::Client, base: &str, timeout: Duration) -> anyhow::Result<ExitCode> {
     let clock = crate::env::real(tokio::runtime::Handle::current()).clock;
-    let deadline = clock.monotonic().saturating_add(timeout);
+    let (deadline, until) = (clock.monotonic().saturating_add(timeout), Cell::default());
     loop {
-        let reason = match request_repair(client, base).await {
+        let reason = match request_repair(client, base, &until).await {
             Ok(None) => {
                 say("redundancy is whole");
                 return Ok(ExitCode::SUCCESS);

@@ -72,7 +72,7 @@ fn log() {
 #[inline(never)]
 fn counted_commit(core: &Core, batches: &[WriteBatch]) -> u64 {
     let one = |batch: &WriteBatch| {
-        let written = commit::commit(core, batch, batch.floats[0].at).written;
+        let written = commit::commit(core, Default::default(), batch, batch.floats[0].at).written;
         assert!(core.wal().expect("it is ready").discard() > 0);
         written
     };

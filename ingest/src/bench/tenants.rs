@@ -67,7 +67,7 @@ impl Shape {
         let commit_all = |batches: &[WriteBatch]| {
             let (begin, mut refs) = (thread_cpu(), Vec::new());
             for batch in batches {
-                let committed = commit(core, batch, batch.floats[0].at);
+                let committed = commit(core, Default::default(), batch, batch.floats[0].at);
                 assert_eq!(committed.written as usize, batch.floats.len());
                 refs.push(committed.outcome.refs);
             }

@@ -38,16 +38,16 @@ impl<'s> Step<'s> {
     ) {
         gate.begin(missing.len() as u64, self.ending(creation.committer, creation.resolved));
         let (units, entries) = self.units(missing, gate);
-        let mut admitted: Vec<(Missing<'s>, Activity)> = Vec::new();
-        for (nth, (unit, entries)) in units.iter().zip(entries).enumerate() {
+        let mut admitted: Vec<(Missing<'s>, &Unit<'s>)> = Vec::new();
+        for (unit, entries) in units.iter().zip(entries) {
             let mut decision = Decision::Admit;
             if !gate.try_admit(unit) {
                 self.create_admitted(&mut admitted, gate, creation, committed);
-                decision = gate.decide(unit, &units[nth + 1..]);
+                decision = gate.decide(unit);
             }
             match decision {
                 Decision::Admit => {
-                    admitted.extend(entries.iter().map(|entry| (*entry, unit.activity)));
+                    admitted.extend(entries.iter().map(|entry| (*entry, unit)));
                     committed
                         .retry_keys
                         .extend(unit.retry_key.filter(|_| gate.may_be_retry));
@@ -81,15 +81,15 @@ impl<'s> Step<'s> {
 
     fn create_admitted(
         &self,
-        admitted: &mut Vec<(Missing<'s>, Activity)>,
+        admitted: &mut Vec<(Missing<'s>, &Unit<'s>)>,
         gate: &mut Gate<'_>,
         creation: &mut Creation<'_>,
         committed: &mut Committed,
     ) {
-        let (series, activities): (Vec<_>, Vec<_>) = admitted.drain(..).unzip();
+        let (series, units): (Vec<_>, Vec<_>) = admitted.drain(..).unzip();
         self.create(&series, gate, creation, committed);
-        for (series, activity) in series.iter().zip(activities) {
-            gate.settle(creation.resolved[series.position], activity);
+        for (series, unit) in series.iter().zip(units) {
+            gate.settle(creation.resolved[series.position], unit);
         }
     }
 
@@ -109,15 +109,11 @@ impl<'s> Step<'s> {
                 entries.push(Vec::new());
                 units.push(Unit {
                     series: Default::default(),
-                    activity: if is_owned {
-                        Activity::OnlyStale
-                    } else {
-                        Activity::StandIn
-                    },
+                    activity: Activity::OnlyStale,
+                    is_owned,
                     bytes: 0,
                     span: (Timestamp::MAX, Timestamp::MIN),
                     retry_key: group,
-                    group,
                 });
             }
             entries[position].push(series);
@@ -131,7 +127,6 @@ impl<'s> Step<'s> {
                 .filter(|(at, _)| *at <= self.acceptable.max)
             {
                 unit.activity = match unit.activity {
-                    Activity::StandIn => Activity::StandIn,
                     Activity::OnlyStale if is_stale => Activity::OnlyStale,
                     Activity::Active | Activity::Ended if at < unit.span.1 => unit.activity,
                     _ if is_stale || at < unit.span.1.max(gate.active_from()) => Activity::Ended,

@@ -71,7 +71,7 @@ pub(crate) fn in_blocks(core: &Core, deletion: &Deletion) -> Result<InBlocks, St
     for local in core.blocks.of(&deletion.tenant, holding_exemplars(deletion.range)) {
         let series = add_tombstones(&local, deletion).map_err(|error| format!("block {}: {error}", local.ulid))?;
         found.series += series;
-        if series > 0 && local.state().shipped.is_some() {
+        if series > 0 && local.state().shipped().is_some() {
             let TimeRange { min, max } = local.range();
             found.unreached.push(format!(
                 "block {} ({min} to {max}) is in the bucket, which still returns these samples",

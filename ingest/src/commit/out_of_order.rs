@@ -283,7 +283,7 @@ pub(crate) fn restore(shard: &mut Shard, row: usize, at: Timestamp, value: OooVa
 pub(crate) fn forget_cut(core: &Core, added: u32) {
     let mut open = BTreeMap::<Tenant, Vec<_>>::new();
     for local in core.blocks.all() {
-        if local.added <= u64::from(added) && !local.state().absorbed {
+        if local.added <= u64::from(added) && !local.state().is_absorbed() {
             open.entry(local.tenant.clone()).or_default().push(local);
         }
     }

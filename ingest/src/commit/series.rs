@@ -17,7 +17,7 @@ use crate::{
 };
 use model::{
     label::Labels,
-    push::{BatchSeries, SeriesId},
+    push::{BatchSeries, Origin, SeriesId},
     time::Timestamp,
 };
 
@@ -53,7 +53,7 @@ pub(super) struct Creation<'a> {
 impl<'s> Step<'s> {
     /// Fills `committer.resolved` with the slots of the series given by labels, creating new series that have an
     /// acceptable sample.
-    pub(super) fn resolve(&self, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
+    pub(super) fn resolve(&self, origin: Origin, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
         let mut resolved = std::mem::take(&mut committer.resolved);
         resolved.clear();
         let by_labels = |(position, series): (usize, &'_ BatchSeries)| match series.id {
@@ -70,14 +70,20 @@ impl<'s> Step<'s> {
                 resolved: &mut resolved,
                 created: NewSeries::default(),
             };
-            self.resolve_labelled(&new, &mut creation, committed);
+            self.resolve_labelled(origin, &new, &mut creation, committed);
         }
         committer.resolved = resolved;
     }
 
     /// Resolves the series at `positions`. New ones are created group by group while the whole batch is clear of every
     /// limit, and one by one from then on.
-    fn resolve_labelled(&self, positions: &[usize], creation: &mut Creation<'_>, committed: &mut Committed) {
+    fn resolve_labelled(
+        &self,
+        origin: Origin,
+        positions: &[usize],
+        creation: &mut Creation<'_>,
+        committed: &mut Committed,
+    ) {
         let ends = self.relevant_ends(creation.committer);
         let (mut gate, mut later) = (None, positions.len());
         let (mut undecided, mut returning) = (Vec::new(), Vec::new());
@@ -94,14 +100,13 @@ impl<'s> Step<'s> {
                 returning.extend(end.map(|end| (series.position, end)));
                 series.is_wanted |= end.is_some() || self.has_acceptable(series.position);
             }
-            let gate = gate.get_or_insert_with(|| self.open_gate(creation.committer));
+            let gate = gate.get_or_insert_with(|| self.open_gate(origin, creation.committer));
             let bytes = missing.iter().map(|series| self.bytes_max(series)).sum();
             let has_closed = self.core.series_admission.has_closed()
                 && missing
                     .iter()
                     .any(|series| creation.resolved[series.position] == TOO_MANY);
-            let labels = missing.iter().map(|series| series.labels);
-            match undecided.is_empty() && !has_closed && gate.admit_all(labels, later, bytes) {
+            match undecided.is_empty() && !has_closed && gate.admit_all(missing.len(), later, bytes) {
                 true => self.create(&missing, gate, creation, committed),
                 false => undecided.append(&mut missing),
             }
@@ -170,7 +175,7 @@ impl<'s> Step<'s> {
         (end.at >= self.acceptable.min).then_some(end)
     }
 
-    fn open_gate(&self, committer: &Committer) -> Gate<'s> {
+    fn open_gate(&self, origin: Origin, committer: &Committer) -> Gate<'s> {
         let (core, tenant) = (self.core, &committer.tenants[self.tenant as usize]);
         let times = self.batch.floats.iter().map(|sample| sample.at);
         let times = times.chain(self.batch.histograms.iter().map(|sample| sample.at));
@@ -180,6 +185,7 @@ impl<'s> Step<'s> {
             id: self.tenant,
             delay_ms: tenant.delay_with(newest, core.env.clock.now()),
             newest,
+            origin,
         };
         Gate::open(
             &core.series_admission,

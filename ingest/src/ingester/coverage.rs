@@ -45,7 +45,7 @@ impl Ingester {
         // made from them.
         for block in core.blocks.of(tenant, around) {
             let state = block.state();
-            if state.bucket_only || state.superseded || block.block.is_damaged() {
+            if state.is_bucket_only() || state.is_superseded() || block.block.is_damaged() {
                 let until = Some(block.range()).filter(|held| held.overlaps(range));
                 local.since = until.map_or(local.since, |held| local.since.max(held.max.saturating_add(1)));
             } else if block.range().max >= kept_since && block.range().min >= retained_since {

@@ -35,7 +35,7 @@ impl Ingester {
         let additions = core.blocks.addition_versions(tenant, ranges);
         let blocks = core.blocks.of(tenant, TimeRange::ALL);
         let oldest = blocks.iter().map(|block| block.range().min).fold(oldest, i64::min);
-        let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().bucket_only));
+        let blocks = Vec::from_iter(blocks.iter().filter(|block| !block.state().is_bucket_only()));
         let version = |(index, range): (usize, &TimeRange)| {
             let mut hasher = DefaultHasher::new();
             let counts = [&changes, &additions].map(|counts| counts.as_ref().map(|counts| counts[index]));

@@ -15,7 +15,12 @@ use crate::{
         extras::StoredExemplar,
         shard::{SHARD_SLOTS, row_of, shard_of},
     },
-    state::{BlockRanges, Core, TenantState, Window, late_memory::Urgency, local_blocks::LocalBlock, millis, new_ulid},
+    state::{
+        BlockRanges, Core, TenantState, Window,
+        late_memory::Urgency,
+        local_blocks::{BlockState, LocalBlock},
+        millis, new_ulid,
+    },
 };
 use model::{
     tenant::Tenant,
@@ -409,7 +414,7 @@ fn open(core: &Core, marking: &Marking, ulid: Ulid) -> Result<Option<Arc<LocalBl
         .open_block(ulid)
         .inspect_err(|error| core.blocks.quarantine_block(ulid, &error.to_string()))?;
     let local = core.blocks.add_marked(marking.mark, block, tenant);
-    local.change(|state| state.verified = true);
+    local.change(BlockState::set_verified);
     Ok(Some(local))
 }
 
@@ -523,7 +528,5 @@ pub(crate) fn forget(core: &Core, blocks: &[Arc<LocalBlock>]) {
     }
     core.head.shards().iter().for_each(|shard| shard.lock().forget(&marks));
     core.metrics.out_of_order_bytes.set(core.head.ooo_bytes() as i64);
-    blocks
-        .iter()
-        .for_each(|block| block.change(|state| state.forgotten = true));
+    blocks.iter().for_each(|block| block.change(BlockState::set_forgotten));
 }

@@ -9,7 +9,7 @@ use crate::{
     state::{
         Core,
         deletions::DeletionRecord,
-        local_blocks::{LocalBlock, UPLOADED_AS_HINT},
+        local_blocks::{Local, LocalBlock, UPLOADED_AS_HINT, Upload},
     },
     wal::tombstones::Deletion,
 };
@@ -226,7 +226,7 @@ impl Maintenance {
     /// the bucket does not respond.
     async fn confirmed_uploads(&self, tenant: &Tenant, range: TimeRange) -> BTreeSet<Ulid> {
         let mut blocks = self.core.blocks.of(tenant, holding_exemplars(range));
-        blocks.retain(|local| local.block.has_tombstones() && local.state().shipped.is_some());
+        blocks.retain(|local| local.block.has_tombstones() && local.state().shipped().is_some());
         self.confirmed(blocks.iter().map(|local| local.bucket_id()).collect())
             .await
     }
@@ -444,12 +444,12 @@ fn rewrite_blocks(
     blocks.retain(|local| local.block.has_tombstones());
     let (superseded, current): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|local| {
         let state = local.state();
-        state.shipped.is_some() && (state.superseded || state.bucket_only)
+        state.shipped().is_some() && (state.is_superseded() || state.is_bucket_only())
     });
     let mut has_stand_ins = false;
     for local in current {
         let id = local.bucket_id();
-        let stands_in = local.state().stands_in || in_bucket.contains(&id);
+        let stands_in = local.state().stands_in() || in_bucket.contains(&id);
         rewrite_with_hint(core, &local, stands_in.then(|| format!("{UPLOADED_AS_HINT}{id}")))?;
         has_stand_ins |= stands_in;
         let blocks = core.blocks.of(tenant, local.range());
@@ -458,8 +458,8 @@ fn rewrite_blocks(
             .filter(|new| new.block.meta().parents.contains(&local.ulid))
         {
             successor.change(|state| match stands_in {
-                true => state.stands_in = true,
-                false => (state.shipped, state.attempted) = (None, false),
+                true => state.change_shipped(|shipped| shipped.local = Local::Rewrite),
+                false => state.upload = Upload::NotStarted,
             });
         }
     }

@@ -75,7 +75,7 @@ pub(super) fn for_ended_series(core: &Core) -> BTreeMap<Tenant, Urgency> {
         let tenant = core.head.index.read().tenants()[id as usize].tenant.clone();
         // An earlier cut whose samples are still in the head may free enough.
         let blocks = core.blocks.of(&tenant, TimeRange::ALL);
-        if blocks.iter().all(|block| block.state().forgotten) {
+        if blocks.iter().all(|block| block.state().is_forgotten()) {
             let is_old = 2 * ended.old >= ended.all;
             urgent.insert(tenant, if is_old { Urgency::Now } else { Urgency::All });
         }

@@ -3,7 +3,11 @@
 //! An earlier upload is no proof: the bucket may have been an unmounted directory or a misconfigured name. A missing
 //! block is uploaded again, unless it is past retention or a compactor removed it on purpose.
 
-use crate::state::{Core, local_blocks::LocalBlock, millis};
+use crate::state::{
+    Core,
+    local_blocks::{LocalBlock, Remote, Upload},
+    millis,
+};
 use model::time::{BLOCK_RANGE_MS, Timestamp};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
@@ -45,16 +49,16 @@ fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
         // Keep the block while a resent sample within the out-of-order window may have to be compared with it.
         let window = millis(core.settings.out_of_order.of(&local.tenant));
         let is_behind = local.range().max < now.saturating_sub(window);
-        let is_old = is_behind && state.shipped.is_some_and(|at| now.saturating_sub(at) >= retention);
+        let is_old = is_behind && state.shipped().is_some_and(|at| now.saturating_sub(at) >= retention);
         // On a full disk, delete uploaded blocks without waiting for a checkpoint, which would not fit. A restart then
         // cuts their samples again, which loses nothing. During replay the checkpoint is still required, because replay
         // would cut those samples again at once.
         let makes_room = is_full
-            && (state.absorbed || (state.forgotten && core.wal().is_some()))
+            && (state.is_absorbed() || (state.is_forgotten() && core.wal().is_some()))
             && state
-                .shipped
+                .shipped()
                 .is_some_and(|at| now.saturating_sub(at) >= retention_when_full);
-        makes_room || ((is_old || is_past_retention(core, local)) && state.absorbed)
+        makes_room || ((is_old || is_past_retention(core, local)) && state.is_absorbed())
     };
     core.blocks
         .all()
@@ -66,7 +70,7 @@ fn expired_at(core: &Core, now: Timestamp) -> Vec<Arc<LocalBlock>> {
 
 fn is_past_retention(core: &Core, local: &LocalBlock) -> bool {
     let before = core.expired_before(&local.tenant, core.env.clock.now());
-    local.state().shipped.is_some() && local.range().max < before
+    local.state().shipped().is_some() && local.range().max < before
 }
 
 /// Returns the uploaded local blocks that are old enough for a compactor to change: backfill, and blocks kept by a long
@@ -74,7 +78,7 @@ fn is_past_retention(core: &Core, local: &LocalBlock) -> bool {
 pub(crate) fn watched(core: &Core) -> Vec<Arc<LocalBlock>> {
     let before = core.env.clock.now().saturating_sub(BLOCK_RANGE_MS);
     let mut blocks = core.blocks.all();
-    blocks.retain(|local| local.state().shipped.is_some() && local.range().max < before);
+    blocks.retain(|local| local.state().shipped().is_some() && local.range().max < before);
     blocks
 }
 
@@ -89,19 +93,26 @@ pub(crate) async fn follow_bucket(
     let find = |local: &LocalBlock| listed.get(&local.bucket_id()).filter(|block| block.is_complete());
     let vanished = blocks
         .iter()
-        .filter(|local| find(local).is_none() && !local.state().superseded);
+        .filter(|local| find(local).is_none() && !local.state().is_superseded());
     let missing = missing_blocks(bucket, &ids(vanished)).await?;
     let mut changed = false;
     for local in &blocks {
         let superseded = find(local).map_or(!missing.contains(&local.bucket_id()), |block| {
             block.is_marked_for_deletion()
         });
-        local.change(|state| changed |= std::mem::replace(&mut state.superseded, superseded) != superseded);
+        let remote = if superseded {
+            Remote::Superseded
+        } else {
+            Remote::Current
+        };
+        local.change(|state| {
+            state.change_shipped(|shipped| changed |= std::mem::replace(&mut shipped.remote, remote) != remote)
+        });
     }
     if changed && let Err(error) = core.blocks.save_shipped() {
         tracing::warn!(%error, "cannot record which local blocks are superseded in the bucket");
     }
-    blocks.retain(|local| local.state().superseded && local.state().absorbed);
+    blocks.retain(|local| local.state().is_superseded() && local.state().is_absorbed());
     if !blocks.is_empty() {
         let removed = removed_blocks(bucket).await?;
         blocks.retain(|local| removed.contains(&local.bucket_id()));
@@ -113,7 +124,7 @@ pub(crate) async fn follow_bucket(
 /// compactor has since replaced or removed them.
 pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Result<(), BucketError> {
     let mut blocks = core.blocks.all();
-    blocks.retain(|local| local.state().shipped.is_none() && local.state().inherited);
+    blocks.retain(|local| local.state().upload == Upload::Inherited);
     if blocks.is_empty() {
         return Ok(());
     }
@@ -124,9 +135,11 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
     let missing = missing_blocks(bucket, &absent).await?;
     for local in blocks {
         local.change(|state| {
-            state.inherited = false;
             if absent.contains(&local.bucket_id()) && !missing.contains(&local.bucket_id()) {
-                (state.shipped, state.superseded) = (Some(core.env.clock.now()), true);
+                state.set_shipped(core.env.clock.now());
+                state.change_shipped(|shipped| shipped.remote = Remote::Superseded);
+            } else if state.upload == Upload::Inherited {
+                state.upload = Upload::Started;
             }
         });
     }
@@ -142,10 +155,10 @@ pub(crate) async fn confirm(
     everything: bool,
 ) -> Result<Vec<Arc<LocalBlock>>, BucketError> {
     let mut shipped = core.blocks.all();
-    let is_wanted = |local: &LocalBlock| !local.state().superseded && !is_past_retention(core, local);
-    shipped.retain(|local| local.state().shipped.is_some() && is_wanted(local));
+    let is_wanted = |local: &LocalBlock| !local.state().is_superseded() && !is_past_retention(core, local);
+    shipped.retain(|local| local.state().shipped().is_some() && is_wanted(local));
     let mut expired = expired(core);
-    let Some(last) = shipped.iter().max_by_key(|local| local.state().shipped) else {
+    let Some(last) = shipped.iter().max_by_key(|local| local.state().shipped()) else {
         return Ok(expired);
     };
     let is_bucket_replaced = !everything && !missing_blocks(bucket, &ids([last])).await?.is_empty();
@@ -163,7 +176,7 @@ pub(crate) async fn confirm(
     }
     expired.retain(|local| !missing.contains(&local.bucket_id()));
     for local in shipped.iter().filter(|local| missing.contains(&local.bucket_id())) {
-        local.change(|state| state.shipped = None);
+        local.change(|state| state.upload = Upload::Started);
     }
     Ok(expired)
 }
@@ -178,7 +191,7 @@ pub(crate) fn remove(core: &Core, confirmed: &[Arc<LocalBlock>]) {
         return;
     }
     core.blocks.announce_drop(newest_sample(confirmed));
-    for local in confirmed.iter().filter(|local| local.state().shipped.is_some()) {
+    for local in confirmed.iter().filter(|local| local.state().shipped().is_some()) {
         if let Err(error) = core.blocks.remove(local) {
             tracing::warn!(block = %local.ulid, %error, "a local block could not be deleted");
         }

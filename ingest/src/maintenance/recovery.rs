@@ -9,6 +9,7 @@ use super::{
     cut::{self, Workspace},
     snapshot::remove_unfinished,
 };
+use crate::state::local_blocks::BlockState;
 use crate::{
     head::extras::Extras,
     replay::{HASHES, Replayed, Selection, Stopped, StoredLog},
@@ -231,6 +232,6 @@ fn clear(core: &Core) {
     core.ooo_memory.recount(&core.head);
     core.metrics.series.set(0);
     for local in core.blocks.all() {
-        local.change(|state| state.forgotten = true);
+        local.change(BlockState::set_forgotten);
     }
 }

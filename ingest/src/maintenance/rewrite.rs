@@ -6,7 +6,7 @@ use crate::{
     head::out_of_order::merged,
     state::{
         Core,
-        local_blocks::{LocalBlock, UPLOADED_AS_HINT},
+        local_blocks::{Local, LocalBlock, UPLOADED_AS_HINT},
         new_ulid,
     },
 };
@@ -83,7 +83,7 @@ pub(super) fn refill(core: &Core, local: &LocalBlock, deleted: &Block) -> Result
             .iter()
             .filter(|new| new.ulid == ulid)
         {
-            new.change(|state| state.stands_in = true);
+            new.change(|state| state.change_shipped(|shipped| shipped.local = Local::Rewrite));
         }
         replaced.and(core.blocks.save_shipped())?;
         Ok(true)

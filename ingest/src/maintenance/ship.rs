@@ -6,7 +6,7 @@
 
 use crate::state::{
     Core,
-    local_blocks::{LocalBlock, is_process_error},
+    local_blocks::{BlockState, Health, LocalBlock, Upload, is_process_error},
 };
 use futures::{
     StreamExt as _,
@@ -102,7 +102,7 @@ pub(crate) async fn ship(
         let mut waiting = core.blocks.all();
         waiting.retain(|local| {
             let state = local.state();
-            state.shipped.is_none() && !state.awaits_restart && !state.unusable && is_due(local)
+            state.shipped().is_none() && state.may_upload() && is_due(local)
         });
         for (number, queue) in queues.iter_mut().enumerate() {
             queue.refill(waiting.iter().filter(|local| queue_of(local) == number));
@@ -173,23 +173,27 @@ enum Failure {
 
 async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) -> Result<u64, Failure> {
     let (dir, state) = (core.blocks.dir(local.ulid), local.state());
-    if state.unusable || state.awaits_restart {
+    if !state.may_upload() {
         return Err(Failure::Transient("the block is damaged".into()));
     }
-    if !state.verified {
+    if state.health == Health::Unverified {
         // Report damage as transient here. The next maintenance round decides whether to quarantine or rewrite the
         // block.
         let verified = verify(core, local).await.unwrap_or_else(|error| Err(error.to_string()));
         verified.map_err(Failure::Transient)?;
-        local.change(|state| state.verified = true);
+        local.change(BlockState::set_verified);
     }
     let block = local.block.open().map_err(|error| match &error {
         BlockError::Io(cause) if is_process_error(cause) => Failure::Transient(error.to_string()),
         _ => Failure::Unusable(error.to_string()),
     })?;
     // Part of the block may already be in the bucket, from before a restart or from an earlier attempt.
-    let is_new = !state.forgotten && !state.attempted;
-    local.change(|state| state.attempted = true);
+    let is_new = !state.is_forgotten() && state.upload == Upload::NotStarted;
+    local.change(|state| {
+        if state.upload == Upload::NotStarted {
+            state.upload = Upload::Started;
+        }
+    });
     let (fs, now, thanos) = (&*core.env.fs, core.env.clock.now(), block.meta().thanos.as_ref());
     let of_ruler = thanos.and_then(|thanos| core.ruler_labels(&local.tenant, &thanos.labels));
     // Use the ruler's labels unless they are empty: a block in the bucket needs at least one external label.
@@ -235,14 +239,14 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
             core.metrics.blocks_shipped.inc();
             tracing::info!(block = %local.ulid, tenant = %local.tenant, bytes, "uploaded a block");
             local.change(|state| {
-                state.shipped = Some(core.env.clock.now());
+                state.set_shipped(core.env.clock.now());
                 (state.failures, state.reason) = (0, None);
             });
             Ok(())
         }
         Err(Failure::Unusable(reason)) => {
             core.metrics.ship_failures.inc();
-            local.change(|state| (state.unusable, state.reason) = (true, Some(reason.clone())));
+            local.change(|state| (state.health, state.reason) = (Health::Unusable, Some(reason.clone())));
             Err(reason)
         }
         Err(Failure::Transient(reason)) => {
@@ -271,8 +275,8 @@ async fn ship_block(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBloc
 pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, everything: bool) -> Vec<String> {
     let is_suspect = |local: &Arc<LocalBlock>| {
         let state = local.state();
-        let has_other_copy = state.shipped.is_none() && !state.absorbed && !state.awaits_restart;
-        !state.verified || (has_other_copy && local.block.is_damaged())
+        let has_other_copy = state.shipped().is_none() && !state.is_absorbed() && state.may_upload();
+        state.health == Health::Unverified || (has_other_copy && local.block.is_damaged())
     };
     let mut failures = Vec::new();
     let (mut suspects, deadline) = (core.blocks.all(), core.env.clock.monotonic() + VERIFY_TIME_MAX);
@@ -283,21 +287,21 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
             break;
         }
         match verify(core, &local).await.ok() {
-            Some(Ok(())) => local.change(|state| state.verified = true),
+            Some(Ok(())) => local.change(BlockState::set_verified),
             Some(Err(reason)) if local.state().is_only_copy() => {
                 // There is no other copy. Readers will skip the damaged parts.
                 tracing::error!(block = %local.ulid, reason, "the only copy of a block is damaged; uploading the intact part");
-                local.change(|state| state.verified = true);
+                local.change(BlockState::set_verified);
             }
             Some(Err(_)) if local.state().is_in_log_only() => {
                 // Only the WAL has an intact copy of the samples. Until a restart replays it, queries get the block's
                 // undamaged part.
                 keep_log(core, &local);
-                local.change(|state| state.awaits_restart = true);
+                local.change(|state| state.health = Health::AwaitsRestart);
             }
             Some(Err(reason)) => {
                 let message = format!("block {} of tenant {}: {reason}", local.ulid, local.tenant);
-                if local.state().shipped.is_none() {
+                if local.state().shipped().is_none() {
                     failures.push(message);
                 } else if !is_in_bucket(bucket, &local).await {
                     // The bucket may not have a copy of the damaged block, so do not quarantine it yet. The next round
@@ -311,7 +315,12 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
             None => break,
         }
     }
-    for local in core.blocks.all().iter().filter(|local| local.state().awaits_restart) {
+    for local in core
+        .blocks
+        .all()
+        .iter()
+        .filter(|local| local.state().health == Health::AwaitsRestart)
+    {
         // The WAL keeps growing until the process is restarted, so count a failure each time to keep the alert firing.
         core.metrics.ship_failures.inc();
         failures.push(format!("block {} is damaged: {IN_LOG}", local.ulid));
@@ -322,9 +331,9 @@ pub(crate) async fn quarantine_damaged(core: &Core, bucket: &dyn ObjectStore, ev
 /// Returns whether the bucket has an uploaded block. If not, as after a change of bucket, queues it for upload again.
 async fn is_in_bucket(bucket: &dyn ObjectStore, local: &LocalBlock) -> bool {
     match missing_blocks(bucket, &BTreeSet::from([local.bucket_id()])).await {
-        Ok(missing) if missing.is_empty() || local.state().superseded => true,
+        Ok(missing) if missing.is_empty() || local.state().is_superseded() => true,
         Ok(_) => {
-            local.change(|state| state.shipped = None);
+            local.change(|state| state.upload = Upload::Started);
             false
         }
         Err(error) => {
@@ -342,7 +351,12 @@ fn keep_log(core: &Core, local: &LocalBlock) {
 
 /// Quarantines the blocks that an upload found unusable.
 pub(crate) fn quarantine_unusable(core: &Core) {
-    for local in core.blocks.all().iter().filter(|local| local.state().unusable) {
+    for local in core
+        .blocks
+        .all()
+        .iter()
+        .filter(|local| local.state().health == Health::Unusable)
+    {
         quarantine_block(core, local, &local.state().reason.unwrap_or_default());
     }
 }
@@ -350,11 +364,11 @@ pub(crate) fn quarantine_unusable(core: &Core) {
 /// Quarantines a block that can never be uploaded. If the head still has its samples, they are cut again.
 fn quarantine_block(core: &Core, local: &LocalBlock, reason: &str) {
     // Mark the block as unusable, because it may already be queued for upload.
-    local.change(|state| state.unusable = true);
+    local.change(|state| state.health = Health::Unusable);
     core.blocks.quarantine_block(local.ulid, reason);
     let state = local.state();
-    if state.forgotten {
-        if !state.absorbed {
+    if state.is_forgotten() {
+        if !state.is_absorbed() {
             keep_log(core, local);
         }
         return;

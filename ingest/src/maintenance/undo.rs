@@ -12,7 +12,7 @@ use crate::{
     state::{
         BlockRanges, Core,
         deletions::DeletionRecord,
-        local_blocks::{RESTORED_HINT, Summary, UPLOADED_AS_HINT, is_process_error},
+        local_blocks::{Copies, Health, RESTORED_HINT, Summary, UPLOADED_AS_HINT, is_process_error},
         new_ulid,
     },
     wal::tombstones::Deletion,
@@ -203,11 +203,11 @@ impl<'a> Copier<'a> {
 pub(super) fn copy_blocks(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Vec<Ulid>, String> {
     let (copier, mut written) = (Copier::new(core, &deletion.tenant), Vec::new());
     let blocks = core.blocks.of(&deletion.tenant, deletion.range);
-    for local in blocks.iter().filter(|local| !local.state().bucket_only) {
+    for local in blocks.iter().filter(|local| !local.state().is_bucket_only()) {
         let copy = || {
             let block = local.block.open().map_err(text)?;
             let found = copier.find(&block, &deletion.selectors, deletion.range)?;
-            let target = Target::Undo(id, local.state().shipped.map(|_| local.bucket_id()));
+            let target = Target::Undo(id, local.state().shipped().map(|_| local.bucket_id()));
             copier.copy((&block, &found), deletion.range, target, |_, _| Vec::new())
         };
         written.extend(copy().map_err(|reason| format!("block {}: {reason}", local.ulid))?);
@@ -400,7 +400,7 @@ pub(super) fn restore(
             let opened = core.blocks.open_block(ulid);
             let (block, tenant) = opened.inspect_err(|error| core.blocks.quarantine_block(ulid, &error.to_string()))?;
             let local = core.blocks.add_marked(core.blocks.next_mark(), block, tenant);
-            local.change(|state| (state.verified, state.forgotten, state.absorbed) = (true, true, true));
+            local.change(|state| (state.health, state.copies) = (Health::Verified, Copies::None));
         }
         warnings.extend(block.is_damaged().then(|| damaged("a chunk is unreadable")));
     }

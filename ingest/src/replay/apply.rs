@@ -25,7 +25,7 @@ use crate::{
     state::{
         Committer, Core, TenantState,
         ended_series::identity,
-        local_blocks::{LocalBlock, is_absorbed},
+        local_blocks::{BlockState, Health, LocalBlock, is_absorbed},
     },
     wal::{floats::FloatRuns, histograms::HistogramEntry, out_of_order::OooEntry},
 };
@@ -167,10 +167,10 @@ impl<'a> Rebuild<'a> {
             // bucket list its blocks when they start.
             local.leave_to_bucket(&self.core.external_labels(&local.tenant), self.now);
             if is_absorbed(local.block.meta(), &absorbed) {
-                local.change(|state| state.absorbed = true);
+                local.change(BlockState::set_absorbed);
             }
             let is_relevant = local.added <= u64::from(self.blocks_added) && self.selection.has_tenant(&local.tenant);
-            if is_relevant && !local.state().absorbed {
+            if is_relevant && !local.state().is_absorbed() {
                 self.unread_blocks.entry(local.tenant.clone()).or_default().push(local);
             } else {
                 self.note_block(&local);
@@ -204,7 +204,7 @@ impl<'a> Rebuild<'a> {
     fn read_blocks(&mut self, tenant: &Tenant) -> Result<(), Stopped> {
         let (mut intact, mut is_one_missing) = (Vec::new(), self.is_one_missing);
         for local in self.unread_blocks.remove(tenant).unwrap_or_default() {
-            if (!local.state().verified || local.block.is_damaged())
+            if (local.state().health != Health::Verified || local.block.is_damaged())
                 && let Err(reason) = local.verify()?
             {
                 // The damaged block's samples are still in the WAL, so they are replayed and cut again.
@@ -213,7 +213,7 @@ impl<'a> Rebuild<'a> {
                 is_one_missing = true;
                 continue;
             }
-            local.change(|state| state.verified = true);
+            local.change(BlockState::set_verified);
             self.note_block(&local);
             intact.push(local);
         }
@@ -588,7 +588,9 @@ impl<'a> Rebuild<'a> {
     pub(crate) fn finish(mut self) -> Rebuilt {
         for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
             // This block was never read, because the WAL has no series of its tenant.
-            local.change(|state| state.absorbed |= self.selection.is_final());
+            if self.selection.is_final() {
+                local.change(BlockState::set_absorbed);
+            }
             self.note_block(&local);
         }
         self.cuts = HashMap::new();

@@ -33,6 +33,13 @@ pub(crate) fn group_of<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> 
     is_part.then(|| hasher.finish())
 }
 
+/// Returns a hash of a series' labels that is the same in every process.
+pub(super) fn hash_of<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> u64 {
+    let mut hasher = foldhash::quality::FixedState::default().build_hasher();
+    labels.for_each(|label| label.hash(&mut hasher));
+    hasher.finish()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,8 +7,8 @@ mod refusal;
 use super::{
     Limit, SeriesAdmission,
     census::{ACTIVE_MS, Census},
-    family::group_of,
     ledger::{Ledger, TenantLedger},
+    ranking::{Name, Pair, Ranking},
 };
 use crate::{
     head::{
@@ -24,11 +24,12 @@ use model::{
     env::Clock,
     label::Labels,
     memory::{Budget, Consumer, Demand},
+    push::Origin,
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, Timestamp, block_start},
 };
 use smallvec::SmallVec;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// The reasons for which a sender must retry.
 pub(super) const MAKING_ROOM: &str = "new series do not fit into --memory.limit yet; memory is being freed";
@@ -53,6 +54,8 @@ pub(crate) struct NewBatch<'a> {
     /// The time of the batch's newest sample, and how far the tenant's samples are behind the clock.
     pub(crate) newest: Timestamp,
     pub(crate) delay_ms: i64,
+    /// Series that other members have admitted may fill twice the tenant's limits.
+    pub(crate) origin: Origin,
 }
 
 /// How new series count against limits.
@@ -63,15 +66,13 @@ pub(crate) enum Activity {
     Ended,
     /// They have only stale markers. They do not count, but take no room that an active series would be refused.
     OnlyStale,
-    /// Other nodes own them.
-    StandIn,
 }
 
 /// New or closed series that are admitted or refused together: one series, or those of a histogram or summary.
 pub(crate) struct Unit<'a> {
     pub(crate) series: SmallVec<[&'a Labels; 1]>,
-    /// See [`group_of`].
-    pub(crate) group: Option<u64>,
+    /// Whether this node owns them. Otherwise it stands in for their owners.
+    pub(crate) is_owned: bool,
     pub(crate) activity: Activity,
     /// Upper bound of the memory that the series need.
     pub(crate) bytes: usize,
@@ -125,14 +126,16 @@ pub(crate) struct Gate<'a> {
     all_bytes: usize,
     /// The active series, and their bytes, that were admitted since then.
     pending: (u64, usize),
+    pending_stand_ins: u64,
     /// The slots of the series that this batch ends with a stale marker.
     ending: Vec<u32>,
     /// Once the tenant's series, or those of all tenants, were counted exactly for this batch: whether that succeeded.
     exact: [Option<bool>; 2],
     /// The series of the largest tenant, once they are needed.
     largest_tenant: Option<u64>,
-    has_confirmed: bool,
-    has_refused: bool,
+    rankings: BTreeMap<Limit, Ranking>,
+    /// Once the batch has a refusal: the pair that it names, if any.
+    explained: Option<Option<(Pair, Name)>>,
     /// Whether the batch may repeat histograms that were refused.
     pub(crate) may_be_retry: bool,
 }
@@ -144,26 +147,29 @@ impl<'a> Gate<'a> {
         (head, settings, clock): (&'a Head, &'a IngestSettings, &dyn Clock),
         batch: NewBatch<'a>,
     ) -> Self {
-        let (limit, process_limit) = (settings.tenant_series_max(batch.tenant), settings.series_max());
-        let (selectors, census) = (
-            settings.selector_limits(batch.tenant),
-            Census::new(head, settings, clock),
-        );
+        let scaled = |max: u64| max.saturating_mul(if batch.origin == Origin::New { 1 } else { 2 });
+        let (limit, process_limit) = (scaled(settings.tenant_series_max(batch.tenant)), settings.series_max());
+        let mut selectors = settings.selector_limits(batch.tenant);
+        selectors
+            .iter_mut()
+            .for_each(|selector| *selector = selector.with_max(scaled(selector.max())));
+        let census = Census::new(head, settings, clock);
         let ownership = census.ownership.map(|(ownership, _)| ownership);
         let stand_ins_max = ownership.and_then(|ownership| ownership.stand_ins_max(batch.tenant));
         let mut gate = Self {
             ledger: admission.ledger.lock(),
-            stand_ins_max: stand_ins_max.unwrap_or(u64::MAX),
+            stand_ins_max: stand_ins_max.map_or(u64::MAX, scaled),
             matched: vec![0; selectors.len()],
             series: 0,
             all_series: 0,
             all_bytes: 0,
             pending: (0, 0),
+            pending_stand_ins: 0,
             ending: Vec::new(),
             exact: [None; 2],
             largest_tenant: None,
-            has_confirmed: false,
-            has_refused: false,
+            rankings: BTreeMap::new(),
+            explained: None,
             may_be_retry: admission.partial.awaits_retry(batch.tenant, batch.newest),
             admission,
             head,
@@ -176,9 +182,7 @@ impl<'a> Gate<'a> {
         let index = head.index.read();
         gate.ledger.follow_tenants(&index);
         gate.ledger.set_delay(gate.batch.id, gate.batch.delay_ms);
-        gate.own().expire(census.monotonic);
         gate.record(&index);
-        gate.follow_limit();
         gate
     }
 
@@ -204,17 +208,14 @@ impl<'a> Gate<'a> {
 
     /// Admits `series`, which take at most `bytes`, without looking at each, if they and the `later` ones of the batch
     /// stay clear of every limit. [`Self::record`] must follow.
-    pub(crate) fn admit_all<'l>(
-        &mut self,
-        series: impl ExactSizeIterator<Item = &'l Labels>,
-        later: usize,
-        bytes: usize,
-    ) -> bool {
-        let (count, all) = (series.len() as u64, (series.len() + later) as u64);
+    pub(crate) fn admit_all(&mut self, series: usize, later: usize, bytes: usize) -> bool {
+        let (count, all) = (series as u64, (series + later) as u64);
         self.count_if_near(all, bytes);
         let (window, churn_max) = (window_of(self.batch.newest), self.churn_max());
         let is_clear = self.selectors.is_empty()
             && !self.may_be_retry
+            && self.batch.origin != Origin::Moved
+            && (self.series + all <= self.limit || self.batch.newest >= self.active_from())
             && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
             && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
             && self.own().churn(window) + all <= churn_max / 2
@@ -225,10 +226,6 @@ impl<'a> Gate<'a> {
             return false;
         }
         self.ledger.shortage = None;
-        if self.limit < u64::MAX || self.usage(self.process_kind(), 0, 0) > 0.5 {
-            let groups = series.filter_map(|labels| group_of(labels.iter()));
-            self.own().started[1].extend(groups);
-        }
         self.own().add_churn(window, count);
         self.own()
             .counted
@@ -256,93 +253,76 @@ impl<'a> Gate<'a> {
         for (matched, selector) in self.matched.iter_mut().zip(&self.selectors) {
             *matched = unit.series.iter().filter(|labels| selector.matches(labels)).count() as u64;
         }
-        let fits = match unit.activity {
-            Activity::StandIn => self.has_room_to_stand_in(unit),
-            _ => {
-                !self.exceeds_churn(unit, 1)
-                    && self.full_limit(unit, false).is_none()
-                    && !self.is_crowded()
-                    && self.budget().available(Demand::NewSeries) >= unit.bytes
-            }
+        let demand = if unit.is_owned {
+            Demand::NewSeries
+        } else {
+            Demand::GrowingSeries
         };
+        let fits = !self.exceeds_churn(unit, 1)
+            && !self.limits_of(unit).iter().any(|limit| self.is_full(*limit, unit))
+            && !self.is_crowded()
+            && self.budget().available(demand) >= unit.bytes;
         if fits {
             self.admit(unit);
         }
         fits
     }
 
-    /// Decides on a unit that [`Self::try_admit`] did not admit. `rest` has the batch's further units.
-    pub(crate) fn decide(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Decision {
-        let objection = match unit.activity {
-            Activity::StandIn => {
-                self.recount(Limit::Tenant, Freshness::Exact);
-                (!self.has_room_to_stand_in(unit)).then_some(Decision::Retry(NO_STAND_IN))
-            }
-            _ => (self.check_churn(unit))
-                .or_else(|| self.check_limits(unit, rest))
-                .or_else(|| self.check_memory(unit, rest)),
-        };
+    /// Decides on a unit that [`Self::try_admit`] did not admit.
+    pub(crate) fn decide(&mut self, unit: &Unit<'_>) -> Decision {
+        let objection = (self.check_churn(unit))
+            .or_else(|| self.check_limits(unit))
+            .or_else(|| self.check_memory(unit));
         objection.unwrap_or_else(|| {
             self.admit(unit);
             Decision::Admit
         })
     }
 
-    fn has_room_to_stand_in(&mut self, unit: &Unit<'_>) -> bool {
-        self.own().inactive.stand_ins < self.stand_ins_max
-            && self.budget().available(Demand::GrowingSeries) >= unit.bytes
-    }
-
     fn exceeds_churn(&mut self, unit: &Unit<'_>, multiple: u64) -> bool {
         let max = self.churn_max().saturating_mul(multiple);
-        self.own().churn(window_of(unit.span.1)) + unit.len() > max
+        unit.is_owned && self.own().churn(window_of(unit.span.1)) + unit.len() > max
     }
 
-    /// Refuses a unit beyond the bound on churn. If a pattern causes the churn, other series get a second allowance.
+    /// Refuses a unit beyond the bound on churn. All but the largest pair get a second allowance.
     fn check_churn(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         if !self.exceeds_churn(unit, 1) {
             return None;
         }
-        let is_spared = self.is_churning(unit) == Some(false);
-        (!is_spared || self.exceeds_churn(unit, 2)).then(|| self.refuse(Limit::Churn, unit))
+        (self.is_leading(Limit::Churn, unit) || self.exceeds_churn(unit, 2)).then(|| self.refuse(Limit::Churn, unit))
     }
 
-    /// Objects if active series fill a limit, and no explosion can make room for the unit.
-    fn check_limits(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
-        let mut freed = [false; 2];
-        while let Some(limit) = self.full_limit(unit, false) {
-            let scope = usize::from(limit.is_shared());
-            if self.exact[scope].is_none() {
-                self.recount(limit, Freshness::Exact);
+    /// Objects if active series fill a limit, and no larger pair can make room for the unit.
+    fn check_limits(&mut self, unit: &Unit<'_>) -> Option<Decision> {
+        for limit in self.limits_of(unit) {
+            if !self.is_full(limit, unit) {
                 continue;
             }
-            if self.exact[scope] == Some(false) || self.census.monotonic < self.ledger.settles_at {
+            if !self.recount(limit, Freshness::Exact) {
                 return Some(Decision::Retry(COUNTING));
             }
+            if !self.is_full(limit, unit) {
+                continue;
+            }
             // The memory of active series is estimated from the average of all, which ended series can distort.
-            if limit == Limit::Memory && self.offender_of(unit).is_none() && self.wants_cut() {
+            // Only an explosion that is already being refused does not wait until they have left.
+            let is_contained = |gate: &mut Self| gate.own().named.is_some() && gate.is_leading(limit, unit);
+            if limit == Limit::Memory && self.wants_cut() && !is_contained(self) {
                 return Some(Decision::Retry(MAKING_ROOM));
             }
-            // A limit that was lowered stays exceeded, but the unit has made as much room as it takes.
-            if freed[scope] {
-                break;
+            if !self.make_room(limit, unit) && !self.fits_reserve(limit, unit) {
+                return Some(self.refuse(limit, unit));
             }
-            if !self.make_room(limit, unit, rest) {
-                let is_started = unit.group.is_some_and(|group| {
-                    let mut started = self.own().started.iter();
-                    started.any(|started| started.contains(&group))
-                });
-                let completes = is_started && self.full_limit(unit, true).is_none();
-                return (!completes && !self.fits_reserve(limit, unit)).then(|| self.refuse(limit, unit));
-            }
-            freed[scope] = true;
         }
         None
     }
 
     /// Objects if the memory that the process really uses has no room for the unit.
-    fn check_memory(&mut self, unit: &Unit<'_>, rest: &[Unit<'_>]) -> Option<Decision> {
+    fn check_memory(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         let (budget, now) = (self.budget(), self.census.monotonic);
+        if !unit.is_owned {
+            return (budget.available(Demand::GrowingSeries) < unit.bytes).then_some(Decision::Retry(NO_STAND_IN));
+        }
         if budget.available(Demand::NewSeries) >= unit.bytes {
             self.ledger.shortage = None;
             return self.is_crowded().then_some(Decision::Retry(MAKING_ROOM));
@@ -360,7 +340,7 @@ impl<'a> Gate<'a> {
             budget.count_refusal(Demand::NewSeries);
             return Some(Decision::Retry(MAKING_ROOM));
         }
-        let fits = lasting <= budget.threshold(Demand::SmallRead) && self.make_room(Limit::Memory, unit, rest);
+        let fits = lasting <= budget.threshold(Demand::SmallRead) && self.make_room(Limit::Memory, unit);
         (!fits).then(|| self.refuse(Limit::Memory, unit))
     }
 
@@ -385,28 +365,36 @@ impl<'a> Gate<'a> {
     fn admit(&mut self, unit: &Unit<'_>) {
         self.admission.charge.grow(unit.bytes);
         let own = &mut self.ledger.tenants[self.batch.id as usize];
-        let is_active = unit.activity == Activity::Active;
+        let is_active = unit.activity == Activity::Active && unit.is_owned;
         for (count, matched) in own.selectors.iter_mut().zip(&self.matched) {
             count.in_head += matched;
             count.active += matched * u64::from(is_active);
         }
-        if unit.activity != Activity::StandIn {
+        if unit.is_owned {
             own.add_churn(window_of(unit.span.1), unit.len());
+        } else if unit.activity == Activity::Active {
+            self.pending_stand_ins += unit.len();
         }
         if is_active {
-            own.started[1].extend(unit.group);
             self.pending = (self.pending.0 + unit.len(), self.pending.1 + unit.bytes);
         }
     }
 
-    /// Opens an admitted series, and marks it by its `activity`.
-    pub(crate) fn settle(&mut self, slot: u32, activity: Activity) {
-        let marks = match activity {
-            Activity::Active => 0,
-            Activity::Ended | Activity::OnlyStale => MARK_ENDED,
-            Activity::StandIn => MARK_STAND_IN,
+    /// Opens an admitted series of `unit`, and marks how it counts.
+    pub(crate) fn settle(&mut self, slot: u32, unit: &Unit<'_>) {
+        let marks = if unit.activity == Activity::Active {
+            0
+        } else {
+            MARK_ENDED
+        } | if unit.is_owned { 0 } else { MARK_STAND_IN };
+        let began = match unit.activity {
+            _ if self.batch.origin == Origin::Moved => Some(Timestamp::MIN),
+            // A backlog has not passed the limit, so its age must not protect it.
+            Activity::Ended if self.series > self.limit => Some(self.census.now),
+            _ => None,
         };
         self.head.with(slot, |shard, row| {
+            began.into_iter().for_each(|at| shard.set_beginning(row, at));
             let hot = &mut shard.hot[row];
             hot.flags &= !FLAG_CLOSED;
             self.ledger
@@ -424,6 +412,7 @@ impl<'a> Gate<'a> {
     pub(crate) fn record(&mut self, index: &Index) {
         (self.series, self.all_series) = (index.tenant_series(self.batch.id), index.len() as u64);
         (self.all_bytes, self.pending) = (self.ledger.footprint.series_bytes(index), (0, 0));
+        self.pending_stand_ins = 0;
         self.admission.set_head(&self.ledger, self.all_series, self.all_bytes);
     }
 }

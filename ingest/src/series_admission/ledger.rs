@@ -4,8 +4,10 @@
 //! the counts are upper bounds until the next [census](super::census).
 
 use super::{
+    Limit,
+    ages::Milestones,
     footprint::{Footprint, SERIES_BYTES},
-    offender::Offender,
+    ranking::{Closable, Name, Pair},
 };
 use crate::head::{
     Head,
@@ -13,7 +15,6 @@ use crate::head::{
     index::Index,
     shard::SHARD_SLOTS,
 };
-use hashbrown::HashSet;
 use model::{tenant::Tenant, time::Timestamp};
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -22,8 +23,8 @@ use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 const REFERENCE_BYTES: usize = 64;
 const RING_REFERENCE_BYTES: usize = 288;
 
-/// How long the series of a histogram or summary may take to arrive after its first one: between one and two periods.
-const STARTED_PERIOD: Duration = Duration::from_secs(120);
+/// How long the metrics name a pair after one of its series was refused.
+const NAMED_FOR: Duration = Duration::from_secs(4 * 60);
 
 /// The number of two-hour windows whose churn is remembered per tenant.
 const CHURN_WINDOWS_MAX: usize = 16;
@@ -68,11 +69,9 @@ pub(crate) struct Ledger {
     ended_surplus: f64,
     /// The first and the latest time of the current shortage of memory for new series.
     pub(super) shortage: Option<(Duration, Duration)>,
-    /// Until when a restarted ring member may not have received the stale markers that it missed.
-    pub(super) settles_at: Duration,
+    pub(crate) milestones: Milestones,
     /// The census of all tenants that was last begun.
     pub(super) counted: Option<Counted>,
-    pub(super) searched: Option<Searched>,
 }
 
 /// When series were counted.
@@ -92,8 +91,23 @@ impl Counted {
     }
 }
 
-/// When a search for an explosion last ran, and the highest series number at that time.
-pub(super) type Searched = (Duration, u64);
+/// The series to close next, so that a large pair is not listed for each batch.
+#[derive(Debug)]
+pub(super) struct Listed {
+    /// The limit, the pair and the tenant's census that the list was made for.
+    pub(super) key: (Limit, Pair, u64),
+    pub(super) series: Vec<Closable>,
+}
+
+/// The pair whose series were last refused as the largest, for the metrics.
+#[derive(Debug)]
+pub(super) struct Named {
+    pub(super) name: Name,
+    pub(super) refusals: u64,
+    /// When the count began, and when it last grew.
+    since: Duration,
+    latest: Duration,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct TenantLedger {
@@ -106,19 +120,11 @@ pub(super) struct TenantLedger {
     pub(super) censuses: u64,
     /// The version of the placement that the marks of the tenant's series refer to.
     pub(super) placement: Option<u64>,
-    pub(super) offenders: Vec<Offender>,
-    /// The pattern that made the tenant exceed its bound on churn.
-    pub(super) churner: Option<Offender>,
-    /// The tenant's limit at its last batch, and the least by which it has exceeded that limit since it was set.
-    pub(super) limit: u64,
-    pub(super) tolerated: u64,
-    pub(super) searched: Option<Searched>,
+    pub(super) listed: Option<Listed>,
+    pub(super) named: Option<Named>,
     pub(super) selectors: Vec<SelectorCount>,
     /// The number of series created, by the two-hour window of their samples.
     churn: BTreeMap<Timestamp, u64>,
-    /// The histograms and summaries that got a new series in the previous and the current period.
-    pub(super) started: [HashSet<u64>; 2],
-    started_period: u64,
 }
 
 /// The series that match a selector.
@@ -236,25 +242,31 @@ impl Ledger {
     /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.
     pub(crate) fn expire(&mut self, now: Duration) -> usize {
         let bytes = |own: &mut TenantLedger| {
-            own.expire(now);
-            let started: usize = own.started.iter().map(HashSet::allocation_size).sum();
-            started + own.offenders.iter().map(Offender::memory).sum::<usize>()
+            own.named.take_if(|named| now >= named.latest + NAMED_FOR);
+            own.listed.take_if(|listed| listed.key.2 != own.censuses);
+            (own.listed.as_ref()).map_or(0, |listed| listed.series.capacity() * size_of::<Closable>())
         };
         self.tenants.iter_mut().map(bytes).sum()
     }
 }
 
 impl TenantLedger {
-    pub(super) fn expire(&mut self, now: Duration) {
-        self.offenders.retain_mut(|offender| offender.expire(now));
-        self.churner.take_if(|churner| !churner.expire(now));
-        let period = now.as_secs() / STARTED_PERIOD.as_secs();
-        for _ in 0..period
-            .saturating_sub(mem::replace(&mut self.started_period, period))
-            .min(2)
-        {
-            self.started[0] = mem::take(&mut self.started[1]);
-        }
+    /// Counts refused series of the largest pair.
+    pub(super) fn name(&mut self, name: &Name, refusals: u64, now: Duration) {
+        let known = self
+            .named
+            .take()
+            .filter(|named| named.name.job == name.job && named.name.metric == name.metric);
+        let recent = known
+            .filter(|named| now < named.since + NAMED_FOR)
+            .map(|named| (named.refusals, named.since));
+        let (earlier, since) = recent.unwrap_or((0, now));
+        self.named = Some(Named {
+            name: name.clone(),
+            refusals: earlier + refusals,
+            since,
+            latest: now,
+        });
     }
 
     /// Returns the number of series that were created with samples in the two-hour window that starts at `window`.

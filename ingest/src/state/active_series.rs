@@ -21,7 +21,7 @@ impl Core {
         }
     }
 
-    /// Continues the containment of a tenant, although it may send no new series.
+    /// Closes the series by which a tenant exceeds its limit, although it may send no new series.
     pub(crate) fn contain(&self, id: u32) {
         let committer = self.committer.lock_fair();
         let tenant = &committer.tenants[id as usize];
@@ -30,13 +30,13 @@ impl Core {
             newest: tenant.newest,
             delay_ms: tenant.delay_ms,
             id,
+            origin: Default::default(),
         };
         let mut gate = Gate::open(
             &self.series_admission,
             (&self.head, &self.settings, &*self.env.clock),
             batch,
         );
-        gate.hold_containment_if_silent();
         gate.close_excess();
     }
 
@@ -55,6 +55,7 @@ impl Core {
         let mut ledger = admission.ledger.lock();
         let other_bytes = ends + ledger.expire(self.env.clock.monotonic()) + admission.partial.memory();
         let index = self.head.index.read();
+        ledger.milestones.note(self.env.clock.now(), index.number_max());
         ledger.footprint.measure(&index, other_bytes);
         admission.set_head(&ledger, index.len() as u64, ledger.footprint.series_bytes(&index));
     }

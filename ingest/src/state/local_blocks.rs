@@ -3,14 +3,18 @@
 //! `shipped.json` records finished uploads, so that no block is uploaded twice.
 
 mod readers;
+mod block_state;
 mod lazy;
 mod quarantine;
 
 pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary, UPLOADED_AS_HINT};
 pub(crate) use readers::Pin;
 
+pub(crate) use block_state::{BlockState, Copies, Health, Local, Remote, Upload};
+
 use super::changes::Changes;
 use crate::lock::Mutex;
+use block_state::{Listing, Reads};
 use lazy::OpenBlocks;
 use model::{
     env::{Env, Fs},
@@ -51,10 +55,10 @@ struct ShippedFile {
     version: u32,
     /// The time at which each block was confirmed complete in the bucket.
     blocks: BTreeMap<Ulid, Timestamp>,
-    /// The blocks whose uploaded copy was replaced or marked for deletion; see [`BlockState::superseded`].
+    /// The blocks whose uploaded copy was replaced or marked for deletion; see [`Remote::Superseded`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     superseded: BTreeSet<Ulid>,
-    /// The local blocks that are rewrites of an uploaded block; see [`BlockState::stands_in`].
+    /// The local blocks that are rewrites of an uploaded block; see [`Local::Rewrite`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     stand_ins: BTreeSet<Ulid>,
     /// The newest timestamp whose samples may be only in the bucket. See [`LocalBlocks::dropped_until`].
@@ -76,62 +80,11 @@ pub(crate) struct LocalBlock {
     unshipped: Gauge,
 }
 
-/// The mutable state of a local block.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct BlockState {
-    /// When the block was confirmed complete in the bucket.
-    pub(crate) shipped: Option<Timestamp>,
-    /// Whether the head has dropped the block's samples.
-    pub(crate) forgotten: bool,
-    /// Whether a checkpoint without the block's samples was written. Only then may the block be deleted.
-    pub(crate) absorbed: bool,
-    /// The number of consecutive failed uploads, and the reason for the last.
-    pub(crate) failures: u32,
-    pub(crate) reason: Option<String>,
-    /// The monotonic time before which no upload is attempted.
-    pub(crate) not_before: std::time::Duration,
-    /// Whether queries skip the local copy and read the block from the bucket only.
-    pub(crate) bucket_only: bool,
-    /// Whether the uploaded block was seen marked for deletion, or replaced by a compactor. It is never uploaded again.
-    pub(crate) superseded: bool,
-    /// Whether this block is a local rewrite of an uploaded block. If so, `shipped` and `superseded` describe the
-    /// uploaded one.
-    pub(crate) stands_in: bool,
-    /// Whether an earlier process may have uploaded the block, and the bucket has not been checked for it yet.
-    pub(crate) inherited: bool,
-    /// Whether this process has written the block or verified all of its checksums.
-    pub(crate) verified: bool,
-    /// Whether the block is damaged and must not be uploaded, because the next start recovers its samples from the WAL.
-    pub(crate) awaits_restart: bool,
-    /// Whether this process has started an upload of the block.
-    pub(crate) attempted: bool,
-    /// Whether the block can never be uploaded. `reason` says why.
-    pub(crate) unusable: bool,
-    /// Whether the block is currently listed in [`LocalBlocks`].
-    listed: bool,
-}
-
-impl BlockState {
-    fn is_waiting(&self) -> bool {
-        self.listed && self.shipped.is_none()
-    }
-
-    /// Returns whether neither the bucket nor the WAL has the block's samples.
-    pub(crate) fn is_only_copy(&self) -> bool {
-        self.absorbed && self.shipped.is_none()
-    }
-
-    /// Returns whether the WAL has the block's samples, but neither the head nor the bucket does.
-    pub(crate) fn is_in_log_only(&self) -> bool {
-        self.forgotten && !self.absorbed && self.shipped.is_none()
-    }
-}
-
 impl LocalBlock {
     /// Returns the block for queries. If it is unverified or damaged, reads check for damage, which is slower, and skip
     /// damaged parts.
     pub(crate) fn readable(&self) -> LazyBlock {
-        match self.state.lock().verified && !self.block.is_damaged() {
+        match self.state.lock().health == Health::Verified && !self.block.is_damaged() {
             true => self.block.clone(),
             false => self.block.tolerating_damage(),
         }
@@ -141,7 +94,7 @@ impl LocalBlock {
     /// uploaded block, that is the original's ULID.
     pub(crate) fn bucket_id(&self) -> Ulid {
         let uploaded = self.block.meta().uploaded_as.as_deref();
-        *uploaded.filter(|_| self.state.lock().stands_in).unwrap_or(&self.ulid)
+        *uploaded.filter(|_| self.state.lock().stands_in()).unwrap_or(&self.ulid)
     }
 
     pub(crate) fn state(&self) -> BlockState {
@@ -152,9 +105,6 @@ impl LocalBlock {
         let mut state = self.state.lock();
         let was_waiting = state.is_waiting();
         change(&mut state);
-        // A local rewrite that has to be uploaded after all is uploaded under its own ULID, so it no longer stands in
-        // for the original block.
-        state.stands_in &= state.shipped.is_some();
         self.unshipped
             .inc_by(i64::from(state.is_waiting()) - i64::from(was_waiting));
     }
@@ -164,10 +114,13 @@ impl LocalBlock {
     /// `labels`. With different labels, its samples would be counted twice.
     pub(crate) fn leave_to_bucket(&self, labels: &BTreeMap<String, String>, before: Timestamp) {
         let mut state = self.state.lock();
-        let was = state.bucket_only;
         let relabelled = !self.block.meta().has_labels(labels);
-        let is_wanted = relabelled || state.superseded || self.block.is_damaged();
-        state.bucket_only = is_wanted && state.shipped.is_some_and(|at| was || at <= before);
+        let is_wanted = relabelled || state.is_superseded() || self.block.is_damaged();
+        state.change_shipped(|shipped| match is_wanted {
+            false => shipped.reads = Reads::Local,
+            true if shipped.at <= before => shipped.reads = Reads::Bucket,
+            true => {}
+        });
     }
 
     /// Reads the whole block, verifies every checksum and records any damage. The outer error means that the process
@@ -246,14 +199,14 @@ struct Listed {
 
 impl Listed {
     fn insert(&mut self, block: &Arc<LocalBlock>) {
-        block.change(|state| state.listed = true);
+        block.change(|state| state.listing = Listing::Listed);
         self.all.insert(block.key(), Arc::clone(block));
         let of_tenant = self.by_tenant.entry(block.tenant.clone()).or_default();
         of_tenant.insert(block.key(), Arc::clone(block));
     }
 
     fn remove(&mut self, block: &LocalBlock) {
-        block.change(|state| state.listed = false);
+        block.change(|state| state.listing = Listing::Unlisted);
         self.all.remove(&block.key());
         if let Some(of_tenant) = self.by_tenant.get_mut(&block.tenant) {
             of_tenant.remove(&block.key());
@@ -332,11 +285,18 @@ impl LocalBlocks {
                 Ok((block, tenant)) => {
                     let opened = blocks.add(blocks.next_mark(), block, tenant);
                     opened.change(|state| {
-                        state.shipped = shipped.blocks.get(&ulid).copied();
-                        state.superseded = state.shipped.is_some() && shipped.superseded.contains(&ulid);
-                        state.stands_in = shipped.stand_ins.contains(&ulid);
-                        state.inherited = state.shipped.is_none();
-                        state.forgotten = true;
+                        (state.upload, state.copies) = (Upload::Inherited, Copies::Wal);
+                        shipped
+                            .blocks
+                            .get(&ulid)
+                            .into_iter()
+                            .for_each(|at| state.set_shipped(*at));
+                        if shipped.superseded.contains(&ulid) {
+                            state.change_shipped(|shipped| shipped.remote = Remote::Superseded);
+                        }
+                        if shipped.stand_ins.contains(&ulid) {
+                            state.change_shipped(|shipped| shipped.local = Local::Rewrite);
+                        }
                     });
                 }
                 Err(error) => {
@@ -465,18 +425,12 @@ impl LocalBlocks {
     }
 
     /// Returns the blocks that label queries read: those of [`Self::of`], except blocks that were replaced or marked
-    /// for deletion in the bucket (`superseded`) and are also hidden from local reads (`bucket_only`).
+    /// for deletion in the bucket and are also hidden from local reads.
     pub(crate) fn served(&self, tenant: &Tenant, range: TimeRange) -> Vec<Arc<LocalBlock>> {
         let mut found = self.of(tenant, range);
         found.retain(|local| {
-            !matches!(
-                *local.state.lock(),
-                BlockState {
-                    superseded: true,
-                    bucket_only: true,
-                    ..
-                }
-            )
+            let state = local.state.lock();
+            !(state.is_superseded() && state.is_bucket_only())
         });
         found
     }
@@ -487,7 +441,7 @@ impl LocalBlocks {
         let blocks = self.blocks.read();
         let pin = self.readers.pin(self.added.load(Ordering::Relaxed));
         let mut found = blocks.of(tenant, range);
-        found.retain(|local| !local.state.lock().bucket_only);
+        found.retain(|local| !local.state.lock().is_bucket_only());
         (found, Arc::new(pin))
     }
 
@@ -500,10 +454,10 @@ impl LocalBlocks {
     /// block is harmless.
     pub(crate) fn save_shipped(&self) -> io::Result<()> {
         let _saving = self.saving.lock();
-        let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped?));
+        let shipped = |block: &Arc<LocalBlock>| Some((block.ulid, block.state().shipped()?));
         let blocks = self.all();
-        let superseded = blocks.iter().filter(|block| block.state().superseded);
-        let stand_ins = blocks.iter().filter(|block| block.state().stands_in);
+        let superseded = blocks.iter().filter(|block| block.state().is_superseded());
+        let stand_ins = blocks.iter().filter(|block| block.state().stands_in());
         let file = ShippedFile {
             version: 1,
             blocks: blocks.iter().filter_map(shipped).collect(),
@@ -535,9 +489,8 @@ impl LocalBlocks {
                 failures: 0,
                 reason: None,
                 not_before: std::time::Duration::ZERO,
-                verified: true,
-                awaits_restart: false,
-                listed: false,
+                health: Health::Verified,
+                listing: Listing::Unlisted,
                 ..old.state()
             };
             Arc::new(LocalBlock {
@@ -606,7 +559,7 @@ impl LocalBlocks {
             if local.state().is_only_copy() {
                 self.quarantine.mark_lost(ulid);
             }
-            self.announce_drop(local.state().shipped.map(|_| local.range().max));
+            self.announce_drop(local.state().shipped().map(|_| local.range().max));
             self.blocks.write().remove(&local);
         }
         self.quarantine.add(ulid, reason);

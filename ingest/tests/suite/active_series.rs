@@ -108,6 +108,9 @@ async fn history_never_counts_but_a_sender_that_is_behind_does() {
     assert_eq!(node.active("a"), 100);
     let late = [(NOW - BLOCK_RANGE_MS / 2, 1.0)];
     assert_eq!(node.send_samples("behind", 0..200, pods, &late).await, 100);
+    // A request that is retried after an outage.
+    node.wait(10 * MINUTE);
+    assert_eq!(node.send_samples("behind", 0..200, pods, &late).await, 100);
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,7 +136,7 @@ async fn churn_is_bounded_per_window_and_spares_other_metrics_and_tenants() {
     let once = [(NOW - 1, 1.0), (NOW, STALE)];
     assert_eq!(node.send_samples("a", 0..5000, users, &once).await, 2300);
     node.assert_says("a", &["too fast", "at most 2400", "\"user\""]);
-    assert_eq!(node.send("a", 0..100, pods).await, 100);
+    assert_eq!(node.send("a", 0..70, pods).await, 70);
     assert_eq!(node.send("b", 0..100, users).await, 100);
     node.wait(120 * MINUTE);
     assert_eq!(node.send("a", 5000..5100, users).await, 100);

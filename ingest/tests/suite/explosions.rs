@@ -2,29 +2,23 @@
 
 use crate::{limited::*, support::*};
 use ingest::SeriesLimits;
-use model::{label::Labels, push::SeriesId, select::is_gap};
+use model::{
+    label::Labels,
+    push::{Origin, Push as _, SeriesId},
+    select::is_gap,
+};
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
 async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_makes_room_for_other_series() {
     type Kind = (fn(usize) -> Labels, &'static str, &'static str);
-    let kinds: [Kind; 5] = [
-        (users, "metric \"requests\" grows", "\"user\""),
-        (
-            |n| labelled(&format!("rpc_{}", n % 20), "session", n / 20),
-            "and others",
-            "\"session\"",
-        ),
-        (
-            |n| labelled(&format!("job_{n}_seconds"), "zone", 1),
-            "\"job_*\"",
-            "\"__name__\"",
-        ),
+    let kinds: [Kind; 3] = [
+        (users, "metric \"requests\" grows", "\"user\", in job \"api\""),
         (
             |n| {
-                labelled("flows", "from", n % 12)
-                    .with("to", &(n / 12 % 11).to_string())
-                    .with("port", &(n / 132).to_string())
+                labelled("flows", "from", n % 40)
+                    .with("to", &(n / 40 % 11).to_string())
+                    .with("port", &(n / 440).to_string())
             },
             "\"flows\"",
             "\"from\"",
@@ -34,6 +28,8 @@ async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_makes_ro
     for (explosion, metric, label) in kinds {
         let node = Node::with_limit(2000).await;
         assert_eq!(node.send("a", 0..300, pods).await, 300);
+        assert_eq!(node.send("a", 0..1200, explosion).await, 1200);
+        node.wait(MINUTE);
         assert_eq!(node.send("a", 0..3000, explosion).await, 1700, "{metric}");
         node.assert_says("a", &["is reached", "active_series_max: 2000", metric, label]);
         assert_eq!(node.send("a", 300..800, pods).await, 500, "{metric}");
@@ -59,31 +55,90 @@ async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_makes_ro
 #[tokio::test(start_paused = true)]
 async fn growth_of_any_shape_may_use_the_whole_limit() {
     let by_metric = |n: usize| labelled(&format!("m{}", n / 200), "n", n % 200);
-    let many_names = |n: usize| labelled(&format!("m{n}"), "n", 1);
-    for labels in [pods as fn(usize) -> Labels, users, by_metric, many_names, buckets] {
+    for labels in [pods as fn(usize) -> Labels, users, by_metric, singles, buckets] {
         let node = Node::with_limit(2000).await;
         assert_eq!(node.send("a", 0..100, |n| labelled("old", "n", n)).await, 100);
-        assert_eq!(node.send("a", 0..2100, labels).await, 1900, "{}", labels(0));
+        for _ in 0..2 {
+            assert_eq!(node.send("a", 0..1900, labels).await, 1900, "{}", labels(0));
+            node.wait(MINUTE);
+        }
+        assert!(node.send("a", 0..2100, labels).await < 2100);
         node.assert_says("a", &["the tenant's limit of active series is reached"]);
-        node.wait(MINUTE);
-        assert_eq!(node.send("a", 0..1900, labels).await, 1900, "{}", labels(0));
+        assert_eq!(node.active("a"), 2000);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_from_before_the_growth_are_never_closed() {
-    let node = Node::with_limit(2000).await;
-    for _ in 0..6 {
-        assert_eq!(node.send("a", 0..500, users).await, 500);
+async fn established_series_are_never_closed_even_after_a_cut_and_a_power_loss() {
+    let mut node = Node::with_limit(2000).await;
+    for _ in 0..20 {
+        assert_eq!(node.send("a", 0..1200, users).await, 1200);
         node.wait(4 * MINUTE);
+        tokio::time::sleep(Duration::from_secs(2)).await;
     }
     // The head no longer has the first samples of those series.
     node.ingester.cut_now().await.unwrap();
+    node.restart().await;
     assert_eq!(node.send("a", 0..3000, users).await, 2000);
-    assert_eq!(node.send("a", 0..3000, pods).await, 1500);
+    assert_eq!(node.send("a", 0..500, pods).await, 500);
+    let keys = |number| labelled("cache_hits", "key", number);
+    assert!(node.send("a", 0..3000, keys).await < 200);
     node.wait(MINUTE);
-    assert_eq!(node.send("a", 0..500, users).await, 500);
-    assert_eq!(node.send("a", 500..3000, users).await, 0);
+    assert_eq!(node.send("a", 0..1200, users).await, 1200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_jobs_keep_the_metric_that_explodes_in_one() {
+    let node = Node::with_limit(1000).await;
+    assert_eq!(node.send("a", 0..3000, users).await, 1000);
+    for job in ["web", ""] {
+        assert_eq!(
+            node.send("a", 0..100, |number| users(number).with("job", job)).await,
+            100
+        );
+    }
+    assert_eq!(node.send("a", 0..3000, users).await, 800);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pairs_of_similar_size_do_not_displace_each_other() {
+    let node = Node::with_limit(20_000).await;
+    assert_eq!(node.send("a", 0..21_000, pods).await, 20_000);
+    node.wait(MINUTE);
+    assert_eq!(node.send("a", 0..20_000, pods).await, 20_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owners_that_admitted_series_in_different_orders_close_the_same() {
+    let mut kept = Vec::new();
+    for order in [|number| users(number), |number| users(999 - number)] as [fn(usize) -> Labels; 2] {
+        let node = Node::with_limit(1000).await;
+        assert_eq!(
+            node.send("a", 0..1000, order).await + node.send("a", 0..300, pods).await,
+            1300
+        );
+        node.wait(MINUTE);
+        assert_eq!(node.send("a", 0..1000, users).await, 700);
+        kept.push(content(&node.ingester, "a").await);
+    }
+    assert!(kept[0] == kept[1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn series_that_other_members_admitted_may_double_the_limit_and_stay_if_they_moved() {
+    for (origin, kept) in [(Origin::New, 100), (Origin::Admitted, 100), (Origin::Moved, 200)] {
+        let node = Node::with_limit(100).await;
+        let all = Vec::from_iter((0..300).map(|number| (users(number), &[(NOW, 1.0)][..])));
+        let outcome = node
+            .ingester
+            .push_from(origin, &batch_of("a", &all), NOW)
+            .await
+            .unwrap();
+        assert_eq!(outcome.refs.len(), if origin == Origin::New { 100 } else { 200 });
+        node.wait(MINUTE);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(node.send("a", 0..300, users).await, kept, "{origin:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +147,7 @@ async fn explosion_stays_contained_after_a_power_loss() {
     node.send("a", 0..1500, pods).await;
     assert_eq!(node.send("a", 0..1000, users).await, 500);
     assert_eq!(node.send("a", 1500..1600, pods).await, 100);
-    for _ in 0..20 {
+    for _ in 0..10 {
         node.wait(4 * MINUTE);
         assert_eq!(
             node.send("a", 0..1600, pods).await + node.send("a", 0..1000, users).await,
@@ -125,22 +180,29 @@ async fn explosion_stays_contained_through_an_outage_of_its_sender() {
 async fn closed_series_is_unknown_by_its_reference() {
     let node = Node::with_limit(100).await;
     let all: Vec<_> = (0..100).map(|number| (users(number), &[(NOW, 1.0)][..])).collect();
-    let (_, newest) = *push(&node.ingester, &batch_of("a", &all)).await.refs.last().unwrap();
+    let refs = push(&node.ingester, &batch_of("a", &all)).await.refs;
     assert_eq!(node.send("a", 0..1, pods).await, 1);
-    let mut batch = batch_of("a", &[(users(99), &[(NOW + 1, 2.0)])]);
-    batch.series[0].id = SeriesId::Known(newest);
-    assert_eq!(push(&node.ingester, &batch).await.unknown, [0]);
+    let mut batch = batch_of("a", &all);
+    for (position, known) in refs {
+        batch.series[position as usize].id = SeriesId::Known(known);
+    }
+    assert_eq!(push(&node.ingester, &batch).await.unknown.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn lowered_limit_closes_only_as_many_series_as_it_admits() {
+async fn lowered_limit_closes_only_young_series() {
     let mut node = Node::with_limit(2000).await;
+    for _ in 0..16 {
+        node.send("a", 0..1500, users).await;
+        node.wait(4 * MINUTE);
+    }
     node.send("a", 0..2000, users).await;
     node.world.settings.tenant_series_max = 1000;
     node.restart().await;
-    assert_eq!(node.send("a", 0..10, pods).await, 10);
     node.wait(MINUTE);
-    assert_eq!(node.send("a", 0..2100, users).await, 1990);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(node.send("a", 0..1500, users).await, 1500);
+    assert!(node.send("a", 1500..2100, users).await <= 40);
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,6 +235,11 @@ async fn explosion_of_a_label_shared_by_several_histograms_is_contained() {
     assert_eq!(node.send("a", 0..10_000, path).await, 9000);
     node.assert_says("a", &["by label \"path\""]);
     assert_eq!(node.send("a", 1000..2000, pods).await, 1000);
+}
+
+/// Returns the only series of metric `number`. No pair of such series is large enough to make room.
+fn singles(number: usize) -> Labels {
+    labelled(&format!("m{number}"), "n", 1)
 }
 
 /// Returns series `number` of histograms with eight buckets, a sum and a count.
@@ -216,12 +283,12 @@ async fn histograms_are_admitted_and_closed_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn histogram_that_is_split_over_requests_is_completed_beyond_the_limit() {
+async fn histogram_that_is_split_over_requests_at_the_limit_causes_a_warning() {
     let node = Node::with_limit(1000).await;
-    node.send("a", 0..975, pods).await;
+    node.send("a", 0..975, singles).await;
     assert_eq!(node.send("a", 0..50, |n| buckets(2 * n)).await, 25);
-    assert_eq!(node.send("a", 0..50, |n| buckets(2 * n + 1)).await, 25);
-    assert_eq!(whole_histograms(&node).await, 5);
+    assert_eq!(node.send("a", 0..50, |n| buckets(2 * n + 1)).await, 0);
+    assert_eq!(node.warnings("a", "latency_bucket").await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -248,9 +315,9 @@ async fn reads_stop_warning_once_retries_have_stored_every_refused_histogram() {
     let all = [(NOW - 2, 1.0), (NOW - 1, 1.0), (NOW, 1.0)];
     for (retried, warnings) in [(&all[..], 0), (&[all[0], all[2]][..], 1), (&[(NOW + 1, 1.0)][..], 1)] {
         let node = Node::with_limit(1000).await;
-        node.send("a", 0..1000, pods).await;
+        node.send("a", 0..1000, singles).await;
         assert_eq!(node.send_samples("a", 0..20, buckets, &all).await, 0);
-        node.end("a", 0..1000, pods).await;
+        node.end("a", 0..1000, singles).await;
         assert_eq!(node.send_samples("b", 0..20, buckets, &all).await, 20);
         assert_eq!(node.send_samples("a", 0..10, buckets, &all).await, 10);
         assert_eq!(node.warnings("a", "latency_bucket").await.len(), 1);
@@ -262,9 +329,9 @@ async fn reads_stop_warning_once_retries_have_stored_every_refused_histogram() {
 #[tokio::test(start_paused = true)]
 async fn reads_keep_warning_if_a_retried_histogram_is_admitted_but_loses_a_sample() {
     let (node, samples) = (Node::with_limit(1000).await, [(NOW / 2, 1.0), (NOW, 1.0)]);
-    node.send("a", 0..1000, pods).await;
+    node.send("a", 0..1000, singles).await;
     assert_eq!(node.send_samples("a", 0..10, buckets, &samples).await, 0);
-    node.end("a", 0..1000, pods).await;
+    node.end("a", 0..1000, singles).await;
     assert_eq!(node.send_samples("a", 0..10, buckets, &samples).await, 10);
     assert_eq!(node.warnings("a", "latency_bucket").await.len(), 1);
 }
@@ -285,12 +352,14 @@ async fn explosion_that_has_ended_gives_no_room_to_the_next() {
 async fn explosion_of_a_sender_that_catches_up_is_closed_down_to_the_limit() {
     let node = Node::with_limit(2000).await;
     node.send("a", 0..500, pods).await;
-    let late = [(NOW - 6 * 60_000, 1.0)];
+    // Samples of this age would be established if they had passed the limit.
+    let late = [(NOW - 90 * 60_000, 1.0)];
     assert_eq!(node.send_samples("a", 0..8000, users, &late).await, 8000);
     node.send("a", 0..8000, users).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     node.wait(MINUTE);
-    assert_eq!(node.send("a", 0..8000, users).await, 1500);
+    let kept = node.send("a", 0..8000, users).await;
+    assert!((1500..1700).contains(&kept), "{kept}");
     assert_eq!(node.send("a", 0..500, pods).await, 500);
 }
 

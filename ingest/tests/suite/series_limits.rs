@@ -40,8 +40,8 @@ async fn series_memory_is_charged_by_label_size_and_equally_after_a_restart() {
 async fn small_tenant_has_room_when_another_has_filled_the_memory_without_an_explosion() {
     let node = Node::start(8 * MIB, |_| {}).await;
     let large = node.send("large", 0..10_000, pods).await;
-    // After a pause these series are no growth, so none can be closed.
-    for _ in 0..6 {
+    // After an hour these series are established, so none can be closed.
+    for _ in 0..16 {
         node.wait(4 * MINUTE);
         assert_eq!(node.send("large", 0..large, pods).await, large);
     }

@@ -161,12 +161,35 @@ pub enum PushError {
     },
 }
 
+/// What the ring knows about the series of a batch that its recipient does not have. It affects only series limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Origin {
+    /// Nothing is known.
+    #[default]
+    New,
+    /// Another member has admitted them.
+    Admitted,
+    /// Other members owned them before the ring changed.
+    Moved,
+}
+
 /// A sink for samples. Implemented by the ingester, the replicator and the client of a remote node.
 pub trait Push: Send + Sync {
     /// Pushes a batch. After `Ok`, every written or duplicate sample is as durable as the sink's sync policy
     /// guarantees. A caller may push several batches concurrently.
     fn push<'a>(&'a self, batch: &'a WriteBatch, received: Timestamp)
     -> BoxFuture<'a, Result<WriteOutcome, PushError>>;
+
+    /// Like [`Self::push`], for series of this `origin`.
+    fn push_from<'a>(
+        &'a self,
+        _origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push(batch, received)
+    }
 
     /// Returns an explanation of the tenant's latest [`Reason::SeriesLimit`] rejection, which names the limit and the
     /// fastest-growing metric and label.

@@ -13,7 +13,7 @@ mod queue;
 mod session;
 
 use super::{identity::Verifier, security::Security};
-use crate::push::{Name, PushWriter, Sent, Written};
+use crate::push::{Name, PushWriter, Sent, Written, write_origin};
 use bytes::Bytes;
 use futures::{
     channel::{mpsc::UnboundedSender, oneshot},
@@ -24,7 +24,7 @@ use model::env::within;
 use model::{
     env::{Clock, Env},
     error::compat::Foreign,
-    push::{Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -331,8 +331,17 @@ impl Push for PushClient {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(async move {
-            let result = self.shared.push(batch, received).await;
+            let result = self.shared.push(origin, batch, received).await;
             self.shared.count_failure(result)
         })
     }
@@ -416,10 +425,10 @@ impl Shared {
         }
     }
 
-    async fn push(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    async fn push(&self, origin: Origin, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
         let session = self.session().await?;
         let begun = self.clock.monotonic();
-        let waits = self.send_all(&session, batch, received)?;
+        let waits = self.send_all(&session, origin, batch, received)?;
         let mut outcome = WriteOutcome::default();
         let mut sent = 0;
         for mut wait in waits {
@@ -483,6 +492,7 @@ impl Shared {
     fn send_all(
         &self,
         session: &Session,
+        origin: Origin,
         batch: &WriteBatch,
         received: Timestamp,
     ) -> Result<Vec<PendingResponse>, PushError> {
@@ -496,7 +506,8 @@ impl Shared {
         let mut first = 0;
         loop {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-            let written = writer.write(id, batch, received, first, &series);
+            let mut written = writer.write(id, batch, received, first, &series);
+            write_origin(origin, &mut written.message);
             first = written.next;
             if !written.sent.is_empty() || !batch.metadata.is_empty() {
                 waits.push(self.send(session, id, &batch.tenant, written, writer.compressed_input())?);

@@ -376,3 +376,11 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
 pub(crate) fn write_note(note: &str, out: &mut Vec<u8>) {
     put_bytes(out, field::NOTE, note.as_bytes());
 }
+
+/// Appends the origin of its series to an encoded push.
+#[cfg(feature = "grpc")]
+pub(crate) fn write_origin(origin: model::push::Origin, out: &mut Vec<u8>) {
+    if let Some(index @ 1..) = super::ORIGINS.iter().position(|known| *known == origin) {
+        put_integer(out, field::ORIGIN, index as u64);
+    }
+}

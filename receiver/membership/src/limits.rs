@@ -136,9 +136,13 @@ impl LimitBook {
     fn share_of(&self, tenant: &Tenant, limit: u64) -> u64 {
         let ring = self.ring.get();
         ring.map_or(limit, |ring| {
-            let part = share::part_of(limit, ring.replicator.share_of(tenant), ring.group_size(tenant));
-            // Series whose stale markers this node missed still count here.
-            part.saturating_add(ring.missed_markers(tenant).min(part))
+            let fraction = ring.replicator.share_of(tenant);
+            let part = share::part_of(limit, fraction, ring.group_size(tenant));
+            // Series whose stale markers this node missed still count here, beside those that replaced them.
+            let doubled = ring
+                .may_lack_markers()
+                .then_some((2.0 * limit as f64 * fraction) as u64);
+            part.max(doubled.unwrap_or(0))
         })
     }
 

@@ -7,6 +7,7 @@
 //! An all-in-one process that names no peer is standalone. It opens no consensus database, which would take more memory
 //! than the rest of an idle process.
 
+mod standing;
 mod sources;
 mod records;
 mod peers;
@@ -50,7 +51,7 @@ use peers::{
     heartbeat::{Admission, Heartbeats},
     identity::MemberVerifier,
 };
-use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use prometheus_client::registry::Registry;
 use proto::grpc::{Routes, push_server::PushService, security::Security};
 use proto::peer::{Client, Handlers};
 use receiver::{
@@ -61,20 +62,17 @@ use receiver::{
 use records::gossip::Gossip;
 use redundancy::{custody, holes, repair};
 use sources::{current::Current, file};
+use standing::Standing;
 use std::{
     io,
     net::SocketAddr,
     path::Path,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicI64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use tenants::{shards::Confinement, usage::Usage};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tracing_mutex::parkinglot::Mutex;
 
 /// The Raft database's directory, within the data directory.
 const RING_DIR: &str = "ring";
@@ -117,13 +115,7 @@ pub struct Membership {
     current: Option<Arc<Current>>,
     gossip: Arc<Gossip>,
     heartbeats: Heartbeats,
-    /// The result of the last check that no other process runs as this member. The outer `None` means that no check has
-    /// passed yet; the inner value is the address that the ring lists for this member, if any.
-    cleared: watch::Sender<Option<Option<String>>>,
-    /// A gauge that becomes 1 when this process is excluded because its data directory duplicates another member's.
-    duplicate: Gauge,
-    /// Whether this process was refused as a duplicate and holds samples that the ring lacks.
-    is_displaced: AtomicBool,
+    standing: Standing,
     verifier: Arc<MemberVerifier>,
     readiness: readiness::Readiness,
     sharing: sharing::Sharing,
@@ -131,28 +123,13 @@ pub struct Membership {
     unverified: Client,
     security: Security,
     repair: repair::Repair,
-    /// Whether the first round of gossip has finished.
-    has_gossiped: AtomicBool,
-    /// Whether this data directory had never belonged to a ring before this process started.
-    is_new: bool,
-    /// True from a new member's request to join until it is refused or has applied the ring.
-    joining: watch::Sender<bool>,
-    /// An address in the ring file that leads to this node, other than the advertised one.
-    alias: Mutex<Option<String>>,
+    file: file::RingFile,
     /// Notified whenever the ring changes.
     changed: watch::Sender<()>,
-    /// The hash of the ring file in use, computed as Thanos does.
-    file_hash: Gauge,
-    /// Samples before this time may have fewer replicas than the ring file specifies.
-    file_under_replicated_until: AtomicI64,
     /// The gate that admits or rejects writes to the local ingester.
     gate: Arc<Gate>,
-    /// The reason why this process is permanently excluded from the ring, if it is.
-    shut_out: OnceLock<&'static str>,
     usage: Arc<Usage>,
     pub(crate) deleter: Arc<Deleter>,
-    /// Whether this data directory has been in a ring with other members.
-    had_peers: bool,
     replica_labels: Vec<String>,
     env: Env,
 }
@@ -171,26 +148,13 @@ impl Membership {
         let (replica_labels, settings, env) = (settings.replica_labels(), &settings.to_ring_settings(), &files.env);
         let address = advertised(settings, listening)?;
         let has_group = settings.ring_file.is_none() && !is_standalone(role, settings, env);
-        let gate = Arc::new(Gate {
-            ingester: ingester.clone(),
-            shut: AtomicBool::new(false),
-            held: AtomicBool::new(false),
-            has_remote_writes: AtomicBool::new(false),
-            histogram_tenants: Default::default(),
-            has_ring: has_group || settings.ring_file.is_some(),
-            refusals: Default::default(),
-            confinement: has_group.then(|| Confinement::new(env.clock.clone())),
-        });
+        let confinement = has_group.then(|| Confinement::new(env.clock.clone()));
+        let gate = Arc::new(Gate::new(ingester.clone(), confinement));
         let verifier = MemberVerifier::new(registry);
         let connect = GrpcConnect::new(env.clone(), security.clone(), registry);
         let connect = Arc::new(connect.with_verifier(verifier.clone()));
         let series_max = receiver::replicate::series_max(env.memory());
         let replicator = Replicator::new(env.clone(), gate.clone(), connect, series_max, registry);
-        let file_hash = Gauge::default();
-        if settings.ring_file.is_some() {
-            let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
-            registry.register("narthex_ring_file_hash", help, file_hash.clone());
-        }
         let peers = Arc::new(GrpcPeers::new(security.clone()));
         let group = match has_group {
             true => Some(open_group(settings, peers.clone(), env, registry).await?),
@@ -213,6 +177,9 @@ impl Membership {
             None => settings.ring_file.is_some() && gossip.own().is_some(),
         };
         gate.held.store(had_peers, Ordering::Release);
+        if had_peers {
+            gate.expect_missed_markers(env.clock.monotonic());
+        }
         let admission = if had_peers {
             Admission::Pending
         } else {
@@ -221,9 +188,10 @@ impl Membership {
         if let Some(group) = group.as_ref().filter(|_| !had_peers) {
             group.unmute();
         }
-        let duplicate = Gauge::default();
-        let help = "1 if this process serves no samples because its data directory duplicates a ring member's";
-        registry.register("narthex_ring_duplicate_member", help, duplicate.clone());
+        let is_new = match &group {
+            Some(group) => group.document().epoch == 0,
+            None => env.fs.size(&dir.join(file::CHANGE_TIME_FILE)).is_err(),
+        };
         let members = Arc::new(peers.verified_by(verifier.clone()));
         let client = client(members, env.clock.clone());
         let membership = Arc::new(Self {
@@ -232,11 +200,9 @@ impl Membership {
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
             heartbeats: Heartbeats::open(dir, admission, env),
-            cleared: watch::Sender::new(None),
-            duplicate,
-            is_displaced: AtomicBool::new(false),
+            standing: Standing::new(is_new, had_peers, registry),
             verifier,
-            readiness: readiness::Readiness::new(registry),
+            readiness: readiness::Readiness::new(had_peers, registry),
             capnproto_metrics: receiver::api::capnproto::Metrics::new(registry),
             sharing: sharing::Sharing::new(registry),
             unverified,
@@ -244,30 +210,19 @@ impl Membership {
             handlers,
             security: security.clone(),
             repair: repair::Repair::new(registry),
-            has_gossiped: AtomicBool::new(false),
-            is_new: match &group {
-                Some(group) => group.document().epoch == 0,
-                None => env.fs.size(&dir.join(file::CHANGE_TIME_FILE)).is_err(),
-            },
-            joining: watch::Sender::new(false),
-            alias: Mutex::default(),
+            file: file::RingFile::new(settings, registry),
             group,
             address,
             from_file: settings.ring_file.is_some(),
             ingester,
             changed: watch::Sender::new(()),
-            file_hash,
-            file_under_replicated_until: AtomicI64::new(Timestamp::MIN),
             gate,
-            shut_out: OnceLock::new(),
             usage: Arc::default(),
             deleter,
-            had_peers,
             replica_labels,
             env: env.clone(),
         });
         membership.verifier.attach(&membership);
-        membership.gate.refusals.attach(&membership);
         membership.serve_ring();
         match &settings.ring_file {
             Some(path) => file::follow(&membership, path, settings, files)?,
@@ -312,10 +267,10 @@ impl Membership {
             let group = node.group.as_ref().ok_or(node.no_group_reason())?;
             group.respond(&request).await.map_err(|error| error.to_string())
         });
-        self.serve_undelivered();
         self.serve_notices();
         if self.has_ring() {
             self.bucket.serve(handlers);
+            self.serve_reach();
             handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
             handlers.serve(self, async |node, report| {
                 Ok(node.gossip.respond(report, node.founder()))
@@ -335,6 +290,7 @@ impl Membership {
             sharing::start(self, settings, stop.clone());
             repair::start(self, settings, stop.clone());
             custody::start(self, settings, stop.clone());
+            readiness::start(self, stop.clone());
             lifecycle::start(self, settings, stop);
         }
     }
@@ -354,7 +310,7 @@ impl Membership {
     }
 
     pub(crate) fn had_peers(&self) -> bool {
-        self.had_peers
+        self.standing.had_peers
     }
 
     pub(crate) fn has_ring(&self) -> bool {
@@ -382,11 +338,11 @@ impl Membership {
 
     /// Returns the reason why this process cannot serve on behalf of its ring, if any.
     pub fn unavailable_reason(&self) -> Option<&'static str> {
-        let is_starting = !self.is_placed() || (self.from_file && !self.has_gossiped.load(Ordering::Acquire));
+        let is_starting = !self.is_placed() || (self.from_file && !self.gossip.has_exchanged());
         let current = self.current.as_ref();
         let is_stale = current.is_some_and(|current| !current.is_confirmed() && current.is_removed());
-        let shut_out = self.shut_out.get().copied();
-        shut_out
+        self.standing
+            .exclusion_reason()
             .or(is_starting.then_some(NO_RING))
             .or(is_stale.then_some(STALE_RING))
             .or((self.gate.held.load(Ordering::Acquire) && self.ingester.is_ready()).then_some(UNCHECKED))
@@ -406,8 +362,7 @@ impl Membership {
     /// Rejects all writes and reports not ready until the process restarts.
     fn shut_out(&self, reason: &'static str) {
         self.gate.shut.store(true, Ordering::Release);
-        // If a reason is already set, keep it.
-        let _ = self.shut_out.set(reason);
+        self.standing.exclude(reason);
         self.notify_change();
     }
 
@@ -446,7 +401,7 @@ impl Membership {
 
     /// Returns the time before which samples may have fewer replicas than the ring file specifies.
     pub fn file_under_replicated_until(&self) -> Timestamp {
-        let changed = self.file_under_replicated_until.load(Ordering::Relaxed);
+        let changed = self.file.under_replicated_until();
         let disks = self.gossip.disks.read();
         let brought = disks.records.values().filter(|disk| !disk.drained && !disk.repaired);
         let times = disks
@@ -462,6 +417,11 @@ impl Membership {
         placement.map_or((1, 1), |placement| {
             (placement.replication_factor(), placement.nodes().len())
         })
+    }
+
+    /// Returns whether this node may count series whose stale markers it missed.
+    pub(crate) fn may_lack_markers(&self) -> bool {
+        self.gate.may_lack_markers(self.monotonic())
     }
 
     /// Returns the monotonic time.

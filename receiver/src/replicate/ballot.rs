@@ -1,7 +1,8 @@
 //! Counts the replicas' votes on one batch and derives its outcome. Pure, like the quorum rule.
 //!
 //! Nearly all replicas write nearly all samples, so votes are counted per series. Only samples that some replica
-//! rejected or reported as duplicates are counted individually.
+//! rejected or reported as duplicates are counted individually. A refusal at a series limit is no vote on the samples:
+//! the round decides what it means.
 
 use super::quorum::{Decision, Rule, Votes};
 use model::{
@@ -19,8 +20,6 @@ pub(crate) struct Ballot {
     diverging: HashMap<u32, Vec<Diverging>>,
     /// Number of undecided series.
     open: usize,
-    /// Whether one replica's refusal of a series decides when another accepts it and the third is missing.
-    pub(super) trusts_lone_refusal: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -29,9 +28,21 @@ struct SeriesVotes {
     judged: u8,
     /// Number of replicas that were sent the series and have not responded.
     pending: u8,
-    settled: bool,
-    /// Whether the caller must resend the series with labels, in which case its votes are ignored.
-    unknown: bool,
+    /// Number of replicas that refused the series because of a limit.
+    refused: u8,
+    state: State,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Open,
+    /// Every sample is accepted or rejected.
+    Decided,
+    /// The caller must resend the series with labels, so its votes are ignored.
+    Unknown,
+    /// The series does not fit a limit.
+    Refused,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -40,8 +51,6 @@ struct Diverging {
     sample: u32,
     duplicates: u8,
     rejected: u8,
-    /// How many of the rejections are uncertain. A sample is rejected only if one is certain.
-    uncertain: u8,
     reason: Option<Reason>,
 }
 
@@ -65,7 +74,6 @@ impl Ballot {
             series: vec![SeriesVotes::default(); series],
             diverging: HashMap::new(),
             open: series,
-            trusts_lone_refusal: false,
         }
     }
 
@@ -77,12 +85,17 @@ impl Ballot {
 
     /// Marks a series that the caller must resend with its labels.
     pub(crate) fn set_unknown(&mut self, series: u32) {
-        let votes = &mut self.series[series as usize];
-        if !votes.settled {
-            votes.settled = true;
-            votes.unknown = true;
-            self.open -= 1;
-        }
+        self.set_state(series, State::Unknown);
+    }
+
+    /// Refuses a series for good.
+    pub(crate) fn set_refused(&mut self, series: u32) {
+        self.set_state(series, State::Refused);
+    }
+
+    #[inline]
+    fn set_state(&mut self, series: u32, state: State) {
+        self.open -= usize::from(std::mem::replace(&mut self.series[series as usize].state, state) == State::Open);
     }
 
     /// Returns whether no outstanding response can change the outcome.
@@ -99,18 +112,34 @@ impl Ballot {
 
     /// Returns whether a series is decided or marked for resending.
     pub(crate) fn is_series_settled(&self, series: u32) -> bool {
-        self.series[series as usize].settled
+        self.series[series as usize].state != State::Open
     }
 
     /// Returns whether the replicas contacted so far can still decide a series.
     pub(crate) fn is_decidable(&self, series: u32) -> bool {
-        self.series[series as usize].settled || self.decide(series) != Some(Decision::Unavailable)
+        self.is_series_settled(series) || self.decide(series) != Some(Decision::Unavailable)
     }
 
-    /// Returns whether a series would be refused if its owners were certain of their limits.
-    pub(crate) fn awaits_certainty(&self, series: u32) -> bool {
-        let mut samples = self.diverging.get(&series).into_iter().flatten();
-        samples.any(|sample| sample.uncertain >= self.rule.reject_at())
+    /// Returns whether some replica has admitted the series.
+    pub(crate) fn is_admitted(&self, series: u32) -> bool {
+        self.series[series as usize].judged > 0
+    }
+
+    /// Returns whether a replica has refused the series, and a write quorum has responded about it.
+    pub(crate) fn may_refuse(&self, series: u32) -> bool {
+        let SeriesVotes { judged, refused, .. } = self.series[series as usize];
+        refused > 0 && judged + refused >= self.rule.accept_at()
+    }
+
+    /// Returns whether a replica that was sent the series has not responded yet.
+    pub(crate) fn is_pending(&self, series: u32) -> bool {
+        self.series[series as usize].pending > 0
+    }
+
+    /// Returns the series that are refused for good.
+    pub(crate) fn refused(&self) -> impl Iterator<Item = u32> {
+        let all = (0..).zip(&self.series);
+        all.filter_map(|(index, votes)| (votes.state == State::Refused).then_some(index))
     }
 
     /// Records one replica's verdicts on `series`. `outcome` uses the indices of the whole batch. A series that the
@@ -141,29 +170,28 @@ impl Ballot {
         let mut before = (0, 0, false);
         for index in series {
             let SeriesVotes {
-                judged,
-                pending,
-                settled,
-                ..
+                judged, pending, state, ..
             } = self.series[*index as usize];
             if (judged, pending) != (before.0, before.1) {
                 let accepted = matches!(self.decide(*index), Some(Decision::Accepted(_)));
                 before = (judged, pending, accepted);
             }
-            if before.2 && !settled {
-                self.series[*index as usize].settled = true;
-                self.open -= 1;
+            if before.2 && state == State::Open {
+                self.set_state(*index, State::Decided);
             }
         }
     }
 
-    /// Like [`Self::add_verdicts`], but the series that the replica refused because of a limit may fit it.
-    #[cold]
-    pub(crate) fn add_uncertain_verdicts(&mut self, series: &[u32], outcome: &WriteOutcome) {
-        let is_refusal = |exception: &&Exception| exception.verdict == Verdict::Rejected(Reason::SeriesLimit);
-        let refusals = outcome.exceptions.iter().filter(is_refusal);
-        refusals.for_each(|refusal| self.diverging_sample(refusal).uncertain += 1);
-        self.add_verdicts(series, outcome);
+    /// Records that a replica refused the series because of a limit.
+    pub(crate) fn add_refusal(&mut self, series: u32) {
+        self.series[series as usize].refused += 1;
+        self.add_failure(series);
+    }
+
+    /// Records that a replica that refused the series is sent it again.
+    pub(crate) fn withdraw_refusal(&mut self, series: u32) {
+        self.series[series as usize].refused -= 1;
+        self.add_pending(series);
     }
 
     /// Records that a replica that was sent the series will not vote on it.
@@ -184,7 +212,6 @@ impl Ballot {
                 sample: exception.sample,
                 duplicates: 0,
                 rejected: 0,
-                uncertain: 0,
                 reason: None,
             };
             samples.insert(position, sample);
@@ -207,7 +234,12 @@ impl Ballot {
 
     /// Returns the decision on a series and all its samples, or `None` while any is still open.
     fn decide(&self, series: u32) -> Option<Decision> {
-        let SeriesVotes { judged, pending, .. } = self.series[series as usize];
+        let SeriesVotes {
+            judged,
+            pending,
+            refused,
+            ..
+        } = self.series[series as usize];
         let written = Votes {
             accepted: judged,
             ..Votes::default()
@@ -221,45 +253,36 @@ impl Ballot {
             }
             match sample.votes(judged).decide(self.rule, pending) {
                 Decision::Open => return None,
-                Decision::Rejected(_) | Decision::Unavailable
-                    if sample.uncertain > 0 && sample.uncertain >= sample.rejected =>
-                {
-                    if pending > 0 {
-                        return None;
-                    }
-                    whole = Decision::Unavailable;
-                }
-                Decision::Unavailable if self.trusts_lone_refusal && sample.reason == Some(Reason::SeriesLimit) => {}
+                // Replicas reach the memory limit for a histogram at different moments, so a retry would not help.
+                Decision::Unavailable if sample.reason == Some(Reason::SeriesLimit) => {}
                 Decision::Unavailable => whole = Decision::Unavailable,
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
         }
-        (whole != Decision::Open).then_some(whole)
+        // A pending replica may admit the series, and those that refused it are then asked again.
+        let may_turn = whole == Decision::Unavailable && refused > 0 && pending > 0;
+        (whole != Decision::Open && !may_turn).then_some(whole)
     }
 
     #[inline]
     fn settle(&mut self, series: u32) {
-        if self.series[series as usize].settled {
-            return;
-        }
-        if matches!(self.decide(series), Some(Decision::Accepted(_))) {
-            self.series[series as usize].settled = true;
-            self.open -= 1;
+        if !self.is_series_settled(series) && matches!(self.decide(series), Some(Decision::Accepted(_))) {
+            self.set_state(series, State::Decided);
         }
     }
 
-    /// Returns the batch's outcome, without series references, or `None` if some series lacks a quorum.
+    /// Returns the batch's outcome, without series references and refused series, or `None` if some series lacks a quorum.
     pub(crate) fn close(&self) -> Option<WriteOutcome> {
         if !self.is_settled() {
             return None;
         }
         let mut outcome = WriteOutcome::default();
-        let unknown = |votes: &(usize, &SeriesVotes)| votes.1.unknown;
+        let unknown = |votes: &(usize, &SeriesVotes)| votes.1.state == State::Unknown;
         let marked = self.series.iter().enumerate().filter(unknown);
         outcome.unknown.extend(marked.map(|(index, _)| index as u32));
         for (series, samples) in &self.diverging {
-            let SeriesVotes { judged, unknown, .. } = self.series[*series as usize];
-            if unknown {
+            let SeriesVotes { judged, state, .. } = self.series[*series as usize];
+            if state != State::Decided {
                 continue;
             }
             for sample in samples {
@@ -478,45 +501,10 @@ mod tests {
     }
 
     #[test]
-    fn uncertain_refusals_stand_only_beside_a_certain_one_and_affect_no_other_series() {
-        let too_old = exception(1, 1, REFUSED);
-        let refusal = outcome(&[exception(0, 0, Verdict::Rejected(Reason::SeriesLimit)), too_old]);
-        let admission = outcome(&[too_old]);
-        for (uncertain, certain, expected) in [
-            (0, &[&refusal, &refusal, &admission][..], Some(&refusal)),
-            (1, &[&refusal, &refusal], Some(&refusal)),
-            (1, &[&admission, &admission], Some(&admission)),
-            (1, &[&refusal, &admission], Some(&refusal)),
-            (2, &[&refusal], Some(&refusal)),
-            (2, &[&admission], None),
-            (3, &[], None),
-        ] {
-            let mut ballot = ballot();
-            (0..uncertain).for_each(|_| ballot.add_uncertain_verdicts(&[0, 1], &refusal));
-            certain.iter().for_each(|vote| ballot.add_verdicts(&[0, 1], vote));
-            assert!(ballot.is_series_settled(1) && !ballot.awaits_certainty(1));
-            assert_eq!(ballot.awaits_certainty(0), uncertain >= 2);
-            let mut closed = ballot.close();
-            closed
-                .iter_mut()
-                .for_each(|all| all.exceptions.sort_by_key(|one| one.series));
-            assert_eq!(closed.as_ref(), expected);
-        }
-    }
-
-    #[test]
-    fn split_vote_on_a_series_limit_rejects_the_sample_only_if_a_lone_refusal_is_trusted() {
-        for (reason, trusts, is_decided) in [
-            (Reason::SeriesLimit, true, true),
-            (Reason::SeriesLimit, false, false),
-            (Reason::TooOld, true, false),
-        ] {
+    fn split_vote_on_one_sample_is_final_only_at_a_series_limit() {
+        for (reason, is_decided) in [(Reason::SeriesLimit, true), (Reason::TooOld, false)] {
             let mut ballot = Ballot::new(Rule::new(3), 1);
-            ballot.trusts_lone_refusal = trusts;
-            let refusal = WriteOutcome {
-                exceptions: vec![exception(0, 0, Verdict::Rejected(reason))],
-                ..WriteOutcome::default()
-            };
+            let refusal = outcome(&[exception(0, 0, Verdict::Rejected(reason))]);
             (0..2).for_each(|_| ballot.add_pending(0));
             ballot.add_verdicts(&[0], &WriteOutcome::default());
             ballot.add_verdicts(&[0], &refusal);

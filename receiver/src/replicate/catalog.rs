@@ -401,6 +401,23 @@ impl Catalog {
         }
     }
 
+    /// Calls `visit` for each key that has an entry in either generation, with the key's position.
+    pub(crate) fn visit_keys(
+        &self,
+        tenant: &Tenant,
+        keys: impl Iterator<Item = u128>,
+        mut visit: impl FnMut(usize, EntryRef<'_>),
+    ) {
+        let Some(own) = self.of(tenant) else { return };
+        let own = own.read();
+        for (position, key) in keys.enumerate() {
+            let mut generations = [&own.young].into_iter().chain(&own.old);
+            if let Some(entry) = generations.find_map(|generation| generation.get(generation.find(key)? as usize)) {
+                visit(position, entry);
+            }
+        }
+    }
+
     /// Stores a replica's references, given as pairs of catalog reference and replica reference.
     pub(crate) fn learn(&self, tenant: &Tenant, side: Side, learnt: impl Iterator<Item = (SeriesRef, SeriesRef)>) {
         self.each(tenant, learnt, |entry, number| match side {

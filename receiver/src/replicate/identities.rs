@@ -78,6 +78,15 @@ impl Identities {
         registered(catalog, &self.tenant, &self.labelled)
     }
 
+    /// Returns the ascending positions of the series that came with labels and whose entry `is_wanted`.
+    pub(super) fn select(&self, catalog: &Catalog, is_wanted: impl Fn(EntryRef<'_>) -> bool) -> Vec<u32> {
+        let (keys, mut found) = (self.labelled.iter().map(|series| series.key), Vec::new());
+        catalog.visit_keys(&self.tenant, keys, |position, entry| {
+            found.extend(is_wanted(entry).then_some(self.labelled[position].index));
+        });
+        found
+    }
+
     /// Stores the references that a replica issued, and removes those that it no longer knows.
     pub(super) fn remember(&self, catalog: &Catalog, side: Side, part: &Part, outcome: &WriteOutcome) {
         if !outcome.refs.is_empty()

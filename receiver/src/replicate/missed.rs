@@ -13,7 +13,7 @@ const TENANTS_MAX: usize = 64;
 pub struct MissedWrites {
     /// The tenants of the writes. Many are reported as [`Tenant::all`].
     pub tenants: BTreeSet<Tenant>,
-    /// The addresses of the nodes that may lack them.
+    /// The addresses of the nodes that may lack them, or whose copy went to a stand-in.
     pub owners: BTreeSet<String>,
 }
 
@@ -23,6 +23,11 @@ impl MissedWrites {
         let has_room = self.tenants.len() < TENANTS_MAX;
         self.tenants
             .insert(if has_room { tenant.clone() } else { Tenant::all() });
+        self.note_owners(owners);
+    }
+
+    #[cold]
+    pub(super) fn note_owners<'a>(&mut self, owners: impl IntoIterator<Item = &'a Node>) {
         self.owners.extend(owners.into_iter().map(|node| node.address.clone()));
     }
 }

@@ -1,13 +1,14 @@
 //! The subset of a batch that is sent to one node.
 
 use crate::ring::NodeIndex;
-use model::push::{BatchSeries, SeriesId, SeriesRef, WriteBatch};
+use model::push::{BatchSeries, Origin, SeriesId, SeriesRef, WriteBatch};
 use proto::grpc::push_client::BY_LABELS;
 
 /// Series of a batch that go to one node.
 #[derive(Debug)]
 pub struct Part {
     pub(super) node: NodeIndex,
+    pub(super) origin: Origin,
     /// Indices of the series in the whole batch.
     pub(super) series: Vec<u32>,
     /// The node's reference for each series, or [`BY_LABELS`].
@@ -19,9 +20,27 @@ impl Part {
     pub(super) fn new(node: NodeIndex, series: usize) -> Self {
         Self {
             node,
+            origin: Origin::New,
             series: Vec::with_capacity(series),
             numbers: Vec::with_capacity(series),
         }
+    }
+
+    /// Creates a part whose `series` are sent with their labels.
+    pub(super) fn labelled(node: NodeIndex, origin: Origin, series: Vec<u32>) -> Self {
+        Self {
+            numbers: vec![BY_LABELS; series.len()],
+            node,
+            origin,
+            series,
+        }
+    }
+
+    /// Removes the series that `is_taken` selects, and returns them.
+    pub(super) fn take(&mut self, is_taken: impl Fn(&u32) -> bool) -> Vec<u32> {
+        let mut series = self.series.iter();
+        self.numbers.retain(|_| !series.next().is_some_and(&is_taken));
+        self.series.extract_if(.., |index| is_taken(index)).collect()
     }
 
     #[inline]

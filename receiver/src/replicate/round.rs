@@ -8,12 +8,13 @@
 //! replaced, for this batch, by the next nodes of the tenant's shard. A substitute needs no later handoff, because readers
 //! query the whole shard.
 
+mod limits;
+
 use super::{
-    LOCAL_TIMEOUT, RETRY_AFTER, UNCERTAIN_REFUSAL,
+    LOCAL_TIMEOUT, RETRY_AFTER,
     ballot::Ballot,
     catalog::{EntryRef, Side},
     identities::Identities,
-    markers::Markers,
     part::Part,
     retryable_error,
     shared::Shared,
@@ -30,7 +31,7 @@ use futures::{
 use model::{
     label::Labels,
     memory::Consumer,
-    push::{PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    push::{Origin, PushError, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
 use proto::grpc::push_client::BY_LABELS;
@@ -88,12 +89,9 @@ pub(super) struct Round<'a> {
     voted: SmallVec<[(u64, NodeIndex); OWNERS_MAX]>,
     /// The last failure, for the error message.
     last_failure: Option<String>,
-    /// Whether a node has explained why it refused series.
-    is_explained: bool,
-    has_refusal: bool,
-    /// The batch's unconfirmed stale markers. They count as undelivered only if it is acknowledged.
-    markers: Option<Markers>,
-    is_acknowledged: bool,
+    /// Whether the wait for slow nodes has ended.
+    is_hedged: bool,
+    refusals: limits::Refusals,
 }
 
 impl<'a> Round<'a> {
@@ -126,10 +124,8 @@ impl<'a> Round<'a> {
             in_flight: HashMap::new(),
             voted: SmallVec::new(),
             last_failure: None,
-            is_explained: false,
-            has_refusal: false,
-            markers: None,
-            is_acknowledged: false,
+            is_hedged: false,
+            refusals: limits::Refusals::default(),
             shared,
             view,
             placement,
@@ -141,7 +137,7 @@ impl<'a> Round<'a> {
 
     /// Sends the batch to its owners and waits for a quorum.
     pub(super) async fn run(mut self) -> Result<WriteOutcome, PushError> {
-        let parts = self.plan();
+        let mut parts = self.plan();
         if self.availability.unusable() > 0 {
             self.count_skipped();
         }
@@ -149,14 +145,12 @@ impl<'a> Round<'a> {
         if undecidable.is_some() {
             return Err(self.unavailable());
         }
-        let owners = |series: usize| self.placement.owners(self.hashes[series]);
-        self.markers = Markers::of(self.batch, &self.view.placement, owners);
+        self.separate_moved(&mut parts);
         for part in parts {
             self.launch(part);
         }
-        let mut hedged = false;
         while !self.ballot.is_settled() && !self.in_flight.is_empty() {
-            let hedge_delay = if hedged { None } else { self.hedge_delay() };
+            let hedge_delay = if self.is_hedged { None } else { self.hedge_delay() };
             let pause = self.shared.env.clock.sleep(hedge_delay.unwrap_or(LOCAL_TIMEOUT));
             let response = match select(self.responses.next(), pause).await {
                 Either::Left((response, _)) => response,
@@ -164,10 +158,7 @@ impl<'a> Round<'a> {
             };
             match response {
                 Some(response) => self.record_response(response)?,
-                None if hedge_delay.is_some() => {
-                    hedged = true;
-                    self.hedge();
-                }
+                None if hedge_delay.is_some() => self.hedge(),
                 // The wait timed out. Remote pushes have their own deadlines, so the local disk must be hanging. The
                 // local push continues in the background.
                 None => {
@@ -176,15 +167,8 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        let outcome = self.ballot.close().ok_or_else(|| self.unavailable())?;
-        self.is_acknowledged = true;
-        if let Some(markers) = &mut self.markers {
-            markers.forget(&outcome);
-            // If a stand-in was needed, so many owners are late that they could refuse the next series.
-            let is_replaced = |node| self.excluded[usize::from(node)] && !self.substitutes.is_empty();
-            let is_awaited = |node| self.in_flight.contains_key(&node) && !is_replaced(node);
-            markers.give_up(&self.shared.undelivered, is_awaited);
-        }
+        let mut outcome = self.ballot.close().ok_or_else(|| self.unavailable())?;
+        self.add_refused_samples(&mut outcome);
         Ok(self.with_references(outcome))
     }
 
@@ -194,7 +178,7 @@ impl<'a> Round<'a> {
         let mut part_of_node = vec![usize::MAX; self.view.replicas.len()];
         let mut index = 0;
         let everyone = self.placement.everyone();
-        let mut copies_min = usize::MAX;
+        let (mut copies_min, mut has_stand_in) = (usize::MAX, false);
         // Room for twice an even share. Room for the whole batch in each part would grow with the ring.
         let share = self.batch.series.len() * self.view.rule.copies() / self.view.replicas.len().max(1);
         let capacity = self.batch.series.len().min(2 * share);
@@ -221,6 +205,7 @@ impl<'a> Round<'a> {
                 };
                 hashes[series as usize] = entry.hash;
                 let owners = everyone.unwrap_or_else(|| availability.targets(placement, entry.hash));
+                has_stand_in |= !availability.is_all_prompt && *owners != *placement.owners(entry.hash);
                 let contacted = |owner: NodeIndex| {
                     availability.is_usable(owner)
                         && (takes_any[owner as usize] || placement.owners(entry.hash).contains(&owner))
@@ -247,10 +232,14 @@ impl<'a> Round<'a> {
                 }
                 copies_min = copies_min.min(copies);
             });
+        let nodes = || (0..).zip(self.view.placement.nodes());
         if copies_min < self.view.rule.copies() {
-            let nodes = (0..).zip(self.view.placement.nodes());
-            let down = nodes.filter_map(|(index, node)| (!self.availability.is_usable(index)).then_some(node));
+            let down = nodes().filter_map(|(index, node)| (!self.availability.is_usable(index)).then_some(node));
             self.shared.missed.lock().note(&self.batch.tenant, down);
+        }
+        if has_stand_in {
+            let replaced = nodes().filter_map(|(index, node)| (!self.availability.is_prompt(index)).then_some(node));
+            self.shared.missed.lock().note_owners(replaced);
         }
         parts
     }
@@ -288,7 +277,7 @@ impl<'a> Round<'a> {
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(panic_error()));
             let process = before.or_else(|| process(&shared));
-            if !result.as_ref().is_ok_and(|outcome| outcome.unknown.is_empty()) {
+            if result.is_err() {
                 let node = &placement.nodes()[usize::from(part.node)];
                 shared.missed.lock().note(&tenant, [node]);
             }
@@ -310,7 +299,7 @@ impl<'a> Round<'a> {
     /// Starts pushing a part. For a remote node it is encoded and sent immediately, without a copy if the peer supports
     /// that.
     fn push(&self, part: &Part) -> Pushed {
-        let received = self.received;
+        let (origin, received) = (part.origin, self.received);
         match &self.view.replicas[part.node as usize] {
             Replica::Local => {
                 let shared = Arc::clone(self.shared);
@@ -321,29 +310,30 @@ impl<'a> Round<'a> {
                 Box::pin(async move {
                     let _charge = charge;
                     yield_now().await;
-                    let taken = shared.push_local(&copy, received).await;
+                    let taken = shared.push_local(origin, &copy, received).await;
                     shared.batch_pool.keep(copy);
                     taken
                 })
             }
             Replica::Remote(peer) => {
-                let sent = catch_unwind(AssertUnwindSafe(|| peer.send(self.batch, part, received)));
+                let send = || (origin == Origin::New).then(|| peer.send(self.batch, part, received))?;
+                let sent = catch_unwind(AssertUnwindSafe(send));
                 sent.unwrap_or_else(|_| Some(Box::pin(ready(Err(panic_error())))))
                     .unwrap_or_else(|| {
                         let (peer, copy) = (Arc::clone(peer), part.copy(self.batch, WriteBatch::default()));
-                        Box::pin(async move { peer.push(&copy, received).await })
+                        Box::pin(async move { peer.push_from(origin, &copy, received).await })
                     })
             }
         }
     }
 
-    /// Returns how long to wait before hedging, or `None` if no remote push is in flight.
+    /// Returns how long to wait before hedging, or `None` if only the local disk is awaited for a vote.
     fn hedge_delay(&self) -> Option<Duration> {
         let waited_for = self
             .in_flight
             .keys()
             .filter_map(|node| match &self.view.replicas[*node as usize] {
-                Replica::Local => None,
+                Replica::Local => self.refusals.exist().then_some(Duration::ZERO),
                 Replica::Remote(peer) => Some(peer.patience()),
             });
         waited_for.min().map(|delay| delay.max(self.availability.patience))
@@ -359,9 +349,6 @@ impl<'a> Round<'a> {
                 self.in_flight.remove(&node);
             }
         }
-        if let (Some(markers), Ok(outcome)) = (&mut self.markers, &result) {
-            markers.confirm(&part, outcome);
-        }
         let outcome = match result {
             Ok(_) if !self.has_vote(node, process) => None,
             Ok(outcome) => outcome.of_whole(self.batch, series),
@@ -371,12 +358,12 @@ impl<'a> Round<'a> {
             }
         };
         match outcome {
-            Some(outcome) => {
+            Some(mut outcome) => {
                 match outcome.has_refused_series() {
-                    true => self.record_refusal(node, series, &outcome),
+                    true => self.record_refusals(&part, &mut outcome),
                     false => self.ballot.add_verdicts(series, &outcome),
                 }
-                if outcome.unknown.is_empty() && self.ballot.clean_write_cannot_fail() {
+                if outcome.unknown.is_empty() && self.ballot.clean_write_cannot_fail() && !self.refusals.exist() {
                     return Ok(());
                 }
                 self.resend_unknown(node, &outcome.unknown);
@@ -389,15 +376,12 @@ impl<'a> Round<'a> {
                 series.iter().for_each(|series| self.ballot.add_failure(*series));
             }
         }
+        self.settle_refusals();
         let stuck: Vec<u32> = series
             .iter()
             .copied()
             .filter(|index| !self.ballot.is_decidable(*index))
             .collect();
-        // Such series would fill the room that stand-ins need to decide split votes.
-        if stuck.iter().any(|index| self.ballot.awaits_certainty(*index)) {
-            return Err(self.unavailable());
-        }
         if !stuck.is_empty() {
             self.substitute(&stuck, false);
         }
@@ -409,33 +393,11 @@ impl<'a> Round<'a> {
                 // A substitute node is available but needs the series' labels, so make the caller resend the series
                 // with them.
                 None if self.has_candidate(index) => self.ballot.set_unknown(index),
+                Some(_) if self.ballot.may_refuse(index) => self.ballot.set_refused(index),
                 None | Some(_) => return Err(self.unavailable()),
             }
         }
         Ok(())
-    }
-
-    /// Records a response in which `node` refused series because of a limit.
-    #[cold]
-    fn record_refusal(&mut self, node: NodeIndex, series: &[u32], outcome: &WriteOutcome) {
-        let (tenant, now) = (&self.batch.tenant, self.shared.env.clock.monotonic());
-        self.has_refusal = true;
-        self.ballot.trusts_lone_refusal = self.shared.lone_refusals.are_trusted(tenant, now);
-        let note = match &self.view.replicas[node as usize] {
-            Replica::Local => self.shared.local.explain_refusal(tenant),
-            Replica::Remote(peer) => peer.explain_refusal(tenant),
-        };
-        if let Some(note) = note.as_ref().filter(|note| note.starts_with(UNCERTAIN_REFUSAL)) {
-            self.last_failure = Some(note.to_string());
-            return self.ballot.add_uncertain_verdicts(series, outcome);
-        }
-        self.ballot.add_verdicts(series, outcome);
-        // An older member gives no explanation for refusing series. Do not let that erase an explanation from another
-        // member.
-        if note.is_some() || !self.is_explained {
-            self.is_explained = note.is_some();
-            self.shared.notes.set(tenant, note.as_deref());
-        }
     }
 
     /// Returns whether a node's response counts. It does not if the same process already voted as another node.
@@ -459,12 +421,11 @@ impl<'a> Round<'a> {
     }
 
     /// Resends with labels the series whose references `node` does not know. If the batch lacks the labels, the caller
-    /// must resend them.
+    /// must resend them. That includes series that already have a quorum, so that every owner gets its copy.
     fn resend_unknown(&mut self, node: NodeIndex, unknown: &[u32]) {
         let mut part = Part::new(node, unknown.len());
         for index in unknown.iter().copied() {
             match labels_of(self.batch, index) {
-                _ if self.ballot.is_series_settled(index) => {}
                 None => self.ballot.set_unknown(index),
                 Some(_) => {
                     // Resend only once: a node that reports a labelled series as unknown will never accept it.
@@ -482,6 +443,8 @@ impl<'a> Round<'a> {
 
     /// Resends to substitute nodes every part that a remote node has not responded to yet.
     fn hedge(&mut self) {
+        self.is_hedged = true;
+        self.settle_refusals();
         let slow: Vec<(NodeIndex, Vec<Arc<Part>>)> = self.in_flight.clone().into_iter().collect();
         for (node, parts) in slow {
             if matches!(self.view.replicas[node as usize], Replica::Remote(_)) {
@@ -574,7 +537,6 @@ impl<'a> Round<'a> {
         };
         let what = match nodes < usize::from(rule.accept_at()) {
             true => format!("the ring has only {nodes} so far; add nodes with --cluster.join"),
-            false if unreachable == 0 && self.has_refusal => "a series limit is undecided".to_owned(),
             false => format!("{unreachable} of {nodes} nodes are unreachable"),
         };
         PushError::Unavailable {
@@ -591,25 +553,9 @@ impl<'a> Round<'a> {
 impl Drop for Round<'_> {
     /// Moves outstanding pushes to a background task, whether the request completed or was cancelled.
     fn drop(&mut self) {
-        if self.has_refusal && (self.last_failure.is_some() || self.availability.unusable() > 0) {
-            self.shared
-                .lone_refusals
-                .note(&self.batch.tenant, self.shared.env.clock.monotonic());
-        }
         let mut rest = mem::take(&mut self.responses);
         if !rest.is_empty() {
-            let markers = self.markers.take().filter(|_| self.is_acknowledged);
-            let mut markers = markers.map(|markers| (markers, Arc::clone(self.shared)));
-            let rest = async move {
-                while let Some(PartResponse { part, result, .. }) = rest.next().await {
-                    if let (Some((markers, _)), Ok(outcome)) = (&mut markers, result) {
-                        markers.confirm(&part, &outcome);
-                    }
-                }
-                if let Some((mut markers, shared)) = markers {
-                    markers.give_up(&shared.undelivered, |_| false);
-                }
-            };
+            let rest = async move { while rest.next().await.is_some() {} };
             self.shared.env.spawn.task("replica", Box::pin(rest));
         }
     }

@@ -1,11 +1,11 @@
 //! The state shared by all replication rounds: the local ingester and the catalog of references.
 
-use super::{catalog::Catalog, lone_refusals::LoneRefusals, markers::Counts, missed::MissedWrites};
+use super::{catalog::Catalog, missed::MissedWrites};
 use crate::metrics::ReplicationMetrics;
 use model::{
     env::Env,
     memory::Consumer,
-    push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     time::Timestamp,
 };
 use proto::grpc::batch_pool::BatchPool;
@@ -33,11 +33,9 @@ pub(super) struct Shared {
     pub(super) local_samples: AtomicUsize,
     /// The replicas' explanations for refused series.
     pub(super) notes: RefusalNotes,
-    pub(super) lone_refusals: LoneRefusals,
     /// This process's random id.
     pub(super) process: u64,
     pub(super) missed: Mutex<MissedWrites>,
-    pub(super) undelivered: Mutex<Counts>,
     /// Whether it has been logged that two ring nodes are the same process.
     pub(super) logged_duplicate_process: AtomicBool,
 }
@@ -59,10 +57,15 @@ impl Shared {
         self.local_samples.load(Ordering::Relaxed) < max
     }
 
-    pub(super) async fn push_local(&self, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    pub(super) async fn push_local(
+        &self,
+        origin: Origin,
+        batch: &WriteBatch,
+        received: Timestamp,
+    ) -> Result<WriteOutcome, PushError> {
         let samples = batch.floats.len() + batch.histograms.len();
         self.local_samples.fetch_add(samples, Ordering::Relaxed);
         let _in_flight = InFlightGuard(&self.local_samples, samples);
-        self.local.push(batch, received).await
+        self.local.push_from(origin, batch, received).await
     }
 }

@@ -30,7 +30,7 @@ enum Health {
 /// The state of each node when a batch arrived.
 pub(super) struct Availability {
     nodes: Vec<Health>,
-    is_all_prompt: bool,
+    pub(super) is_all_prompt: bool,
     quorum: usize,
     /// The least time to wait for slow owners.
     pub(super) patience: Duration,
@@ -81,6 +81,10 @@ impl Availability {
         matches!(self.nodes[node as usize], Health::Prompt | Health::Slow)
     }
 
+    pub(super) fn is_prompt(&self, node: NodeIndex) -> bool {
+        self.nodes[node as usize] == Health::Prompt
+    }
+
     /// Returns the number of nodes that cannot be sent samples.
     pub(super) fn unusable(&self) -> usize {
         (0..self.nodes.len() as NodeIndex)
@@ -100,7 +104,7 @@ impl Availability {
 
     fn with_stand_ins(&self, placement: &TenantPlacement<'_>, hash: u64, owners: Owners) -> Owners {
         let health = |node: NodeIndex| self.nodes[node as usize];
-        let is_prompt = |node: NodeIndex| health(node) == Health::Prompt;
+        let is_prompt = |node: NodeIndex| self.is_prompt(node);
         let has_quorum = |nodes: &Owners| nodes.iter().filter(|node| is_prompt(**node)).count() >= self.quorum;
         if has_quorum(&owners) {
             let stays = |node: NodeIndex| owners.contains(&node) && health(node) != Health::Gone;

@@ -6,10 +6,9 @@ use cluster::document::Document;
 use model::{
     env::{Clock, Rng, Spawn, memory::MemoryFs},
     label::Labels,
-    push::{SeriesId, SeriesRef, conformance, memory::MemorySink},
+    push::{Exception, Origin, SampleKind, SeriesId, SeriesRef, conformance, memory::MemorySink},
     sample::FloatSample,
-    stale::STALE_NAN,
-    verdict::Verdict,
+    verdict::{Reason, Verdict},
 };
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -88,11 +87,22 @@ struct Node {
     process: AtomicU64,
     /// If nonzero, the next push sets `process` to this id, simulating an id that becomes known only during a push.
     revealed_process: AtomicU64,
+    /// The origins of the series that the node refuses.
+    refuses: RwLock<Vec<Origin>>,
 }
 
 impl Push for Node {
     fn push<'a>(
         &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
@@ -107,6 +117,9 @@ impl Push for Node {
             assert!(!self.panics.load(Ordering::Relaxed), "as the test wants it");
             if !self.up.load(Ordering::Relaxed) {
                 return Err(retryable_error("away".to_owned()));
+            }
+            if self.refuses.read().contains(&origin) {
+                return Ok(refusal(batch.series.len()));
             }
             let epoch = u64::from(self.epoch.load(Ordering::Relaxed));
             let mut own = batch.clone();
@@ -153,6 +166,15 @@ impl Push for TestPeer {
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         self.0.push(batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.0.push_from(origin, batch, received)
     }
 }
 
@@ -226,6 +248,7 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
             slow: AtomicBool::new(false),
             process: AtomicU64::new(1000 + number as u64),
             revealed_process: AtomicU64::new(0),
+            refuses: RwLock::default(),
         })
     };
     let local = node(1);
@@ -681,42 +704,91 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
     assert!(refusal.contains("write quorum not reached"), "{refusal}");
 }
 
+/// Returns the outcome that refuses `series` series of one sample each.
+fn refusal(series: usize) -> WriteOutcome {
+    let refused = |index| Exception {
+        series: index,
+        sample: index,
+        kind: SampleKind::Float,
+        verdict: Verdict::Rejected(Reason::SeriesLimit),
+    };
+    WriteOutcome {
+        exceptions: (0..series as u32).map(refused).collect(),
+        ..WriteOutcome::default()
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_stale_markers_are_counted_for_the_owners_that_lack_them() {
-    let down: fn(&Node) = |node| node.up.store(false, Ordering::Relaxed);
-    let failing: fn(&Node) = |node| node.panics.store(true, Ordering::Relaxed);
-    let stalled: fn(&Node) = |node| node.hangs.store(true, Ordering::Relaxed);
-    for (nodes, faulty, fault, is_acknowledged) in [
-        (3, 0, down, true),
-        (3, 1, down, true),
-        (3, 1, failing, true),
-        (3, 2, failing, false),
-        (4, 2, down, true),
-        (4, 2, stalled, true),
-    ] {
-        let (cluster, mut batch) = (cluster(nodes, 3), new_series(50, NOW));
-        (batch.floats.iter_mut().take(40)).for_each(|sample| sample.value = STALE_NAN);
-        cluster.remote.iter().take(faulty).for_each(|node| fault(node));
-        let is_stalled = cluster.remote[0].hangs.load(Ordering::Relaxed);
-        (cluster.world.instant_sleep_ms).store(if is_stalled { PATIENCE_MS } else { 0 }, Ordering::Relaxed);
-        assert_eq!(cluster.push(&batch).await.is_ok(), is_acknowledged);
-        if !is_stalled {
-            cluster.idle();
+async fn owners_at_a_limit_store_a_series_on_a_quorum_or_refuse_it_in_every_combination() {
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    enum Owner {
+        Admits,
+        AtLimit,
+        /// Out of memory, or of an earlier release.
+        Full,
+        Down,
+        Hangs,
+    }
+    use Owner::*;
+    let all = [Admits, AtLimit, Full, Down, Hangs];
+    for owners in (0..125).map(|n| [all[n % 5], all[n / 5 % 5], all[n / 25]]) {
+        let (cluster, count) = (cluster(3, 3), |kind| owners.iter().filter(|of| **of == kind).count());
+        // Real peers time out in these cases, which the test's never do.
+        if count(Hangs) > 0 && (count(Hangs) + count(Down) > 1 || (count(Admits) > 0 && count(Full) > 0)) {
+            continue;
         }
-        let (all, tenant) = (placement(nodes, 3), Tenant::default());
-        let (ring, mut hasher) = (all.tenant(&tenant).unwrap(), all.hasher(&tenant));
-        let mut expected = BTreeMap::new();
-        for series in (0..40).filter(|_| is_acknowledged) {
-            let owners = ring.owners(hasher.place(&labels(series)));
-            for owner in owners
-                .iter()
-                .filter(|owner| (1..=faulty).contains(&usize::from(**owner)))
-            {
-                *expected
-                    .entry((tenant.clone(), all.nodes()[usize::from(*owner)].name()))
-                    .or_default() += 1;
+        let sleep_ms = if count(Hangs) > 0 { PATIENCE_MS } else { 0 };
+        cluster.world.instant_sleep_ms.store(sleep_ms, Ordering::Relaxed);
+        for (node, owner) in [&cluster.local].into_iter().chain(&cluster.remote).zip(owners) {
+            match owner {
+                Admits => {}
+                AtLimit => *node.refuses.write() = vec![Origin::New],
+                Full => *node.refuses.write() = vec![Origin::New, Origin::Admitted],
+                Down => node.up.store(false, Ordering::Relaxed),
+                Hangs => node.hangs.store(true, Ordering::Relaxed),
             }
         }
-        assert_eq!(cluster.replicator.take_undelivered(), expected, "{faulty} of {nodes}");
+        let exceptions = cluster
+            .push(&new_series(4, NOW))
+            .await
+            .ok()
+            .map(|outcome| outcome.exceptions);
+        if count(Down) > 1 {
+            assert_eq!(exceptions, None, "{owners:?}");
+        } else if count(Admits) > 0 && count(Admits) + count(AtLimit) > 1 {
+            assert!(exceptions == Some(Vec::new()) && cluster.copies() >= 8, "{owners:?}");
+        } else {
+            assert_eq!(exceptions, Some(refusal(4).exceptions), "{owners:?}");
+        }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn series_that_moves_to_an_owner_at_its_limit_continues() {
+    let cluster = cluster(4, 1);
+    cluster.replicator.follow(placement(2, 1), Some(0));
+    cluster.register(100).await;
+    cluster.replicator.follow(placement(4, 1), Some(0));
+    (cluster.remote[1..].iter()).for_each(|node| *node.refuses.write() = vec![Origin::New]);
+    let outcome = cluster.push(&new_series(200, NOW + 1)).await.unwrap();
+    assert_eq!(outcome.exceptions.first().map(|refused| refused.series / 100), Some(1));
+    assert!(cluster.remote[2].replica.sample_count() > 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_copy_that_did_not_arrive_is_missed() {
+    let cluster = cluster(3, 3);
+    let numbers = cluster.register(10).await;
+    cluster.remote[0].replica.restart();
+    let outcome = cluster.push(&known(&numbers, NOW + 1)).await.unwrap();
+    assert_eq!(outcome.unknown.len(), 10);
+    cluster.idle();
+    assert_eq!(cluster.replicator.take_missed_writes(), MissedWrites::default());
+    cluster.remote[1].panics.store(true, Ordering::Relaxed);
+    cluster.push(&new_series(10, NOW + 1)).await.unwrap();
+    cluster.idle();
+    assert_eq!(
+        cluster.replicator.take_missed_writes().owners,
+        ["n3:1".to_owned()].into()
+    );
 }

@@ -120,6 +120,8 @@ pub(super) struct View {
     pub(super) shares: Mutex<HashMap<Option<Tenant>, f64>>,
     /// The number of earlier views.
     pub(super) version: u64,
+    /// The monotonic time at which this view took effect.
+    pub(super) since: Duration,
     /// Per node, the monotonic time in milliseconds since which writes have found it down or slow; `u64::MAX` if not.
     pub(super) troubled_since: Vec<AtomicU64>,
 }
@@ -131,6 +133,7 @@ impl View {
         own: Option<NodeIndex>,
         before: Option<&View>,
         connect: &dyn Connect,
+        since: Duration,
     ) -> Self {
         let known = before.map(View::peers).unwrap_or_default();
         let replicas = placement.nodes().iter().enumerate().map(|(index, node)| {
@@ -150,6 +153,7 @@ impl View {
             troubled_since: replicas.iter().map(|_| AtomicU64::new(u64::MAX)).collect(),
             replicas,
             placement,
+            since,
         }
     }
 

@@ -132,9 +132,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "New series of {{ $labels.metric }} in tenant {{ $labels.tenant }} are refused because of the label \
             {{ $labels.label }}",
         runbook: "A label has a new value in almost every series, such as a user or request id, and the tenant or the\n\
-            node is at its limit. New series of that metric are \
+            node is at its limit. In the job that has the most, new series of that metric are \
             [refused](reference/tenants.md#series-explosions); other\n\
-            metrics and existing series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
+            jobs, other metrics and established series go on. `/api/v1/senders` shows who sends it. Remove the label at the\n\
             source, or drop the metric by [relabelling](use/cost.md#drop-a-metric). If the growth is intended,\n\
             raise the limit.",
     },
@@ -230,9 +230,10 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} knows of samples with too few copies",
-        runbook: "A member missed writes or lost its disk, and the \
-            [repair](reference/consistency.md#repair) has not finished. Do\n\
-            not take another node out. `narthex tools ring show` names the members that have not uploaded: start\n\
+        runbook: "A member is down, missed writes or lost its disk, and the \
+            [repair](reference/consistency.md#repair) has not finished. Remove no\n\
+            member and replace no disk. While all members are ready, you may restart one at a time.\n\
+            `narthex tools ring show` names the members that have not uploaded: start\n\
             them, or fix their access to the bucket. `narthex tools ring wait` then repairs at once.",
     },
     Condition {

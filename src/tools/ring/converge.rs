@@ -8,7 +8,7 @@ use crate::{
 use anyhow::{Context, Result, bail, ensure};
 use reqwest::Client;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::{cell::Cell, time::Duration};
 
 /// The ring API at `url`, and the addresses that should be its members.
 pub(super) struct Goal<'a> {
@@ -46,6 +46,7 @@ impl Goal<'_> {
 
     /// Waits until the listed members are active and redundancy is whole, and brings back those that were drained.
     pub(super) async fn activate(&self, credentials: &Credentials) -> Result<()> {
+        let until = Cell::default();
         self.repeat(async |ring| {
             for address in self.members {
                 let entries = ring.iter().filter(|member| member["address"] == **address);
@@ -67,7 +68,7 @@ impl Goal<'_> {
                 ensure!(member["state"] == "ACTIVE", "{address} is {}", member["state"]);
                 ensure!(member["reachable"] == true, "{address} does not respond");
             }
-            match request_repair(self.client, self.url).await? {
+            match request_repair(self.client, self.url, &until).await? {
                 Some(reason) => bail!("redundancy is not whole: {reason}"),
                 None => Ok(()),
             }

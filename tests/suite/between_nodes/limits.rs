@@ -125,7 +125,7 @@ async fn ring_limits_reach_every_member_and_rejections_name_the_fastest_growing_
 }
 
 #[tokio::test]
-async fn a_series_limit_is_final_only_once_no_member_can_have_undelivered_stale_markers() {
+async fn a_series_limit_gives_a_final_response_at_once_while_a_member_is_down() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, copies) = (dir.path(), "--cluster.replication-factor=3");
     let first = Node::start(dir, "first", None, &[copies]);
@@ -142,23 +142,14 @@ async fn a_series_limit_is_final_only_once_no_member_can_have_undelivered_stale_
     })
     .await;
 
-    // The others cannot tell whether the third member is dead, or acknowledges writes that one of them misses.
     drop(third);
     let (status, text) = first.write_series("up", "pod", 0..50).await;
-    assert!(
-        status == 503 && text.contains("may have missed stale markers"),
-        "{status} {text}"
-    );
+    assert!(status == 400 && text.contains("series_limit"), "{status} {text}");
     assert_eq!(first.write_series("up", "pod", 0..5).await.0, 204);
-    until_async("the refusal stands", || async {
-        let (status, text) = first.write_series("up", "pod", 0..50).await;
-        status == 400 && text.contains("series_limit") && !text.contains("stale markers")
-    })
-    .await;
 }
 
 #[tokio::test]
-async fn limits_of_ingesters_rise_by_the_stale_markers_that_their_router_could_not_deliver() {
+async fn limits_of_ingesters_double_after_their_router_could_not_deliver_stale_markers() {
     let dir = tempfile::tempdir().unwrap();
     let (dir, names) = (dir.path(), ["first", "second", "third"]);
     let file = |flag: &str, content: Value| {
@@ -206,12 +197,12 @@ async fn limits_of_ingesters_rise_by_the_stale_markers_that_their_router_could_n
         ingester.child.wait().unwrap();
         write("old", pods, model::stale::STALE_NAN).await;
         let ingester = Node::start(dir, name, Some(ingester), &[&limits]);
-        shows(&ingester, "narthex_tenant_active_series_max", 140).await;
+        shows(&ingester, "narthex_tenant_active_series_max", 200).await;
         ingesters.push(ingester);
     }
     write("new", 0..80, 1.0).await;
     until_async("the limit still holds", || async {
-        router.write_series("new", "pod", 80..90).await.0 == 400
+        router.write_series("new", "pod", 80..300).await.0 == 400
     })
     .await;
 }

@@ -32,6 +32,11 @@ impl Shard {
 
     /// Remembers [`Self::began`] before the series' oldest chunks leave the head.
     pub(super) fn keep_beginning(&mut self, row: usize) {
-        self.cold[row].began_minute = u32::try_from(self.began(row) / MINUTE_MS).unwrap_or(1);
+        self.set_beginning(row, self.began(row));
+    }
+
+    /// Makes the series count as having begun `at` that time.
+    pub(crate) fn set_beginning(&mut self, row: usize, at: Timestamp) {
+        self.cold[row].began_minute = u32::try_from(at / MINUTE_MS).unwrap_or(1).max(1);
     }
 }

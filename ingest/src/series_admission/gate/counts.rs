@@ -9,15 +9,11 @@ use crate::{
     },
 };
 use model::memory::Consumer;
+use smallvec::{SmallVec, smallvec};
 use std::{mem, sync::atomic::Ordering, time::Duration};
 
 /// The fraction of a limit from which series are counted, and admitted one by one.
 pub(super) const NEAR: f64 = 0.9;
-
-/// Returns by how much a limit may be exceeded to complete histograms and summaries.
-pub(super) fn completion(limit: u64) -> u64 {
-    (limit / 20).max(64)
-}
 
 /// The most series whose owners a census looks up while a commit waits for it.
 const UNPLACED_MAX: usize = 16_384;
@@ -40,10 +36,12 @@ impl Gate<'_> {
         self.process_limit.map_or(Limit::Memory, |_| Limit::Process)
     }
 
-    /// Returns how much of the tenant's or the process's limit active series use, and its size, in series or bytes.
+    /// Returns how much of a limit active series use, and its size, in series or bytes.
     pub(super) fn used_and_max(&self, limit: Limit) -> (u64, u64) {
         let own = &self.ledger.tenants[self.batch.id as usize];
         match (limit, self.process_limit) {
+            (Limit::Selector(position), _) => (own.selectors[position].active, self.selectors[position].max()),
+            (Limit::StandIn, _) => (own.inactive.stand_ins, self.stand_ins_max),
             (Limit::Tenant, _) => (self.series - own.inactive.total(), self.limit),
             (Limit::Process, Some(max)) => (self.all_series - self.ledger.inactive.total(), max),
             _ => (
@@ -58,30 +56,32 @@ impl Gate<'_> {
         let (used, max) = self.used_and_max(limit);
         let more = match limit {
             Limit::Memory => (self.pending.1 + bytes) as u64,
+            Limit::Selector(position) => self.matched[position],
+            Limit::StandIn => self.pending_stand_ins + series,
             _ => self.pending.0 + series,
         };
         (used + more) as f64 / max as f64
     }
 
-    /// Returns the limit that has no room for a unit. With `completes`, limits may be exceeded a little.
-    pub(super) fn full_limit(&self, unit: &Unit<'_>, completes: bool) -> Option<Limit> {
-        let slack = |max: u64| {
-            if completes {
-                completion(max) as f64 / max as f64
-            } else {
-                0.0
-            }
-        };
-        let is_full = |limit: &Limit| match limit {
-            Limit::Selector => self.full_selector(slack).is_some(),
-            _ => self.usage(*limit, unit.len(), unit.bytes) > 1.0 + slack(self.used_and_max(*limit).1),
-        };
-        let limits = [Limit::Selector, Limit::Tenant, self.process_kind()];
-        limits.into_iter().filter(|_| unit.needs_room()).find(is_full)
+    /// Returns the limits under which the latest unit needs room.
+    pub(super) fn limits_of(&self, unit: &Unit<'_>) -> SmallVec<[Limit; 4]> {
+        let matching = (0..self.selectors.len()).filter(|position| self.matched[*position] > 0);
+        match (unit.needs_room(), unit.is_owned) {
+            (false, _) => SmallVec::new(),
+            (true, false) => smallvec![Limit::StandIn],
+            (true, true) => matching
+                .map(Limit::Selector)
+                .chain([Limit::Tenant, self.process_kind()])
+                .collect(),
+        }
+    }
+
+    pub(super) fn is_full(&self, limit: Limit, unit: &Unit<'_>) -> bool {
+        self.usage(limit, unit.len(), unit.bytes) > 1.0
     }
 
     /// Returns whether a unit fits in the further eighth of the memory share that is kept for tenants with under an
-    /// eighth of the largest one's series. They did not fill the share, and not every way of filling it has a pattern.
+    /// eighth of the largest one's series. They did not fill the share, and established series cannot make room.
     pub(super) fn fits_reserve(&mut self, limit: Limit, unit: &Unit<'_>) -> bool {
         let (head, tenants) = (self.head, 0..self.ledger.tenants.len() as u32);
         let largest = move || {
@@ -93,13 +93,15 @@ impl Gate<'_> {
             && self.series + self.pending.0 + unit.len() <= *self.largest_tenant.get_or_insert_with(largest) / 8
     }
 
-    /// Returns the position of a selector limit that has no room for the latest unit.
-    pub(super) fn full_selector(&self, slack: impl Fn(u64) -> f64) -> Option<usize> {
-        let counts = &self.ledger.tenants[self.batch.id as usize].selectors;
-        (0..self.selectors.len()).find(|&position| {
-            let (more, max) = (self.matched[position], self.selectors[position].max());
-            more > 0 && (counts[position].active + more) as f64 > max as f64 * (1.0 + slack(max))
-        })
+    /// Stops counting the tenant's series in `slots` under the limits of selectors.
+    pub(super) fn uncount_selected(&mut self, slots: &[u32]) {
+        let (index, own) = (self.head.index.read(), &mut self.ledger.tenants[self.batch.id as usize]);
+        for (count, selector) in own.selectors.iter_mut().zip(&self.selectors) {
+            let labels = slots.iter().filter_map(|slot| index.labels(*slot));
+            count.active = count
+                .active
+                .saturating_sub(labels.filter(|labels| selector.matches(labels)).count() as u64);
+        }
     }
 
     /// Makes the counts recent if the head's series, active or not, would be near a limit with `series` more.
@@ -115,8 +117,6 @@ impl Gate<'_> {
         if is_near {
             self.recount(self.process_kind(), Freshness::Recent);
         }
-        self.follow_limit();
-        self.end_containment_if_clear();
     }
 
     /// Counts the series of a limit unless their count is fresh enough. Returns false if that takes too long for a
@@ -195,7 +195,7 @@ impl Gate<'_> {
             .iter()
             .zip(&self.selectors);
         if counts.any(|(count, selector)| is_near(count, selector.max())) {
-            self.recount(Limit::Selector, Freshness::Recent);
+            self.recount(Limit::Tenant, Freshness::Recent);
             self.count_selectors(is_near);
         }
     }

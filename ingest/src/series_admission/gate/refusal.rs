@@ -1,53 +1,61 @@
 //! Records and explains a refusal.
 
 use super::{Decision, Gate, Unit};
-use crate::series_admission::{Limit, family::group_of};
+use crate::series_admission::{
+    Limit,
+    family::group_of,
+    ranking::{Name, Pair},
+};
 use model::{
-    error::compat::WriteCause::{MemoryFlag, SelectorLimit},
+    error::compat::{
+        Explosion,
+        WriteCause::{MemoryFlag, SelectorLimit},
+    },
     label::Labels,
     memory::Demand,
     time::Timestamp,
 };
-use std::mem;
 
 impl Gate<'_> {
     /// Refuses a unit for good.
     pub(super) fn refuse(&mut self, limit: Limit, unit: &Unit<'_>) -> Decision {
-        let (admission, tenant, now) = (self.admission, self.batch.tenant, self.census.monotonic);
-        admission.refusals.count(limit, unit.len());
+        self.admission.refusals.count(limit, unit.len());
         self.note_partial(unit.series[0], unit.span, unit.retry_key);
-        let is_first = !mem::replace(&mut self.has_refused, true);
-        let position = self.offender_of(unit);
-        let is_churning = limit == Limit::Churn && self.is_churning(unit) == Some(true);
-        let own = self.own();
-        let (offender, is_member) = match limit {
-            Limit::Selector => (None, false),
-            Limit::Churn => (own.churner.as_mut(), is_churning),
-            _ => {
-                let latest = own.offenders.iter().rposition(|offender| offender.is_confirmed);
-                (position.or(latest).map(|at| &mut own.offenders[at]), position.is_some())
+        let (pair, now) = (self.pair_of(unit), self.census.monotonic);
+        let named = self.explained.take().unwrap_or_else(|| self.explain(limit, pair));
+        if let Some((_, name)) = named.as_ref().filter(|(named, _)| *named == pair) {
+            if self.own().named.is_none() {
+                let (tenant, Name { job, metric, label }) = (self.batch.tenant, name);
+                tracing::warn!(%tenant, job, metric, label, "containing a series explosion");
             }
-        };
-        let mut cause = None;
-        if let Some(offender) = offender {
-            if is_member {
-                offender.count_refusals(unit.len(), now);
-            }
-            cause = is_first.then(|| offender.extent.pattern.to_string());
+            self.own().name(name, unit.len(), now);
         }
-        if !is_first {
-            return Decision::Refuse;
-        }
-        admission.refusals.count_batch(limit, tenant);
+        self.explained = Some(named);
+        Decision::Refuse
+    }
+
+    /// Explains the batch's first refusal, of a series of `pair`. Returns the pair that the explanation names.
+    fn explain(&mut self, limit: Limit, pair: Pair) -> Option<(Pair, Name)> {
+        let (admission, head, id) = (self.admission, self.head, self.batch.id);
+        admission.refusals.count_batch(limit, self.batch.tenant);
         if limit == Limit::Memory {
             self.budget().count_refusal(Demand::NewSeries);
         }
-        let note = match cause {
-            Some(cause) => format!("{}: {cause}", self.describe(limit)),
-            None => self.describe(limit),
-        };
-        admission.notes.set(tenant, Some(&note));
-        Decision::Refuse
+        let ranking = self.ranking(limit);
+        let leader = ranking.leading(pair).or_else(|| ranking.leader_over(None));
+        // A tenant must not learn the names of another's series.
+        let named = leader
+            .filter(|leader| leader.tenant == id)
+            .map(|leader| (leader.pair, leader.name(&head.index.read())));
+        let mut note = self.describe(limit);
+        if let Some((_, name)) = &named {
+            note = format!("{note}: {}", Explosion::Metric.describe(&name.metric, &name.label));
+            if !name.job.is_empty() {
+                note = format!("{note}, in job {:?}", name.job);
+            }
+        }
+        admission.notes.set(self.batch.tenant, Some(&note));
+        named
     }
 
     /// Makes queries warn if a series whose samples in `span` are refused belongs to a histogram or summary.
@@ -61,14 +69,13 @@ impl Gate<'_> {
     fn describe(&self, limit: Limit) -> String {
         let (used, max) = self.used_and_max(limit);
         match limit {
-            Limit::Selector => {
-                let selector = &self.selectors[self.full_selector(|_| 0.0).unwrap_or_default()];
-                let (max, text) = (selector.max(), &selector.text);
+            Limit::Selector(position) => {
+                let text = &self.selectors[position].text;
                 format!(
                     "the tenant's limit of active series is reached for a selector ({SelectorLimit}: {max} on this node for {text})"
                 )
             }
-            Limit::Tenant => {
+            Limit::Tenant | Limit::StandIn => {
                 format!("the tenant's limit of active series is reached (active_series_max: {max} on this node)")
             }
             Limit::Process => {

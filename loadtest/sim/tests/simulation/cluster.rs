@@ -20,6 +20,10 @@ pub(crate) const TENANTS: [&str; 2] = ["acme", "globex"];
 pub(crate) const LIMITED_TENANT: &str = "initech";
 pub(crate) const SERIES_MAX: u64 = 60;
 
+/// A tenant that exceeds its limit, and that limit.
+pub(crate) const EXPLODING_TENANT: &str = "hooli";
+pub(crate) const EXPLODING_SERIES_MAX: u64 = 120;
+
 const RING_FILE: &str = "/etc/ring.json";
 const LIMITS_FILE: &str = "/etc/limits.yml";
 
@@ -163,7 +167,10 @@ impl Cluster {
         let members = Vec::from_iter(self.members.borrow().iter().map(endpoint));
         let ring = json!([{"hashring": "default", "algorithm": "ketama", "endpoints": members}]);
         machine.configure(RING_FILE, &ring.to_string());
-        let limits = json!({"tenants": {LIMITED_TENANT: {"active_series_max": SERIES_MAX}}});
+        let limits = json!({"tenants": {
+            LIMITED_TENANT: {"active_series_max": SERIES_MAX},
+            EXPLODING_TENANT: {"active_series_max": EXPLODING_SERIES_MAX},
+        }});
         machine.configure(LIMITS_FILE, &limits.to_string());
         for tenant in TENANTS {
             machine.configure(&format!("/etc/rules/{tenant}/rules.yml"), RULES);

@@ -4,6 +4,7 @@
 use crate::{
     bucket::Faults,
     cluster::Cluster,
+    explosion::Explosion,
     faults::{intrude, set_bucket_faults},
     machine::{Crash, Machine, grpc_address},
     operator::Operator,
@@ -41,13 +42,14 @@ enum ZoneFault {
 }
 
 /// Runs drills until `end`.
-pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Duration) -> Result<()> {
+pub(crate) async fn run(
+    operator: &Operator<'_>,
+    tenants: &[Tenant<'_>],
+    explosion: &Explosion<'_>,
+    end: Duration,
+) -> Result<()> {
     let cluster = operator.cluster;
-    // Wait until all receivers are active, because the ring already reports full redundancy once three of them have
-    // joined.
-    while operator.last_response.borrow().matches("ACTIVE").count() < cluster.receivers.len() {
-        operator.wait_for_redundancy().await;
-    }
+    operator.wait_for_members().await;
     // Upload a block first: while the bucket is empty, a store gateway cannot tell that the ring members use the same
     // bucket as it does.
     while cluster.bucket.blocks().await.is_empty() {
@@ -64,7 +66,7 @@ pub(crate) async fn run(operator: &Operator<'_>, tenants: &[Tenant<'_>], end: Du
             3 | 4 => isolate(cluster, zone).await,
             _ => operator.cut(world::pick(&cluster.receivers).as_ref()).await,
         }
-        outage(cluster, zone, tenants).await?;
+        outage(cluster, zone, tenants, explosion).await?;
         world::sleep_ms(4000..6000).await;
     }
     Ok(())
@@ -127,7 +129,12 @@ async fn move_all(operator: &Operator<'_>) {
     operator.wait_for_redundancy().await;
 }
 
-async fn outage(cluster: &Cluster, mut zone: &'static str, tenants: &[Tenant<'_>]) -> Result<()> {
+async fn outage(
+    cluster: &Cluster,
+    mut zone: &'static str,
+    tenants: &[Tenant<'_>],
+    explosion: &Explosion<'_>,
+) -> Result<()> {
     use ZoneFault::{Frozen, Killed, None, Partitioned, Replaced, Restarted};
     let fault = world::pick(&[None, Killed, Killed, Partitioned, Frozen, Replaced, Restarted]);
     let one = [world::pick(&cluster.machines)];
@@ -175,7 +182,14 @@ async fn outage(cluster: &Cluster, mut zone: &'static str, tenants: &[Tenant<'_>
     // replicas of each other.
     survivors.retain(|machine| machine.zone != zone && (!cluster.has_ring_file || machine.role == Some(Role::Receive)));
     let tenant = &tenants[world::between(0..tenants.len() as u64) as usize];
-    check_availability(tenant, &survivors).await.context(what)?;
+    check_availability(tenant, &survivors).await.context(what.clone())?;
+    for machine in survivors
+        .iter()
+        .filter(|machine| machine.role == Some(Role::Receive))
+        .take(2)
+    {
+        explosion.check_no_stall(machine).await.context(what.clone())?;
+    }
     match fault {
         Partitioned => links(cluster, zone, |a, b| turmoil::repair(a.ip, b.ip)),
         Frozen => links(cluster, zone, |a, b| turmoil::release(a.ip, b.ip)),

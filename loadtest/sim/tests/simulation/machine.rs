@@ -216,6 +216,15 @@ impl Machine {
         self.call(Request::get(path).body(Body::empty()).unwrap()).await
     }
 
+    /// Returns the values of metrics without labels, each `None` if the process does not respond with it.
+    pub(crate) async fn metrics<const N: usize>(&self, names: [&str; N]) -> [Option<u64>; N] {
+        let (_, text) = self.get("/metrics").await.unwrap_or_default();
+        names.map(|name| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+        })
+    }
+
     /// Sends an HTTP request to the process. Returns `None` if it is down, crashes or does not respond in time.
     pub(crate) async fn call(&self, request: Request) -> Option<Response> {
         let (client, response) = oneshot::channel();

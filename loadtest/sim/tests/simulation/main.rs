@@ -21,6 +21,8 @@ mod ledger;
 mod history;
 mod workload;
 mod rollouts;
+mod explosion;
+mod rest;
 mod faults;
 mod operator;
 mod drill;

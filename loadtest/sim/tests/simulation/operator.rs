@@ -88,6 +88,13 @@ impl Operator<'_> {
         world::trace("redundancy_whole", "");
     }
 
+    /// Waits until all members are active. The ring already reports full redundancy once three have joined.
+    pub(crate) async fn wait_for_members(&self) {
+        while self.last_response.borrow().matches("ACTIVE").count() < self.cluster.members.borrow().len() {
+            self.wait_for_redundancy().await;
+        }
+    }
+
     /// Waits until the ring has three active voters. Losing a majority of them would require `narthex tools ring
     /// recover`.
     async fn wait_for_voters(&self) {

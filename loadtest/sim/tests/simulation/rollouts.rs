@@ -72,51 +72,20 @@ impl<'a> Rollouts<'a> {
         Ok(())
     }
 
-    /// Repeats a request until it is acknowledged, or refused for good. Returns the refusal.
     async fn send(&self, series: impl Fn() -> Vec<Series>) -> Result<Option<String>> {
-        let deadline = self.faults_end.max(world::elapsed()) + RECOVERY;
-        loop {
-            let machine = world::pick(&self.cluster.with_role(&[Role::Receive]));
-            match machine.call(write_request(LIMITED_TENANT, &series())).await {
-                Some((StatusCode::NO_CONTENT, _)) => return Ok(None),
-                Some((status, text)) if !status.is_server_error() => {
-                    return Ok(Some(format!("{} responds with {status}: {text}", machine.ip)));
-                }
-                response => {
-                    world::trace("limited_write_failed", format_args!("{} {response:?}", machine.ip));
-                    ensure!(world::elapsed() < deadline, "a write is delayed for good: {response:?}");
-                }
-            }
-            world::sleep_ms(200..2000).await;
-        }
+        send(self.cluster, LIMITED_TENANT, self.faults_end, series).await
     }
 
     /// Fails unless the recovered ring has every sample.
     pub(crate) async fn check_samples(&self) -> Result<()> {
         let counts = METRICS.map(|name| format!("sum(count_over_time({name}[1d]))"));
-        let deadline = world::elapsed() + Duration::from_secs(45);
-        let body = loop {
-            let fields = [
-                ("query", counts.join(" + ")),
-                ("start", seconds(world::now())),
-                ("end", seconds(world::now())),
-                ("step", "1".to_owned()),
-                ("partial_response", "false".to_owned()),
-            ];
-            let machine = world::pick(&self.cluster.members.borrow());
-            let request = form_request(LIMITED_TENANT, "/api/v1/query_range", &fields);
-            match machine.call(request).await {
-                Some((StatusCode::OK, body)) => break serde_json::from_str::<Value>(&body)?,
-                response => ensure!(world::elapsed() < deadline, "a strict query fails: {response:?}"),
-            }
-            world::sleep_ms(500..501).await;
-        };
-        let (found, expected) = (points(&body["data"]["result"][0])?[0].1, self.acknowledged.get());
-        ensure!(
-            found == expected as f64,
-            "the limited tenant has {found} samples, not {expected}"
-        );
-        Ok(())
+        expect_samples(
+            self.cluster,
+            LIMITED_TENANT,
+            &counts.join(" + "),
+            self.acknowledged.get(),
+        )
+        .await
     }
 
     /// Fails unless series that do not fit are refused, since the run would prove nothing without a limit.
@@ -132,4 +101,52 @@ impl<'a> Rollouts<'a> {
         );
         Ok(())
     }
+}
+
+/// Repeats a request until it is acknowledged, or refused for good. Returns the refusal.
+pub(crate) async fn send(
+    cluster: &Cluster,
+    tenant: &str,
+    faults_end: Duration,
+    series: impl Fn() -> Vec<Series>,
+) -> Result<Option<String>> {
+    let deadline = faults_end.max(world::elapsed()) + RECOVERY;
+    loop {
+        let machine = world::pick(&cluster.with_role(&[Role::Receive]));
+        match machine.call(write_request(tenant, &series())).await {
+            Some((StatusCode::NO_CONTENT, _)) => return Ok(None),
+            Some((status, text)) if !status.is_server_error() => {
+                return Ok(Some(format!("{} responds with {status}: {text}", machine.ip)));
+            }
+            response => {
+                world::trace("limited_write_failed", format_args!("{} {response:?}", machine.ip));
+                ensure!(world::elapsed() < deadline, "a write is delayed for good: {response:?}");
+            }
+        }
+        world::sleep_ms(200..2000).await;
+    }
+}
+
+/// Fails unless a strict `query` counts the `expected` samples.
+pub(crate) async fn expect_samples(cluster: &Cluster, tenant: &str, query: &str, expected: u64) -> Result<()> {
+    let deadline = world::elapsed() + Duration::from_secs(45);
+    let body = loop {
+        let fields = [
+            ("query", query.to_owned()),
+            ("start", seconds(world::now())),
+            ("end", seconds(world::now())),
+            ("step", "1".to_owned()),
+            ("partial_response", "false".to_owned()),
+        ];
+        let machine = world::pick(&cluster.members.borrow());
+        let request = form_request(tenant, "/api/v1/query_range", &fields);
+        match machine.call(request).await {
+            Some((StatusCode::OK, body)) => break serde_json::from_str::<Value>(&body)?,
+            response => ensure!(world::elapsed() < deadline, "a strict query fails: {response:?}"),
+        }
+        world::sleep_ms(500..501).await;
+    };
+    let found = points(&body["data"]["result"][0])?[0].1;
+    ensure!(found == expected as f64, "{tenant} has {found} samples, not {expected}");
+    Ok(())
 }

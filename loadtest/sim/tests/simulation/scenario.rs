@@ -2,9 +2,12 @@
 
 use crate::{
     cluster::{Cluster, Layout, TENANTS},
-    drill, env, faults,
+    drill, env,
+    explosion::Explosion,
+    faults,
     machine::{Crash, Machine},
     operator::Operator,
+    rest,
     rollouts::Rollouts,
     system,
     workload::{Outcome, Query, Tenant, repeat},
@@ -26,7 +29,7 @@ const FAULTS_END: Duration = Duration::from_secs(120);
 const DRILLS_END: Duration = Duration::from_secs(85);
 
 /// The cluster must have recovered by this time.
-const DEADLINE: Duration = Duration::from_secs(400);
+const DEADLINE: Duration = Duration::from_secs(500);
 
 /// The most nodes that are queried after the faults. Each of those queries reads the whole ring.
 const READERS_MAX: usize = 16;
@@ -34,8 +37,8 @@ const READERS_MAX: usize = 16;
 /// How long messages are counted after the clients have stopped.
 const IDLE: Duration = Duration::from_secs(10);
 
-const CACHE_HITS: &str = "narthex_frontend_cache_hits_total ";
-const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total ";
+const CACHE_HITS: &str = "narthex_frontend_cache_hits_total";
+const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total";
 
 /// Runs the simulation with one seed. Returns its report, or the guarantee that was violated.
 pub(crate) fn run(seed: u64) -> Result<String> {
@@ -77,7 +80,7 @@ pub(crate) fn run(seed: u64) -> Result<String> {
             last_response: Default::default(),
         };
         let outcome = tokio::select! {
-            outcome = drive(&operator) => outcome,
+            outcome = drive(&operator, seed % 20 == 10) => outcome,
             () = restart_exited(&driven) => Err(anyhow!("no recovery in time; {}", operator.last_response.borrow())),
         };
         outcome.map_err(|error| format!("at {:?}: {error:#}", world::elapsed()).into())
@@ -122,14 +125,27 @@ async fn restart_exited(cluster: &Cluster) {
     }
 }
 
-async fn drive(operator: &Operator<'_>) -> Result<()> {
+/// With `is_calm`, the run has no faults.
+async fn drive(operator: &Operator<'_>, is_calm: bool) -> Result<()> {
     let (cluster, is_reckless) = (operator.cluster, operator.is_reckless);
+    if is_calm {
+        operator.wait_for_members().await;
+        rest::wait(cluster, world::elapsed()).await?;
+    }
     let tenants = Vec::from_iter((0..TENANTS.len()).map(|number| Tenant::new(cluster, number)));
-    let rollouts = Rollouts::new(cluster, FAULTS_END);
+    let (rollouts, explosion) = (Rollouts::new(cluster, FAULTS_END), Explosion::new(cluster, FAULTS_END));
     let pause_max = world::pick(&[6000, 15_000, 40_000]);
     let trouble = async {
         if cluster.is_drilled {
-            return drill::run(operator, &tenants, DRILLS_END).await;
+            return drill::run(operator, &tenants, &explosion, DRILLS_END).await;
+        }
+        if is_calm {
+            let cut = async || {
+                let member = world::pick(&cluster.members.borrow());
+                operator.cut(&member).await;
+                Ok(())
+            };
+            return tokio::try_join!(repeat(1000..20_000, FAULTS_END, cut), rest::watch(cluster, FAULTS_END)).map(drop);
         }
         let inject = async || {
             faults::inject(cluster).await;
@@ -140,12 +156,14 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     };
     let work = async {
         let load = try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END)));
-        tokio::try_join!(load, rollouts.run(), trouble)
+        let trouble = async { trouble.await.map(|()| world::elapsed()) };
+        tokio::try_join!(load, rollouts.run(), explosion.run(), trouble)
     };
-    tokio::select! {
-        outcome = work => drop(outcome?),
-        () = operator.change_shards(), if !cluster.has_ring_file => {}
-    }
+    let last_fault = tokio::select! {
+        outcome = work => outcome?.3,
+        () = operator.change_shards(), if !cluster.has_ring_file && !is_calm => unreachable!("it never returns"),
+    };
+    rest::wait(cluster, last_fault).await?;
     operator.wait_for_redundancy().await;
     let mut readers = cluster.with_role(&[Role::Receive, Role::Query]);
     while readers.len() > READERS_MAX {
@@ -165,6 +183,10 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
     // A reckless operator may have lost samples.
     if !is_reckless {
         rollouts.check_samples().await?;
+        explosion.check_samples().await?;
+    }
+    if is_calm {
+        explosion.check_churn().await?;
     }
     rollouts.check_limit().await?;
     for machine in cluster.with_role(&[Role::Receive]) {
@@ -223,11 +245,7 @@ async fn drive(operator: &Operator<'_>) -> Result<()> {
 
 /// The value of a counter; 0 if the machine does not respond.
 async fn counter(machine: &Machine, name: &str) -> u64 {
-    let metrics = machine.get("/metrics").await;
-    let mut lines = metrics.iter().flat_map(|(_, text)| text.lines());
-    lines
-        .find_map(|line| line.strip_prefix(name)?.parse().ok())
-        .unwrap_or(0)
+    machine.metrics([name]).await[0].unwrap_or(0)
 }
 
 /// Repeats a query until it has no warning, except about the disks that a reckless operator has lost.

@@ -7,7 +7,7 @@ use loadtest::workload::wire::put_varint;
 #[derive(Clone)]
 pub(crate) struct Series {
     name: &'static str,
-    label: (&'static str, String),
+    labels: Vec<(&'static str, String)>,
     samples: Vec<(i64, f64)>,
     /// Whether each value is sent as the sum of a native histogram.
     is_histogram: bool,
@@ -17,10 +17,18 @@ impl Series {
     pub(crate) fn float(name: &'static str, label: (&'static str, String), samples: Vec<(i64, f64)>) -> Self {
         Self {
             name,
-            label,
+            labels: vec![label],
             samples,
             is_histogram: false,
         }
+    }
+
+    /// Adds a label, unless its value is empty.
+    pub(crate) fn with(mut self, name: &'static str, value: &str) -> Self {
+        self.labels
+            .extend((!value.is_empty()).then(|| (name, value.to_owned())));
+        self.labels.sort();
+        self
     }
 
     pub(crate) fn into_histograms(self) -> Self {
@@ -54,7 +62,8 @@ fn put_double(buffer: &mut Vec<u8>, number: u8, value: f64) {
 
 fn encode(series: &Series) -> Vec<u8> {
     let mut message = Vec::new();
-    for (name, value) in [("__name__", series.name), (series.label.0, &series.label.1)] {
+    let labels = series.labels.iter().map(|(name, value)| (*name, value.as_str()));
+    for (name, value) in [("__name__", series.name)].into_iter().chain(labels) {
         let mut label = Vec::new();
         put_field(&mut label, 1, name.as_bytes());
         put_field(&mut label, 2, value.as_bytes());

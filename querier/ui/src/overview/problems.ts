@@ -81,7 +81,9 @@ export function problemsOf(facts: Facts): Problem[] {
       isCritical: true,
     });
   } else if (rings.some((ring) => ring.under_replicated.length)) {
-    const fix = "Take no other node out until the repair has finished. `narthex tools ring wait` starts it now.";
+    const fix =
+      "While all members are ready, you may restart one at a time. Remove none and replace no disk until the repair " +
+      "has finished. `narthex tools ring wait` starts it now.";
     add("cluster", "Some samples are under-replicated.", fix);
   }
   const away = rings.flatMap((ring) => ring.members).filter((member) => !member.reachable && member.state !== "GONE");

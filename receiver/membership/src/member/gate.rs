@@ -2,18 +2,16 @@
 
 use super::{
     UNCHECKED,
-    redundancy::refusals::Refusals,
     tenants::{grouping::HistogramTenants, shards::Confinement, usage::Usage},
 };
 use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{
     env::Clock,
-    push::{Push, PushError, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
-use receiver::replicate::UNCERTAIN_REFUSAL;
 use std::{
     sync::{
         Arc,
@@ -21,6 +19,10 @@ use std::{
     },
     time::Duration,
 };
+use tracing_mutex::parkinglot::Mutex;
+
+/// How long after a missed write this node may count series that have ended: five minutes, and as long for late senders.
+const MISCOUNTED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
 /// last block cut.
@@ -34,11 +36,31 @@ pub(super) struct Gate {
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
     pub(super) histogram_tenants: HistogramTenants,
-    pub(super) has_ring: bool,
-    pub(super) refusals: Refusals,
+    /// The monotonic time at which this node last may have missed a stale marker.
+    missed_at: Mutex<Option<Duration>>,
 }
 
 impl Gate {
+    pub(super) fn new(ingester: Arc<Ingester>, confinement: Option<Confinement>) -> Self {
+        Self {
+            ingester,
+            shut: AtomicBool::new(false),
+            held: AtomicBool::new(false),
+            has_remote_writes: AtomicBool::new(false),
+            confinement,
+            histogram_tenants: HistogramTenants::default(),
+            missed_at: Mutex::default(),
+        }
+    }
+
+    pub(super) fn expect_missed_markers(&self, now: Duration) {
+        *self.missed_at.lock() = Some(now);
+    }
+
+    pub(super) fn may_lack_markers(&self, now: Duration) -> bool {
+        self.missed_at.lock().is_some_and(|at| now < at + MISCOUNTED_FOR)
+    }
+
     pub(super) fn is_open(&self) -> bool {
         !self.shut.load(Ordering::Acquire) && !self.held.load(Ordering::Acquire)
     }
@@ -54,32 +76,20 @@ impl Gate {
             None
         }
     }
-
-    fn store<'a>(
-        &'a self,
-        batch: &'a WriteBatch,
-        received: Timestamp,
-        fence: impl Send + 'a,
-    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        if !self.has_ring {
-            return self.ingester.push(batch, received);
-        }
-        let allowance = self.refusals.allowance(&batch.tenant);
-        let stored = self.ingester.push(batch, received);
-        Box::pin(async move {
-            let outcome = stored.await?;
-            drop(fence);
-            if outcome.has_refused_series() {
-                Box::pin(self.refusals.note(&batch.tenant, allowance)).await;
-            }
-            Ok(outcome)
-        })
-    }
 }
 
 impl Push for Gate {
     fn push<'a>(
         &'a self,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
@@ -94,14 +104,17 @@ impl Push for Gate {
         }
         // Any member may keep metadata, because readers ask all for it.
         let Some(confinement) = self.confinement.as_ref().filter(|_| !batch.series.is_empty()) else {
-            return self.store(batch, received, ());
+            return self.ingester.push_from(origin, batch, received);
         };
         self.histogram_tenants.note(batch);
         match confinement.admit(&batch.tenant) {
-            Some(fence) => self.store(batch, received, fence),
+            Some(fence) => Box::pin(async move {
+                let _fence = fence;
+                self.ingester.push_from(origin, batch, received).await
+            }),
             None => Box::pin(async move {
                 match confinement.wait_for_entry(&batch.tenant).await {
-                    true => self.push(batch, received).await,
+                    true => self.push_from(origin, batch, received).await,
                     false => refused("this member is outside the tenant's shard"),
                 }
             }),
@@ -109,13 +122,7 @@ impl Push for Gate {
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
-        let note = self.ingester.explain_refusal(tenant);
-        if !self.refusals.are_uncertain(tenant) {
-            return note;
-        }
-        Some(note.map_or(UNCERTAIN_REFUSAL.into(), |note| {
-            format!("{UNCERTAIN_REFUSAL}: {note}").into()
-        }))
+        self.ingester.explain_refusal(tenant)
     }
 }
 
@@ -133,12 +140,21 @@ impl Push for CountingSink {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let samples = batch.floats.len() + batch.histograms.len();
         self.usage
             .replicated
             .count(&batch.tenant, samples, self.clock.monotonic());
         self.gate.has_remote_writes.store(true, Ordering::Relaxed);
-        self.gate.push(batch, received)
+        self.gate.push_from(origin, batch, received)
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {

@@ -2,7 +2,7 @@
 
 mod body;
 
-use super::{Membership, buckets::bucket::Shared};
+use super::{Membership, buckets::bucket::Shared, records::disks::Versions};
 use crate::extended_limits::{AllLimits, ExtendedLimits, shared::DEFAULT};
 use axum::{
     Extension, Json, Router,
@@ -44,6 +44,8 @@ struct ChangeRequest {
     replication_factor: Option<u32>,
     tenant: Option<String>,
     limits: Option<AllLimits>,
+    /// The `until` of an earlier response to a request for a repair.
+    until: Option<Versions>,
 }
 
 async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension<BoundTenant>>) -> Json<Value> {
@@ -59,7 +61,7 @@ async fn show(State(membership): State<Arc<Membership>>, bound: Option<Extension
 pub async fn shown(membership: &Membership) -> Value {
     let mut shown = shown_members(membership).await;
     shown["incomplete"] = membership.gap(TimeRange::ALL).is_some().into();
-    shown["under_replicated"] = membership.under_replicated().into();
+    shown["under_replicated"] = membership.under_replicated(None).into();
     let unready = membership
         .unready_reason()
         .map(|reason| format!("this node is not ready: {reason}"));
@@ -243,17 +245,18 @@ async fn accept_loss(membership: &Membership) -> Response {
 
 /// Requests a repair and responds with the ring's status. Its `under_replicated` list is empty only if every member has
 /// confirmed full replication.
-async fn repair(membership: &Membership) -> Response {
+async fn repair(membership: &Membership, until: Option<Versions>) -> Response {
     if membership.is_placed() && membership.is_out() {
         return refused(
             StatusCode::CONFLICT,
             "this node is not a member of the ring: ask one that is",
         );
     }
-    match membership.request_repair().await {
-        Ok(reasons) => {
+    match membership.request_repair(until).await {
+        Ok((reasons, until)) => {
             let mut shown = shown(membership).await;
             shown["under_replicated"] = reasons.into();
+            shown["until"] = json!(until);
             Json(json!({"status": "success", "data": shown})).into_response()
         }
         Err(error) => refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
@@ -273,7 +276,7 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         return accept_loss(&membership).await;
     }
     if change == "repair" && membership.has_ring() {
-        return repair(&membership).await;
+        return repair(&membership, params.until).await;
     }
     let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
         return refused(StatusCode::CONFLICT, membership.no_group_reason());

@@ -117,7 +117,7 @@ impl Lifecycle {
             .member(self.group.id())
             .filter(|_| document.present().count() > 1);
         let moved = listed.filter(|member| !is_same_address(&member.address, &self.membership.address));
-        let cleared = self.membership.cleared.borrow();
+        let cleared = self.membership.standing.cleared.borrow();
         cleared
             .as_ref()
             .is_some_and(|cleared| moved.is_none_or(|member| cleared.as_ref() == Some(&member.address)))
@@ -127,7 +127,7 @@ impl Lifecycle {
     /// there is none and this node should.
     async fn announce(&self, others: &[String]) {
         let (zone, weight) = (self.zone.as_str(), self.weight);
-        let (mut logged, mut cleared) = (None, self.membership.cleared.subscribe());
+        let (mut logged, mut cleared) = (None, self.membership.standing.cleared.subscribe());
         loop {
             let document = self.current.document();
             let (known, address) = (document.member(self.group.id()), &self.free_address(&document));
@@ -155,7 +155,7 @@ impl Lifecycle {
                         .await
                 }
                 false => {
-                    self.membership.joining.send_replace(known.is_none());
+                    self.membership.standing.joining.send_replace(known.is_none());
                     self.group.join(others, address, zone, weight, newest_ms).await
                 }
             };
@@ -163,7 +163,7 @@ impl Lifecycle {
                 tracing::info!(epoch, address, "announced to the ring");
                 self.membership.wait_for_placement(epoch, RETRY_DELAY * 10).await;
             }
-            self.membership.joining.send_replace(false);
+            self.membership.standing.joining.send_replace(false);
             match announced {
                 Ok(_) => return,
                 // The address is taken, so this node's ring document must be outdated. Retry with a newer one, which

@@ -1,13 +1,26 @@
 //! Decides whether this node reports ready for writes: its disk must respond, and it must reach a write quorum.
+//! A restarted member first waits until its peers reach it, so that the next one may be restarted once it is ready.
 //!
 //! Orchestrators start a node, or publish its name, only once others are ready. So a node without a quorum still
 //! reports ready when being unready could keep the missing members from ever starting.
 
 use super::Membership;
 use cluster::member::is_same_address;
+use futures::future::join_all;
+use model::env::within;
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use proto::peer::{Error, Method, Topic};
 use receiver::replicate::{Link, quorum::Rule};
-use std::{collections::BTreeSet, time::Duration};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio_util::sync::CancellationToken;
 use tracing_mutex::parkinglot::Mutex;
 
 /// How long a node stays ready after losing its write quorum, for example while a connection is reopened.
@@ -23,7 +36,22 @@ const ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a peer counts as unusable after it reported that its disk is hanging.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 
+/// How long a restarted member waits for its peers to reach it, which covers a cached DNS record, and how often it asks.
+const UNREACHED_MAX: Duration = Duration::from_secs(60);
+const UNREACHED_PAUSE: Duration = Duration::from_millis(100);
+
 const DISK_HANGS: &str = "its disk does not respond";
+const UNREACHED: &str = "not all members reach it yet";
+
+/// Asks a member whether its writes reach the process with this id.
+#[derive(Serialize, Deserialize)]
+struct Reaches(u64);
+
+impl Topic for Reaches {
+    const NAME: &'static str = "reaches";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(1)).periodic();
+    type Reply = bool;
+}
 
 /// How much of the ring a node can reach at one moment. The counts are of members, or of zones if a write quorum must
 /// span zones.
@@ -66,12 +94,14 @@ impl Quorum {
 pub(super) struct Readiness {
     /// The quorum history, and the reason why the node is not ready, if any.
     quorum: Mutex<(Quorum, Option<String>)>,
+    /// Whether this member has restarted, and still waits for its peers to reach it.
+    awaits_peers: AtomicBool,
     quorum_reachable: Gauge,
     disk_hanging: Gauge,
 }
 
 impl Readiness {
-    pub(super) fn new(registry: &mut Registry) -> Self {
+    pub(super) fn new(has_restarted: bool, registry: &mut Registry) -> Self {
         let (quorum_reachable, disk_hanging) = (Gauge::default(), Gauge::default());
         let help = "1 while this node reaches enough members for a write quorum";
         registry.register("narthex_ring_write_quorum_reachable", help, quorum_reachable.clone());
@@ -79,17 +109,67 @@ impl Readiness {
         registry.register("narthex_ring_disk_hanging", help, disk_hanging.clone());
         Self {
             quorum: Mutex::default(),
+            awaits_peers: has_restarted.into(),
             quorum_reachable,
             disk_hanging,
         }
     }
 }
 
+/// Starts the background task that ends a restarted member's wait for its peers.
+pub(super) fn start(membership: &Arc<Membership>, stop: CancellationToken) {
+    if membership.readiness.awaits_peers.load(Ordering::Relaxed) {
+        let node = Arc::clone(membership);
+        let task = async move { _ = stop.run_until_cancelled(node.wait_until_reached()).await };
+        membership.env.spawn.task("ring-reach", Box::pin(task));
+    }
+}
+
 impl Membership {
+    pub(super) fn serve_reach(self: &Arc<Self>) {
+        (self.handlers).serve(self, async |node, Reaches(process)| {
+            Ok(node.replicator.reaches(process))
+        });
+    }
+
+    async fn wait_until_reached(&self) {
+        while self.read_refusal().is_some() {
+            self.env.clock.sleep(UNREACHED_PAUSE).await;
+        }
+        let (request, mut waiting) = (Reaches(self.replicator.process()), self.peer_addresses());
+        let ask = async {
+            // Members write only to owners, and one that is down cannot be waited for.
+            while self.replicator.own_placement().is_some() {
+                let peers = self.replicator.peers();
+                waiting.retain(|address| peers.iter().any(|(peer, is_up)| peer == address && *is_up));
+                let replies = join_all(waiting.iter().map(|address| self.client.call(address, &request))).await;
+                let mut replies = replies.into_iter();
+                waiting.retain(|_| !matches!(replies.next(), Some(Ok(true) | Err(Error::Unsupported))));
+                if waiting.is_empty() {
+                    return;
+                }
+                self.env.clock.sleep(UNREACHED_PAUSE).await;
+            }
+        };
+        if within(&*self.env.clock, UNREACHED_MAX, ask).await.is_none() {
+            let members = waiting.join(", ");
+            tracing::warn!(
+                members,
+                "some members do not reach this node; restart no other member until they do"
+            );
+        }
+        self.readiness.awaits_peers.store(false, Ordering::Relaxed);
+    }
+
     /// Why this node is not ready although it has started, as of the last [`Self::check_writes`].
     pub fn unready_reason(&self) -> Option<String> {
         let hangs = || self.ingester.is_disk_hanging().then_some(DISK_HANGS);
-        let reason = self.unavailable_reason().or_else(hangs).map(str::to_owned);
+        let unreached = self.readiness.awaits_peers.load(Ordering::Relaxed).then_some(UNREACHED);
+        let reason = self
+            .unavailable_reason()
+            .or_else(hangs)
+            .or(unreached)
+            .map(str::to_owned);
         reason.or_else(|| self.readiness.quorum.lock().1.clone())
     }
 

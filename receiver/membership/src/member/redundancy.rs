@@ -1,10 +1,10 @@
 //! Keeps enough copies of the samples on this node.
 
+mod machine;
 mod concern;
 mod notices;
 mod settled;
-mod undelivered;
 pub(super) mod custody;
-pub(super) mod repair;
 pub(super) mod holes;
-pub(super) mod refusals;
+pub(super) mod repair;
+pub(super) mod status;

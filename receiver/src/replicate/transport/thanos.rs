@@ -16,7 +16,7 @@ use model::{
     env::{Clock, Env, within},
     label::Labels,
     memory::{Charge, Consumer},
-    push::{Exception, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    push::{Exception, Origin, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
     verdict::{Reason, Verdict},
@@ -71,9 +71,18 @@ impl Push for MixedPeer {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(async move {
             if !self.client.is_foreign() {
-                let result = self.client.push(batch, received).await;
+                let result = self.client.push_from(origin, batch, received).await;
                 // Fall back to the Thanos protocol only if this push failed and revealed that the peer is Thanos.
                 if result.is_ok() || !self.client.is_foreign() {
                     return result;

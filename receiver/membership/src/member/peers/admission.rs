@@ -111,7 +111,7 @@ impl Check {
                 !findings.has_peers || (findings.listed.is_some() && !findings.is_here) || node.lacks_leader();
             reach = if is_lost { Reach::Search } else { Reach::Some };
             if node.admission() == Admission::Admitted {
-                node.cleared.send_replace(Some(findings.listed.clone()));
+                node.standing.cleared.send_replace(Some(findings.listed.clone()));
             }
             let Some(own) = self.lineage_within(INTERVAL).await else {
                 continue;
@@ -127,7 +127,7 @@ impl Check {
                 self.listed_at = self.listed_at.max(Some(findings.epoch));
             }
             let is_first = self.admit();
-            node.cleared.send_replace(Some(findings.listed));
+            node.standing.cleared.send_replace(Some(findings.listed));
             if is_first {
                 // Save this run and report it to peers before storing anything, so that they can recognise any earlier
                 // copy of the directory as outdated.
@@ -197,7 +197,7 @@ impl Check {
         node.ingester.set_uploads_paused(true);
         node.heartbeats.admission.send_replace(Admission::Refused);
         node.shut_out(reason);
-        node.duplicate.set(1);
+        node.standing.set_duplicate();
         let address = findings.listed.as_deref().unwrap_or(&self.home);
         match reason {
             OUTDATED => tracing::error!(

@@ -82,7 +82,7 @@ impl Membership {
             async move {
                 let is_read = READ_SERVICES.iter().any(|path| request.uri().path().starts_with(path));
                 if is_read && !node.is_placed() {
-                    let mut joining = node.joining.subscribe();
+                    let mut joining = node.standing.joining.subscribe();
                     within(&*node.env.clock, JOIN_WAIT, joining.wait_for(|joining| !joining)).await;
                 }
                 let mut response = match is_read.then(|| node.read_refusal()).flatten() {
@@ -172,7 +172,7 @@ impl MemberVerifier {
                 Some(node) if node.from_file => {
                     let is_member = node.gossip.file_name().is_some();
                     let (disks, mut identified) = (node.gossip.disks.read(), self.identified.lock());
-                    if std::mem::replace(&mut identified.file_hash, node.file_hash.get()) != identified.file_hash {
+                    if std::mem::replace(&mut identified.file_hash, node.file.hash()) != identified.file_hash {
                         identified.addresses.clear();
                     }
                     return identified.check_listed(&disks, is_member, address, identity);

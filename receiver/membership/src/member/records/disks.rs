@@ -124,26 +124,17 @@ pub(crate) struct Progress {
     /// When the member started, if that was after a crash. Any owner may lack the copies that were in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) crashed_at: Option<Timestamp>,
-    /// The stale markers that the member, and routers that report through it, recently could not deliver.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) undelivered_markers: BTreeMap<u64, Undelivered>,
     /// The [hash of the reports of missed writes and lost disks](Disks::damage) at the time when an operator requested
     /// an immediate repair.
     pub(crate) requested: Option<u64>,
     /// The missed writes and lost disks that the member's last completed upload covers, as known when that upload
     /// began.
     pub(crate) uploaded: Uploaded,
+    /// When that upload began, on the scale of the record's versions. Earlier releases do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) repaired_until: Option<Timestamp>,
     /// Whether the member's last upload attempt failed.
     pub(crate) has_failed: bool,
-}
-
-/// The stale markers that one process could not deliver.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Undelivered {
-    /// When the counts last changed.
-    pub(crate) at: Timestamp,
-    /// Their numbers, by the hash of the owner's name and the hash of the tenant.
-    pub(crate) counts: BTreeMap<u32, BTreeMap<u32, u64>>,
 }
 
 /// The writes that may lack a copy, as far as one member knows.
@@ -156,7 +147,7 @@ pub(crate) struct MissedScope {
 }
 
 impl MissedScope {
-    const TENANTS_MAX: usize = 64;
+    pub(crate) const TENANTS_MAX: usize = 64;
 
     pub(crate) fn key(tenant: &Tenant) -> u32 {
         xxh3_64(tenant.as_str().as_bytes()) as u32
@@ -181,6 +172,10 @@ pub(crate) struct Uploaded {
 
 /// Disk records, keyed by each disk's random id.
 pub(crate) type Records = BTreeMap<u64, Disk>;
+
+/// The version of each member's disk record, which is a time by that member's clock, keyed by the disk's address. A
+/// member without a record maps from its name to `None`.
+pub(crate) type Versions = BTreeMap<String, Option<i64>>;
 
 /// Returns whether the under-replicated samples recorded in [`Document::thin`] are all in the bucket, so that this
 /// record no longer applies.
@@ -344,9 +339,7 @@ impl Disks {
         current
     }
 
-    /// Returns the version of each member's disk record, keyed by the disk's address. A member without a record maps
-    /// from its name to `None`.
-    pub(crate) fn versions(&self) -> BTreeMap<String, Option<i64>> {
+    pub(crate) fn versions(&self) -> Versions {
         let version = |(name, disk): (&str, Option<&Disk>)| {
             (
                 disk.map_or(name, |disk| &disk.address).to_owned(),
@@ -375,16 +368,27 @@ impl Disks {
         }
     }
 
-    pub(crate) fn is_repair_requested(&self) -> bool {
-        let damage = Some(self.damage());
-        self.records.values().any(|disk| disk.repair.requested == damage)
+    /// Returns the open requests for a repair, each with the disk whose record has it.
+    pub(crate) fn requests(&self) -> BTreeSet<(u64, u64)> {
+        let requests = self
+            .records
+            .iter()
+            .map(|(id, disk)| Some((*id, disk.repair.requested?)));
+        requests.flatten().collect()
     }
 
     /// Returns a message for each member that has not uploaded its samples since the last missed copy or lost disk.
-    pub(crate) fn unrepaired(&self) -> Vec<String> {
-        let damage = self.damage();
+    /// Copies that were missed after `until` do not count.
+    pub(crate) fn unrepaired(&self, until: Option<&Versions>) -> Vec<String> {
+        let Uploaded { damage, lost } = self.to_upload();
+        let is_repaired = |disk: &Disk| {
+            let until = until.and_then(|until| *until.get(&disk.address)?);
+            let has_lost = lost.iter().all(|lost| disk.repair.uploaded.lost.contains(lost));
+            disk.repair.uploaded.damage == damage
+                || (has_lost && until.is_some() && disk.repair.repaired_until >= until)
+        };
         let state = |(name, disk): (&str, Option<&Disk>)| match disk {
-            Some(disk) if disk.drained || disk.repair.uploaded.damage == damage => None,
+            Some(disk) if disk.drained || is_repaired(disk) => None,
             Some(disk) if disk.repair.has_failed => {
                 Some(format!("member {} fails to upload; see its log", disk.address))
             }
@@ -562,10 +566,10 @@ mod tests {
     fn lost_disk_stops_counting_towards_data_loss_warnings_once_every_member_has_uploaded() {
         for (uploaders, is_repaired) in [(&[0, 2, 3][..], true), (&[0, 3], false)] {
             let mut disks = ring(2);
-            assert_eq!(disks.unrepaired(), [""; 0]);
+            assert_eq!(disks.unrepaired(None), [""; 0]);
             disks.publish(3, disk("b", 100, 2), 200);
             uploaders.iter().for_each(|id| upload(&mut disks, *id, 210));
-            assert_eq!(disks.unrepaired().is_empty(), is_repaired);
+            assert_eq!(disks.unrepaired(None).is_empty(), is_repaired);
             disks.publish(4, disk("c", 100, 2), 300);
             assert_eq!(warns(&disks, 150), !is_repaired);
             // Samples that were only on the two lost disks stay lost, even after all members upload.
@@ -581,10 +585,30 @@ mod tests {
             let mut reporter = disks.records[&1].clone();
             reporter.repair.missed_at = Some(missed_at);
             disks.publish(1, reporter, missed_at);
-            assert_eq!(disks.unrepaired().len(), 3);
+            assert_eq!(disks.unrepaired(None).len(), 3);
             (0..3).for_each(|id| upload(&mut disks, id, missed_at));
-            assert_eq!(disks.unrepaired(), [""; 0]);
+            assert_eq!(disks.unrepaired(None), [""; 0]);
         }
+    }
+
+    #[test]
+    fn repair_up_to_a_time_is_undone_by_a_lost_disk_but_not_by_later_reports() {
+        let mut disks = ring(2);
+        let (until, mut now) = (disks.versions(), 200);
+        for (repaired_until, unrepaired) in [(None, 3), (Some(99), 3), (Some(150), 0)] {
+            for id in 0..3 {
+                let mut disk = disks.records[&id].clone();
+                now += 1;
+                (disk.repair.missed_at, disk.repair.repaired_until) = (Some(now), repaired_until);
+                disks.publish(id, disk, now);
+            }
+            assert_eq!(
+                [Some(&until), None].map(|until| disks.unrepaired(until).len()),
+                [unrepaired, 3]
+            );
+        }
+        disks.publish(3, disk("b", 100, 2), 300);
+        assert_eq!(disks.unrepaired(Some(&until)).len(), 3);
     }
 
     #[test]

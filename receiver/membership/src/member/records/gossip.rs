@@ -73,6 +73,7 @@ pub(crate) struct Gossip {
     is_detached: AtomicBool,
     /// Whether this node's record must get a new version even if it has not changed.
     needs_version: AtomicBool,
+    has_exchanged: AtomicBool,
     /// This node's advertised address if it uses a ring file; otherwise `None`.
     file_address: Option<String>,
     pub(crate) disks: RwLock<Disks>,
@@ -109,8 +110,9 @@ impl Gossip {
             id: id.into(),
             is_detached: false.into(),
             needs_version: true.into(),
+            has_exchanged: false.into(),
             file_address,
-            saved: records.as_ref().map(|records| essentials(records, id)).into(),
+            saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             path,
             client,
@@ -120,6 +122,15 @@ impl Gossip {
 
     pub(crate) fn id(&self) -> u64 {
         self.id.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the first round of gossip has finished.
+    pub(crate) fn has_exchanged(&self) -> bool {
+        self.has_exchanged.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_exchanged(&self) {
+        self.has_exchanged.store(true, Ordering::Release);
     }
 
     /// Gives this node's disk a new random id. The old id counts as a missing disk once the new one is published.
@@ -260,7 +271,7 @@ impl Gossip {
     /// Writes the file if the records changed in a way that matters after a restart.
     pub(crate) async fn save(&self) -> anyhow::Result<()> {
         let mut saved = self.saved.lock().await;
-        let current = Some(essentials(&self.disks.read().records, self.id()));
+        let current = Some(essentials(&self.disks.read().records));
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -327,16 +338,11 @@ pub(crate) async fn fetch_history(client: &Client, document: &Arc<Document>, env
     })
 }
 
-/// The records without the versions and repair progress of live disks, which can change every second. The
-/// undelivered markers of the disk `own` stay, because their owners may return after this node has restarted.
-fn essentials(records: &Records, own: u64) -> Records {
+/// The records without the versions and repair progress of live disks, which can change every second.
+fn essentials(records: &Records) -> Records {
     let mut records = records.clone();
-    for (id, disk) in records.iter_mut().filter(|(_, disk)| disk.missing_since.is_none()) {
-        let markers = std::mem::take(&mut disk.repair).undelivered_markers;
-        disk.version = Default::default();
-        if *id == own {
-            disk.repair.undelivered_markers = markers;
-        }
+    for disk in records.values_mut().filter(|disk| disk.missing_since.is_none()) {
+        (disk.version, disk.repair) = Default::default();
     }
     records
 }
@@ -344,15 +350,6 @@ fn essentials(records: &Records, own: u64) -> Records {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_own_undelivered_markers_cause_a_save() {
-        let (before, mut disk) = (Records::from([(1, Disk::default())]), Disk::default());
-        disk.repair.undelivered_markers.entry(7).or_default();
-        let after = Records::from([(1, disk)]);
-        assert_ne!(essentials(&before, 1), essentials(&after, 1));
-        assert_eq!(essentials(&before, 2), essentials(&after, 2));
-    }
 
     #[test]
     fn fetched_records_outlast_a_change_of_limits_but_not_of_replication() {

@@ -141,9 +141,7 @@ impl Membership {
 
     /// Returns the zone that all missing disks share; see [`lost_zone`].
     pub(crate) fn lost_zone(&self) -> Option<Zone> {
-        let changed = self
-            .file_under_replicated_until
-            .load(std::sync::atomic::Ordering::Relaxed);
+        let changed = self.file.under_replicated_until();
         lost_zone(&self.gossip.disks.read().records, changed)
     }
 

@@ -60,7 +60,7 @@ impl Membership {
     /// membership or ring file changes. `at_start` is the time of the newest sample that the disk held when the process
     /// started.
     async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>) {
-        let brought = at_start.filter(|_| self.is_new);
+        let brought = at_start.filter(|_| self.standing.is_new);
         let mut changes = self.changes();
         let (mut announced, mut last_state, mut save_failed) = (None, (0, false), false);
         loop {
@@ -95,7 +95,7 @@ impl Membership {
                 };
                 self.gossip.publish(disk).await;
             }
-            let part = Some((member, self.file_hash.get()));
+            let part = Some((member, self.file.hash()));
             let limit = if announced == part { PEERS_PER_ROUND } else { usize::MAX };
             announced = part;
             let saved = self.share_disks(limit).await;
@@ -103,7 +103,7 @@ impl Membership {
                 tracing::warn!("cannot save the ring's disk records, retrying: {error:#}");
             }
             save_failed = saved.is_err();
-            self.has_gossiped.store(true, Ordering::Release);
+            self.gossip.set_exchanged();
             let missing = self.gossip.disks.read().missing().count();
             let state = (
                 missing,
@@ -135,7 +135,7 @@ impl Membership {
             ..Disk::default()
         };
         self.gossip.publish(disk).await;
-        self.is_displaced.store(true, Ordering::Release);
+        self.standing.set_displaced();
         // Errors are ignored, because the next round of gossip retries.
         let _ = self.share_disks(usize::MAX).await;
     }
@@ -193,7 +193,7 @@ impl Membership {
 
     pub(crate) fn is_out(&self) -> bool {
         match &self.current {
-            _ if self.is_displaced.load(Ordering::Acquire) => true,
+            _ if self.standing.is_displaced() => true,
             Some(current) => current.is_removed(),
             None => file::own_name(self).is_none(),
         }
@@ -205,9 +205,9 @@ impl Membership {
         loop {
             self.env.clock.sleep(INTERVAL).await;
             // A process that runs on a copy of a data directory must not report the original's disk as drained.
-            let is_own = self.admission() == Admission::Admitted || self.is_displaced.load(Ordering::Acquire);
+            let is_own = self.admission() == Admission::Admitted || self.standing.is_displaced();
             let is_due = is_own && self.gossip.own().is_some_and(|disk| !disk.drained);
-            if !is_due || !self.has_gossiped.load(Ordering::Acquire) || !self.is_out() {
+            if !is_due || !self.gossip.has_exchanged() || !self.is_out() {
                 continue;
             }
             if let Err(reason) = self.hand_over(sync_interval).await {

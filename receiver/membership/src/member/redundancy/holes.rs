@@ -1,16 +1,14 @@
-//! Decides when this member fills holes (writes that it missed) in its head, and from which peers.
-//! [`Ingester::fill_holes`] does the filling.
+//! Connects [`Ingester::fill_holes`], which fills the holes that missed writes left in the head, to the other owners.
 //!
-//! A member compares its head with its peers after it starts, and once the [notices](super::notices) of its missed
-//! writes have stopped. Crashed processes, Thanos routers and earlier releases send none, so it also does after their
-//! reports and after it was cut off. In between, it compares only the series for which it received conflicting values.
+//! The [machine](super::machine) decides when the whole head is compared. In between, a member compares only the series
+//! for which it received conflicting values.
 //!
 //! [`Ingester::fill_holes`]: ingest::Ingester::fill_holes
 
-use super::concern::Handled;
+use super::machine::{Event, PAUSE_FACTOR};
 use crate::member::Membership;
 use bytes::Bytes;
-use futures::future::{BoxFuture, join};
+use futures::future::BoxFuture;
 use ingest::{Conflicts, Replicas};
 use model::{backoff::Backoff, label::Labels, tenant::Tenant, time::Timestamp};
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
@@ -30,27 +28,8 @@ use tracing_mutex::parkinglot::Mutex;
 pub(crate) const METHOD: Method = Method::new("holes");
 pub(crate) const NEWEST_HELD: Method = Method::new("newest-held");
 
-const INTERVAL: Duration = Duration::from_millis(250);
-
-/// How long no new missed write must have been reported before this member fetches missed writes from its peers.
-const QUIET: Duration = Duration::from_secs(1);
-
-/// Length of the pause after a hole-filling pass that failed or filled nothing, as a multiple of that pass's duration.
-const PAUSE_FACTOR: u32 = 4;
-
-/// Minimum pause between passes while a member is unreachable, because every write then reports a missed replica.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(60);
-
-/// Delays before retrying a failed hole-filling pass.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
-
 /// The delay before series with conflicting values are compared, which grows while that fails.
 const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
-
-/// Maximum number of extra passes after a pass that fetched missed writes. They are needed because a router may still
-/// be skipping this member without reporting it.
-const REPEATS: u32 = 2;
-const REPEAT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Handles a peer's comparison request. The response holds this process's id, followed by the chunks that differ from
 /// the peer's.
@@ -69,53 +48,11 @@ pub(crate) async fn newest_held(node: Arc<Membership>, request: Bytes) -> Result
     }
 }
 
-/// Decides when this member next fetches the writes that it missed from its peers (a hole-filling pass). All times are
-/// monotonic.
+/// Counts the comparisons of the whole head.
 #[derive(Default)]
-struct Schedule {
-    /// The number of unreachable members when last observed.
-    away: usize,
-    /// Whether the head may have holes, because no pass has reached all members since the last missed write.
-    may_have_holes: bool,
-    due: Option<Duration>,
-    /// The time at which the last pass ended.
-    ended: Option<Duration>,
-    not_before: Duration,
-    failures: u32,
-    repeats: u32,
-}
-
-impl Schedule {
-    fn is_due(&mut self, now: Duration, (has_missed, away): (bool, usize)) -> bool {
-        self.may_have_holes |= has_missed;
-        let has_ring_changed = std::mem::replace(&mut self.away, away) != away;
-        if has_missed || (has_ring_changed && self.may_have_holes) {
-            (self.due, self.failures, self.repeats) = (Some(now + QUIET), 0, 0);
-        }
-        let has_paused = away == 0 || self.ended.is_none_or(|ended| now >= ended + OUTAGE_PAUSE);
-        self.due.is_some_and(|due| now >= due.max(self.not_before)) && has_paused
-    }
-
-    /// Records a finished pass and schedules the next. `filled` is the number of samples inserted, or `None` if the
-    /// pass failed.
-    fn record(&mut self, (began, now): (Duration, Duration), filled: Option<u64>) {
-        self.ended = Some(now);
-        self.may_have_holes = filled.is_none() || self.away > 0;
-        if filled.is_none_or(|samples| samples == 0) {
-            self.not_before = now + (now - began) * PAUSE_FACTOR;
-        }
-        self.due = match filled {
-            None => {
-                self.failures += 1;
-                Some(now + BACKOFF.delay(self.failures - 1))
-            }
-            Some(1..) if self.repeats < REPEATS => {
-                self.repeats += 1;
-                Some(now + REPEAT_PAUSE)
-            }
-            Some(_) => None,
-        };
-    }
+pub(super) struct Comparisons {
+    all: Counter,
+    failed: Counter,
 }
 
 /// A client for the other members that own this node's series, used for one hole-filling pass.
@@ -211,16 +148,13 @@ impl Membership {
         if !self.has_ring() {
             return;
         }
-        let (passes, failures) = (Counter::default(), Counter::default());
+        let comparisons = self.repair.comparisons.get_or_init(Comparisons::default);
         let help = "Comparisons of this member's head with the other members, to fill holes from missed writes";
-        registry.register("narthex_ring_fill_passes", help, passes.clone());
+        registry.register("narthex_ring_fill_passes", help, comparisons.all.clone());
         let help = "Such comparisons that were incomplete and are retried";
-        registry.register("narthex_ring_fill_failures", help, failures.clone());
+        registry.register("narthex_ring_fill_failures", help, comparisons.failed.clone());
         let node = Arc::clone(self);
-        let task = async move {
-            let work = join(node.fill_when_due(&passes, &failures), node.repair_conflicts());
-            stop.run_until_cancelled(work).await;
-        };
+        let task = async move { _ = stop.run_until_cancelled(node.repair_conflicts()).await };
         self.env.spawn.service("ring-holes", Box::pin(task));
     }
 
@@ -252,37 +186,27 @@ impl Membership {
         }
     }
 
-    async fn fill_when_due(self: &Arc<Self>, passes: &Counter, failures: &Counter) {
-        let (mut schedule, mut handled) = (Schedule::default(), Handled::new());
-        let mut was_cut_off = None;
-        loop {
-            self.env.clock.sleep(INTERVAL).await;
-            let (began, reports) = (self.monotonic(), self.reports_for_all());
-            let (away, is_cut_off) = self.unreachable_partners();
-            let has_missed = self.repair.notices.take_received()
-                || was_cut_off != Some(is_cut_off)
-                || reports.iter().any(|(disk, at)| handled.get(disk) != Some(at));
-            (handled, was_cut_off) = (reports, Some(is_cut_off));
-            if !schedule.is_due(began, (has_missed, away)) || !self.is_storing() || !self.ingester.is_ready() {
-                continue;
-            }
-            let Some(owners) = self.owners().filter(|owners| owners.quorum().is_some()) else {
-                continue;
-            };
-            let filled = self.ingester.fill_holes(owners.clone()).await;
-            let filled = owners.state.lock().failure.take().map_or(filled, Err);
-            match &filled {
-                Ok(0) => {}
-                Ok(samples) => tracing::info!(samples, "copied missed samples from other members"),
-                Err(reason) => {
-                    failures.inc();
-                    if schedule.failures == 0 {
-                        tracing::info!(reason, "cannot check all series for missed samples; retrying");
-                    }
+    /// Compares the whole head, unless that is switched off or too few owners are reachable.
+    pub(super) async fn compare(self: &Arc<Self>) -> Event {
+        let owners = self.owners().filter(|owners| owners.quorum().is_some());
+        let Some((comparisons, owners)) = self.repair.comparisons.get().zip(owners) else {
+            return Event::Compared(0);
+        };
+        let filled = self.ingester.fill_holes(owners.clone()).await;
+        let filled = owners.state.lock().failure.take().map_or(filled, Err);
+        comparisons.all.inc();
+        match filled {
+            Ok(samples) => {
+                if samples > 0 {
+                    tracing::info!(samples, "copied missed samples from other members");
                 }
+                Event::Compared(samples)
             }
-            passes.inc();
-            schedule.record((began, self.monotonic()), filled.ok());
+            Err(reason) => {
+                comparisons.failed.inc();
+                tracing::info!(reason, "cannot check all series for missed samples; retrying");
+                Event::ComparisonFailed
+            }
         }
     }
 
@@ -317,21 +241,6 @@ mod tests {
     use cluster::peers::{Destination, PeerError, Peers, client};
     use model::env::testing::TestClock;
     use receiver::ring::thanos::{Algorithm, Rings};
-
-    /// Simulates 130 seconds and returns the seconds at which passes begin. `reports` gives whether a write
-    /// was missed and the unreachable count at each second. Each pass takes one second and has the outcome `filled`.
-    fn passes(reports: impl Fn(u64) -> (bool, usize), filled: Option<u64>) -> Vec<u64> {
-        let mut schedule = Schedule::default();
-        let is_run = |second: &u64| {
-            let now = Duration::from_secs(*second);
-            let is_due = schedule.is_due(now, reports(*second));
-            if is_due {
-                schedule.record((now, now + Duration::from_secs(1)), filled);
-            }
-            is_due
-        };
-        (0..130).filter(is_run).collect()
-    }
 
     /// Fake peers that respond with process id 7 at every address except `d:1`, which never responds.
     struct OneProcess;
@@ -374,23 +283,5 @@ mod tests {
             (Some(Bytes::new()), Some(2))
         );
         assert_eq!((owners.send(2, Vec::new()).await, owners.quorum()), (None, None));
-    }
-
-    #[test]
-    fn hole_filling_starts_after_reports_settle_and_backs_off_on_failures_and_outages() {
-        assert_eq!(passes(|second| (second == 0, 0), Some(0)), [1]);
-        assert_eq!(passes(|second| (second == 0, 0), Some(9)), [1, 7, 13]);
-        assert_eq!(passes(|second| (second == 0, 0), None), [1, 6, 11, 20, 37, 70]);
-        assert_eq!(passes(|second| (second <= 40, 0), Some(0)), [41]);
-        assert_eq!(passes(|second| (second % 15 == 0, 1), Some(0)), [1, 62, 123]);
-        let returns = |second: u64| (second <= 20 && second.is_multiple_of(5), usize::from(second < 20));
-        assert_eq!(passes(returns, Some(0)), [1, 21]);
-    }
-
-    #[test]
-    fn the_return_of_another_member_causes_a_pass_only_if_the_last_one_lacked_it() {
-        let away = |seconds: std::ops::Range<u64>| move |second| (second == 0, usize::from(seconds.contains(&second)));
-        assert_eq!(passes(away(20..30), Some(0)), [1]);
-        assert_eq!(passes(away(0..30), Some(0)), [1, 31]);
     }
 }

@@ -1,57 +1,51 @@
-//! Restores redundancy after copies were missed or a disk was lost: the members concerned upload their heads early.
+//! Runs the repair: tells the [machine](super::machine) what happens, and carries out its actions.
 //!
-//! No samples move between members. Any sample that is still on one disk is then in the bucket, where it needs no
-//! further copies. Progress travels in the [disk records](crate::member::records::disks), so it needs no consensus.
+//! No samples move between members. The members concerned upload their heads early, so that any sample that is still
+//! on one disk is in the bucket, where it needs no further copies. Reports and progress travel in the
+//! [disk records](crate::member::records::disks), so they need no consensus.
 
 use super::{
     concern::Handled,
+    holes::Comparisons,
+    machine::{Action, Event, Machine, Ring},
     notices::Notices,
-    settled::{PROPAGATION, Settled},
-    undelivered::Record,
+    settled::Settled,
 };
 use crate::member::{
     Membership,
     buckets::bucket::Shared,
-    records::disks::{MissedScope, Progress, is_under_replication_repaired},
+    records::disks::{MissedScope, Progress},
 };
 use crate::settings::RingSettings;
-use cluster::{
-    document::{Document, UnderReplication},
-    member::State,
-};
-use model::{env::within, time::TimeRange};
+use cluster::document::UnderReplication;
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use model::{env::within, tenant::Tenant};
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::parkinglot::Mutex;
 
-const INTERVAL: Duration = Duration::from_millis(500);
-
-/// An automatic repair starts this long after a disk was lost, or after the last missed copy.
-const DELAY: Duration = Duration::from_secs(60);
-
-/// Minimum time between automatic repairs for missed copies, because each repair creates small blocks.
-const PERIOD_MIN: Duration = Duration::from_secs(30 * 60);
-
-/// Pause before retrying a failed repair upload.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
+const INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a shutdown waits for the copies in flight, and how often it looks.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
 const SHUTDOWN_PAUSE: Duration = Duration::from_millis(10);
 
-/// Time within which every live member is expected to publish its disk record again.
-const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
-
 /// The repair state of this process.
 pub(crate) struct Repair {
-    pub(crate) progress: Mutex<Progress>,
-    /// The ring's record of under-replicated samples when this node's last repair upload began; see
-    /// [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
-    pub(crate) uploaded_thin: Mutex<Option<UnderReplication>>,
+    pub(super) progress: Mutex<Progress>,
+    /// See [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
+    pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
+    /// The reports that the last upload covered.
+    handled: Mutex<Handled>,
     pub(super) notices: Notices,
     pub(super) settled: Settled,
-    pub(super) undelivered: Mutex<Record>,
+    /// Set if this member fills holes.
+    pub(super) comparisons: OnceLock<Comparisons>,
     under_replicated: Gauge,
 }
 
@@ -63,15 +57,16 @@ impl Repair {
         Self {
             progress: Mutex::default(),
             uploaded_thin: Mutex::default(),
+            handled: Mutex::default(),
             notices: Notices::default(),
             settled: Settled::default(),
-            undelivered: Mutex::default(),
+            comparisons: OnceLock::new(),
             under_replicated,
         }
     }
 }
 
-/// Starts the background task that watches for missed copies and uploads the head when a repair is due.
+/// Starts the background task that repairs.
 pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop: CancellationToken) {
     let (node, sync_interval) = (Arc::clone(membership), settings.store_sync_interval);
     // Report missed copies after a restart: this member missed writes while it was down, and copies that it was still
@@ -82,26 +77,95 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
         (std::mem::take(&mut state.saved.was_idle), state.saved.stopped.take())
     };
     if node.gossip.own().is_some_and(|disk| disk.quorum > 1) {
-        node.note_missed_copies(stopped);
+        node.publish_report(stopped);
         node.repair.progress.lock().crashed_at = (!was_idle).then(|| node.env.clock.now());
     }
+    let machine = Machine::new(node.gossip.disks.read().requests(), node.monotonic());
     let task = async move {
-        let work = async {
-            tokio::join!(
-                node.watch_copies(),
-                node.send_notices(),
-                node.report_undelivered(),
-                node.watch_placement(),
-                node.repair_when_due(sync_interval)
-            )
-        };
+        let repair = node.run_repair(machine, sync_interval);
+        let work = async { tokio::join!(repair, node.send_notices(), node.watch_placement()) };
         stop.run_until_cancelled(work).await;
     };
     membership.env.spawn.service("ring-repair", Box::pin(task));
 }
 
+/// The signs of writes that this member missed without being told.
+#[derive(Default, PartialEq)]
+struct Signs {
+    /// The reports of crashed processes and earlier releases, and lost disks.
+    reports: Handled,
+    is_cut_off: bool,
+}
+
 impl Membership {
-    fn note_missed_copies(&self, scope: Option<MissedScope>) {
+    async fn run_repair(self: &Arc<Self>, mut machine: Machine, sync_interval: Duration) {
+        let (mut running, mut signs) = (FuturesUnordered::new(), Signs::default());
+        loop {
+            let events = tokio::select! {
+                biased;
+                Some(event) = running.next() => vec![event],
+                () = self.env.clock.sleep(INTERVAL) => self.observe(&mut signs),
+            };
+            for action in events
+                .into_iter()
+                .flat_map(|event| machine.handle(event, self.monotonic()))
+            {
+                running.push(match action {
+                    Action::Upload(ring) => self.upload(ring, sync_interval).boxed(),
+                    Action::Compare => self.compare().boxed(),
+                });
+            }
+        }
+    }
+
+    /// Passes on the copies that this node could not deliver, and returns what the machine must know.
+    fn observe(&self, signs: &mut Signs) -> Vec<Event> {
+        let missed = self.replicator.take_missed_writes();
+        self.repair.notices.add(missed.owners);
+        if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
+            self.report_missed(missed.tenants);
+        }
+        let is_whole = self.unrepaired(None).is_empty();
+        self.repair.under_replicated.set((!is_whole).into());
+        self.repair.progress.lock().requested.take_if(|_| is_whole);
+
+        let ((unreachable, is_cut_off), reports) = (self.unreachable_partners(), self.reports_for_all());
+        let is_reported = reports.iter().any(|(disk, at)| signs.reports.get(disk) != Some(at));
+        if is_reported {
+            self.gate.expect_missed_markers(self.monotonic());
+        }
+        let has_missed = self.repair.notices.take_received() || is_reported || signs.is_cut_off != is_cut_off;
+        *signs = Signs { reports, is_cut_off };
+        let (thin, is_storing) = (
+            self.document().and_then(|document| document.thin),
+            self.is_storing() && self.ingester.is_ready(),
+        );
+        let disks = self.gossip.disks.read();
+        let ring = Ring {
+            reports: disks.to_upload(),
+            requests: disks.requests(),
+            thin,
+            unreachable,
+            is_storing,
+        };
+        Vec::from_iter(
+            has_missed
+                .then_some(Event::Missed)
+                .into_iter()
+                .chain([Event::Observed(ring)]),
+        )
+    }
+
+    /// Reports that writes of `tenants` lack a copy. A router has no disk record, so it reports through a member.
+    pub(super) fn report_missed(&self, tenants: BTreeSet<Tenant>) {
+        if self.is_out() {
+            self.repair.notices.relay(tenants);
+        } else {
+            self.publish_report(self.open_scope().and_then(|scope| scope.with(&tenants)));
+        }
+    }
+
+    fn publish_report(&self, scope: Option<MissedScope>) {
         let mut progress = self.repair.progress.lock();
         // Always increase the timestamp, even if the clock has not advanced, so that peers see a new report.
         progress.missed_at = Some(self.env.clock.now().max(progress.missed_at.map_or(0, |at| at + 1)));
@@ -111,11 +175,8 @@ impl Membership {
     /// Returns what this member has reported and not all members have repaired yet.
     fn open_scope(&self) -> Option<MissedScope> {
         let progress = self.repair.progress.lock().clone();
-        let is_published = self
-            .gossip
-            .own()
-            .is_some_and(|own| own.repair.missed_at == progress.missed_at);
-        match progress.missed_at.is_none() || (is_published && self.gossip.disks.read().unrepaired().is_empty()) {
+        let is_published = (self.gossip.own()).is_some_and(|own| own.repair.missed_at == progress.missed_at);
+        match progress.missed_at.is_none() || (is_published && self.gossip.disks.read().unrepaired(None).is_empty()) {
             true => Some(MissedScope::default()),
             false => progress.scope,
         }
@@ -144,72 +205,24 @@ impl Membership {
         within(&*self.env.clock, SHUTDOWN_WAIT, record).await;
     }
 
-    async fn watch_copies(&self) {
-        loop {
-            let missed = self.replicator.take_missed_writes();
-            if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
-                self.note_missed_copies(self.open_scope().and_then(|scope| scope.with(&missed.tenants)));
-                self.repair.notices.add(missed.owners);
+    async fn upload(&self, ring: Ring, sync_interval: Duration) -> Event {
+        let own = self.gossip.own().unwrap_or_default();
+        let began = self.env.clock.now().max(own.version);
+        let handled = self.repair.handled.lock().clone();
+        let (reports, is_concerned) = self.new_reports(&handled);
+        if (is_concerned || (ring.thin.is_some() && own.uploaded_thin != ring.thin))
+            && let Err(reason) = self.upload_early(sync_interval).await
+        {
+            if !std::mem::replace(&mut self.repair.progress.lock().has_failed, true) {
+                tracing::warn!(reason, "cannot restore the ring's redundancy yet; retrying");
             }
-            let is_under_replicated = !self.gossip.disks.read().unrepaired().is_empty();
-            self.repair.under_replicated.set(is_under_replicated.into());
-            self.env.clock.sleep(INTERVAL).await;
+            return Event::UploadFailed;
         }
-    }
-
-    async fn repair_when_due(&self, sync_interval: Duration) {
-        let (mut damage_seen, mut lost_seen) = ((0, self.monotonic()), (Vec::new(), self.monotonic()));
-        let (mut last_repair, mut seen_under_replication) = (None::<Duration>, (None, self.monotonic()));
-        let mut handled = Handled::new();
-        loop {
-            self.env.clock.sleep(INTERVAL).await;
-            let (known, is_requested) = {
-                let disks = self.gossip.disks.read();
-                (disks.to_upload(), disks.is_repair_requested())
-            };
-            let now = self.monotonic();
-            if damage_seen.0 != known.damage {
-                damage_seen = (known.damage, now);
-            }
-            if lost_seen.0 != known.lost {
-                lost_seen = (known.lost.clone(), now);
-            }
-            let thin = self.document().and_then(|document| document.thin);
-            if seen_under_replication.0 != thin {
-                seen_under_replication = (thin, now);
-            }
-            if thin.is_some() && now < seen_under_replication.1 + PROPAGATION {
-                continue;
-            }
-            let done = self.repair.progress.lock().uploaded.clone();
-            let is_lost = known.lost.iter().any(|disk| !done.lost.contains(disk)) && now >= lost_seen.1 + DELAY;
-            let is_quiet = now >= damage_seen.1 + DELAY && last_repair.is_none_or(|last| now >= last + PERIOD_MIN);
-            if known.damage == done.damage || !self.is_storing() || !(is_requested || is_lost || is_quiet) {
-                continue;
-            }
-            let (reports, is_concerned) = self.new_reports(&handled);
-            let uploads =
-                is_concerned || (thin.is_some() && self.gossip.own().and_then(|own| own.uploaded_thin) != thin);
-            let result = if uploads {
-                self.upload_early(sync_interval).await
-            } else {
-                Ok(())
-            };
-            let had_failed = std::mem::replace(&mut self.repair.progress.lock().has_failed, result.is_err());
-            match result {
-                Ok(()) => {
-                    *self.repair.uploaded_thin.lock() = thin;
-                    (self.repair.progress.lock().uploaded, handled) = (known, reports);
-                    last_repair = uploads.then_some(now).or(last_repair);
-                }
-                Err(reason) => {
-                    if !had_failed {
-                        tracing::warn!(reason, "cannot restore the ring's redundancy yet; retrying");
-                    }
-                    self.env.clock.sleep(RETRY_PAUSE).await;
-                }
-            }
-        }
+        *self.repair.handled.lock() = reports;
+        *self.repair.uploaded_thin.lock() = ring.thin;
+        let mut progress = self.repair.progress.lock();
+        (progress.uploaded, progress.repaired_until, progress.has_failed) = (ring.reports, Some(began), false);
+        Event::Uploaded
     }
 
     /// Uploads the head and waits until readers have listed the bucket.
@@ -226,60 +239,5 @@ impl Membership {
         tracing::info!(blocks = blocks.len(), "uploaded blocks early to restore redundancy");
         self.env.clock.sleep(sync_interval).await;
         Ok(())
-    }
-
-    /// Returns whether the under-replicated samples recorded in `document` are all in the bucket; see
-    /// [`is_under_replication_repaired`].
-    pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
-        is_under_replication_repaired(&self.gossip.disks.read().records, document)
-    }
-
-    /// Returns the known reasons why some samples may have fewer copies than the replication factor.
-    pub(crate) fn under_replicated(&self) -> Vec<String> {
-        let mut reasons = self.gossip.disks.read().unrepaired();
-        reasons.extend(self.gap(TimeRange::ALL));
-        reasons
-    }
-
-    /// Starts a repair now if one is needed, and returns the reasons why it is not yet safe to take another node down.
-    /// Unlike [`Self::under_replicated`], it requires a fresh report from every member.
-    pub(crate) async fn request_repair(&self) -> anyhow::Result<Vec<String>> {
-        self.share_disks(usize::MAX).await?;
-        let before = self.gossip.disks.read().versions();
-        let earlier = self.under_replicated();
-        // Each exchange makes the members renew their records once, and `before` may have the first renewal.
-        self.share_disks(usize::MAX).await?;
-        self.env.clock.sleep(HEARTBEAT_WAIT).await;
-        self.share_disks(usize::MAX).await?;
-        let after = self.gossip.disks.read().versions();
-        let silent = after
-            .iter()
-            .filter(|(name, version)| before.get(*name) >= Some(version) || version.is_none());
-        let mut reasons: Vec<_> = silent
-            .map(|(name, _)| format!("member {name} does not report its disk"))
-            .collect();
-        let document = self.document();
-        let changing = document.iter().flat_map(|document| document.present());
-        let changing = changing.filter(|member| member.state != State::Active);
-        reasons.extend(changing.map(|member| format!("member {} is {}", member.address, member.state)));
-        let (copies, nodes) = self.copies_and_nodes();
-        // The number of Raft voters is odd, so fewer than three means a single voter. Losing it would block all ring
-        // changes.
-        if nodes >= 3 && self.group.as_ref().is_some_and(|group| group.status().voters.len() < 3) {
-            reasons.push("the ring has fewer than three voters".to_owned());
-        }
-        if nodes < copies || after.is_empty() {
-            reasons.push(format!("the ring has {nodes} active members for {copies} copies"));
-        }
-        // Request a repair only if all members are present. Otherwise each new write would miss a replica and need
-        // another repair.
-        if reasons.is_empty() {
-            let damage = self.gossip.disks.read().damage();
-            self.repair.progress.lock().requested = Some(damage);
-        }
-        reasons.extend(self.under_replicated());
-        // Report success only if the repair had already finished before the wait above. Members persist the repair's
-        // result with their next heartbeat, and a power loss before then would lose that result.
-        Ok(if reasons.is_empty() { earlier } else { reasons })
     }
 }

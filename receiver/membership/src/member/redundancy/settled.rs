@@ -3,14 +3,12 @@
 //! Only for those does the agreement of the other owners show that the ring refused this member's value. An older one
 //! may have been acknowledged together with a former owner.
 
+use super::machine::PROPAGATION;
 use crate::member::Membership;
 use model::time::Timestamp;
 use receiver::ring::Placement;
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 use tracing_mutex::parkinglot::Mutex;
-
-/// Time within which every writer is assumed to have learned of a ring change.
-pub(super) const PROPAGATION: Duration = Duration::from_secs(2);
 
 /// A placement, and a time after which all samples on this member were stored under it.
 pub(super) type Settled = Mutex<Option<(Arc<Placement>, Timestamp)>>;
@@ -36,7 +34,12 @@ impl Membership {
                         self.ingester.newest().unwrap_or(Timestamp::MIN)
                     }
                 };
-                *self.repair.settled.lock() = Some((placement, after));
+                let nodes = placement.nodes().len();
+                let before = self.repair.settled.lock().replace((placement, after));
+                // Series may return to this member, whose stale markers went to the one that has left.
+                if before.is_some_and(|(before, _)| before.nodes().len() > nodes) {
+                    self.gate.expect_missed_markers(self.monotonic());
+                }
                 let mut state = self.heartbeats.state.lock();
                 state.saved.settled = layout.zip(Some(after));
                 state.is_dirty |= state.saved.settled != saved;

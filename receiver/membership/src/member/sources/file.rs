@@ -14,6 +14,7 @@ use config::{
 };
 use ingest::TenantLabels;
 use model::{env::Env, time::Timestamp};
+use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use receiver::ring::{
     NodeIndex, Placement,
     thanos::{
@@ -23,7 +24,10 @@ use receiver::ring::{
 };
 use std::{
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 use storage::file;
 use tracing_mutex::parkinglot::Mutex;
@@ -33,6 +37,43 @@ pub(crate) const CHANGE_TIME_FILE: &str = "ring-file-since";
 
 /// The address of a router without a disk. It never stores samples, even if the file lists an address that leads to it.
 pub const STATELESS_ADDRESS: &str = "stateless-router.invalid:10901";
+
+/// What this node knows about its ring file.
+pub(crate) struct RingFile {
+    /// The hash of the file in use, computed as Thanos does.
+    hash: Gauge,
+    /// An address in the file that leads to this node, other than the advertised one.
+    alias: Mutex<Option<String>>,
+    under_replicated_until: AtomicI64,
+}
+
+impl RingFile {
+    pub(crate) fn new(settings: &RingSettings, registry: &mut Registry) -> Self {
+        let hash = Gauge::default();
+        if settings.ring_file.is_some() {
+            let help = "Hash of the ring file in use; equal to Thanos's thanos_receive_config_hash";
+            registry.register("narthex_ring_file_hash", help, hash.clone());
+        }
+        Self {
+            hash,
+            alias: Mutex::default(),
+            under_replicated_until: AtomicI64::new(Timestamp::MIN),
+        }
+    }
+
+    pub(crate) fn hash(&self) -> i64 {
+        self.hash.get()
+    }
+
+    pub(crate) fn alias(&self) -> Option<String> {
+        self.alias.lock().clone()
+    }
+
+    /// Returns the time before which samples may have fewer replicas than the file specifies, because it changed.
+    pub(crate) fn under_replicated_until(&self) -> Timestamp {
+        self.under_replicated_until.load(Ordering::Relaxed)
+    }
+}
 
 /// Ring settings that come from flags rather than from the file.
 #[derive(Clone, Copy)]
@@ -180,7 +221,7 @@ fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_p
     let copies = rings.replication_factor();
     membership.ingester.set_tenant_labels(rings.labels_by_tenant());
     // The hash has 48 bits, so it fits in the gauge.
-    membership.file_hash.set(config_hash(text) as i64);
+    membership.file.hash.set(config_hash(text) as i64);
     let own = rings.nodes().iter().position(|node| node.address == membership.address);
     if own.is_none() {
         tracing::warn!(
@@ -195,10 +236,11 @@ fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_p
         let is_kept = |old: &receiver::ring::Node| rings.nodes().iter().any(|node| node.address == old.address);
         before.nodes().len() >= copies && before.nodes().iter().all(is_kept)
     });
-    let unchanged = only_adds.then(|| membership.file_under_replicated_until.load(Ordering::Relaxed));
+    let unchanged = only_adds.then(|| membership.file.under_replicated_until());
     let under_replicated_until = under_replicated_until(&membership.env, marker_path, &ring, unchanged);
     membership
-        .file_under_replicated_until
+        .file
+        .under_replicated_until
         .store(under_replicated_until, Ordering::Relaxed);
     let members = rings.nodes().iter().map(|node| node.address.clone()).collect();
     membership
@@ -215,7 +257,7 @@ fn install_placement(membership: &Membership, rings: Rings, text: &str, marker_p
 
 /// The address under which the ring file lists this node.
 pub(crate) fn own_name(membership: &Membership) -> Option<String> {
-    listed_as(membership, membership.alias.lock().as_ref())
+    listed_as(membership, membership.file.alias.lock().as_ref())
 }
 
 fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> {
@@ -227,7 +269,7 @@ fn listed_as(membership: &Membership, alias: Option<&String>) -> Option<String> 
 /// Enables writes if the ring file lists this node and disables them otherwise, since readers query only listed nodes.
 /// `found` is a newly discovered second address of this node, if any.
 pub(crate) fn admit(membership: &Membership, found: Option<String>) {
-    let mut alias = membership.alias.lock();
+    let mut alias = membership.file.alias.lock();
     if found.is_some() && membership.address != STATELESS_ADDRESS {
         *alias = found;
     }

@@ -37,7 +37,7 @@ impl Membership {
             Some(id) => vec![format!("{MEMBER}{id}")],
             None => {
                 let names = [format!("{DISK}{:016x}", self.gossip.id()), self.address.clone()];
-                names.into_iter().chain(self.alias.lock().clone()).collect()
+                names.into_iter().chain(self.file.alias()).collect()
             }
         }
     }

@@ -56,7 +56,7 @@ impl Membership {
     }
 
     fn known_grouping(&self) -> Option<Grouping> {
-        let is_founding = self.is_new && self.id().is_some() && self.founder() == self.id();
+        let is_founding = self.standing.is_new && self.id().is_some() && self.founder() == self.id();
         let disks = self.gossip.disks.read();
         let published = disks.records.values().filter_map(|disk| disk.grouping.as_ref()).min();
         published

@@ -1,0 +1,130 @@
+//! Makes the owners of a series agree at a series limit.
+//!
+//! Owners count different series, so one may admit what another refuses. The admission prevails: an owner that refused
+//! is sent the series once more, as [`Origin::Admitted`]. A series is refused for good if a write quorum has refused it
+//! and no replica has admitted it, or if it lacks a quorum even after the second attempt.
+
+use super::{Round, reference_for};
+use crate::{
+    replicate::{catalog::EntryRef, part::Part, view::Replica},
+    ring::NodeIndex,
+};
+use model::{
+    push::{Exception, Origin, SampleKind, WriteOutcome},
+    verdict::{Reason, Verdict},
+};
+use proto::grpc::push_client::BY_LABELS;
+use std::{collections::BTreeSet, mem, time::Duration};
+
+const REFUSED: Verdict = Verdict::Rejected(Reason::SeriesLimit);
+
+/// How long after a change of the ring new owners are told which series have moved to them.
+const MOVING: Duration = Duration::from_secs(10 * 60);
+
+/// The refusals of one batch's series.
+#[derive(Default)]
+pub(super) struct Refusals {
+    /// The series that each response refused, until their node is asked again.
+    first: Vec<(NodeIndex, Vec<u32>)>,
+    all: BTreeSet<u32>,
+    is_explained: bool,
+}
+
+impl Refusals {
+    #[inline]
+    pub(super) fn exist(&self) -> bool {
+        !self.all.is_empty()
+    }
+}
+
+impl Round<'_> {
+    /// Puts the series whose owners have all changed into parts of their own. No owner could vouch for them otherwise.
+    pub(super) fn separate_moved(&self, parts: &mut Vec<Part>) {
+        if self.view.version == 0 || self.shared.env.clock.monotonic() >= self.view.since + MOVING {
+            return;
+        }
+        let has_moved = |entry: EntryRef<'_>| {
+            let holds = |node: NodeIndex| reference_for(self.view, &self.session_epochs, node, &entry).is_some();
+            !self.placement.owners(entry.hash).iter().any(|owner| holds(*owner))
+                && (0..self.view.replicas.len() as NodeIndex).any(holds)
+        };
+        let moved = self.identities.select(&self.shared.catalog, has_moved);
+        if !moved.is_empty() {
+            let is_moved = |index: &u32| moved.binary_search(index).is_ok();
+            let separate = |part: &mut Part| Part::labelled(part.node, Origin::Moved, part.take(is_moved));
+            let separated = Vec::from_iter(parts.iter_mut().map(separate));
+            parts.extend(separated);
+            parts.retain(|part| !part.series.is_empty());
+        }
+    }
+
+    /// Records a response to `part` in which a limit refused samples. `outcome` uses the indices of the whole batch.
+    #[cold]
+    pub(super) fn record_refusals(&mut self, part: &Part, outcome: &mut WriteOutcome) {
+        // A series that has a reference is stored, and only its histograms were too large.
+        let stored = BTreeSet::from_iter(outcome.refs.iter().map(|(index, _)| index));
+        let limited = outcome.exceptions.iter().filter(|one| one.verdict == REFUSED);
+        let limited = BTreeSet::from_iter(limited.map(|one| one.series));
+        let sent = part.series.iter().zip(&part.numbers);
+        let new = sent.filter(|(index, number)| **number == BY_LABELS && !stored.contains(index));
+        let refused = BTreeSet::from_iter(new.map(|(index, _)| *index).filter(|index| limited.contains(index)));
+        outcome.exceptions.retain(|one| !refused.contains(&one.series));
+        let (refused, judged): (Vec<u32>, Vec<u32>) = part.series.iter().partition(|index| refused.contains(index));
+        self.ballot.add_verdicts(&judged, outcome);
+        refused.iter().for_each(|index| self.ballot.add_refusal(*index));
+        self.refusals.all.extend(&refused);
+        if part.origin == Origin::New {
+            self.refusals.first.push((part.node, refused));
+        }
+        let note = match &self.view.replicas[usize::from(part.node)] {
+            Replica::Local => self.shared.local.explain_refusal(&self.batch.tenant),
+            Replica::Remote(peer) => peer.explain_refusal(&self.batch.tenant),
+        };
+        // A member of an earlier release gives no explanation, which must not erase that of another.
+        if note.is_some() || !self.refusals.is_explained {
+            self.refusals.is_explained = note.is_some();
+            self.shared.notes.set(&self.batch.tenant, note.as_deref());
+        }
+    }
+
+    /// Resends the refused series that another replica has admitted, and refuses those for good that none will.
+    pub(super) fn settle_refusals(&mut self) {
+        for (node, mut series) in mem::take(&mut self.refusals.first) {
+            let admitted = Vec::from_iter(series.extract_if(.., |index| self.ballot.is_admitted(*index)));
+            self.refusals.first.push((node, series));
+            if !admitted.is_empty() {
+                admitted.iter().for_each(|index| self.ballot.withdraw_refusal(*index));
+                self.launch(Part::labelled(node, Origin::Admitted, admitted));
+            }
+        }
+        let waits = !self.is_hedged && self.in_flight.keys().any(|node| self.availability.is_prompt(*node));
+        for &index in &self.refusals.all {
+            let may_be_admitted = self.ballot.is_admitted(index) || (waits && self.ballot.is_pending(index));
+            if !may_be_admitted && self.ballot.may_refuse(index) {
+                self.ballot.set_refused(index);
+            }
+        }
+    }
+
+    /// Adds a rejection for each sample of the series that are refused for good.
+    pub(super) fn add_refused_samples(&self, outcome: &mut WriteOutcome) {
+        if !self.refusals.exist() {
+            return;
+        }
+        for series in self.ballot.refused() {
+            let kinds = [
+                (SampleKind::Float, REFUSED),
+                (SampleKind::Histogram, REFUSED),
+                (SampleKind::Exemplar, Verdict::Rejected(Reason::InvalidExemplar)),
+            ];
+            for ((kind, verdict), samples) in kinds.into_iter().zip(self.batch.columns(series as usize)) {
+                outcome.exceptions.extend(samples.map(|sample| Exception {
+                    series,
+                    sample: sample as u32,
+                    kind,
+                    verdict,
+                }));
+            }
+        }
+    }
+}
