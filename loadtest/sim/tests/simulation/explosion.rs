@@ -33,12 +33,17 @@ const SERIES: u64 = 3 * EXPLODING_SERIES_MAX;
 const GROWTH: u64 = 40;
 const LIFETIME: Duration = Duration::from_secs(25);
 
+/// The most scrapes in a row that may exceed twice the limit. Each pause allows one.
+const EXCESSES_MAX: u64 = 3;
+
 pub(crate) struct Explosion<'a> {
     cluster: &'a Cluster,
     faults_end: Duration,
     shape: &'static [(&'static str, &'static str)],
     /// The acknowledged samples of `rpc_count` in the series that must never be refused.
     acknowledged: Cell<u64>,
+    /// How many scrapes in a row have exceeded twice the limit.
+    excesses: Cell<u64>,
 }
 
 impl<'a> Explosion<'a> {
@@ -50,6 +55,7 @@ impl<'a> Explosion<'a> {
                 COUNTER
             },
             acknowledged: Cell::new(0),
+            excesses: Cell::new(0),
             cluster,
             faults_end,
         }
@@ -71,7 +77,7 @@ impl<'a> Explosion<'a> {
     pub(crate) async fn run(&self) -> Result<()> {
         let (size, mut pods) = (self.shape.len() as u64, 0..PODS);
         // The time at which each scrape's users first appeared.
-        let (mut births, mut previous) = (Vec::new(), world::now());
+        let mut births = Vec::new();
         while world::elapsed() < self.faults_end {
             let (now, disruptions) = (world::now(), disruptions());
             let mut ended = pods.start..pods.start;
@@ -98,12 +104,10 @@ impl<'a> Explosion<'a> {
                 let (end, step) = (births.len() as u64, GROWTH / size);
                 let users = (end - alive.min(SERIES / GROWTH)) * step..end * step;
                 self.explode(users, now).await?;
-                // After a pause, series resume beside those that have taken their room, until the next scrape.
-                if now - previous < 4 * world::MINUTE && world::percent(20) {
+                if self.excesses.get() > 0 || world::percent(20) {
                     self.check_scrape(now, disruptions).await?;
                 }
             }
-            previous = now;
             world::sleep_ms(500..2500).await;
         }
         Ok(())
@@ -141,10 +145,14 @@ impl<'a> Explosion<'a> {
         world::trace("explosion_checked", stored);
         // On up to twelve members, twice the limit covers the margins for uneven hashing. Owners may disagree on the
         // series that one scrape adds.
-        let bound = 2 * EXPLODING_SERIES_MAX + GROWTH;
+        let exceeds = stored > 2 * EXPLODING_SERIES_MAX + GROWTH && self.cluster.receivers.len() <= 13;
+        self.excesses.update(|count| if exceeds { count + 1 } else { 0 });
+        world::add("explosion_excesses", exceeds.into());
+        // After a pause of the sender or of an owner, series resume beside those that have taken their room. The excess
+        // is closed during the next scrape.
         ensure!(
-            stored <= bound || self.cluster.receivers.len() > 13,
-            "{stored} series exceed twice the limit"
+            self.excesses.get() <= EXCESSES_MAX,
+            "{stored} series stay beyond twice the limit"
         );
         // A crash can lose the record of the last second's refusals.
         let may_be_partial = body.get("warnings").is_some() || disruptions() != disruptions_before;
