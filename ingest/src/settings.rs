@@ -112,7 +112,14 @@ pub trait Ownership: Send + Sync {
 
     /// Returns how many of a tenant's series this node may hold in place of their owners, if that is limited.
     fn stand_ins_max(&self, tenant: &Tenant) -> Option<u64>;
+
+    /// Returns the factor by which series that other members have admitted may exceed a tenant's limits.
+    fn headroom(&self) -> f64 {
+        HEADROOM
+    }
 }
+
+pub(crate) const HEADROOM: f64 = 2.0;
 
 /// Returns a tenant's own limit, if it has one.
 type TenantSeries = dyn Fn(&Tenant) -> Option<u64> + Send + Sync;

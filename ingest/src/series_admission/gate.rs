@@ -17,7 +17,7 @@ use crate::{
         index::Index,
     },
     lock::MutexGuard,
-    settings::{IngestSettings, SelectorLimit},
+    settings::{HEADROOM, IngestSettings, Ownership, SelectorLimit},
 };
 use counts::Freshness;
 use model::{
@@ -54,7 +54,7 @@ pub(crate) struct NewBatch<'a> {
     /// The time of the batch's newest sample, and how far the tenant's samples are behind the clock.
     pub(crate) newest: Timestamp,
     pub(crate) delay_ms: i64,
-    /// Series that other members have admitted may fill twice the tenant's limits.
+    /// Series that other members have admitted get [headroom](crate::Ownership::headroom) beyond the tenant's limits.
     pub(crate) origin: Origin,
 }
 
@@ -147,7 +147,11 @@ impl<'a> Gate<'a> {
         (head, settings, clock): (&'a Head, &'a IngestSettings, &dyn Clock),
         batch: NewBatch<'a>,
     ) -> Self {
-        let scaled = |max: u64| max.saturating_mul(if batch.origin == Origin::New { 1 } else { 2 });
+        let headroom = match batch.origin {
+            Origin::New => 1.0,
+            _ => settings.ownership().map_or(HEADROOM, Ownership::headroom),
+        };
+        let scaled = |max: u64| max.max((max as f64 * headroom) as u64);
         let (limit, process_limit) = (scaled(settings.tenant_series_max(batch.tenant)), settings.series_max());
         let mut selectors = settings.selector_limits(batch.tenant);
         selectors
@@ -215,7 +219,7 @@ impl<'a> Gate<'a> {
         let is_clear = self.selectors.is_empty()
             && !self.may_be_retry
             && self.batch.origin != Origin::Moved
-            && (self.series + all <= self.limit || self.batch.newest >= self.active_from())
+            && self.series + all <= self.limit
             && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
             && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
             && self.own().churn(window) + all <= churn_max / 2

@@ -94,8 +94,8 @@ impl Counted {
 /// The series to close next, so that a large pair is not listed for each batch.
 #[derive(Debug)]
 pub(super) struct Listed {
-    /// The limit, the pair and the tenant's census that the list was made for.
-    pub(super) key: (Limit, Pair, u64),
+    /// The limit, the pair if any, and the tenant's census that the list was made for.
+    pub(super) key: (Limit, Option<Pair>, u64),
     pub(super) series: Vec<Closable>,
 }
 

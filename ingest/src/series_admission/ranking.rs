@@ -57,7 +57,7 @@ pub(super) enum Standing {
     Young(Timestamp),
 }
 
-/// A pair with enough young series to lead.
+/// A pair with enough series to lead.
 pub(super) struct Leader {
     pub(super) pair: Pair,
     pub(super) tenant: u32,
@@ -85,6 +85,7 @@ pub(super) struct Closable {
 
 pub(super) struct Ranking {
     young: HashMap<Pair, f64>,
+    established: HashMap<Pair, f64>,
     leaders: Vec<Leader>,
     lead: f64,
     /// The number of series that each sampled one stands for.
@@ -101,6 +102,7 @@ impl Ranking {
         let total = slots.map_or((head.shards().len() * SHARD_SLOTS) as u64, RoaringBitmap::len);
         let (size, index) = (total.min(SAMPLE_MAX), head.index.read());
         let (mut counted, mut sampled) = (0.0, BTreeMap::<(Pair, u32), Vec<u32>>::new());
+        let (mut young, mut established) = (HashMap::new(), HashMap::new());
         let weight = total as f64 / size as f64;
         for stratum in 0..size {
             // Vary the offset within each equal part of the list, because requests repeat their metrics periodically.
@@ -109,30 +111,25 @@ impl Ranking {
             let slot = slots.and_then(|slots| slots.select(rank)).unwrap_or(rank);
             let read =
                 |shard: &mut Shard, row| Some((shard.series(row, index.number(slot))?.tenant, standing(shard, row)));
-            match head.with(slot, read).flatten() {
+            let (tenant, counts) = match head.with(slot, read).flatten() {
                 None | Some((_, Standing::Uncounted)) => continue,
-                Some((_, Standing::Established)) => {}
-                Some((tenant, Standing::Young(_))) => {
-                    let pair = Pair::new(tenant, index.value(slot, JOB), index.value(slot, METRIC_NAME));
-                    sampled.entry((pair, tenant)).or_default().push(slot);
-                }
-            }
+                Some((tenant, Standing::Established)) => (tenant, &mut established),
+                Some((tenant, Standing::Young(_))) => (tenant, &mut young),
+            };
+            let pair = Pair::new(tenant, index.value(slot, JOB), index.value(slot, METRIC_NAME));
+            *counts.entry(pair).or_default() += weight;
+            sampled.entry((pair, tenant)).or_default().push(slot);
             counted += weight;
         }
-        let (lead, estimate) = (LEAD_MIN.max(counted * LEAD_PART), |slots: &[u32]| {
-            slots.len() as f64 * weight
-        });
-        let young = sampled
-            .iter()
-            .map(|((pair, _), slots)| (*pair, estimate(slots)))
-            .collect();
-        sampled.retain(|_, slots| estimate(slots) > lead);
+        let lead = LEAD_MIN.max(counted * LEAD_PART);
+        sampled.retain(|_, slots| slots.len() as f64 * weight > lead);
         let leaders = sampled
             .into_iter()
             .map(|((pair, tenant), slots)| Leader { pair, tenant, slots });
         Self {
             leaders: leaders.collect(),
             young,
+            established,
             lead,
             weight,
         }
@@ -142,33 +139,51 @@ impl Ranking {
         self.young.get(&pair).copied().unwrap_or(0.0)
     }
 
-    /// Records that a pair has gained or lost young series.
-    pub(super) fn add(&mut self, pair: Pair, series: f64) {
-        *self.young.entry(pair).or_default() += series;
+    pub(super) fn count_admitted(&mut self, pair: Pair, series: u64) {
+        *self.young.entry(pair).or_default() += series as f64;
     }
 
-    /// Records that a pair has no series left to close.
-    pub(super) fn remove(&mut self, pair: Pair) {
-        self.young.remove(&pair);
+    /// Records that a pair has lost young series, or with 0 that it has none left.
+    pub(super) fn count_closed(&mut self, pair: Pair, series: usize) {
+        let young = self.young.entry(pair).or_default();
+        *young = if series == 0 {
+            0.0
+        } else {
+            (*young - series as f64).max(0.0)
+        };
     }
 
-    /// Returns the largest pair, if it leads `rival`, or a pair without series.
+    pub(super) fn has_young(&self) -> bool {
+        self.young.values().any(|series| *series > 0.0)
+    }
+
+    /// Returns the pair with the most young series, if those outnumber all series of `rival`. So an explosion takes no
+    /// room from others once it is established.
     pub(super) fn leader_over(&self, rival: Option<Pair>) -> Option<&Leader> {
         let size = |leader: &Leader| self.young(leader.pair);
         let largest = self
             .leaders
             .iter()
             .max_by(|one, other| size(one).total_cmp(&size(other)))?;
-        let (ahead, behind) = (size(largest), rival.map_or(0.0, |rival| self.young(rival)));
+        let (ahead, behind) = (
+            size(largest),
+            rival.map_or(0.0, |rival| {
+                self.young(rival) + self.established.get(&rival).unwrap_or(&0.0)
+            }),
+        );
         // Three standard deviations of the estimated difference.
         let error = 3.0 * ((ahead + behind) * (self.weight - 1.0)).sqrt();
         (ahead > behind + self.lead + error).then_some(largest)
     }
 
-    /// Returns the leader for `pair`, if it is the largest or close to it.
+    /// Returns the leader for `pair`, if no other leads it.
     pub(super) fn leading(&self, pair: Pair) -> Option<&Leader> {
-        let leader = self.leaders.iter().find(|leader| leader.pair == pair);
-        leader.filter(|_| self.leader_over(Some(pair)).is_none())
+        self.leader(Some(pair))
+            .filter(|_| self.leader_over(Some(pair)).is_none())
+    }
+
+    pub(super) fn leader(&self, pair: Option<Pair>) -> Option<&Leader> {
+        self.leaders.iter().find(|leader| Some(leader.pair) == pair)
     }
 }
 
@@ -190,13 +205,8 @@ impl Leader {
         }
     }
 
-    /// Lists the pair's youngest series that also match `selector`.
-    pub(super) fn list(
-        &self,
-        head: &Head,
-        selector: &[Matcher],
-        standing: impl Fn(&Shard, usize) -> Standing,
-    ) -> Vec<Closable> {
+    /// Returns the slots of the pair's series that also match `selector`.
+    pub(super) fn find(&self, head: &Head, selector: &[Matcher]) -> RoaringBitmap {
         let (tenant, job, family) = {
             let index = head.index.read();
             let value = |name| index.value(self.slots[0], name).unwrap_or_default();
@@ -213,27 +223,32 @@ impl Leader {
             let matchers = [&[Matcher::equal(METRIC_NAME, &metric), job.clone()], selector].concat();
             slots |= head.find(&tenant, &matchers).exact(head).0;
         }
-        let mut times = Vec::new();
-        let slots = head.filter(&slots, |shard, row| match standing(shard, row) {
-            Standing::Young(began) => {
-                times.push(began);
-                true
-            }
-            Standing::Uncounted | Standing::Established => false,
-        });
-        let mut young = Vec::from_iter(times.into_iter().zip(slots));
-        young.sort_unstable();
-        let oldest = young
-            .get(young.len().saturating_sub(LISTED_MAX))
-            .map_or(0, |(began, _)| *began);
-        let (index, mut units) = (head.index.read(), HashMap::new());
-        let closable = |(began, slot)| {
-            let hash = group_of(index.texts(slot)).unwrap_or_else(|| hash_of(index.texts(slot)));
-            let (unit, number) = ((*units.entry(hash).or_insert(began), hash), index.number(slot));
-            Closable { unit, number, slot }
-        };
-        let mut listed = Vec::from_iter(young.into_iter().filter(|(began, _)| *began >= oldest).map(closable));
-        listed.sort_unstable();
-        listed
+        slots
     }
+}
+
+/// Lists the youngest series among `slots`.
+pub(super) fn list(head: &Head, slots: &RoaringBitmap, standing: impl Fn(&Shard, usize) -> Standing) -> Vec<Closable> {
+    let mut times = Vec::new();
+    let slots = head.filter(slots, |shard, row| match standing(shard, row) {
+        Standing::Young(began) => {
+            times.push(began);
+            true
+        }
+        Standing::Uncounted | Standing::Established => false,
+    });
+    let mut young = Vec::from_iter(times.into_iter().zip(slots));
+    young.sort_unstable();
+    let oldest = young
+        .get(young.len().saturating_sub(LISTED_MAX))
+        .map_or(0, |(began, _)| *began);
+    let (index, mut units) = (head.index.read(), HashMap::new());
+    let closable = |(began, slot)| {
+        let hash = group_of(index.texts(slot)).unwrap_or_else(|| hash_of(index.texts(slot)));
+        let (unit, number) = ((*units.entry(hash).or_insert(began), hash), index.number(slot));
+        Closable { unit, number, slot }
+    };
+    let mut listed = Vec::from_iter(young.into_iter().filter(|(began, _)| *began >= oldest).map(closable));
+    listed.sort_unstable();
+    listed
 }

@@ -88,6 +88,37 @@ async fn established_series_are_never_closed_even_after_a_cut_and_a_power_loss()
 }
 
 #[tokio::test(start_paused = true)]
+async fn established_explosion_takes_no_room_from_others_and_is_still_named() {
+    let node = Node::with_limit(1000).await;
+    for _ in 0..16 {
+        node.send("a", 0..800, users).await;
+        node.wait(4 * MINUTE);
+    }
+    let keys = |number| labelled("cache_hits", "key", number);
+    assert_eq!(node.send("a", 0..200, keys).await, 200);
+    assert_eq!(node.send("a", 0..3000, users).await, 800);
+    node.assert_says("a", &["\"requests\""]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_that_no_pair_dominates_is_closed_down_to_the_limit_also_beside_current_samples() {
+    let (node, current) = (Node::with_limit(1000).await, [(NOW, 1.0)]);
+    let late = [(NOW - 90 * 60_000, 1.0)];
+    for first in (0..4000).step_by(100) {
+        let backlog = (first..first + 100).map(|number| (singles(number), &late[..]));
+        node.push(
+            "a",
+            &Vec::from_iter([(pods(0), &current[..])].into_iter().chain(backlog)),
+        )
+        .await;
+    }
+    node.send("a", 0..4000, singles).await;
+    node.wait(MINUTE);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(node.active("a"), 1000);
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_jobs_keep_the_metric_that_explodes_in_one() {
     let node = Node::with_limit(1000).await;
     assert_eq!(node.send("a", 0..3000, users).await, 1000);

@@ -138,11 +138,7 @@ impl LimitBook {
         ring.map_or(limit, |ring| {
             let fraction = ring.replicator.share_of(tenant);
             let part = share::part_of(limit, fraction, ring.group_size(tenant));
-            // Series whose stale markers this node missed still count here, beside those that replaced them.
-            let doubled = ring
-                .may_lack_markers()
-                .then_some((2.0 * limit as f64 * fraction) as u64);
-            part.max(doubled.unwrap_or(0))
+            part.max((limit as f64 * fraction * share::allowance(ring)) as u64)
         })
     }
 

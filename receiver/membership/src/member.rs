@@ -178,7 +178,7 @@ impl Membership {
         };
         gate.held.store(had_peers, Ordering::Release);
         if had_peers {
-            gate.expect_missed_markers(env.clock.monotonic());
+            gate.expect_miscount(env.clock.monotonic());
         }
         let admission = if had_peers {
             Admission::Pending
@@ -419,9 +419,9 @@ impl Membership {
         })
     }
 
-    /// Returns whether this node may count series whose stale markers it missed.
-    pub(crate) fn may_lack_markers(&self) -> bool {
-        self.gate.may_lack_markers(self.monotonic())
+    /// Returns whether this node may count series that have ended, or take established ones for young.
+    pub(crate) fn may_miscount(&self) -> bool {
+        self.gate.may_miscount(self.monotonic())
     }
 
     /// Returns the monotonic time.

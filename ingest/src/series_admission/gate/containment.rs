@@ -10,7 +10,7 @@ use crate::{
         Limit,
         ages::ESTABLISHED_MS,
         ledger::{Ledger, Listed},
-        ranking::{Pair, Ranking, Standing},
+        ranking::{Pair, Ranking, Standing, list},
     },
 };
 use model::time::Timestamp;
@@ -70,11 +70,11 @@ impl Gate<'_> {
         let wanted = unit.len().max(if limit == Limit::Memory { by_size } else { 0 });
         let (pair, mut closed) = (self.pair_of(unit), 0);
         while unit.activity == Activity::Active
-            && let series @ 1.. = self.close_youngest(limit, Some(pair))
+            && let Some(leader) = self.leader_over(limit, Some(pair))
         {
-            closed += series;
-            if closed >= wanted || !self.is_full(limit, unit) {
-                self.ranking(limit).add(pair, unit.len() as f64);
+            closed += self.close(limit, Some(leader));
+            if closed >= wanted || (closed > 0 && !self.is_full(limit, unit)) {
+                self.ranking(limit).count_admitted(pair, unit.len());
                 return true;
             }
         }
@@ -85,33 +85,45 @@ impl Gate<'_> {
     /// other owners admitted, or that fitted a higher limit.
     pub(crate) fn close_excess(&mut self) {
         let is_beyond = |gate: &Self, part: f64| gate.usage(Limit::Tenant, 0, 0) > 1.0 + part;
-        if is_beyond(self, EXCESS_MAX) && self.recount(Limit::Tenant, Freshness::Exact) && is_beyond(self, EXCESS_MAX) {
-            while is_beyond(self, 0.0) && self.close_youngest(Limit::Tenant, None) > 0 {}
+        if !is_beyond(self, EXCESS_MAX)
+            || !self.recount(Limit::Tenant, Freshness::Exact)
+            || !is_beyond(self, EXCESS_MAX)
+        {
+            return;
+        }
+        let (has_young, mut pair) = (self.ranking(Limit::Tenant).has_young(), None);
+        while has_young && is_beyond(self, 0.0) {
+            // A pair stays first until another leads. If none does, the tenant's youngest series are closed.
+            pair = self.leader_over(Limit::Tenant, None).or(pair);
+            if self.close(Limit::Tenant, pair) == 0 && pair.take().is_none() {
+                return;
+            }
         }
     }
 
-    /// Closes the youngest series, histogram or summary of the pair that leads `rival`. Returns the number of series.
-    fn close_youngest(&mut self, limit: Limit, rival: Option<Pair>) -> u64 {
-        while let Some((pair, tenant)) = self.ranking(limit).leader_over(rival).map(|of| (of.pair, of.tenant)) {
-            let slots = self.take_youngest(limit, rival, (pair, tenant));
-            if slots.is_empty() {
-                self.ranking(limit).remove(pair);
-                continue;
-            }
-            self.ranking(limit).add(pair, -(slots.len() as f64));
-            if tenant == self.batch.id && limit != Limit::StandIn {
-                self.uncount_selected(&slots);
-            }
-            self.ledger.close(self.head, &slots);
-            self.admission.has_closed.store(true, Ordering::Relaxed);
-            self.admission.refusals.closed.inc_by(slots.len() as u64);
-            return slots.len() as u64;
-        }
-        0
+    fn leader_over(&mut self, limit: Limit, rival: Option<Pair>) -> Option<Pair> {
+        self.ranking(limit).leader_over(rival).map(|leader| leader.pair)
     }
 
-    /// Returns the slots of the leader's youngest unit. Its list is made again once it is used up, or after a census.
-    fn take_youngest(&mut self, limit: Limit, rival: Option<Pair>, (pair, tenant): (Pair, u32)) -> Vec<u32> {
+    /// Closes the youngest unit of a leading pair, or of the tenant. Returns the number of series.
+    fn close(&mut self, limit: Limit, pair: Option<Pair>) -> u64 {
+        let tenant = self.rankings[&limit]
+            .leader(pair)
+            .map_or(self.batch.id, |leader| leader.tenant);
+        let slots = self.take_youngest(limit, pair, tenant);
+        pair.into_iter()
+            .for_each(|pair| self.ranking(limit).count_closed(pair, slots.len()));
+        if tenant == self.batch.id && limit != Limit::StandIn {
+            self.uncount_selected(&slots);
+        }
+        self.ledger.close(self.head, &slots);
+        self.admission.has_closed.fetch_or(!slots.is_empty(), Ordering::Relaxed);
+        self.admission.refusals.closed.inc_by(slots.len() as u64);
+        slots.len() as u64
+    }
+
+    /// Returns the slots of the youngest unit. Its list is made again once it is used up, or after a census.
+    fn take_youngest(&mut self, limit: Limit, pair: Option<Pair>, tenant: u32) -> Vec<u32> {
         let own = &mut self.ledger.tenants[tenant as usize];
         let key = (limit, pair, own.censuses);
         let mut series =
@@ -124,14 +136,16 @@ impl Gate<'_> {
             self.head.with(slot, is_young) == Some(true)
         };
         while series.pop_if(|last| !is_young(last.slot, last.number)).is_some() {}
-        if series.is_empty()
-            && let Some(leader) = self.rankings[&limit].leader_over(rival)
-        {
+        if series.is_empty() {
             let selector = match limit {
                 Limit::Selector(position) => &self.selectors[position].matchers[..],
                 _ => &[],
             };
-            series = leader.list(self.head, selector, &standing);
+            let among = match self.rankings[&limit].leader(pair) {
+                Some(leader) => leader.find(self.head, selector),
+                None => self.head.find(self.batch.tenant, selector).exact(self.head).0,
+            };
+            series = list(self.head, &among, &standing);
         }
         let unit = series.last().map(|last| last.unit);
         while let Some(last) = series.pop_if(|last| Some(last.unit) == unit) {

@@ -1,6 +1,7 @@
 //! This node's part of a cluster-wide series limit, and the series that count against it.
 
 use super::LimitBook;
+use crate::member::Membership;
 use ingest::Ownership;
 use model::{label::Labels, tenant::Tenant};
 use receiver::limits::LimitSource as _;
@@ -23,6 +24,21 @@ pub(super) fn part_of(limit: u64, fraction: f64, group_size: u32) -> u64 {
     limit.min((expected + DEVIATIONS * variance.sqrt()).ceil() as u64)
 }
 
+/// The multiple of its even part of a limit that a member may reach, and the multiple up to which one whose count may be
+/// wrong admits series by itself. The rest is for the series that other owners have admitted.
+const ALLOWANCE_MAX: f64 = 2.0;
+const ALLOWANCE_IN_DOUBT: f64 = 1.5;
+
+/// Returns the multiple of its even part up to which this node admits series.
+pub(super) fn allowance(ring: &Membership) -> f64 {
+    match (ring.may_miscount(), ring.copies_and_nodes().0) {
+        (false, _) => 1.0,
+        // No other owner is certain to have the stale markers that this one missed.
+        (true, ..3) => ALLOWANCE_MAX,
+        (true, _) => ALLOWANCE_IN_DOUBT,
+    }
+}
+
 impl Ownership for LimitBook {
     fn version(&self) -> Option<u64> {
         self.ring.get()?.replicator.partition_version()
@@ -42,6 +58,10 @@ impl Ownership for LimitBook {
 
     fn stand_ins_max(&self, tenant: &Tenant) -> Option<u64> {
         self.limits(tenant).active_series_max.filter(|max| *max > 0)
+    }
+
+    fn headroom(&self) -> f64 {
+        ALLOWANCE_MAX / self.ring.get().map_or(1.0, |ring| allowance(ring))
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Gate {
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
     pub(super) histogram_tenants: HistogramTenants,
-    /// The monotonic time at which this node last may have missed a stale marker.
+    /// The monotonic time at which this node last may have missed a stale marker, or gained series.
     missed_at: Mutex<Option<Duration>>,
 }
 
@@ -53,11 +53,11 @@ impl Gate {
         }
     }
 
-    pub(super) fn expect_missed_markers(&self, now: Duration) {
+    pub(super) fn expect_miscount(&self, now: Duration) {
         *self.missed_at.lock() = Some(now);
     }
 
-    pub(super) fn may_lack_markers(&self, now: Duration) -> bool {
+    pub(super) fn may_miscount(&self, now: Duration) -> bool {
         self.missed_at.lock().is_some_and(|at| now < at + MISCOUNTED_FOR)
     }
 

@@ -85,7 +85,7 @@ impl Membership {
         self.repair.notices.is_received.store(true, Relaxed);
         // A member without samples counts no series that could have ended.
         if self.ingester.newest().is_some() {
-            self.gate.expect_missed_markers(self.monotonic());
+            self.gate.expect_miscount(self.monotonic());
         }
     }
 

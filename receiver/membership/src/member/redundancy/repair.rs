@@ -19,7 +19,7 @@ use crate::member::{
 use crate::settings::RingSettings;
 use cluster::document::UnderReplication;
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use model::{env::within, tenant::Tenant};
+use model::{env::within, tenant::Tenant, time::Timestamp};
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{
     collections::BTreeSet,
@@ -131,8 +131,8 @@ impl Membership {
 
         let ((unreachable, is_cut_off), reports) = (self.unreachable_partners(), self.reports_for_all());
         let is_reported = reports.iter().any(|(disk, at)| signs.reports.get(disk) != Some(at));
-        if is_reported {
-            self.gate.expect_missed_markers(self.monotonic());
+        if is_reported || self.is_new_owner() {
+            self.gate.expect_miscount(self.monotonic());
         }
         let has_missed = self.repair.notices.take_received() || is_reported || signs.is_cut_off != is_cut_off;
         *signs = Signs { reports, is_cut_off };
@@ -154,6 +154,12 @@ impl Membership {
                 .into_iter()
                 .chain([Event::Observed(ring)]),
         )
+    }
+
+    /// Returns whether this node has no samples yet, in a ring that has some.
+    fn is_new_owner(&self) -> bool {
+        self.ingester.newest().is_none()
+            && (self.gossip.disks.read().records.values()).any(|disk| disk.oldest > Timestamp::MIN)
     }
 
     /// Reports that writes of `tenants` lack a copy. A router has no disk record, so it reports through a member.

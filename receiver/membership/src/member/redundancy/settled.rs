@@ -38,7 +38,7 @@ impl Membership {
                 let before = self.repair.settled.lock().replace((placement, after));
                 // Series may return to this member, whose stale markers went to the one that has left.
                 if before.is_some_and(|(before, _)| before.nodes().len() > nodes) {
-                    self.gate.expect_missed_markers(self.monotonic());
+                    self.gate.expect_miscount(self.monotonic());
                 }
                 let mut state = self.heartbeats.state.lock();
                 state.saved.settled = layout.zip(Some(after));
