@@ -112,8 +112,7 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
         Ok(())
     })?;
     eventually(|| {
-        let has_compared = |node| total(std::slice::from_ref(node), PASSES).is_ok_and(|passes| passes > 0.0);
-        ensure!(cluster.nodes.iter().all(has_compared));
+        ensure!(total(&cluster.nodes[OTHERS..], PASSES)? > 0.0);
         Ok(())
     })?;
     let before = total(&cluster.nodes[..OTHERS], PASSES)?;

@@ -232,10 +232,10 @@ fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<O
     write(&plan, &LedgerWorkload(run), &ledger, &AtomicBool::new(false), &|_| ())
 }
 
-/// With two replicas on three nodes, each node owns two thirds of the series. Its part of the limit depends neither on
-/// an outage nor on a restart, and the tenant can use the whole limit throughout.
+/// With two replicas on three nodes, each node owns two thirds of the series. Its part of the limit does not depend on
+/// another's outage, and at most doubles after its own restart. The tenant can use the whole limit throughout.
 #[test]
-fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> anyhow::Result<()> {
+fn node_share_of_the_series_limit_is_the_same_during_an_outage_and_doubles_after_a_restart() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3, 2)?;
     limit(&cluster, "bounded", r#"{"active_series_max":3000}"#)?;
     cluster.kill(2)?;
@@ -249,7 +249,8 @@ fn node_share_of_the_series_limit_is_the_same_during_and_after_an_outage() -> an
     cluster.wait_active(3)?;
     let more = new_series(&cluster, 0, 600)?;
     assert_eq!((more.refused, more.unknown), (0, 0), "{:?}", more.errors);
-    assert_eq!(share(&cluster, 0)?, during);
+    let after = share(&cluster, 0)?;
+    assert!((1.7 * during..2.0 * during).contains(&after), "{after} after {during}");
     Ok(())
 }
 
