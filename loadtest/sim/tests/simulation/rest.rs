@@ -23,16 +23,16 @@ async fn repairs(cluster: &Cluster) -> (u64, u64) {
 pub(crate) async fn wait(cluster: &Cluster, last_fault: Duration) -> Result<()> {
     let mut before = repairs(cluster).await;
     loop {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let now = repairs(cluster).await;
+        if now.0 == 0 && before == now {
+            return Ok(());
+        }
         let is_in_time = world::elapsed() <= last_fault + REPAIR_MAX;
         ensure!(
             is_in_time,
-            "the ring still repairs two minutes after its last fault: {before:?}"
+            "the ring still repairs two minutes after its last fault: {now:?} after {before:?}"
         );
-        tokio::time::sleep(Duration::from_secs(5)).await;
-        let now = repairs(cluster).await;
-        if now.0 == 0 && std::mem::replace(&mut before, now) == now {
-            return Ok(());
-        }
         before = now;
     }
 }
