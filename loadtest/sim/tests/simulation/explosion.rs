@@ -74,7 +74,8 @@ impl<'a> Explosion<'a> {
         send(self.cluster, EXPLODING_TENANT, self.faults_end, || series.to_vec()).await
     }
 
-    pub(crate) async fn run(&self) -> Result<()> {
+    /// Sends scrapes until the faults end. With `is_reckless`, the ring may lose all disks that know a series.
+    pub(crate) async fn run(&self, is_reckless: bool) -> Result<()> {
         let (size, mut pods) = (self.shape.len() as u64, 0..PODS);
         // The time at which each scrape's users first appeared.
         let mut births = Vec::new();
@@ -93,7 +94,8 @@ impl<'a> Explosion<'a> {
             self.acknowledged.update(|count| count + healthy.len() as u64 / size);
             healthy.extend(self.series("web", "pod", ended, (now, STALE_NAN)));
             if let Some(refusal) = self.send(&healthy).await? {
-                bail!("series beside an explosion are refused: {refusal}");
+                let is_forgotten = is_reckless && refusal.contains(r#"job="shop""#);
+                ensure!(is_forgotten, "series beside an explosion are refused: {refusal}");
             }
             if self.acknowledged.get() > 3 * PODS {
                 births.push(world::elapsed());

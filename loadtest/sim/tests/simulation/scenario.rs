@@ -157,7 +157,7 @@ async fn drive(operator: &Operator<'_>, is_calm: bool) -> Result<()> {
     let work = async {
         let load = try_join_all(tenants.iter().map(|tenant| tenant.run(FAULTS_END)));
         let trouble = async { trouble.await.map(|()| world::elapsed()) };
-        tokio::try_join!(load, rollouts.run(), explosion.run(), trouble)
+        tokio::try_join!(load, rollouts.run(), explosion.run(is_reckless), trouble)
     };
     let last_fault = tokio::select! {
         outcome = work => outcome?.3,
