@@ -235,7 +235,7 @@ overload: peers build ## a quiet tenant beside one that explodes a label, floods
 scale: build ## memory of 10,000 connected senders, and CPU per sample at ten million series (five minutes, 16 GiB of memory)
 	$(CARGO) run --release -p loadtest --example scale
 
-sim: ## 1,000 seeds of the cluster simulation (an hour on two cores); with SEED=N, that seed with its log
+sim: ## 1,000 seeds of the cluster simulation (an hour and a half on two cores); with SEED=N, that seed with its log
 ifdef SEED
 	NARTHEX_SEED=$(SEED) NARTHEX_SIM_LOG=$${NARTHEX_SIM_LOG:-info,openraft=warn} \
 		$(CARGO) test --release -p sim --test simulation -- --exact one_seed --ignored --nocapture
