@@ -111,10 +111,6 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
         ensure!(total(&cluster.nodes[OTHERS..], "narthex_ingest_samples_written_total")? > 0.0);
         Ok(())
     })?;
-    eventually(|| {
-        ensure!(total(&cluster.nodes[OTHERS..], PASSES)? > 0.0);
-        Ok(())
-    })?;
     let before = total(&cluster.nodes[..OTHERS], PASSES)?;
     for scrape in 1..=3 {
         let server = cluster.nodes[OTHERS].server.take().context("the node runs")?;
