@@ -8,7 +8,7 @@ use super::{
     Limit, SeriesAdmission,
     census::{ACTIVE_MS, Census},
     ledger::{Ledger, TenantLedger},
-    ranking::{Name, Pair, Ranking},
+    ranking::{Name, Pair},
 };
 use crate::{
     head::{
@@ -29,7 +29,7 @@ use model::{
     time::{BLOCK_RANGE_MS, Timestamp, block_start},
 };
 use smallvec::SmallVec;
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 /// The reasons for which a sender must retry.
 pub(super) const MAKING_ROOM: &str = "new series do not fit into --memory.limit yet; memory is being freed";
@@ -133,7 +133,6 @@ pub(crate) struct Gate<'a> {
     exact: [Option<bool>; 2],
     /// The series of the largest tenant, once they are needed.
     largest_tenant: Option<u64>,
-    rankings: BTreeMap<Limit, Ranking>,
     /// Once the batch has a refusal: the pair that it names, if any.
     explained: Option<Option<(Pair, Name)>>,
     /// Whether the batch may repeat histograms that were refused.
@@ -172,7 +171,6 @@ impl<'a> Gate<'a> {
             ending: Vec::new(),
             exact: [None; 2],
             largest_tenant: None,
-            rankings: BTreeMap::new(),
             explained: None,
             may_be_retry: admission.partial.awaits_retry(batch.tenant, batch.newest),
             admission,
@@ -187,6 +185,7 @@ impl<'a> Gate<'a> {
         gate.ledger.follow_tenants(&index);
         gate.ledger.set_delay(gate.batch.id, gate.batch.delay_ms);
         gate.record(&index);
+        gate.expire_rankings(index.dropped());
         gate
     }
 

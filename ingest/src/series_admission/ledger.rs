@@ -7,7 +7,7 @@ use super::{
     Limit,
     ages::Milestones,
     footprint::{Footprint, SERIES_BYTES},
-    ranking::{Closable, Name, Pair},
+    ranking::{Closable, Name, Pair, Ranking},
 };
 use crate::head::{
     Head,
@@ -120,6 +120,9 @@ pub(super) struct TenantLedger {
     pub(super) censuses: u64,
     /// The version of the placement that the marks of the tenant's series refer to.
     pub(super) placement: Option<u64>,
+    pub(super) rankings: BTreeMap<Limit, Ranking>,
+    /// When the rankings were last discarded, and the index's count of dropped series at that time.
+    pub(super) ranked: (Duration, u64),
     pub(super) listed: Option<Listed>,
     pub(super) named: Option<Named>,
     pub(super) selectors: Vec<SelectorCount>,
@@ -242,6 +245,7 @@ impl Ledger {
     /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.
     pub(crate) fn expire(&mut self, now: Duration) -> usize {
         let bytes = |own: &mut TenantLedger| {
+            own.rankings.clear();
             own.named.take_if(|named| now >= named.latest + NAMED_FOR);
             own.listed.take_if(|listed| listed.key.2 != own.censuses);
             (own.listed.as_ref()).map_or(0, |listed| listed.series.capacity() * size_of::<Closable>())

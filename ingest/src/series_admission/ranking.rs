@@ -1,7 +1,7 @@
 //! Ranks the pairs of job and metric family under a limit by their young series.
 //!
-//! The ranking is estimated from a sample for each batch that meets the limit, so nothing is remembered and its cost does
-//! not depend on the size of an explosion.
+//! The ranking is estimated from a sample whenever a batch meets the limit, so its cost does not depend on the size of
+//! an explosion.
 
 use super::family::{SUFFIXES, family_of, group_of, hash_of, is_bound};
 use crate::head::{
@@ -58,6 +58,7 @@ pub(super) enum Standing {
 }
 
 /// A pair with enough series to lead.
+#[derive(Debug)]
 pub(super) struct Leader {
     pub(super) pair: Pair,
     pub(super) tenant: u32,
@@ -83,6 +84,7 @@ pub(super) struct Closable {
     pub(super) slot: u32,
 }
 
+#[derive(Debug)]
 pub(super) struct Ranking {
     young: HashMap<Pair, f64>,
     established: HashMap<Pair, f64>,

@@ -1,6 +1,9 @@
 //! Contains an explosion: at a limit, the pair of job and metric with the most young series gives them up to others.
 
-use super::{Activity, Gate, Unit, counts::Freshness};
+use super::{
+    Activity, Gate, Unit,
+    counts::{ALWAYS_COUNTED, Freshness},
+};
 use crate::{
     head::{
         chunk::{MARK_INACTIVE, MARK_STAND_IN},
@@ -14,11 +17,14 @@ use crate::{
     },
 };
 use model::time::Timestamp;
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 /// The part of its limit by which a tenant may exceed it before series are closed for that alone. Series that other
 /// owners admitted would otherwise be closed and admitted in turn.
 const EXCESS_MAX: f64 = 0.05;
+
+/// How long the batches of a large head share a ranking. A refused tenant's requests arrive in many small batches.
+const RANKED_FOR: Duration = Duration::from_secs(1);
 
 /// Returns how the series in `row` counts under `limit` at `now`.
 fn standing(ledger: &Ledger, limit: Limit, now: Timestamp) -> impl Fn(&Shard, usize) -> Standing {
@@ -39,10 +45,19 @@ fn standing(ledger: &Ledger, limit: Limit, now: Timestamp) -> impl Fn(&Shard, us
 }
 
 impl Gate<'_> {
-    /// Returns the ranking under `limit`, which is made once per batch.
+    /// Discards the rankings of earlier batches, unless the head is large and they are recent. `dropped` is the index's
+    /// count of dropped series, whose slots may hold others by now.
+    pub(super) fn expire_rankings(&mut self, dropped: u64) {
+        let (now, is_large, own) = (self.census.monotonic, self.all_series > ALWAYS_COUNTED, self.own());
+        if !is_large || now >= own.ranked.0 + RANKED_FOR || dropped != own.ranked.1 {
+            own.rankings.clear();
+            own.ranked = (now, dropped);
+        }
+    }
+
     pub(super) fn ranking(&mut self, limit: Limit) -> &mut Ranking {
         let (head, tenant) = (self.head, self.batch.tenant);
-        self.rankings.entry(limit).or_insert_with(|| {
+        let ranking = self.own().rankings.remove(&limit).unwrap_or_else(|| {
             let slots = match limit {
                 Limit::Process | Limit::Memory => None,
                 Limit::Selector(position) => Some(head.find(tenant, &self.selectors[position].matchers).exact(head).0),
@@ -51,7 +66,8 @@ impl Gate<'_> {
                 }
             };
             Ranking::new(head, slots.as_ref(), standing(&self.ledger, limit, self.census.now))
-        })
+        });
+        self.own().rankings.entry(limit).or_insert(ranking)
     }
 
     pub(super) fn pair_of(&self, unit: &Unit<'_>) -> Pair {
@@ -107,9 +123,8 @@ impl Gate<'_> {
 
     /// Closes the youngest unit of a leading pair, or of the tenant. Returns the number of series.
     fn close(&mut self, limit: Limit, pair: Option<Pair>) -> u64 {
-        let tenant = self.rankings[&limit]
-            .leader(pair)
-            .map_or(self.batch.id, |leader| leader.tenant);
+        let id = self.batch.id;
+        let tenant = self.ranking(limit).leader(pair).map_or(id, |leader| leader.tenant);
         let slots = self.take_youngest(limit, pair, tenant);
         pair.into_iter()
             .for_each(|pair| self.ranking(limit).count_closed(pair, slots.len()));
@@ -141,7 +156,7 @@ impl Gate<'_> {
                 Limit::Selector(position) => &self.selectors[position].matchers[..],
                 _ => &[],
             };
-            let among = match self.rankings[&limit].leader(pair) {
+            let among = match self.ledger.tenants[self.batch.id as usize].rankings[&limit].leader(pair) {
                 Some(leader) => leader.find(self.head, selector),
                 None => self.head.find(self.batch.tenant, selector).exact(self.head).0,
             };

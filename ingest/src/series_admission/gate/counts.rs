@@ -19,7 +19,7 @@ pub(super) const NEAR: f64 = 0.9;
 const UNPLACED_MAX: usize = 16_384;
 
 /// The number of series that are counted before every refusal, which takes about as long as a small commit.
-const ALWAYS_COUNTED: u64 = 25_000;
+pub(super) const ALWAYS_COUNTED: u64 = 25_000;
 
 /// How recent a count must be. The allowed age grows with the number of series, which bounds the time spent counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
