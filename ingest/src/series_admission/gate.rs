@@ -15,6 +15,7 @@ use crate::{
         Head,
         chunk::{FLAG_CLOSED, MARK_ENDED, MARK_INACTIVE, MARK_PLACED, MARK_STAND_IN},
         index::Index,
+        shard::MINUTE_MS,
     },
     lock::MutexGuard,
     settings::{HEADROOM, IngestSettings, Ownership, SelectorLimit},
@@ -393,12 +394,14 @@ impl<'a> Gate<'a> {
         let began = match unit.activity {
             _ if self.batch.origin == Origin::Moved => Some(Timestamp::MIN),
             // A backlog has not passed the limit, so its age must not protect it.
-            Activity::Ended if self.series > self.limit => Some(self.census.now),
+            Activity::Ended if self.series > self.limit => Some(self.census.now / MINUTE_MS * MINUTE_MS),
             _ => None,
         };
         self.head.with(slot, |shard, row| {
-            began.into_iter().for_each(|at| shard.set_beginning(row, at));
             let hot = &mut shard.hot[row];
+            if let Some(at) = began.filter(|_| hot.flags & FLAG_CLOSED == 0) {
+                self.ledger.ages.assign(hot.number, at);
+            }
             hot.flags &= !FLAG_CLOSED;
             self.ledger
                 .mark(hot, hot.marks & !(MARK_INACTIVE | MARK_PLACED) | marks);

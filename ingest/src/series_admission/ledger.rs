@@ -5,7 +5,7 @@
 
 use super::{
     Limit,
-    ages::Milestones,
+    ages::Ages,
     footprint::{Footprint, SERIES_BYTES},
     ranking::{Closable, Name, Pair, Ranking},
 };
@@ -69,7 +69,7 @@ pub(crate) struct Ledger {
     ended_surplus: f64,
     /// The first and the latest time of the current shortage of memory for new series.
     pub(super) shortage: Option<(Duration, Duration)>,
-    pub(crate) milestones: Milestones,
+    pub(crate) ages: Ages,
     /// The census of all tenants that was last begun.
     pub(super) counted: Option<Counted>,
 }
@@ -92,10 +92,10 @@ impl Counted {
 }
 
 /// The series to close next, so that a large pair is not listed for each batch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Listed {
-    /// The limit, the pair if any, and the tenant's census that the list was made for.
-    pub(super) key: (Limit, Option<Pair>, u64),
+    /// When the list must be made again, to include newer series.
+    pub(super) until: Duration,
     pub(super) series: Vec<Closable>,
 }
 
@@ -123,7 +123,8 @@ pub(super) struct TenantLedger {
     pub(super) rankings: BTreeMap<Limit, Ranking>,
     /// When the rankings were last discarded, and the index's count of dropped series at that time.
     pub(super) ranked: (Duration, u64),
-    pub(super) listed: Option<Listed>,
+    /// By the limit, and the pair if any.
+    pub(super) listed: BTreeMap<(Limit, Option<Pair>), Listed>,
     pub(super) named: Option<Named>,
     pub(super) selectors: Vec<SelectorCount>,
     /// The number of series created, by the two-hour window of their samples.
@@ -247,10 +248,11 @@ impl Ledger {
         let bytes = |own: &mut TenantLedger| {
             own.rankings.clear();
             own.named.take_if(|named| now >= named.latest + NAMED_FOR);
-            own.listed.take_if(|listed| listed.key.2 != own.censuses);
-            (own.listed.as_ref()).map_or(0, |listed| listed.series.capacity() * size_of::<Closable>())
+            own.listed.retain(|_, listed| now < listed.until);
+            let capacities = own.listed.values().map(|listed| listed.series.capacity());
+            capacities.sum::<usize>() * size_of::<Closable>()
         };
-        self.tenants.iter_mut().map(bytes).sum()
+        self.tenants.iter_mut().map(bytes).sum::<usize>() + self.ages.memory()
     }
 }
 

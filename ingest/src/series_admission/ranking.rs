@@ -28,8 +28,8 @@ const SAMPLE_MAX: u64 = 4096;
 const LEAD_PART: f64 = 0.02;
 const LEAD_MIN: f64 = 16.0;
 
-/// About how many series are listed for closing at once.
-const LISTED_MAX: usize = 16_384;
+/// An eighth of the young series are listed for closing at once, but at least this many.
+const LISTED_MIN: usize = 16_384;
 
 /// The maximum length of a name in messages and metrics.
 const SHOWN_BYTES_MAX: usize = 100;
@@ -240,17 +240,18 @@ pub(super) fn list(head: &Head, slots: &RoaringBitmap, standing: impl Fn(&Shard,
         Standing::Uncounted | Standing::Established => false,
     });
     let mut young = Vec::from_iter(times.into_iter().zip(slots));
+    if let Some(skipped) = young.len().checked_sub(LISTED_MIN.max(young.len() / 8)) {
+        let (oldest, _) = *young.select_nth_unstable(skipped).1;
+        young.retain(|(began, _)| *began >= oldest);
+    }
     young.sort_unstable();
-    let oldest = young
-        .get(young.len().saturating_sub(LISTED_MAX))
-        .map_or(0, |(began, _)| *began);
-    let (index, mut units) = (head.index.read(), HashMap::new());
+    let (index, mut units) = (head.index.read(), HashMap::with_capacity(young.len()));
     let closable = |(began, slot)| {
         let hash = group_of(index.texts(slot)).unwrap_or_else(|| hash_of(index.texts(slot)));
         let (unit, number) = ((*units.entry(hash).or_insert(began), hash), index.number(slot));
         Closable { unit, number, slot }
     };
-    let mut listed = Vec::from_iter(young.into_iter().filter(|(began, _)| *began >= oldest).map(closable));
+    let mut listed = Vec::from_iter(young.into_iter().map(closable));
     listed.sort_unstable();
     listed
 }

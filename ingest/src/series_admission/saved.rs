@@ -1,7 +1,7 @@
 //! Saves what series admission cannot derive from the head after a restart: the ages of series, and the
 //! histograms that had series refused.
 
-use super::{SeriesAdmission, ages::Milestones, partial::Record};
+use super::{SeriesAdmission, ages::Ages, partial::Record};
 use crate::wal::writer::write_atomically;
 use model::{env::Env, tenant::Tenant};
 use serde::{Deserialize, Serialize};
@@ -17,8 +17,8 @@ const UNSAVED_MS: i64 = 60_000;
 #[serde(default)]
 struct Saved {
     /// Only in the entry of [`Tenant::all`].
-    #[serde(skip_serializing_if = "Milestones::is_empty")]
-    milestones: Milestones,
+    #[serde(skip_serializing_if = "Ages::is_empty")]
+    ages: Ages,
     partial_histograms: Vec<Record>,
 }
 
@@ -27,9 +27,9 @@ impl SeriesAdmission {
     pub(crate) fn save(&self, env: &Env, dir: &Path) {
         let mut saved_hash = self.saved.lock();
         let mut all = BTreeMap::<String, Saved>::new();
-        let milestones = self.ledger.lock().milestones.clone();
-        if !milestones.is_empty() {
-            all.entry(Tenant::all().to_string()).or_default().milestones = milestones;
+        let ages = self.ledger.lock().ages.clone();
+        if !ages.is_empty() {
+            all.entry(Tenant::all().to_string()).or_default().ages = ages;
         }
         for (tenant, records) in self.partial.0.read().iter() {
             let records = records.iter().map(|record| Record::clone(record));
@@ -56,7 +56,7 @@ impl SeriesAdmission {
             BTreeMap::new()
         });
         *self.saved.lock() = u64::from(!all.is_empty());
-        self.ledger.lock().milestones = all.remove(Tenant::all().as_str()).unwrap_or_default().milestones;
+        self.ledger.lock().ages = all.remove(Tenant::all().as_str()).unwrap_or_default().ages;
         for (tenant, saved) in all {
             let Ok(tenant) = Tenant::new(&tenant) else { continue };
             let mut records = saved.partial_histograms;

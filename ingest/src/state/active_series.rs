@@ -55,7 +55,7 @@ impl Core {
         let mut ledger = admission.ledger.lock();
         let other_bytes = ends + ledger.expire(self.env.clock.monotonic()) + admission.partial.memory();
         let index = self.head.index.read();
-        ledger.milestones.note(self.env.clock.now(), index.number_max());
+        ledger.ages.note(self.env.clock.now(), index.number_max());
         ledger.footprint.measure(&index, other_bytes);
         admission.set_head(&ledger, index.len() as u64, ledger.footprint.series_bytes(&index));
     }

@@ -119,6 +119,37 @@ async fn backlog_that_no_pair_dominates_is_closed_down_to_the_limit_also_beside_
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_beyond_the_limit_is_still_young_after_a_power_loss() {
+    let (mut node, late) = (Node::with_limit(1000).await, [(NOW - 90 * 60_000, 1.0)]);
+    node.send("a", 0..300, pods).await;
+    for first in (0..4000).step_by(100) {
+        let backlog = (first..first + 100).map(|number| (users(number), &late[..]));
+        node.push("a", &Vec::from_iter(backlog)).await;
+    }
+    node.restart().await;
+    node.send("a", 0..4000, users).await;
+    node.wait(MINUTE);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(node.active("a"), 1000);
+    assert_eq!(node.send("a", 0..300, pods).await, 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_explosions_of_equal_size_both_make_room() {
+    let node = Node::with_limit(40_000).await;
+    let sessions = |number| labelled("logins", "session", number);
+    node.send("a", 0..20_000, users).await;
+    node.send("a", 0..20_000, sessions).await;
+    assert_eq!(node.send("a", 0..8000, singles).await, 8000);
+    node.wait(MINUTE);
+    let kept = [
+        node.send("a", 0..20_000, users).await,
+        node.send("a", 0..20_000, sessions).await,
+    ];
+    assert!(kept.iter().all(|kept| (14_000..18_000).contains(kept)), "{kept:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_jobs_keep_the_metric_that_explodes_in_one() {
     let node = Node::with_limit(1000).await;
     assert_eq!(node.send("a", 0..3000, users).await, 1000);
@@ -158,7 +189,7 @@ async fn owners_that_admitted_series_in_different_orders_close_the_same() {
 #[tokio::test(start_paused = true)]
 async fn series_that_other_members_admitted_may_double_the_limit_and_stay_if_they_moved() {
     for (origin, kept) in [(Origin::New, 100), (Origin::Admitted, 100), (Origin::Moved, 200)] {
-        let node = Node::with_limit(100).await;
+        let mut node = Node::with_limit(100).await;
         let all = Vec::from_iter((0..300).map(|number| (users(number), &[(NOW, 1.0)][..])));
         let outcome = node
             .ingester
@@ -166,6 +197,7 @@ async fn series_that_other_members_admitted_may_double_the_limit_and_stay_if_the
             .await
             .unwrap();
         assert_eq!(outcome.refs.len(), if origin == Origin::New { 100 } else { 200 });
+        node.restart().await;
         node.wait(MINUTE);
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(node.send("a", 0..300, users).await, kept, "{origin:?}");

@@ -4,7 +4,7 @@ use super::Shard;
 use crate::head::chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, MARK_GONE, NEVER};
 use model::{sample::is_stale, time::Timestamp};
 
-const MINUTE_MS: i64 = 60_000;
+pub(crate) const MINUTE_MS: i64 = 60_000;
 
 impl Shard {
     /// Returns whether a series has ended: it is closed, or its newest sample is a stale marker, was deleted, or is
@@ -32,11 +32,6 @@ impl Shard {
 
     /// Remembers [`Self::began`] before the series' oldest chunks leave the head.
     pub(super) fn keep_beginning(&mut self, row: usize) {
-        self.set_beginning(row, self.began(row));
-    }
-
-    /// Makes the series count as having begun `at` that time.
-    pub(crate) fn set_beginning(&mut self, row: usize, at: Timestamp) {
-        self.cold[row].began_minute = u32::try_from(at / MINUTE_MS).unwrap_or(1).max(1);
+        self.cold[row].began_minute = u32::try_from(self.began(row) / MINUTE_MS).unwrap_or(1).max(1);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Activity, Gate, Unit,
-    counts::{ALWAYS_COUNTED, Freshness},
+    counts::{ALWAYS_COUNTED, Freshness, RECENT_MICROS},
 };
 use crate::{
     head::{
@@ -29,7 +29,7 @@ const RANKED_FOR: Duration = Duration::from_secs(1);
 /// Returns how the series in `row` counts under `limit` at `now`.
 fn standing(ledger: &Ledger, limit: Limit, now: Timestamp) -> impl Fn(&Shard, usize) -> Standing {
     move |shard, row| {
-        let (hot, began) = (&shard.hot[row], || ledger.milestones.began(shard, row));
+        let (hot, began) = (&shard.hot[row], || ledger.ages.began(shard, row));
         let counted = if limit == Limit::StandIn { MARK_STAND_IN } else { 0 };
         match limit {
             Limit::Churn => Standing::Young(now),
@@ -137,12 +137,11 @@ impl Gate<'_> {
         slots.len() as u64
     }
 
-    /// Returns the slots of the youngest unit. Its list is made again once it is used up, or after a census.
+    /// Returns the slots of the youngest unit. Its list is made again once it is used up, or no longer recent.
     fn take_youngest(&mut self, limit: Limit, pair: Option<Pair>, tenant: u32) -> Vec<u32> {
-        let own = &mut self.ledger.tenants[tenant as usize];
-        let key = (limit, pair, own.censuses);
-        let mut series =
-            (own.listed.take().filter(|listed| listed.key == key)).map_or_else(Vec::new, |listed| listed.series);
+        let (own, now) = (&mut self.ledger.tenants[tenant as usize], self.census.monotonic);
+        let listed = own.listed.remove(&(limit, pair)).filter(|listed| now <= listed.until);
+        let Listed { mut series, mut until } = listed.unwrap_or_default();
         let (standing, mut slots) = (standing(&self.ledger, limit, self.census.now), Vec::new());
         let is_young = |slot, number| {
             let is_young = |shard: &mut Shard, row| {
@@ -161,13 +160,15 @@ impl Gate<'_> {
                 None => self.head.find(self.batch.tenant, selector).exact(self.head).0,
             };
             series = list(self.head, &among, &standing);
+            until = now + Duration::from_micros(RECENT_MICROS * among.len());
         }
         let unit = series.last().map(|last| last.unit);
         while let Some(last) = series.pop_if(|last| Some(last.unit) == unit) {
             slots.extend(is_young(last.slot, last.number).then_some(last.slot));
         }
         drop(standing);
-        self.ledger.tenants[tenant as usize].listed = Some(Listed { key, series });
+        let own = &mut self.ledger.tenants[tenant as usize];
+        own.listed.insert((limit, pair), Listed { until, series });
         slots
     }
 }

@@ -21,6 +21,9 @@ const UNPLACED_MAX: usize = 16_384;
 /// The number of series that are counted before every refusal, which takes about as long as a small commit.
 pub(super) const ALWAYS_COUNTED: u64 = 25_000;
 
+/// For how many microseconds per series the result of visiting them is recent.
+pub(super) const RECENT_MICROS: u64 = 15;
+
 /// How recent a count must be. The allowed age grows with the number of series, which bounds the time spent counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Freshness {
@@ -131,7 +134,7 @@ impl Gate<'_> {
             let micros = if is_exact {
                 series.saturating_sub(ALWAYS_COUNTED)
             } else {
-                15 * series
+                RECENT_MICROS * series
             };
             let counted = counted.filter(|counted| counted.is_exact || !is_exact);
             census.is_recent(counted, delay_ms, Duration::from_micros(micros))
