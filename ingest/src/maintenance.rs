@@ -696,6 +696,7 @@ impl Maintenance {
                 let verified = local.verify().unwrap_or_else(|error| Err(error.to_string()));
                 verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }
+            core.save_ages();
             let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
             core.metrics.checkpoints.inc();
             core.replay.needs_checkpoint.store(false, Ordering::Relaxed);

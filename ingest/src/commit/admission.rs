@@ -63,7 +63,7 @@ impl<'s> Step<'s> {
             }
         }
         self.create_admitted(&mut admitted, gate, creation, committed);
-        gate.close_excess();
+        gate.close_tenant_excess();
         self.refuse_closed(gate, creation.resolved, committed);
     }
 
@@ -89,7 +89,7 @@ impl<'s> Step<'s> {
         let (series, units): (Vec<_>, Vec<_>) = admitted.drain(..).unzip();
         self.create(&series, gate, creation, committed);
         for (series, unit) in series.iter().zip(units) {
-            gate.settle(creation.resolved[series.position], unit);
+            gate.settle(creation.resolved[series.position], series.labels, unit);
         }
     }
 

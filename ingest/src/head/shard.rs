@@ -12,7 +12,6 @@ mod splice;
 mod starts;
 mod window;
 
-pub(crate) use activity::MINUTE_MS;
 pub(crate) use known::{Lookup, is_same_histogram};
 pub(crate) use splice::{Sample, decode_samples, is_same_value};
 

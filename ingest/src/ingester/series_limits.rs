@@ -102,6 +102,8 @@ fn count(core: &Core) {
     let is_limited = |tenant: u32| {
         let name = core.head.index.read().tenants()[tenant as usize].tenant.clone();
         core.settings.tenant_series_max(&name) < u64::MAX
+            || core.settings.series_max().is_some()
+            || !core.settings.selector_limits(&name).is_empty()
     };
     core.count_active(|tenant, has_other_owners| has_other_owners || is_large || is_limited(tenant));
     if is_large {

@@ -1,12 +1,12 @@
 //! Tells young series from established ones.
 //!
-//! A series is as old as its first sample, unless admission assigned it an age. After a restart the head may no longer
-//! have that sample, so the ledger also keeps the times at which series numbers were reached.
+//! A series is as old as its first sample. After a restart the head may no longer have that sample, so the ledger also
+//! keeps the times at which series numbers were reached, and the series that were established sooner.
 
-use crate::head::shard::Shard;
+use crate::head::{Head, chunk::FLAG_FREE, shard::Shard};
 use model::time::Timestamp;
+use roaring::RoaringTreemap;
 use serde::{Deserialize, Serialize};
-use std::ops::RangeInclusive;
 
 /// The age at which a series is established, and can no longer be closed.
 pub(super) const ESTABLISHED_MS: i64 = 60 * 60_000;
@@ -14,14 +14,39 @@ pub(super) const ESTABLISHED_MS: i64 = 60 * 60_000;
 /// The least time between two milestones.
 const MILESTONE_MS: i64 = 10 * 60_000;
 
+/// A set of series numbers: the first and the last of each of its ranges, ascending.
+#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Numbers(Vec<(u64, u64)>);
+
+impl Numbers {
+    /// Adds the number of a series that was just created.
+    pub(super) fn push(&mut self, number: u64) {
+        match self.0.last_mut() {
+            Some((_, last)) if number <= *last + 1 => *last = number.max(*last),
+            _ => self.0.push((number, number)),
+        }
+    }
+
+    pub(super) fn contains(&self, number: u64) -> bool {
+        let after = self.0.partition_point(|(_, last)| *last < number);
+        self.0.get(after).is_some_and(|(first, _)| *first <= number)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 /// What the head does not tell about the ages of its series.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ages {
     /// Times, each with the highest series number at that time, both ascending.
     milestones: Vec<(Timestamp, u64)>,
-    /// Ascending ranges of series numbers, each with the time that replaces that of their first samples.
-    assigned: Vec<(RangeInclusive<u64>, Timestamp)>,
+    /// Series that arrived within the hour, but moved here or had older samples.
+    pub(super) established: Numbers,
+    /// Series that arrived within the hour with late samples, and so entered a full head without passing a limit.
+    pub(super) unchecked: Numbers,
 }
 
 impl Ages {
@@ -34,34 +59,68 @@ impl Ages {
         let established = self.milestones.partition_point(|(at, _)| *at < now - ESTABLISHED_MS);
         if let Some(last) = established.checked_sub(1) {
             self.milestones.drain(..last);
-            self.assigned.retain(|(range, _)| *range.end() > self.milestones[0].1);
+            for numbers in [&mut self.established, &mut self.unchecked] {
+                numbers.0.retain(|(_, last)| *last > self.milestones[0].1);
+            }
         }
     }
 
-    /// Makes a series that was just created count as having begun `at` that time.
-    pub(super) fn assign(&mut self, number: u64, at: Timestamp) {
-        match self.assigned.last_mut() {
-            Some((range, _)) if number <= *range.end() => {}
-            Some((range, began)) if number == range.end() + 1 && *began == at => *range = *range.start()..=number,
-            _ => self.assigned.push((number..=number, at)),
+    /// Returns the series that are established at `now` although no milestone says so. The set may include numbers of
+    /// dropped series, which keeps it short.
+    pub(crate) fn find_established(&self, head: &Head, now: Timestamp) -> (Numbers, u64) {
+        let oldest = self.milestones.first().filter(|(at, _)| *at < now - ESTABLISHED_MS);
+        let (known, mut sets) = (
+            oldest.map(|(_, number)| *number),
+            [(); 2].map(|()| RoaringTreemap::new()),
+        );
+        let newest = head.index.read().number_max();
+        for shard in head.shards().iter() {
+            let shard = shard.lock_fair();
+            for (row, hot) in shard.hot.iter().enumerate() {
+                if hot.flags & FLAG_FREE == 0 && Some(hot.number) > known && hot.number <= newest {
+                    sets[usize::from(self.began(&shard, row) < now - ESTABLISHED_MS)].insert(hot.number);
+                }
+            }
         }
+        let (mut young, mut ranges) = (sets[0].iter().peekable(), Vec::<(u64, u64)>::new());
+        for number in &sets[1] {
+            let skipped = std::iter::from_fn(|| young.next_if(|young| *young < number)).count();
+            match ranges.last_mut() {
+                Some((_, last)) if skipped == 0 => *last = number,
+                _ => ranges.push((number, number)),
+            }
+        }
+        (Numbers(ranges), newest)
+    }
+
+    /// Takes over a result of [`Self::find_established`], which covers the series up to the number `newest`.
+    pub(crate) fn keep_established(&mut self, (mut found, newest): (Numbers, u64)) {
+        let later = self.established.0.iter().filter(|(_, last)| *last > newest);
+        found
+            .0
+            .extend(later.map(|(first, last)| (*first.max(&(newest + 1)), *last)));
+        self.established = found;
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.milestones.is_empty() && self.assigned.is_empty()
+        *self == Self::default()
     }
 
     pub(super) fn memory(&self) -> usize {
-        size_of_val(self.assigned.as_slice())
+        size_of_val(self.established.0.as_slice()) + size_of_val(self.unchecked.0.as_slice())
+    }
+
+    /// Returns the time by which the series with this number had arrived.
+    pub(super) fn arrived(&self, number: u64) -> Timestamp {
+        let reached = self.milestones.iter().find(|(_, reached)| number <= *reached);
+        reached.map_or(Timestamp::MAX, |(at, _)| *at)
     }
 
     /// Returns when the series in `row` began.
     pub(super) fn began(&self, shard: &Shard, row: usize) -> Timestamp {
-        let number = shard.hot[row].number;
-        let reached = self.milestones.iter().find(|(_, reached)| number <= *reached);
-        let after = self.assigned.partition_point(|(range, _)| *range.end() < number);
-        let assigned = self.assigned.get(after).filter(|(range, _)| range.contains(&number));
-        let began = assigned.map_or_else(|| shard.began(row), |(_, at)| *at);
-        reached.map_or(began, |(at, _)| began.min(*at))
+        match shard.hot[row].number {
+            number if self.established.contains(number) => Timestamp::MIN,
+            number => self.arrived(number).min(shard.began(row)),
+        }
     }
 }

@@ -15,7 +15,6 @@ use crate::{
         Head,
         chunk::{FLAG_CLOSED, MARK_ENDED, MARK_INACTIVE, MARK_PLACED, MARK_STAND_IN},
         index::Index,
-        shard::MINUTE_MS,
     },
     lock::MutexGuard,
     settings::{HEADROOM, IngestSettings, Ownership, SelectorLimit},
@@ -210,6 +209,11 @@ impl<'a> Gate<'a> {
         limit.saturating_mul(CHURN_MULTIPLE).min(by_memory as u64)
     }
 
+    /// Returns whether the head's series, active or not, and `more` exceed the limit of the tenant or the process.
+    fn overfills(&self, more: u64) -> bool {
+        self.series + more > self.limit || self.process_limit.is_some_and(|max| self.all_series + more > max)
+    }
+
     /// Admits `series`, which take at most `bytes`, without looking at each, if they and the `later` ones of the batch
     /// stay clear of every limit. [`Self::record`] must follow.
     pub(crate) fn admit_all(&mut self, series: usize, later: usize, bytes: usize) -> bool {
@@ -219,7 +223,7 @@ impl<'a> Gate<'a> {
         let is_clear = self.selectors.is_empty()
             && !self.may_be_retry
             && self.batch.origin != Origin::Moved
-            && self.series + all <= self.limit
+            && !self.overfills(all)
             && self.usage(Limit::Tenant, all, bytes) <= counts::NEAR
             && self.usage(self.process_kind(), all, bytes) <= counts::NEAR
             && self.own().churn(window) + all <= churn_max / 2
@@ -231,6 +235,7 @@ impl<'a> Gate<'a> {
         }
         self.ledger.shortage = None;
         self.own().add_churn(window, count);
+        self.own().selectors.clear();
         self.own()
             .counted
             .iter_mut()
@@ -371,7 +376,6 @@ impl<'a> Gate<'a> {
         let own = &mut self.ledger.tenants[self.batch.id as usize];
         let is_active = unit.activity == Activity::Active && unit.is_owned;
         for (count, matched) in own.selectors.iter_mut().zip(&self.matched) {
-            count.in_head += matched;
             count.active += matched * u64::from(is_active);
         }
         if unit.is_owned {
@@ -385,27 +389,35 @@ impl<'a> Gate<'a> {
     }
 
     /// Opens an admitted series of `unit`, and marks how it counts.
-    pub(crate) fn settle(&mut self, slot: u32, unit: &Unit<'_>) {
+    pub(crate) fn settle(&mut self, slot: u32, labels: &Labels, unit: &Unit<'_>) {
         let marks = if unit.activity == Activity::Active {
             0
         } else {
             MARK_ENDED
         } | if unit.is_owned { 0 } else { MARK_STAND_IN };
-        let began = match unit.activity {
-            _ if self.batch.origin == Origin::Moved => Some(Timestamp::MIN),
-            // A backlog has not passed the limit, so its age must not protect it.
-            Activity::Ended if self.series > self.limit => Some(self.census.now / MINUTE_MS * MINUTE_MS),
-            _ => None,
-        };
-        self.head.with(slot, |shard, row| {
+        let number = self.head.with(slot, |shard, row| {
             let hot = &mut shard.hot[row];
-            if let Some(at) = began.filter(|_| hot.flags & FLAG_CLOSED == 0) {
-                self.ledger.ages.assign(hot.number, at);
-            }
             hot.flags &= !FLAG_CLOSED;
             self.ledger
                 .mark(hot, hot.marks & !(MARK_INACTIVE | MARK_PLACED) | marks);
+            hot.number
         });
+        let Some(number) = number else { return };
+        let mut is_full = self.overfills(0);
+        let counts = self.ledger.tenants[self.batch.id as usize].selectors.iter_mut();
+        for (count, selector) in counts
+            .zip(&self.selectors)
+            .filter(|(_, selector)| selector.matches(labels))
+        {
+            count.slots.insert(slot);
+            is_full |= count.slots.len() > selector.max();
+        }
+        if self.batch.origin == Origin::Moved {
+            self.ledger.ages.established.push(number);
+        } else if is_full && unit.activity == Activity::Ended {
+            self.ledger.ages.unchecked.push(number);
+            self.admission.attention.notify_one();
+        }
     }
 
     /// Charges a new series for its histograms.

@@ -16,6 +16,7 @@ use crate::head::{
     shard::SHARD_SLOTS,
 };
 use model::{tenant::Tenant, time::Timestamp};
+use roaring::RoaringBitmap;
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 /// Bytes that an active series is assumed to take in the caches of references, alone and in a ring. What the caches
@@ -126,6 +127,8 @@ pub(super) struct TenantLedger {
     /// By the limit, and the pair if any.
     pub(super) listed: BTreeMap<(Limit, Option<Pair>), Listed>,
     pub(super) named: Option<Named>,
+    /// Whether [unchecked](Ages::unchecked) series are young, because the tenant has exceeded a limit since they came.
+    pub(super) has_overflowed: bool,
     pub(super) selectors: Vec<SelectorCount>,
     /// The number of series created, by the two-hour window of their samples.
     churn: BTreeMap<Timestamp, u64>,
@@ -135,8 +138,9 @@ pub(super) struct TenantLedger {
 #[derive(Debug)]
 pub(super) struct SelectorCount {
     pub(super) text: Arc<str>,
-    /// An upper bound of the matching series in the head.
-    pub(super) in_head: u64,
+    /// The matching series in the head, and the index's count of dropped series when they were looked up.
+    pub(super) slots: RoaringBitmap,
+    pub(super) dropped: u64,
     /// The active series at the tenant's census number `census`, and those admitted since.
     pub(super) active: u64,
     pub(super) census: Option<u64>,
@@ -246,11 +250,13 @@ impl Ledger {
     /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.
     pub(crate) fn expire(&mut self, now: Duration) -> usize {
         let bytes = |own: &mut TenantLedger| {
+            own.has_overflowed &= !self.ages.unchecked.is_empty();
             own.rankings.clear();
             own.named.take_if(|named| now >= named.latest + NAMED_FOR);
             own.listed.retain(|_, listed| now < listed.until);
             let capacities = own.listed.values().map(|listed| listed.series.capacity());
-            capacities.sum::<usize>() * size_of::<Closable>()
+            let selected = own.selectors.iter().map(|count| count.slots.serialized_size());
+            capacities.sum::<usize>() * size_of::<Closable>() + selected.sum::<usize>()
         };
         self.tenants.iter_mut().map(bytes).sum::<usize>() + self.ages.memory()
     }

@@ -207,8 +207,8 @@ impl Leader {
         }
     }
 
-    /// Returns the slots of the pair's series that also match `selector`.
-    pub(super) fn find(&self, head: &Head, selector: &[Matcher]) -> RoaringBitmap {
+    /// Returns the slots of the pair's series.
+    pub(super) fn find(&self, head: &Head) -> RoaringBitmap {
         let (tenant, job, family) = {
             let index = head.index.read();
             let value = |name| index.value(self.slots[0], name).unwrap_or_default();
@@ -222,7 +222,7 @@ impl Leader {
         let metrics = SUFFIXES.iter().chain(&[""]).map(|suffix| format!("{family}{suffix}"));
         let mut slots = RoaringBitmap::new();
         for metric in metrics.filter(|metric| family_of(metric) == family) {
-            let matchers = [&[Matcher::equal(METRIC_NAME, &metric), job.clone()], selector].concat();
+            let matchers = [Matcher::equal(METRIC_NAME, &metric), job.clone()];
             slots |= head.find(&tenant, &matchers).exact(head).0;
         }
         slots

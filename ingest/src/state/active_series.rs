@@ -21,7 +21,7 @@ impl Core {
         }
     }
 
-    /// Closes the series by which a tenant exceeds its limit, although it may send no new series.
+    /// Closes the series by which a tenant exceeds its limits, although it may send no new series.
     pub(crate) fn contain(&self, id: u32) {
         let committer = self.committer.lock_fair();
         let tenant = &committer.tenants[id as usize];
@@ -37,7 +37,16 @@ impl Core {
             (&self.head, &self.settings, &*self.env.clock),
             batch,
         );
-        gate.close_excess();
+        gate.close_every_excess();
+    }
+
+    /// Saves which series are established. Call it before a checkpoint, which may leave out their first samples.
+    pub(crate) fn save_ages(&self) {
+        let admission = &self.series_admission;
+        let ages = admission.ledger.lock().ages.clone();
+        let found = ages.find_established(&self.head, self.env.clock.now());
+        admission.ledger.lock().ages.keep_established(found);
+        admission.save(&self.env, &self.settings.dir);
     }
 
     /// Updates the charges to the memory budget for the head and for what is remembered of its series.

@@ -1,9 +1,10 @@
 //! The containment of cardinality explosions, and histograms at a limit.
 
 use crate::{limited::*, support::*};
-use ingest::SeriesLimits;
+use ingest::{SelectorLimit, SeriesLimits};
 use model::{
     label::Labels,
+    matcher::Matcher,
     push::{Origin, Push as _, SeriesId},
     select::is_gap,
 };
@@ -132,6 +133,51 @@ async fn backlog_beyond_the_limit_is_still_young_after_a_power_loss() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(node.active("a"), 1000);
     assert_eq!(node.send("a", 0..300, pods).await, 300);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_within_the_limit_is_established_beside_ended_series_and_after_a_cut_and_a_power_loss() {
+    let mut node = Node::with_limit(1000).await;
+    let api = |number| labelled("api", "pod", number);
+    for (first, minutes) in [(1000, 100), (2000, 90), (0, 70)] {
+        let late = [(NOW - minutes * 60_000, 1.0)];
+        let backlog = (first..first + 700).map(|number| (api(number), &late[..]));
+        node.push("a", &Vec::from_iter(backlog)).await;
+    }
+    for _ in 0..2 {
+        node.wait(MINUTE);
+        node.send("a", 0..700, api).await;
+        assert_eq!(node.send("a", 0..5000, users).await, 300);
+        assert_eq!(node.send("a", 0..700, api).await, 700);
+        node.ingester.cut_now().await.unwrap();
+        node.restart().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_series_are_closed_down_to_the_limit_of_a_selector_or_the_process() {
+    let selector = || SelectorLimit::new("users", vec![Matcher::not_equal("user", "")], 1000);
+    let of_selector = || SeriesLimits::default().with_selectors(move |_| vec![selector()]);
+    for (minutes, is_selector) in [(7, true), (7, false), (90, true), (90, false)] {
+        let node = Node::start(1024 << 20, |world| {
+            world.settings.series_limits = if is_selector {
+                of_selector()
+            } else {
+                SeriesLimits::new(|_| None, || Some(1000))
+            };
+        })
+        .await;
+        let late = [(NOW - minutes * 60_000, 1.0)];
+        node.send("a", 0..1, users).await;
+        for first in (1..4000).step_by(100) {
+            let backlog = (first..first + 100).map(|number| (users(number), &late[..]));
+            node.push("a", &Vec::from_iter(backlog)).await;
+        }
+        node.send("a", 0..4001, users).await;
+        node.wait(MINUTE);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(node.active("a"), 1000, "{minutes} {is_selector}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

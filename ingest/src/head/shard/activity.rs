@@ -4,7 +4,7 @@ use super::Shard;
 use crate::head::chunk::{FLAG_CLOSED, FLAG_HISTOGRAM, MARK_GONE, NEVER};
 use model::{sample::is_stale, time::Timestamp};
 
-pub(crate) const MINUTE_MS: i64 = 60_000;
+const MINUTE_MS: i64 = 60_000;
 
 impl Shard {
     /// Returns whether a series has ended: it is closed, or its newest sample is a stale marker, was deleted, or is

@@ -17,7 +17,8 @@ use crate::{
     },
 };
 use model::time::Timestamp;
-use std::{sync::atomic::Ordering, time::Duration};
+use roaring::RoaringBitmap;
+use std::{mem, sync::atomic::Ordering, time::Duration};
 
 /// The part of its limit by which a tenant may exceed it before series are closed for that alone. Series that other
 /// owners admitted would otherwise be closed and admitted in turn.
@@ -29,15 +30,18 @@ const RANKED_FOR: Duration = Duration::from_secs(1);
 /// Returns how the series in `row` counts under `limit` at `now`.
 fn standing(ledger: &Ledger, limit: Limit, now: Timestamp) -> impl Fn(&Shard, usize) -> Standing {
     move |shard, row| {
-        let (hot, began) = (&shard.hot[row], || ledger.ages.began(shard, row));
+        let (hot, ages) = (&shard.hot[row], &ledger.ages);
+        let own = &ledger.tenants[hot.tenant as usize];
+        let began = || match own.has_overflowed && ages.unchecked.contains(hot.number) {
+            true => ages.arrived(hot.number),
+            false => ages.began(shard, row),
+        };
         let counted = if limit == Limit::StandIn { MARK_STAND_IN } else { 0 };
         match limit {
             Limit::Churn => Standing::Young(now),
             _ if hot.marks & MARK_INACTIVE != counted => Standing::Uncounted,
             _ => match began() {
-                began if began > now - ledger.tenants[hot.tenant as usize].delay_ms - ESTABLISHED_MS => {
-                    Standing::Young(began)
-                }
+                began if began > now - own.delay_ms - ESTABLISHED_MS => Standing::Young(began),
                 _ => Standing::Established,
             },
         }
@@ -56,18 +60,26 @@ impl Gate<'_> {
     }
 
     pub(super) fn ranking(&mut self, limit: Limit) -> &mut Ranking {
-        let (head, tenant) = (self.head, self.batch.tenant);
         let ranking = self.own().rankings.remove(&limit).unwrap_or_else(|| {
-            let slots = match limit {
-                Limit::Process | Limit::Memory => None,
-                Limit::Selector(position) => Some(head.find(tenant, &self.selectors[position].matchers).exact(head).0),
-                Limit::Tenant | Limit::StandIn | Limit::Churn => {
-                    head.index.read().postings(tenant).map(|of| of.all().clone())
-                }
-            };
-            Ranking::new(head, slots.as_ref(), standing(&self.ledger, limit, self.census.now))
+            let slots = (!limit.is_shared()).then(|| self.own_slots(limit));
+            Ranking::new(
+                self.head,
+                slots.as_ref(),
+                standing(&self.ledger, limit, self.census.now),
+            )
         });
         self.own().rankings.entry(limit).or_insert(ranking)
+    }
+
+    /// Returns the tenant's series that `limit` applies to.
+    fn own_slots(&self, limit: Limit) -> RoaringBitmap {
+        if let Limit::Selector(position) = limit {
+            return self.ledger.tenants[self.batch.id as usize].selectors[position]
+                .slots
+                .clone();
+        }
+        let index = self.head.index.read();
+        (index.postings(self.batch.tenant)).map_or_else(RoaringBitmap::new, |of| of.all().clone())
     }
 
     pub(super) fn pair_of(&self, unit: &Unit<'_>) -> Pair {
@@ -97,21 +109,37 @@ impl Gate<'_> {
         false
     }
 
-    /// Brings the tenant back to its limit. It can exceed it by series that began with late samples or resumed, that
-    /// other owners admitted, or that fitted a higher limit.
-    pub(crate) fn close_excess(&mut self) {
-        let is_beyond = |gate: &Self, part: f64| gate.usage(Limit::Tenant, 0, 0) > 1.0 + part;
-        if !is_beyond(self, EXCESS_MAX)
-            || !self.recount(Limit::Tenant, Freshness::Exact)
-            || !is_beyond(self, EXCESS_MAX)
-        {
+    /// Brings the tenant back to its own limit.
+    pub(crate) fn close_tenant_excess(&mut self) {
+        self.close_excess(Limit::Tenant);
+    }
+
+    /// Brings the tenant back to all its limits. The largest tenant does so for the limit of the process.
+    pub(crate) fn close_every_excess(&mut self) {
+        self.follow_selectors(0);
+        let mut limits = Vec::from_iter((0..self.selectors.len()).map(Limit::Selector));
+        limits.push(Limit::Tenant);
+        limits.extend((self.process_limit.is_some() && self.series == self.largest_tenant()).then_some(Limit::Process));
+        for limit in limits {
+            self.close_excess(limit);
+        }
+    }
+
+    /// Closes the series beyond a limit. They can be there because they began with late samples or resumed, because
+    /// other owners admitted them, or because they fitted a higher limit.
+    fn close_excess(&mut self, limit: Limit) {
+        let is_beyond = |gate: &Self, part: f64| gate.usage(limit, 0, 0) > 1.0 + part;
+        if !is_beyond(self, EXCESS_MAX) || !self.recount(limit, Freshness::Exact) || !is_beyond(self, EXCESS_MAX) {
             return;
         }
-        let (has_young, mut pair) = (self.ranking(Limit::Tenant).has_young(), None);
+        if !self.ledger.ages.unchecked.is_empty() && !mem::replace(&mut self.own().has_overflowed, true) {
+            self.own().rankings.clear();
+        }
+        let (has_young, mut pair) = (self.ranking(limit).has_young(), None);
         while has_young && is_beyond(self, 0.0) {
             // A pair stays first until another leads. If none does, the tenant's youngest series are closed.
-            pair = self.leader_over(Limit::Tenant, None).or(pair);
-            if self.close(Limit::Tenant, pair) == 0 && pair.take().is_none() {
+            pair = self.leader_over(limit, None).or(pair);
+            if self.close(limit, pair) == 0 && pair.take().is_none() {
                 return;
             }
         }
@@ -151,13 +179,13 @@ impl Gate<'_> {
         };
         while series.pop_if(|last| !is_young(last.slot, last.number)).is_some() {}
         if series.is_empty() {
-            let selector = match limit {
-                Limit::Selector(position) => &self.selectors[position].matchers[..],
-                _ => &[],
-            };
-            let among = match self.ledger.tenants[self.batch.id as usize].rankings[&limit].leader(pair) {
-                Some(leader) => leader.find(self.head, selector),
-                None => self.head.find(self.batch.tenant, selector).exact(self.head).0,
+            let among = match (
+                self.ledger.tenants[self.batch.id as usize].rankings[&limit].leader(pair),
+                limit,
+            ) {
+                (Some(leader), Limit::Selector(_)) => leader.find(self.head) & self.own_slots(limit),
+                (Some(leader), _) => leader.find(self.head),
+                (None, _) => self.own_slots(limit),
             };
             series = list(self.head, &among, &standing);
             until = now + Duration::from_micros(RECENT_MICROS * among.len());

@@ -86,24 +86,25 @@ impl Gate<'_> {
     /// Returns whether a unit fits in the further eighth of the memory share that is kept for tenants with under an
     /// eighth of the largest one's series. They did not fill the share, and established series cannot make room.
     pub(super) fn fits_reserve(&mut self, limit: Limit, unit: &Unit<'_>) -> bool {
-        let (head, tenants) = (self.head, 0..self.ledger.tenants.len() as u32);
-        let largest = move || {
-            let index = head.index.read();
-            tenants.map(|id| index.tenant_series(id)).max().unwrap_or(0)
-        };
         limit == Limit::Memory
             && self.usage(limit, unit.len(), unit.bytes) <= 1.125
-            && self.series + self.pending.0 + unit.len() <= *self.largest_tenant.get_or_insert_with(largest) / 8
+            && self.series + self.pending.0 + unit.len() <= self.largest_tenant() / 8
+    }
+
+    /// Returns the number of series of the largest tenant.
+    pub(super) fn largest_tenant(&mut self) -> u64 {
+        let (head, tenants) = (self.head, 0..self.ledger.tenants.len() as u32);
+        *self.largest_tenant.get_or_insert_with(|| {
+            let index = head.index.read();
+            tenants.map(|id| index.tenant_series(id)).max().unwrap_or(0)
+        })
     }
 
     /// Stops counting the tenant's series in `slots` under the limits of selectors.
     pub(super) fn uncount_selected(&mut self, slots: &[u32]) {
-        let (index, own) = (self.head.index.read(), &mut self.ledger.tenants[self.batch.id as usize]);
-        for (count, selector) in own.selectors.iter_mut().zip(&self.selectors) {
-            let labels = slots.iter().filter_map(|slot| index.labels(*slot));
-            count.active = count
-                .active
-                .saturating_sub(labels.filter(|labels| selector.matches(labels)).count() as u64);
+        for count in &mut self.own().selectors {
+            let selected = slots.iter().filter(|slot| count.slots.contains(**slot));
+            count.active = count.active.saturating_sub(selected.count() as u64);
         }
     }
 
@@ -160,7 +161,7 @@ impl Gate<'_> {
         self.end_series();
         if is_exact {
             self.exact[usize::from(limit.is_shared())] = Some(is_complete);
-            self.count_selectors(|count, max| count.in_head >= max / 2);
+            self.count_selectors(|count, max| count.slots.len() >= max / 2);
             if !is_complete {
                 self.admission.wants_census.store(true, Ordering::Relaxed);
                 self.admission.attention.notify_one();
@@ -181,18 +182,23 @@ impl Gate<'_> {
 
     /// Makes the tenant's ledger have one count per selector limit, recent enough to admit `series` more.
     pub(super) fn follow_selectors(&mut self, series: u64) {
-        let mut before = mem::take(&mut self.own().selectors);
+        let (mut before, dropped) = (mem::take(&mut self.own().selectors), self.head.index.read().dropped());
         let counts = self.selectors.iter().map(|selector| {
-            let known = before.iter().position(|count| count.text == selector.text);
-            known.map(|position| before.remove(position)).unwrap_or(SelectorCount {
-                text: selector.text.clone(),
-                in_head: u64::MAX / 2,
-                active: 0,
-                census: None,
+            let is_current = |count: &SelectorCount| count.text == selector.text && count.dropped == dropped;
+            let known = before.iter().position(is_current);
+            known.map(|position| before.remove(position)).unwrap_or_else(|| {
+                let slots = self.head.find(self.batch.tenant, &selector.matchers).exact(self.head).0;
+                SelectorCount {
+                    text: selector.text.clone(),
+                    active: slots.len(),
+                    census: None,
+                    slots,
+                    dropped,
+                }
             })
         });
         self.own().selectors = counts.collect();
-        let is_near = |count: &SelectorCount, max: u64| count.in_head + series > max;
+        let is_near = |count: &SelectorCount, max: u64| count.slots.len() + series > max;
         let mut counts = self.ledger.tenants[self.batch.id as usize]
             .selectors
             .iter()
@@ -207,14 +213,10 @@ impl Gate<'_> {
     fn count_selectors(&mut self, wanted: impl Fn(&SelectorCount, u64) -> bool) {
         let own = &mut self.ledger.tenants[self.batch.id as usize];
         for (count, selector) in own.selectors.iter_mut().zip(&self.selectors) {
-            if count.census == Some(own.censuses) || !wanted(count, selector.max()) {
-                continue;
+            if count.census != Some(own.censuses) && wanted(count, selector.max()) {
+                let active = (self.head).filter(&count.slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
+                (count.active, count.census) = (active.len(), Some(own.censuses));
             }
-            let slots = self.head.find(self.batch.tenant, &selector.matchers).exact(self.head).0;
-            let active = self
-                .head
-                .filter(&slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);
-            (count.in_head, count.active, count.census) = (slots.len(), active.len(), Some(own.censuses));
         }
     }
 }
