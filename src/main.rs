@@ -30,6 +30,8 @@ const ARENA_RESERVE: libmimalloc_sys::mi_option_t = 23;
 
 fn main() -> ExitCode {
     save_address_space();
+    #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+    resolve_without_modules();
     #[cfg(debug_assertions)]
     tracing_mutex::util::set_cycle_handler(abort_on_lock_cycle);
     match std::env::args_os().nth(1).is_some_and(|role| role == "store") {
@@ -82,6 +84,20 @@ fn save_address_space() {
         }
         mallopt(M_ARENA_MAX, 1);
     }
+}
+
+/// Makes a static binary look up names only in `/etc/hosts` and DNS. Other sources in `nsswitch.conf`, such as
+/// `myhostname`, are shared libraries, and loading one into a static program can crash it.
+#[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+#[expect(unsafe_code, reason = "glibc has only a C interface for this")]
+fn resolve_without_modules() {
+    use std::ffi::{c_char, c_int};
+    // SAFETY: this is the declaration in <nss.h>.
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
+    }
+    // SAFETY: both strings end with NUL, and no other thread runs yet.
+    unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
 }
 
 /// Sets mimalloc's purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it.

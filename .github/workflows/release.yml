@@ -13,8 +13,6 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
-      - name: The tag names the version
-        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: actions/setup-node@v4
         with:
           node-version: 20
@@ -24,7 +22,9 @@ jobs:
         with: {name: binaries, path: target/binaries}
 
   linux:
+    # Without the binaries for macOS, the release has those for Linux.
     needs: macos
+    if: ${{ !cancelled() }}
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:
@@ -33,11 +33,14 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - name: The tag names the version
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: actions/setup-node@v4
         with:
           node-version: 20
       - uses: azure/setup-helm@v4
       - uses: actions/download-artifact@v4
+        if: needs.macos.result == 'success'
         with: {name: binaries, path: target/binaries}
       - run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user rpm
       - run: make release

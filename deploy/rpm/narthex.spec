@@ -23,6 +23,7 @@ cp -a "%{tree}/." "%{buildroot}"
 getent passwd narthex >/dev/null || useradd --system --user-group --home-dir /var/lib/narthex --shell /sbin/nologin narthex
 
 %post
+/usr/share/narthex/keep-private-state
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-restart narthex.service || true

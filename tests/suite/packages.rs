@@ -100,6 +100,22 @@ fn the_tarball_and_the_packages_take_a_push_and_serve_a_query() -> Result<()> {
     serves(&root, "lib/systemd/system/narthex.service")
 }
 
+#[test]
+fn only_a_host_with_private_state_keeps_its_dynamic_user() -> Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/systemd/keep-private-state");
+    let linked = "mkdir -p var/lib/private/narthex; ln -s private/narthex var/lib/narthex";
+    for (layout, is_kept) in [("true", false), ("mkdir -p var/lib/narthex", false), (linked, true)] {
+        let root = tempfile::tempdir()?;
+        run(Command::new("sh").args(["-ec", layout]).current_dir(&root))?;
+        run(Command::new(script).arg(root.path()))?;
+        assert_eq!(
+            root.path().join("etc/systemd/system/narthex.service.d").is_dir(),
+            is_kept
+        );
+    }
+    Ok(())
+}
+
 /// A type check for macOS accepts such a declaration; only its linker would miss the function.
 #[test]
 fn c_functions_are_declared_only_for_linux() -> Result<()> {
