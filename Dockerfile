@@ -26,8 +26,8 @@ USER 65532:65532
 WORKDIR /data
 # Loopback is unreachable from outside a container, so Narthex listens on all addresses. Publish the ports only to a trusted network.
 ENV NARTHEX_DATA_DIR=/data \
-    NARTHEX_HTTP_ADDRESS=0.0.0.0:10902 \
-    NARTHEX_GRPC_ADDRESS=0.0.0.0:10901
+    NARTHEX_HTTP_ADDRESS=:10902 \
+    NARTHEX_GRPC_ADDRESS=:10901
 VOLUME /data
 EXPOSE 10901 10902
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 CMD ["/narthex", "healthcheck"]

@@ -6,6 +6,7 @@ mod arguments;
 #[cfg(test)]
 mod docs_tests;
 mod lineage;
+mod listen;
 mod sidecar;
 mod thanos;
 mod service;
@@ -23,10 +24,12 @@ use anyhow::{Context, anyhow};
 use arguments::Arguments;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser};
 use config::Role;
+use futures::FutureExt as _;
+use listen::listen;
 use model::env::Env;
-use std::{ffi::OsString, io, net::SocketAddr, panic, process::ExitCode, sync::Once};
+use std::{ffi::OsString, panic, process::ExitCode, time::Duration};
 use tokio::{
-    net::{TcpListener, TcpSocket},
+    net::TcpListener,
     runtime::{Builder, Runtime},
     signal::unix::{Signal, SignalKind, signal},
 };
@@ -340,8 +343,8 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     if role.ingests() && !settings.is_thanos() {
         membership::member::require_full_hashrings(&membership::ToRingSettings::to_ring_settings(&settings), &env)?;
     }
-    let listener = listen(settings.http_address, "--http.address")?;
-    let rpc_listener = listen(settings.grpc_address, "--grpc.address")?;
+    let listener = listen(&settings, settings.http_address, "--http.address")?;
+    let rpc_listener = listen(&settings, settings.grpc_address, "--grpc.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let rpc_address = rpc_listener.local_addr().context("read the gRPC address")?;
     let addresses = assemble::Addresses {
@@ -349,7 +352,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
         grpc: rpc_address,
     };
     let write_listener = match settings.listeners.remote_write_address.filter(|_| role.ingests()) {
-        Some(address) => Some(listen(address, "--remote-write.address")?),
+        Some(address) => Some(listen(&settings, address, "--remote-write.address")?),
         None => None,
     };
     let capnproto_listener = listen_for_capnproto(role, &settings)?;
@@ -358,7 +361,12 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
         assembly.serve_capnproto(listener, &env, stop.clone())?;
     }
     banner::print(role, &settings, address, &assembly.web, &assembly.bucket_shown, &env);
-    stop_on_signal(&env, stop.clone(), hangup, assembly.ruler.clone())?;
+    stop_on_signal(
+        &env,
+        (stop.clone(), settings.listeners.shutdown_delay),
+        hangup,
+        assembly.ruler.clone(),
+    )?;
     // Return the main thread's free memory now. It allocates almost nothing once the server runs, so it would not do so
     // later.
     memory::collect(true);
@@ -399,7 +407,10 @@ fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result
     let is_default = role == Role::Receive && settings.is_thanos() && protections.iter().all(|file| file.is_none());
     let default = (is_required || is_default).then(|| (settings.grpc_address.ip(), CAPNPROTO_PORT).into());
     let address = settings.capnproto.cluster_capnproto_address.or(default);
-    match address.filter(|_| role.ingests()).map(|address| listen(address, FLAG)) {
+    match address
+        .filter(|_| role.ingests())
+        .map(|address| listen(settings, address, FLAG))
+    {
         // Failing to bind is not fatal if the Thanos command line replicates over gRPC, because the port is then
         // optional.
         Some(Err(error)) if settings.is_thanos() && !is_required => {
@@ -422,12 +433,12 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
     let hangup = listen_for_hangup()?;
     let (settings, stop) = (&compact.pass.settings, CancellationToken::new());
     let bucket = compact.pass.open_bucket(&env)?;
-    let listener = listen(settings.http_address, "--http.address")?;
+    let listener = listen(settings, settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_compactor(settings, bucket.store, address, &env, &stop)?;
     tracing::info!(bucket = bucket.shown, %address, "compactor started");
     banner::print(Role::Compact, settings, address, &web, &bucket.shown, &env);
-    stop_on_signal(&env, stop.clone(), hangup, None)?;
+    stop_on_signal(&env, (stop.clone(), settings.listeners.shutdown_delay), hangup, None)?;
     systemd::ready();
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
@@ -438,44 +449,14 @@ async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
-    let listener = listen(settings.http_address, "--http.address")?;
+    let listener = listen(&settings, settings.http_address, "--http.address")?;
     let address = listener.local_addr().context("read the listening address")?;
     let (front, web) = assemble::assemble_frontend(&settings, address, &env, &stop)?;
     banner::print(Role::QueryFrontend, &settings, address, &web, "", &env);
-    stop_on_signal(&env, stop.clone(), hangup, None)?;
+    stop_on_signal(&env, (stop.clone(), settings.listeners.shutdown_delay), hangup, None)?;
     systemd::ready();
     server::serve(listener, front.below_prefix(&settings.listeners, &web), web, env, stop).await;
     Ok(ExitCode::SUCCESS)
-}
-
-/// The listen backlog: how many connections may wait to be accepted, for example after a restart. The kernel caps it at
-/// `net.core.somaxconn`.
-const BACKLOG: u32 = 65_535;
-
-fn listen(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    static RAISED: Once = Once::new();
-    RAISED.call_once(server::connections::raise_file_limit);
-    let bind = || {
-        let socket = if address.is_ipv4() {
-            TcpSocket::new_v4()
-        } else {
-            TcpSocket::new_v6()
-        }?;
-        socket.set_reuseaddr(true)?;
-        // Accepted connections inherit keepalive, so those to a vanished peer are eventually closed.
-        socket.set_keepalive(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
-    };
-    bind().map_err(|error| {
-        let advice = match error.kind() {
-            io::ErrorKind::AddrInUse => "; another process uses this port: stop it, or choose another port",
-            io::ErrorKind::AddrNotAvailable => "; this machine has no such address",
-            io::ErrorKind::PermissionDenied => "; ports below 1024 are for privileged users",
-            _ => "",
-        };
-        anyhow!("listen on {address} ({flag}): {error}{advice}")
-    })
 }
 
 /// Installs the SIGHUP handler. Call it before a slow start-up, so that a config reloader's SIGHUP is queued instead of
@@ -484,16 +465,17 @@ fn listen_for_hangup() -> anyhow::Result<Signal> {
     signal(SignalKind::hangup()).context("listen for SIGHUP")
 }
 
-/// Cancels `stop` at the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
+/// Cancels `stop`, `delay` after the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
 /// reloads the rule files.
 fn stop_on_signal(
     env: &Env,
-    stop: CancellationToken,
+    (stop, delay): (CancellationToken, Duration),
     mut hangup: Signal,
     ruler: Option<std::sync::Arc<rules::ruler::Ruler>>,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
+    let waiting = env.clone();
     let follow = async move {
         for again in [false, true] {
             loop {
@@ -511,7 +493,11 @@ fn stop_on_signal(
             }
             tracing::info!("shutting down; a second signal exits immediately");
             systemd::stopping();
-            stop.cancel();
+            server::connections::announce_stop();
+            let (pause, stop) = (waiting.clock.sleep(delay), stop.clone());
+            waiting
+                .spawn
+                .task("shutdown-delay", Box::pin(pause.map(move |()| stop.cancel())));
         }
     };
     env.spawn.service("signals", Box::pin(follow));

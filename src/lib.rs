@@ -6,6 +6,7 @@
 pub mod allocator;
 mod memory;
 mod supervisor;
+mod metric_labels;
 pub mod env;
 mod data_format;
 pub mod settings;

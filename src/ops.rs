@@ -11,3 +11,5 @@ pub mod admin;
 pub(crate) mod blocks;
 pub(crate) mod ui;
 pub(crate) mod views;
+pub(crate) mod replica_labels;
+pub(crate) mod backup_status;

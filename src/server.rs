@@ -13,6 +13,7 @@ use crate::server::{
     auth::{PeerCertificate, Web, is_cross_site},
     connections::{Connection, Connections},
     request_line::{Escaping, check_length, without_empty_parts},
+    tls::expiry::Validity,
     tracked::{TrackedBody, TrackedStream},
 };
 use axum::{
@@ -32,7 +33,7 @@ use hyper_util::{
     },
 };
 use model::env::Env;
-use proto::grpc::{Routes, network::Socket, security::Security};
+use proto::grpc::{Routes, handshakes, network::Socket, security::Security};
 use querier::http::WholeQuery;
 use receiver::Receiver;
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
@@ -47,8 +48,12 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutBody;
 
-/// The connection is closed if a client has sent nothing, or has not finished its headers, within this time.
+/// A connection is closed if the headers of a request take this long. For the first request, silence counts too.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// An idle connection is closed after this long. Closing it can race with a request, so clients and load balancers
+/// must give it up first: Envoy, the most patient, does so after an hour.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(65 * 60);
 
 /// Size limit of the headers of an HTTP/2 request. They include the URL, which the HTTP library limits to 64 KiB.
 const HTTP2_HEADER_BYTES_MAX: u32 = 80 << 10;
@@ -137,7 +142,7 @@ async fn serve_within(
         let _ = stream.set_nodelay(true);
         let (connection, access) = (connections.admit(&env), web.access());
         let session = Session {
-            peer,
+            peer: (peer.ip().to_canonical(), peer.port()).into(),
             front: front.clone(),
             watcher: graceful.watcher(),
             finish: stop.child_token(),
@@ -174,7 +179,7 @@ async fn serve_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
         stream.peek(&mut first).await?;
         if first[0].is_ascii_uppercase() {
             refuse_plain_http(stream).await?;
-            return Err(io::Error::other("the client sent plain HTTP"));
+            return Err(handshakes::plain_text());
         }
         acceptor.accept(stream).await
     };
@@ -191,7 +196,7 @@ async fn serve_tls(acceptor: TlsAcceptor, stream: TcpStream, session: Session) {
             let certificate = shown.map(|shown| PeerCertificate(shown.as_ref().into()));
             serve_stream(stream, session, certificate).await;
         }
-        Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
+        Ok(Err(error)) => handshakes::record_failure(Some(session.peer), &error),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
 }
@@ -238,7 +243,7 @@ where
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIME_MAX);
+        .header_read_timeout(IDLE_TIME_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -247,6 +252,9 @@ where
         .max_concurrent_streams(256);
     let stream = Escaping::new(TrackedStream::http(stream, connection.clone()), HEADER_TIME_MAX);
     let tails = stream.tails();
+    let validity = certificate
+        .as_ref()
+        .and_then(|certificate| Validity::of(&certificate.0));
     let service = service_fn(move |mut request: Request<Incoming>| {
         let (busy, version) = (connection.begin_request(), request.version());
         if let Some(reason) = (!is_probe(&request)).then(|| connection.refusal()).flatten() {
@@ -255,6 +263,10 @@ where
                 [(header::RETRY_AFTER, "1")],
                 reason + "\n",
             );
+            return std::future::ready(Ok(as_last(response.into_response(), version))).left_future();
+        }
+        if connection.is_stopping() && request.uri().path().ends_with("/-/ready") && is_probe(&request) {
+            let response = (StatusCode::SERVICE_UNAVAILABLE, "Narthex is shutting down.\n");
             return std::future::ready(Ok(as_last(response.into_response(), version))).left_future();
         }
         if let Err(error) = check_length(request.uri()) {
@@ -267,6 +279,9 @@ where
         }
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
+            validity
+                .iter()
+                .for_each(|validity| validity.note_presented(connection.now()));
         }
         if let Some(uri) = without_empty_parts(request.uri()) {
             *request.uri_mut() = uri;
@@ -276,7 +291,8 @@ where
         // HTTP/2 has no header that closes a connection, so start a graceful shutdown of the connection instead.
         let finish = (version >= Version::HTTP_2).then(|| Arc::clone(&finish));
         let finish = move |response: Response| {
-            let is_misdirected = response.extensions().get::<Misdirected>().is_some();
+            let is_misdirected =
+                response.extensions().get::<Misdirected>().is_some() || busy.connection().is_stopping();
             if let Some(finish) = finish.filter(|_| is_misdirected) {
                 finish.cancel();
             }
@@ -489,10 +505,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn idle_connection_outlives_the_timeout_for_headers() {
+        let env = crate::env::real(tokio::runtime::Handle::current());
+        let (address, _) = limited_server(16, env.clone()).await;
+        let mut stream = send(address, WRITE).await;
+        assert!(receive(&mut stream).await.contains(" 200 "));
+        for (pause, part) in [
+            (HEADER_TIME_MAX * 6 / 5, &WRITE[..20]),
+            (Duration::from_secs(1), &WRITE[20..]),
+        ] {
+            env.clock.sleep(pause).await;
+            stream.write_all(part.as_bytes()).await.unwrap();
+        }
+        assert!(receive(&mut stream).await.contains(" 200 "));
+    }
+
+    #[tokio::test]
     async fn stalled_clients_are_disconnected() {
         let body =
             send_and_stall("POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\nConnection: close\r\n\r\nonly this");
-        let (silent, word, body) = tokio::join!(send_and_stall(""), send_and_stall("P"), body);
+        let second = format!("{WRITE}POST / HTTP/1.1\r\nContent-Length: x\r\nHost");
+        let (silent, word, body, second) =
+            tokio::join!(send_and_stall(""), send_and_stall("P"), body, send_and_stall(&second));
+        assert!(second.0.contains(" 200 ") && second.1 < BODY_SILENCE_MAX, "{second:?}");
         assert!(!body.0.contains(" 200 "), "{body:?}");
         for (respond, waited) in [silent, word] {
             assert_eq!(respond, "");

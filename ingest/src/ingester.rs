@@ -50,6 +50,7 @@ use tokio::sync::watch;
 
 mod versions;
 mod coverage;
+mod replica_labels;
 mod series_limits;
 mod health;
 mod deletions;

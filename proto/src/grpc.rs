@@ -4,6 +4,7 @@
 pub mod network;
 mod lookup;
 mod standing;
+pub mod handshakes;
 pub mod security;
 pub(crate) mod link;
 pub mod trace_context;
@@ -95,7 +96,8 @@ pub async fn serve_sockets(
 
 /// Returns the address of the client that sent `request` to the gRPC listener.
 pub fn peer_of<B>(request: &http::Request<B>) -> Option<SocketAddr> {
-    request.extensions().get::<Peer>()?.0
+    let peer = request.extensions().get::<Peer>()?.0?;
+    Some((peer.ip().to_canonical(), peer.port()).into())
 }
 
 async fn serve_connections(

@@ -25,8 +25,13 @@ pub const SELECTOR_HEADER: &str = "x-narthex-selector";
 /// The response header by which a server confirms that it has enforced [`SELECTOR_HEADER`].
 pub const ENFORCED_HEADER: &str = "x-narthex-selector-enforced";
 
-/// The request header in which access control names the credentials of a read, replacing what the client sent.
+/// The request header in which access control names the credentials of a request, replacing what the client sent.
 pub const CREDENTIAL_HEADER: &str = "x-narthex-credential";
+
+/// A request extension for a caller that may not use the rules API, which is then not announced to it.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct WithoutRulesApi;
 
 /// Returns a view of `source` with only the series that match `selector`.
 pub fn restrict(source: Arc<dyn Select>, selector: &Selector) -> Arc<dyn Select> {

@@ -237,6 +237,7 @@ impl Build<'_> {
         };
         let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
         options.groups_dir = Some(settings.data_dir.join("rule-groups"));
+        options.files_copy = Some(settings.data_dir.join("rule-files.json"));
         // Stored alert series lack the label that names the tenant, because the receiver removes it. Ignore that label
         // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();

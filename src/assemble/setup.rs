@@ -3,7 +3,10 @@
 use super::{Build, local::Local, query::ReadPath};
 use crate::{
     mimir,
-    ops::agreement::{self, Peers},
+    ops::{
+        agreement::{self, Peers},
+        backup_status, replica_labels,
+    },
 };
 use model::{env::Env, tenant::Tenant};
 use object_store::ObjectStore;
@@ -29,6 +32,16 @@ impl Build<'_> {
             &self.stop,
         )?;
         self.notices.extend(notice);
+        if let (Some(store), Some(ingester)) = (&local.bucket, &local.ingester) {
+            backup_status::follow(store.clone(), &mut self.registry, &self.env, &self.stop);
+            replica_labels::follow(
+                ingester,
+                &self.settings.query_replica_labels,
+                &mut self.registry,
+                &self.env,
+                &self.stop,
+            );
+        }
         let found = Gauge::default();
         let help = "1 if the bucket has blocks in the layout of Mimir or Cortex that were not imported";
         self.registry

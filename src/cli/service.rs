@@ -1,6 +1,6 @@
 //! Repeats a bucket tool, as Thanos does with `replicate` and `downsample`.
 
-use super::{listen, stop_on_signal, thanos::Service};
+use super::{listen::listen_as_go, stop_on_signal, thanos::Service};
 use crate::{
     ops::metrics::tool_runs::ToolRuns,
     server::{self, Front, auth::Web},
@@ -9,13 +9,16 @@ use crate::{
 use axum::{Router, routing::get};
 use clap::ArgMatches;
 use model::env::Env;
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Runs the tool that `matches` name until SIGTERM or SIGINT. An error of the first run ends the process.
 pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> anyhow::Result<ExitCode> {
-    let (listener, stop) = (listen(service.address, "--http-address")?, CancellationToken::new());
-    stop_on_signal(env, stop.clone(), super::listen_for_hangup()?, None)?;
+    let (listener, stop) = (
+        listen_as_go(service.address, "--http-address")?,
+        CancellationToken::new(),
+    );
+    stop_on_signal(env, (stop.clone(), Duration::ZERO), super::listen_for_hangup()?, None)?;
     super::systemd::ready();
     let commands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
     let runs = ToolRuns::new(commands.last().map_or("", |(name, _)| name), env);

@@ -1,6 +1,6 @@
 //! Runs `narthex sidecar`.
 
-use super::{listen, stop_on_signal};
+use super::{listen::listen, stop_on_signal};
 use crate::{
     assemble::{self, Addresses},
     budget, env,
@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
-    let http = listen(settings.http_address, "--http.address")?;
-    let grpc = listen(settings.grpc_address, "--grpc.address")?;
+    let http = listen(&settings, settings.http_address, "--http.address")?;
+    let grpc = listen(&settings, settings.grpc_address, "--grpc.address")?;
     let addresses = Addresses {
         http: http.local_addr()?,
         grpc: grpc.local_addr()?,
@@ -28,7 +28,7 @@ pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
     let bucket = bucket.unwrap_or("none; blocks are not uploaded");
     tracing::info!(http = %addresses.http, grpc = %addresses.grpc, bucket, "sidecar started");
     banner::print(Role::Sidecar, &settings, addresses.http, &assembly.web, bucket, &env);
-    stop_on_signal(&env, stop.clone(), hangup, None)?;
+    stop_on_signal(&env, (stop.clone(), settings.listeners.shutdown_delay), hangup, None)?;
     super::systemd::ready();
     server::serve_rpc(
         grpc,

@@ -4,6 +4,7 @@
 
 use crate::{
     env::spawn,
+    metric_labels::label_value,
     notices::{self, Notice, Posted},
     settings::{ServerSettings, compact::describe_retention},
 };
@@ -132,11 +133,6 @@ impl Declared {
         };
         self.values.iter().filter_map(of_setting).collect()
     }
-}
-
-/// The encoder of metrics does not escape.
-fn label_value(text: &str) -> String {
-    text.replace(['"', '\\', '\n'], "_")
 }
 
 /// The labels of `narthex_settings_differing`.

@@ -4,6 +4,7 @@ pub(crate) mod exposition;
 pub(crate) mod disk;
 pub(crate) mod dns;
 pub(crate) mod grpc;
+mod handshakes;
 mod ring;
 pub(crate) mod tool_runs;
 mod thanos;
@@ -11,7 +12,11 @@ mod thanos;
 pub(crate) use ring::register_ring;
 pub(crate) use thanos::Component;
 
-use crate::{budget::BudgetMetrics, server::connections::ConnectionMetrics, settings::ServerSettings};
+use crate::{
+    budget::BudgetMetrics,
+    server::{connections::ConnectionMetrics, tls::expiry::Expiry},
+    settings::ServerSettings,
+};
 use axum::{
     http::StatusCode,
     routing::{MethodRouter, get},
@@ -141,6 +146,8 @@ pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &Se
 pub(crate) fn register_process(registry: &mut Registry, env: &Env) {
     register(registry, env.clock.now() as f64 / 1000.0);
     dns::register(registry);
+    registry.register_collector(Box::new(Expiry(env.clock.clone())));
+    registry.register_collector(Box::new(handshakes::Failures));
     crate::supervisor::register_metrics(registry);
     registry.register_collector(Box::new(BudgetMetrics(env.memory().clone())));
     registry.register_collector(Box::new(ConnectionMetrics(env.memory().clone())));

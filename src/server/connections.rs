@@ -18,7 +18,7 @@ use std::{
     fmt,
     sync::{
         Arc, LazyLock,
-        atomic::{AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicIsize, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -55,6 +55,11 @@ const FILES_ADVISED: u64 = 4096;
 /// gets 60 % of the limit and gRPC 15 %; the rest is for files and outgoing connections.
 pub(super) static HTTP: LazyLock<Arc<Connections>> = LazyLock::new(|| Connections::new(file_limit() / 100 * 60));
 pub(super) static GRPC: LazyLock<Arc<Connections>> = LazyLock::new(|| Connections::new(file_limit() / 100 * 15));
+
+/// Makes the HTTP listeners report that they are not ready, and end each connection with its next response.
+pub(crate) fn announce_stop() {
+    HTTP.is_stopping.store(true, Relaxed);
+}
 
 /// The soft limit of open files.
 fn file_limit() -> usize {
@@ -93,6 +98,7 @@ pub(super) struct Connections {
     open: AtomicUsize,
     closed: AtomicU64,
     refused: AtomicU64,
+    is_stopping: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -122,6 +128,7 @@ impl Connections {
             open: AtomicUsize::new(0),
             closed: AtomicU64::new(0),
             refused: AtomicU64::new(0),
+            is_stopping: AtomicBool::new(false),
         })
     }
 
@@ -214,6 +221,11 @@ impl Connection {
         &self.state.close
     }
 
+    /// Returns whether the process is about to stop.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.all.is_stopping.load(Relaxed)
+    }
+
     /// Returns the error text if the connection is over the limit and may only serve probes, and counts the refusal.
     pub(super) fn refusal(&self) -> Option<String> {
         self.state.is_over_limit.then(|| {
@@ -250,6 +262,10 @@ impl Connection {
         let (open, budget) = (self.all.open.load(Relaxed), self.charge.budget());
         let max = self.all.max(budget);
         self.state.is_over_limit || open > max - max / 8 || (open > MANY && budget.available(Demand::LargeRead) == 0)
+    }
+
+    pub(super) fn now(&self) -> model::time::Timestamp {
+        self.clock.now()
     }
 
     pub(super) fn note_activity(&self) {

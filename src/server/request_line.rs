@@ -7,8 +7,7 @@
 //! - Dashboards name thousands of pods in one URL. The library accepts 65,534 bytes, so the tail of a longer URL
 //!   bypasses it.
 //!
-//! This module also closes connections that send nothing, because the library starts its timeout only once it knows the
-//! HTTP version.
+//! This module also times out slow headers, because the library's timeout includes the time that a connection is idle.
 
 mod framing;
 
@@ -135,16 +134,18 @@ pub(crate) struct Escaping<S> {
     cuts: u64,
     /// The number of bytes still needed to tell the HTTP version.
     preface_missing: usize,
-    /// The deadline for the client's first bytes.
-    silence_timeout: Option<Pin<Box<Sleep>>>,
+    header_time_max: Duration,
+    /// The number of the last request whose headers had to be waited for, and their deadline.
+    deadline: Option<(u64, Pin<Box<Sleep>>)>,
 }
 
 impl<S> Escaping<S> {
-    /// Wraps `stream`. If the client sends nothing within `silence_timeout`, the wrapper reports the end of the stream.
-    pub(crate) fn new(stream: S, silence_timeout: Duration) -> Self {
+    /// Wraps `stream`. A read fails if the headers of a request take longer than `header_time_max`.
+    pub(crate) fn new(stream: S, header_time_max: Duration) -> Self {
         Self {
             preface_missing: PREFACE_BYTES,
-            silence_timeout: Some(Box::pin(sleep(silence_timeout))),
+            header_time_max,
+            deadline: None,
             stream,
             framing: Framing::default(),
             pending: Vec::new(),
@@ -159,6 +160,17 @@ impl<S> Escaping<S> {
     /// Returns a handle to the tails of this connection's long URLs.
     pub(crate) fn tails(&self) -> Tails {
         self.tails.clone()
+    }
+
+    /// Returns whether the client, which has sent nothing more, is too slow with its headers.
+    fn is_overdue(&mut self, context: &mut Context<'_>) -> bool {
+        let is_in_preface = self.preface_missing > 0 && self.framing.is_opaque();
+        let Some(request) = self.framing.unfinished_headers().or(is_in_preface.then_some(1)) else {
+            return false;
+        };
+        self.deadline.take_if(|(earlier, _)| *earlier != request);
+        let (_, deadline) = (self.deadline).get_or_insert_with(|| (request, Box::pin(sleep(self.header_time_max))));
+        deadline.as_mut().poll(context).is_ready()
     }
 
     /// Rewrites the request lines among the newly read bytes, which start at `from`.
@@ -263,18 +275,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
             }
             let from = buffer.filled().len();
             if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
-                let silence_timeout = self.silence_timeout.as_mut();
-                return match silence_timeout
-                    .is_some_and(|silence_timeout| silence_timeout.as_mut().poll(context).is_ready())
-                {
+                return match self.is_overdue(context) {
                     true => Poll::Ready(Err(ErrorKind::TimedOut.into())),
                     false => Poll::Pending,
                 };
             }
             self.preface_missing = self.preface_missing.saturating_sub(buffer.filled().len() - from);
-            if self.preface_missing == 0 {
-                self.silence_timeout = None;
-            }
             let is_end = buffer.filled().len() == from;
             self.rewrite_new_bytes(buffer, from);
             // If all new bytes belong to the cut-off end of a long URL, read again: returning no bytes would signal end
@@ -288,7 +294,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
-        self.silence_timeout = None;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -297,7 +302,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
-        self.silence_timeout = None;
         Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
     }
 

@@ -3,6 +3,7 @@
 //! Relative file names are resolved against the directory of the configuration file.
 
 pub(crate) mod certificate;
+pub(crate) mod expiry;
 mod allowed_sans;
 mod protections;
 
@@ -19,6 +20,7 @@ use rustls::{
 };
 use serde::Deserialize;
 use std::{
+    cell::RefCell,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     path::{Path, PathBuf},
     sync::Arc,
@@ -151,7 +153,7 @@ impl ServerTls {
 
     /// The rustls configuration; `path` is the file that contains the section.
     pub fn config(&self, path: &Path, env: &Env) -> anyhow::Result<ServerConfig> {
-        let pem = Pem { path, env };
+        let pem = Pem::new(path, env);
         let identity = pem.identity((&self.cert, &self.cert_file), (&self.key, &self.key_file))?;
         let (certificates, key) = identity.context("cert_file is missing")?;
         if !self.cipher_suites.is_empty() || !self.curve_preferences.is_empty() {
@@ -163,6 +165,7 @@ impl ServerTls {
             .context("cert_file and key_file")?;
         config.ignore_client_order = self.prefer_server_cipher_suites;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        pem.put_in_use("tls_server_config");
         Ok(config)
     }
 
@@ -208,7 +211,7 @@ impl ClientTls {
 
     /// The rustls configuration, for HTTP/2; `path` is the file that contains the section.
     pub fn config(&self, path: &Path, env: &Env) -> anyhow::Result<ClientConfig> {
-        let pem = Pem { path, env };
+        let pem = Pem::new(path, env);
         let mut roots = pem
             .authorities("ca", (&self.ca, &self.ca_file))?
             .unwrap_or_else(RootCertStore::empty);
@@ -236,6 +239,7 @@ impl ClientTls {
                 .set_certificate_verifier(objstore::accept_any_name(roots));
         }
         config.alpn_protocols = vec![b"h2".to_vec()];
+        pem.put_in_use("tls_config");
         Ok(config)
     }
 }
@@ -263,9 +267,30 @@ type Chain = Vec<CertificateDer<'static>>;
 struct Pem<'a> {
     path: &'a Path,
     env: &'a Env,
+    loaded: RefCell<objstore::Certificates>,
 }
 
-impl Pem<'_> {
+impl<'a> Pem<'a> {
+    fn new(path: &'a Path, env: &'a Env) -> Self {
+        let loaded = RefCell::default();
+        Self { path, env, loaded }
+    }
+
+    /// Records that `section` of the file now uses the certificates that were read.
+    fn put_in_use(self, section: &str) {
+        objstore::set_certificates_in_use(format!("{} {section}", self.path.display()), self.loaded.into_inner());
+    }
+
+    fn certificates(&self, key: &str, value @ (_, file): InlineOrFile<'_>) -> anyhow::Result<Chain> {
+        let place = match file.as_os_str().is_empty() {
+            true => format!("{key} in {}", self.path.display()),
+            false => self.path.with_file_name("").join(file).display().to_string(),
+        };
+        let chain: Chain = self.read(key, value)?;
+        self.loaded.borrow_mut().insert(place, chain.clone());
+        Ok(chain)
+    }
+
     /// Reads all PEM objects of type `T` from the inline value or the file. Fails if the value is set but contains
     /// none.
     fn read<T: PemObject>(&self, key: &str, (inline, file): InlineOrFile<'_>) -> anyhow::Result<Vec<T>> {
@@ -295,13 +320,16 @@ impl Pem<'_> {
             [true, true] => Ok(None),
             [true, false] => bail!("cert_file is missing"),
             [false, true] => bail!("key_file is missing"),
-            [false, false] => Ok(Some((self.read("cert", cert)?, self.read("key", key)?.remove(0)))),
+            [false, false] => Ok(Some((
+                self.certificates("cert", cert)?,
+                self.read("key", key)?.remove(0),
+            ))),
         }
     }
 
     fn authorities(&self, key: &str, value: InlineOrFile<'_>) -> anyhow::Result<Option<RootCertStore>> {
         let mut roots = RootCertStore::empty();
-        for authority in self.read(key, value)? {
+        for authority in self.certificates(key, value)? {
             roots.add(authority).context(key.to_owned())?;
         }
         Ok(Some(roots).filter(|roots| !roots.is_empty()))

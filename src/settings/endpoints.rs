@@ -7,6 +7,7 @@ use querier::{
     EndpointSet, EndpointSettings,
     endpoint::discovery::{self, EndpointTls, Targets, ToTargets},
 };
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -57,7 +58,13 @@ fn load_tls(tls: &EndpointTls, env: &Env) -> anyhow::Result<ClientKeys> {
 
 /// Returns the timeout, TLS and tenant settings for connections to endpoints.
 pub fn endpoint_settings(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<EndpointSettings> {
-    let read = |path: &PathBuf| config::read(fs, path).map(String::into_bytes);
+    let read = |path: &PathBuf| -> anyhow::Result<_> {
+        let pem = config::read(fs, path)?.into_bytes();
+        let found = Vec::from_iter(CertificateDer::pem_slice_iter(&pem).flatten());
+        let place = path.display().to_string();
+        objstore::set_certificates_in_use(format!("--endpoint.tls {place}"), [(place, found)].into());
+        Ok(pem)
+    };
     let certificate = settings.endpoint_tls_cert.as_ref().map(read).transpose()?;
     let key = settings.endpoint_tls_key.as_ref().map(read).transpose()?;
     let tls = ClientTls {

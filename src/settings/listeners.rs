@@ -1,8 +1,8 @@
 //! The flags that say where HTTP routes are served.
 
-use super::values::listening;
+use super::values::{duration, listening};
 use clap::Args;
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 /// Settings of the HTTP listeners, beyond their main address.
 #[derive(Debug, Clone, Args)]
@@ -33,6 +33,10 @@ pub struct ListenerSettings {
     /// Serve writes, queries and the other APIs on --http.address; if false, only probes and /metrics
     #[arg(long = "http.data-api", env = "NARTHEX_HTTP_DATA_API", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Security")]
     pub http_data_api: bool,
+
+    /// After SIGTERM, report not ready but keep serving for this long, until load balancers have noticed
+    #[arg(long = "shutdown-delay", env = "NARTHEX_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    pub(crate) shutdown_delay: Duration,
 }
 
 impl ListenerSettings {

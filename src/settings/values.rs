@@ -4,7 +4,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use config::parse_bytes;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::{
-    net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _},
+    net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _},
     time::Duration,
 };
 use storage::gateway::TimeBound;
@@ -24,7 +24,7 @@ pub(super) fn origin(text: &str) -> Result<String, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Parses a listener's `HOST:PORT`. The host may be a name; an empty host means all addresses, as in Go.
+/// Parses a listener's `HOST:PORT`. The host may be a name; an empty host means all addresses of IPv4 and IPv6, as in Go.
 pub fn listening(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -34,7 +34,7 @@ pub fn listening(text: &str) -> Result<SocketAddr, String> {
     let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
     let port: u16 = port.parse().map_err(|_| wrong())?;
     if host.is_empty() {
-        return Ok((Ipv4Addr::UNSPECIFIED, port).into());
+        return Ok((Ipv6Addr::UNSPECIFIED, port).into());
     }
     let found = (host, port).to_socket_addrs();
     let found: Vec<SocketAddr> = found.map_err(|error| format!("look up {host}: {error}"))?.collect();
@@ -117,7 +117,7 @@ mod tests {
         for (text, expected) in [
             ("10.0.0.1:80", "10.0.0.1:80"),
             ("[::1]:80", "[::1]:80"),
-            (":10902", "0.0.0.0:10902"),
+            (":10902", "[::]:10902"),
             ("localhost:10902", "127.0.0.1:10902"),
         ] {
             assert_eq!(listening(text), Ok(expected.parse().unwrap()), "{text}");

@@ -11,7 +11,11 @@ use crate::{
         manifest::{Limits, Manifest},
         prune::prune,
     },
-    ops::{banner::say, views::flush::Flushed},
+    ops::{
+        backup_status::{self, Stage},
+        banner::say,
+        views::flush::Flushed,
+    },
 };
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -72,6 +76,9 @@ pub(crate) struct Backup {
     /// How much of the earlier copies to read again, starting with those that have waited longest
     #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = config::parse_bytes)]
     verify_bytes: u64,
+    /// The servers raise an alert once the last complete backup is this old; 0 for a backup that is not repeated
+    #[arg(long, value_name = "DURATION", default_value = "50h", value_parser = crate::settings::duration)]
+    max_age: Duration,
     #[command(flatten)]
     credentials: Credentials,
 }
@@ -79,7 +86,9 @@ pub(crate) struct Backup {
 impl Backup {
     /// Runs the backup. The exit code is 1 if it is incomplete.
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
-        let (source, target) = (self.bucket.open(env)?, self.backup.open(env)?);
+        let (source, began) = (self.bucket.open(env)?, env.clock.now());
+        backup_status::record(&*source, Stage::Begun, began, self.max_age).await;
+        let target = self.backup.open(env)?;
         let id = Ulid::from_parts(env.clock.now().unsigned_abs(), env.rng.next_u64().into());
         for id in &self.forget {
             ensure!(
@@ -138,6 +147,7 @@ impl Backup {
         if !manifest.problems.is_empty() {
             bail!("the backup is incomplete:\n{}", manifest.problems.join("\n"));
         }
+        backup_status::record(&*source, Stage::Complete, began, self.max_age).await;
         if self.keep.is_some() || !self.forget.is_empty() {
             let pruned = prune(env, &*target, (manifest, &backup.stored), self.keep, &self.forget).await;
             let (deleted, spared) = pruned.context("delete old backups")?;

@@ -54,6 +54,7 @@ pub(crate) fn uses(tool: &str, flag: &str) -> bool {
                     "memory.limit",
                     "http.address",
                     "http.data-api",
+                    "shutdown-delay",
                     "web.config.file",
                     "web.route-prefix",
                     "web.external-url",

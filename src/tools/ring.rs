@@ -77,6 +77,15 @@ enum Verb {
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::settings::duration)]
         timeout: Duration,
     },
+    /// Exit with 1 if a member does not respond, so that restarting another could stop writes
+    Check {
+        /// How long to wait for the members
+        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::settings::duration)]
+        timeout: Duration,
+        /// Exit with 0 if the server cannot be asked, as before a first installation
+        #[arg(long)]
+        if_running: bool,
+    },
     /// Stop warning about samples that may have been lost with the disks that `show` lists as missing
     AcceptLoss,
     /// Change a member's relative share of the series; the default is 100
@@ -128,7 +137,11 @@ impl Ring {
             return recover(data_dir).await;
         }
         let base = format!("{}/api/v1/cluster/ring", self.server);
-        let client = self.credentials.client(&self.server, REQUEST_TIMEOUT)?;
+        let client = self.credentials.client(&self.server, REQUEST_TIMEOUT);
+        if let Verb::Check { timeout, if_running } = self.verb {
+            return check(client, &base, timeout, if_running).await;
+        }
+        let client = client?;
         let (change, body) = match &self.verb {
             Verb::Show { json } => {
                 let shown = call(client.get(&base), &base).await?;
@@ -139,7 +152,7 @@ impl Ring {
                 }
                 return Ok(ExitCode::SUCCESS);
             }
-            Verb::Recover { .. } => unreachable!("it needs no client"),
+            Verb::Recover { .. } | Verb::Check { .. } => unreachable!("it was handled above"),
             Verb::Wait { timeout } => return wait_until_whole(&client, &base, *timeout).await,
             Verb::DrainOthers(kept) => {
                 kept.goal(&client, &base).drain_others().await?;
@@ -171,6 +184,34 @@ impl Ring {
         print!("{}", membership::member::http::text(&shown));
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Fails unless all members respond within `timeout`. With `if_running`, a server that cannot be asked is no failure.
+async fn check(
+    client: anyhow::Result<reqwest::Client>,
+    url: &str,
+    timeout: Duration,
+    if_running: bool,
+) -> anyhow::Result<ExitCode> {
+    let all = Members {
+        members: Vec::new(),
+        timeout,
+    };
+    let (checked, is_running) = match client {
+        Ok(client) => (
+            all.goal(&client, url).all_respond().await,
+            client.get(url).send().await.is_ok(),
+        ),
+        Err(error) => (Err(error), false),
+    };
+    match checked {
+        Ok(()) => say("all members respond"),
+        Err(error) if if_running && !is_running => say(format_args!(
+            "nothing is checked, because the server cannot be asked: {error:#}"
+        )),
+        Err(error) => return Err(error),
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Requests a repair, and returns why redundancy is not whole yet. `until` keeps the time of the first request, so that

@@ -53,6 +53,9 @@ scenarios! {
     ring::wrong_processes: "NarthexDuplicateMember NarthexWrongNodeAtAddress",
     ring::wrong_buckets: "NarthexBucketNotShared NarthexForeignWriter",
     setup::mistakes: "NarthexSettingsDiffer NarthexMimirBlocksNotServed NarthexGrpcUnprotected",
+    setup::neglect: "NarthexCertificateExpiring NarthexTlsHandshakesFailing NarthexBackupOverdue
+        NarthexReplicaLabelConflict NarthexRulesNotLoaded",
+    setup::wrong_clock: "NarthexClockWrong",
     setup::no_compactor: "",
     bucket::bucket_outage: "NarthexBucketSyncFailing NarthexBucketFailing NarthexStoreApiFailing NarthexQueriesFailing
         ThanosStoreBucketHighOperationFailures ThanosStoreGrpcErrorRate ThanosQueryGrpcServerErrorRate

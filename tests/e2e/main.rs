@@ -28,6 +28,7 @@ mod protocols;
 mod released;
 mod rules;
 mod rules_differential;
+mod operations;
 mod setup;
 mod sidecar;
 mod sites;

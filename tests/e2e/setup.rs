@@ -16,19 +16,19 @@ use std::{fs, os::unix::net::UnixDatagram, path::Path, process::Command};
 
 const TOKENS: &str = "bearer_tokens: [{name: team-shop, token: secret, roles: [read]}]";
 
-fn start(home: &Path, role: &str, flags: &[&str]) -> Result<Server> {
+pub(crate) fn start(home: &Path, role: &str, flags: &[&str]) -> Result<Server> {
     let mut launch = Launch::narthex(&tempfile::tempdir_in(home)?.keep())?;
     launch.arguments.insert(0, role.to_owned());
     flags.iter().fold(launch, |launch, flag| launch.with(flag)).start()
 }
 
-fn file(dir: &Path, name: &str, text: &str) -> Result<String> {
+pub(crate) fn file(dir: &Path, name: &str, text: &str) -> Result<String> {
     fs::create_dir_all(dir)?;
     fs::write(dir.join(name), text)?;
     Ok(dir.join(name).display().to_string())
 }
 
-fn await_problem(server: &Server, parts: &[&str]) -> Result<()> {
+pub(crate) fn await_problem(server: &Server, parts: &[&str]) -> Result<()> {
     eventually(|| {
         let nodes = server.api().get("/api/v1/cluster/nodes")?.text();
         ensure!(parts.iter().all(|part| nodes.contains(part)), "{nodes}");

@@ -657,6 +657,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: bad has rule groups that wait for an evaluation slot, runbook: "docs/runbook.md#narthexrulesdelayed"}
+  - name: NarthexRulesNotLoaded
+    interval: 1m
+    input_series:
+      - {series: 'narthex_rule_files_incomplete{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_rule_files_incomplete{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexRulesNotLoaded, eval_time: 4m}
+      - alertname: NarthexRulesNotLoaded
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: "bad does not run all rules of an invalid file", runbook: "docs/runbook.md#narthexrulesnotloaded"}
   - name: NarthexRuleGroupInvalid
     interval: 1m
     input_series:
@@ -758,6 +770,66 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad needs credentials for HTTP, but its gRPC port is open to the network", runbook: "docs/runbook.md#narthexgrpcunprotected"}
+  - name: NarthexCertificateExpiring
+    interval: 1m
+    input_series:
+      - {series: 'narthex_tls_certificate_expiry_timestamp_seconds{job="narthex", instance="bad", source="ca.pem", subject="CN=ca"}', values: 86400x90}
+      - {series: 'narthex_tls_certificate_expiry_timestamp_seconds{job="narthex", instance="good", source="ca.pem", subject="CN=ca"}', values: 2500000x90}
+    alert_rule_test:
+      - {alertname: NarthexCertificateExpiring, eval_time: 14m}
+      - alertname: NarthexCertificateExpiring
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, source: ca.pem, subject: CN=ca, severity: warning}
+            exp_annotations: {summary: "bad has a certificate that expires within 14 days, or has expired: CN=ca from ca.pem", runbook: "docs/runbook.md#narthexcertificateexpiring"}
+  - name: NarthexTlsHandshakesFailing
+    interval: 1m
+    input_series:
+      - {series: 'narthex_tls_handshake_failures_total{job="narthex", instance="bad", reason="plain_text"}', values: 0+12x90}
+      - {series: 'narthex_tls_handshake_failures_total{job="narthex", instance="good", reason="plain_text"}', values: 0 1x90}
+      - {series: 'narthex_tls_handshake_failures_total{job="narthex", instance="good", reason="other"}', values: 0+12x90}
+    alert_rule_test:
+      - {alertname: NarthexTlsHandshakesFailing, eval_time: 9m}
+      - alertname: NarthexTlsHandshakesFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, reason: plain_text, severity: warning}
+            exp_annotations: {summary: "bad fails TLS handshakes: plain_text", runbook: "docs/runbook.md#narthextlshandshakesfailing"}
+  - name: NarthexBackupOverdue
+    interval: 1m
+    input_series:
+      - {series: 'narthex_backup_due_timestamp_seconds{job="narthex", instance="bad"}', values: 600x90}
+      - {series: 'narthex_backup_due_timestamp_seconds{job="other", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexBackupOverdue, eval_time: 14m}
+      - alertname: NarthexBackupOverdue
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {job: narthex, severity: warning}
+            exp_annotations: {summary: "The last complete backup is too old", runbook: "docs/runbook.md#narthexbackupoverdue"}
+  - name: NarthexClockWrong
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ring_clock_offset_seconds{job="narthex", instance="bad"}', values: -60x90}
+      - {series: 'narthex_ring_clock_offset_seconds{job="narthex", instance="good"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexClockWrong, eval_time: 4m}
+      - alertname: NarthexClockWrong
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: warning}
+            exp_annotations: {summary: "bad has a clock that is more than 5 s off that of the other members", runbook: "docs/runbook.md#narthexclockwrong"}
+  - name: NarthexReplicaLabelConflict
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_replica_label_conflict{job="narthex", instance="bad", tenant="acme", metric="lag", label="replica"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: NarthexReplicaLabelConflict, eval_time: 4m}
+      - alertname: NarthexReplicaLabelConflict
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {job: narthex, tenant: acme, metric: lag, label: replica, severity: warning}
+            exp_annotations: {summary: "Queries merge distinct series of lag in tenant acme, because replica is a replica label", runbook: "docs/runbook.md#narthexreplicalabelconflict"}
   - name: NarthexMimirBlocksNotServed
     interval: 1m
     input_series:

@@ -288,6 +288,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has rule groups that wait for an evaluation slot", runbook: "docs/runbook.md#narthexrulesdelayed"}
+      - alert: NarthexRulesNotLoaded
+        expr: narthex_rule_files_incomplete > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} does not run all rules of an invalid file", runbook: "docs/runbook.md#narthexrulesnotloaded"}
       - alert: NarthexRuleGroupInvalid
         expr: narthex_rule_groups_invalid > 0
         for: 5m
@@ -329,6 +334,31 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} needs credentials for HTTP, but its gRPC port is open to the network", runbook: "docs/runbook.md#narthexgrpcunprotected"}
+      - alert: NarthexCertificateExpiring
+        expr: narthex_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has a certificate that expires within 14 days, or has expired: {{ $labels.subject }} from {{ $labels.source }}", runbook: "docs/runbook.md#narthexcertificateexpiring"}
+      - alert: NarthexTlsHandshakesFailing
+        expr: sum by (job, instance, reason) (increase(narthex_tls_handshake_failures_total{reason!="other"}[5m])) > 3
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} fails TLS handshakes: {{ $labels.reason }}", runbook: "docs/runbook.md#narthextlshandshakesfailing"}
+      - alert: NarthexBackupOverdue
+        expr: max by (job) (narthex_backup_due_timestamp_seconds > 0) < time()
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "The last complete backup is too old", runbook: "docs/runbook.md#narthexbackupoverdue"}
+      - alert: NarthexClockWrong
+        expr: abs(narthex_ring_clock_offset_seconds) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has a clock that is more than 5 s off that of the other members", runbook: "docs/runbook.md#narthexclockwrong"}
+      - alert: NarthexReplicaLabelConflict
+        expr: max by (job, tenant, metric, label) (narthex_ingest_replica_label_conflict) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "Queries merge distinct series of {{ $labels.metric }} in tenant {{ $labels.tenant }}, because {{ $labels.label }} is a replica label", runbook: "docs/runbook.md#narthexreplicalabelconflict"}
       - alert: NarthexMimirBlocksNotServed
         expr: narthex_bucket_mimir_layout == 1
         for: 10m

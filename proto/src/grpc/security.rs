@@ -4,6 +4,7 @@
 //! connections. Without keys, connections are plaintext.
 
 use super::{
+    handshakes,
     lookup::Lookups,
     network::{self, Socket},
     standing::StandingConnections,
@@ -185,15 +186,15 @@ impl Security {
             }
             stream
         });
-        let handshakes = accepted.map(move |stream| match stream {
+        let negotiated = accepted.map(move |stream| match stream {
             Err(error) => Either::Left(std::future::ready(Some(Err(error)))),
             Ok(stream) => match security.0.read().server.clone() {
                 None => Either::Left(std::future::ready(Some(Ok(Connection::Plain(stream))))),
                 Some(keys) => Either::Right(handshake(TlsAcceptor::from(keys), stream)),
             },
         });
-        let handshakes = handshakes.buffer_unordered(HANDSHAKES_MAX);
-        handshakes.flat_map(stream::iter)
+        let negotiated = negotiated.buffer_unordered(HANDSHAKES_MAX);
+        negotiated.flat_map(stream::iter)
     }
 }
 
@@ -210,7 +211,7 @@ async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Resul
         let mut first = [0];
         if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE {
             refuse(stream).await;
-            return Err(io::Error::other("refused a client that does not use TLS"));
+            return Err(handshakes::plain_text());
         }
         match acceptor.accept(stream).into_fallible().await {
             Ok(stream) => Ok(stream),
@@ -223,7 +224,7 @@ async fn handshake(acceptor: TlsAcceptor, stream: TcpStream) -> Option<io::Resul
     match timeout(HANDSHAKE_TIME_MAX, negotiate).await {
         Ok(Ok(stream)) => Some(Ok(Connection::Tls(Box::new(stream.into())))),
         Ok(Err(error)) => {
-            tracing::info!(?peer, %error, "refused a connection: the TLS handshake failed");
+            handshakes::record_failure(peer, &error);
             None
         }
         Err(_) => {

@@ -8,7 +8,7 @@ use crate::{
 use axum::{
     Json, Router,
     body::Bytes,
-    extract::{DefaultBodyLimit, Path, State},
+    extract::{DefaultBodyLimit, Path, RawQuery, State},
     http::{HeaderMap, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
     routing::{get, post},
@@ -20,7 +20,7 @@ use model::{
 };
 use object_store::ObjectStoreExt as _;
 use serde_json::json;
-use std::{fmt::Write as _, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, sync::Arc, time::Duration};
 
 /// The paths of the rules API. Each is also served below `/prometheus`.
 pub const PATHS: [&str; 3] = [
@@ -41,10 +41,10 @@ const PARSE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Returns the routes of the rules API and `/-/reload`.
 pub fn routes(ruler: Arc<Ruler>) -> Router {
     let api = Router::new()
-        .route(PATHS[0], get(|state, headers| list(state, headers, None)))
+        .route(PATHS[0], get(|state, headers, query| list(state, headers, query, None)))
         .route(
             PATHS[1],
-            get(|state, headers, Path(namespace)| list(state, headers, Some(namespace)))
+            get(|state, headers, query, Path(namespace)| list(state, headers, query, Some(namespace)))
                 .post(set)
                 .delete(delete),
         )
@@ -165,15 +165,42 @@ fn one_line(text: &str) -> Result<Option<String>, quota::Refusal> {
 async fn list(
     State(ruler): State<Arc<Ruler>>,
     headers: HeaderMap,
+    RawQuery(query): RawQuery,
     namespace: Option<String>,
 ) -> Result<Response, Refusal> {
     let namespace = namespace.as_deref();
-    let (store, tenant) = open_intact(&ruler, &headers, namespace.as_slice())?;
+    let (store, tenant) = open_intact(&ruler, &headers, &[])?;
+    // Grafana, which sends this parameter, hides the groups that are not listed. Tools that sync rules would try to
+    // delete those of files.
+    let is_grafana = query.is_some_and(|query| query.split('&').any(|pair| pair.starts_with("subtype=")));
+    let mut from_files = if is_grafana {
+        ruler.file_groups(&tenant)
+    } else {
+        Vec::new()
+    };
+    from_files.retain(|group| namespace.is_none_or(|namespace| namespace == group.file));
+    if from_files.is_empty() {
+        open(&ruler, &headers, namespace.as_slice())?;
+    }
     let (mut text, mut current, lease) = (String::new(), None, ruler.listings.lease(&tenant));
     let (clock, prefix) = (
         &*ruler.env.clock,
         store::path(&[&[tenant.as_str()], namespace.as_slice()].concat()),
     );
+    // A namespace may have the name of a file, and must be listed only once.
+    let mut add = |namespace: String, group: Option<String>| {
+        if current.as_ref() != Some(&namespace) {
+            let _ = writeln!(text, "{}:", json!(namespace));
+            for group in from_files.iter().filter(|group| group.file == namespace) {
+                let _ = writeln!(text, "  - {}", group.to_json());
+            }
+            current = Some(namespace);
+        }
+        group.into_iter().for_each(|group| _ = writeln!(text, "  - {group}"));
+    };
+    let mut files = BTreeSet::from_iter(from_files.iter().map(|group| group.file.clone()));
+    let bytes = from_files.iter().map(|group| group.bytes).sum();
+    lease.clone().scope(async { quota::hold(bytes) }).await?;
     for object in in_time(clock, store.list(&prefix)).await? {
         let _permit = ruler.api_gate.enter(&tenant).await;
         let Some(group) = in_time(clock, store.read(&object.location)).await? else {
@@ -184,11 +211,10 @@ async fn list(
         let (Some([_, namespace, _]), Some(group)) = (store::names(&object.location), group) else {
             continue;
         };
-        if current.as_ref() != Some(&namespace) {
-            let _ = writeln!(text, "{}:", json!(current.insert(namespace)));
-        }
-        let _ = writeln!(text, "  - {group}");
+        files.remove(&namespace);
+        add(namespace, Some(group));
     }
+    files.into_iter().for_each(|file| add(file, None));
     match (text.is_empty(), namespace) {
         (true, Some(_)) => Err(not_found()),
         (true, None) => Ok(yaml("{}\n")),
@@ -196,11 +222,18 @@ async fn list(
     }
 }
 
+fn in_file(ruler: &Ruler, tenant: &Tenant, file: &str, name: &str) -> Option<Arc<spec::GroupSpec>> {
+    (ruler.file_groups(tenant).into_iter()).find(|group| group.file == file && group.name == name)
+}
+
 async fn show(
     State(ruler): State<Arc<Ruler>>,
     headers: HeaderMap,
     Path((namespace, group)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
+    if let Some(group) = in_file(&ruler, &open(&ruler, &headers, &[])?.1, &namespace, &group) {
+        return Ok(yaml(group.to_json().to_string()));
+    }
     let (store, tenant) = open_intact(&ruler, &headers, &[&namespace, &group])?;
     let path = store::path(&[tenant.as_str(), &namespace, &group]);
     in_time(&*ruler.env.clock, store.read(&path))
@@ -234,6 +267,10 @@ async fn set(
         return Err(invalid(format_args!(
             "a group needs an interval of at least 1s and at most {GROUP_BYTES_MAX} bytes"
         )));
+    }
+    // The file's group would keep running in its place.
+    if in_file(&ruler, &tenant, &namespace, &group.name).is_some() {
+        return Err(invalid("this group is defined in a rule file; change it there"));
     }
     ruler.check_room(&tenant, &group).map_err(invalid)?;
     let path = store::path(&[tenant.as_str(), &namespace, &group.name]);

@@ -23,51 +23,96 @@ type Texts = BTreeMap<PathBuf, Result<String, String>>;
 /// that match `RuleFiles::patterns`.
 pub(crate) type Sources = BTreeMap<Option<Tenant>, Texts>;
 
+/// For each file, the text whose rules ran last: a valid one, if there ever was one with rules.
+pub(crate) type ValidTexts = BTreeMap<PathBuf, String>;
+
 /// The files in use, and their groups.
 #[derive(Default)]
 pub(crate) struct Loaded {
     sources: Sources,
     groups: BTreeMap<Option<Tenant>, Groups>,
+    pub(crate) valid: ValidTexts,
     /// For each source whose current files were rejected, the first error.
     pub(crate) problems: BTreeMap<Option<Tenant>, String>,
+    /// The invalid files that have no valid version to run instead, each with its tenant and what does not run.
+    pub(crate) incomplete: Vec<(Tenant, String)>,
 }
 
 impl Loaded {
+    /// Starts from the `valid` texts of an earlier process.
+    pub(crate) fn after(valid: ValidTexts) -> Self {
+        Self {
+            valid,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn groups(&self) -> Groups {
         self.groups.values().flatten().cloned().collect()
     }
 
+    pub(crate) fn has_rules_of(&self, source: &Option<Tenant>) -> bool {
+        (self.groups.get(source)).is_some_and(|groups| groups.iter().any(|(_, group)| group.rule_count() > 0))
+    }
+
     /// Loads each source (a tenant's directory, or the files that match the patterns) whose files are all valid, so
-    /// that a mistake affects only its own tenant. A source with an invalid file keeps its previous groups. If such a
-    /// source is new, the groups of its valid files are loaded.
+    /// that a mistake affects only its own tenant. A source with an invalid file keeps its previous groups. If it has
+    /// none, it loads what it can: of an invalid file the last valid version, or else the valid rules.
     pub(crate) fn update(&mut self, sources: Sources, default_tenant: &Tenant, options: ParserOptions) {
         self.sources.retain(|source, _| sources.contains_key(source));
         self.groups.retain(|source, _| sources.contains_key(source));
-        self.problems.clear();
+        self.valid
+            .retain(|path, _| sources.values().any(|texts| texts.contains_key(path)));
+        (self.problems, self.incomplete) = Default::default();
         for (source, texts) in sources {
             let (tenant, old) = (source.as_ref().unwrap_or(default_tenant), self.sources.get(&source));
             if old == Some(&texts) {
                 continue;
             }
-            let (mut groups, mut problem) = (Groups::new(), None);
+            let (mut groups, mut valid, mut problem) = (Vec::new(), ValidTexts::new(), None);
             for (path, text) in &texts {
                 match parse(path, old.and_then(|old| old.get(path)?.as_deref().ok()), text, options) {
-                    Ok(parsed) => groups.extend(parsed.into_iter().map(|group| (tenant.clone(), Arc::new(group)))),
+                    Ok(parsed) => {
+                        groups.extend(parsed);
+                        valid.insert(path.clone(), text.clone().unwrap_or_default());
+                    }
                     Err(error) => {
                         problem = problem.or(Some(format!("{error:#}")));
-                        let previous = self.groups.get(&source).into_iter().flatten();
-                        groups.extend(previous.filter(|(_, group)| Path::new(&group.file) == path).cloned());
+                        if old.is_none() {
+                            let (text, parsed, missing) =
+                                self.substitute(path, text.as_deref().unwrap_or_default(), options);
+                            valid.insert(path.clone(), text);
+                            groups.extend(parsed);
+                            self.incomplete.extend(missing.map(|missing| (tenant.clone(), missing)));
+                        }
                     }
                 }
             }
             if problem.is_none() || old.is_none() {
-                self.groups.insert(source.clone(), groups);
+                let groups = groups.into_iter().map(|group| (tenant.clone(), Arc::new(group)));
+                self.groups.insert(source.clone(), groups.collect());
+                self.valid.extend(valid);
             }
             match problem {
                 Some(problem) => _ = self.problems.insert(source, problem),
                 None => _ = self.sources.insert(source, texts),
             }
         }
+    }
+
+    /// Returns the text and the groups to run in place of the invalid `text` of a file, and what is missing from them.
+    fn substitute(&self, path: &Path, text: &str, options: ParserOptions) -> (String, Vec<GroupSpec>, Option<String>) {
+        let (file, earlier) = (path.display().to_string(), self.valid.get(path).map(String::as_str));
+        let candidates = earlier
+            .into_iter()
+            .chain([text])
+            .map(|text| (text, spec::salvage_file(&file, text, options)));
+        let candidates = candidates.filter(|(_, (groups, _))| groups.iter().any(|group| group.rule_count() > 0));
+        // A valid text wins, and otherwise the newer one.
+        let best = candidates.max_by_key(|(_, (_, skipped))| skipped.is_empty());
+        let (text, (groups, skipped)) = best.unwrap_or(("", (Vec::new(), vec!["all rules".to_owned()])));
+        let missing = (!skipped.is_empty()).then(|| format!("{} in {file}", skipped.join(", ")));
+        (text.to_owned(), groups, missing)
     }
 }
 

@@ -4,6 +4,7 @@ mod metrics;
 mod schedule;
 mod bucket;
 mod listing;
+mod valid_files;
 #[cfg(test)]
 mod tests;
 
@@ -84,6 +85,8 @@ pub struct RulerOptions {
     /// Directory for a local copy of the rule groups in the bucket, so that the ruler can start while the bucket is
     /// unreachable.
     pub groups_dir: Option<PathBuf>,
+    /// File for the last valid version of the rule files, which runs if they are invalid at start-up.
+    pub files_copy: Option<PathBuf>,
     /// Labels that storage adds to output or removes from it. They are ignored when state is restored.
     pub restore_ignored_labels: Vec<String>,
     /// Evaluation slots in addition to [`RulerParts::concurrency`]. Only a tenant without a running evaluation may take
@@ -95,6 +98,7 @@ pub struct RulerOptions {
 pub struct Ruler {
     context: Arc<Context>,
     files: RuleFiles,
+    files_copy: Option<PathBuf>,
     pub(crate) store: Option<RuleStore>,
     pub(crate) parser: ParserOptions,
     peers: Option<Arc<dyn Peers>>,
@@ -128,6 +132,8 @@ struct State {
     /// For each tenant directory whose current files were rejected, the error. The key `None` stands for the files
     /// matched by patterns.
     file_problems: BTreeMap<Option<Tenant>, String>,
+    /// See [`Loaded::incomplete`].
+    incomplete_files: Vec<(Tenant, String)>,
     bucket: Known,
     /// Whether the bucket is unreadable and another member has a newer copy of the stored groups.
     is_outdated: bool,
@@ -184,7 +190,7 @@ impl Ruler {
     }
 
     /// Loads the rule files and starts the ruler, which runs until `stop` is cancelled. Fails if a rule file outside
-    /// the tenants' directories is invalid.
+    /// the tenants' directories is invalid, and those files have no rule that could run.
     pub fn start(
         parts: RulerParts,
         env: &Env,
@@ -212,10 +218,11 @@ impl Ruler {
             concurrency,
             ready,
         } = parts;
-        let (sources, mut loaded) = (files.read(&*env.fs)?, Loaded::default());
+        let valid = options.files_copy.as_ref().map(|path| valid_files::read(path, env));
+        let (sources, mut loaded) = (files.read(&*env.fs)?, Loaded::after(valid.unwrap_or_default()));
         loaded.update(sources.clone(), &files.default_tenant, parser);
-        if let Some(problem) = loaded.problems.remove(&None) {
-            bail!(problem);
+        if let Some(problem) = loaded.problems.get(&None).filter(|_| !loaded.has_rules_of(&None)) {
+            bail!(problem.clone());
         }
         let registry = registry.sub_registry_with_prefix("narthex_rule");
         let (metrics, quota) = (Metrics::new(registry), Quota::new(env.memory(), Consumer::Rules, 0));
@@ -235,6 +242,7 @@ impl Ruler {
         let ruler = Arc::new(Self {
             context: Arc::new(context),
             files,
+            files_copy: options.files_copy,
             store,
             parser,
             peers,
@@ -296,11 +304,21 @@ impl Ruler {
             let tenant = tenant.as_ref().map(Tenant::as_str);
             tracing::error!(
                 tenant,
-                "cannot reload the rule files; keeping the previous rules: {problem}"
+                "cannot reload the rule files; keeping the previous rules, if any: {problem}"
             );
         }
+        for (tenant, missing) in &loaded.incomplete {
+            tracing::error!(%tenant, "not running {missing}");
+        }
+        if let Some(path) = &self.files_copy {
+            valid_files::save(path, &loaded.valid, &self.env);
+        }
         self.metrics.reloaded.set(loaded.problems.is_empty().into());
-        self.load(|state| (state.from_files, state.file_problems) = (loaded.groups(), loaded.problems.clone()));
+        self.metrics.incomplete.set(loaded.incomplete.len() as i64);
+        self.load(|state| {
+            (state.from_files, state.file_problems) = (loaded.groups(), loaded.problems.clone());
+            state.incomplete_files.clone_from(&loaded.incomplete);
+        });
     }
 
     async fn follow_files(self: &Arc<Self>, first: Sources) {

@@ -7,6 +7,7 @@ use model::{
     time::parse_duration,
 };
 use promql::ast::ParserOptions;
+use serde_json::{Value, json};
 use std::{collections::HashSet, sync::Arc};
 
 const GROUP_KEYS: &[&str] = &[
@@ -113,6 +114,29 @@ impl GroupSpec {
         self.rules.len()
     }
 
+    /// Returns the group as the rules API shows it.
+    pub(crate) fn to_json(&self) -> Value {
+        let duration = |ms: i64| (ms > 0).then(|| format_duration(ms));
+        let without_nulls = |mut object: Value| {
+            object
+                .as_object_mut()
+                .into_iter()
+                .for_each(|keys| keys.retain(|_, value| !value.is_null()));
+            object
+        };
+        let rule = |rule: &Arc<RuleSpec>| match &rule.alerting {
+            None => json!({"record": rule.name, "expr": rule.expr, "labels": rule.labels}),
+            Some(alerting) => without_nulls(json!({
+                "alert": rule.name, "expr": rule.expr, "labels": rule.labels, "annotations": alerting.annotations,
+                "for": duration(alerting.hold_ms), "keep_firing_for": duration(alerting.keep_firing_ms),
+            })),
+        };
+        without_nulls(json!({
+            "name": self.name, "rules": Vec::from_iter(self.rules.iter().map(rule)), "limit": (self.limit > 0).then_some(self.limit),
+            "interval": self.interval_ms.and_then(duration), "query_offset": self.query_offset_ms.and_then(duration),
+        }))
+    }
+
     /// The expression of each rule.
     pub fn expressions(&self) -> impl Iterator<Item = &str> {
         self.rules.iter().map(|rule| &*rule.expr)
@@ -138,32 +162,73 @@ impl GroupSpec {
 
 /// Parses and validates the groups of a rule file. An error names the line and the cause.
 pub fn parse_file(file: &str, text: &str, options: ParserOptions) -> Result<Vec<GroupSpec>, Error> {
+    parse_groups(file, text, options, &mut Room::new(FILE_BYTES_MAX))
+}
+
+/// Returns the valid rules of an invalid file, and says which are left out.
+pub(crate) fn salvage_file(file: &str, text: &str, options: ParserOptions) -> (Vec<GroupSpec>, Vec<String>) {
+    let mut room = Room::new(FILE_BYTES_MAX);
+    room.skipped = Some(Vec::new());
+    let groups = parse_groups(file, text, options, &mut room).unwrap_or_default();
+    (groups, room.skipped.unwrap_or_default())
+}
+
+fn parse_groups(file: &str, text: &str, options: ParserOptions, room: &mut Room) -> Result<Vec<GroupSpec>, Error> {
     let (root, ignored) = Node::parse_lenient(text)?;
     ignored.iter().for_each(|warning| tracing::warn!(file, "{warning}"));
-    root.check_keys(&["groups", "namespace"])?;
+    room.skip_invalid(root.check_keys(&["groups", "namespace"]), || {
+        "an unknown key".to_owned()
+    })?;
     if !root.get("namespace").is_blank() {
         tracing::warn!(file, "namespace has no effect: groups are listed under their file");
     }
-    let (mut groups, mut names, mut room) = (Vec::new(), HashSet::new(), Room::new(FILE_BYTES_MAX));
+    let (mut groups, mut names) = (Vec::new(), HashSet::new());
     for node in root.get("groups").items()?.iter().filter(|node| !node.is_blank()) {
-        let group = parse_group_within(file, node, options, &mut room)?;
-        if !names.insert(group.name.clone()) {
-            return Err(node.error(format_args!("group name {:?} is repeated in the same file", group.name)));
-        }
-        groups.push(group);
+        let group =
+            parse_group_within(file, node, options, room).and_then(|group| match names.insert(group.name.clone()) {
+                true => Ok(group),
+                false => Err(node.error(format_args!("group name {:?} is repeated in the same file", group.name))),
+            });
+        groups.extend(room.skip_invalid(group, || format!("group {}", name_in(node, &["name"])))?);
     }
     Ok(groups)
+}
+
+/// Returns the name of a group or rule that may be invalid, from the first of `keys` that it has.
+fn name_in(node: &Node, keys: &[&str]) -> String {
+    let mut names = keys
+        .iter()
+        .filter_map(|key| node.get(key).text().ok().map(str::to_owned));
+    names
+        .find(|name| !name.is_empty())
+        .unwrap_or_else(|| "without a name".to_owned())
 }
 
 /// Tracks the total size of the parsed rules against a limit.
 struct Room {
     bytes: usize,
     bytes_max: usize,
+    /// The invalid groups and rules so far, if they are left out instead of failing the whole.
+    skipped: Option<Vec<String>>,
 }
 
 impl Room {
     fn new(bytes_max: usize) -> Self {
-        Self { bytes: 0, bytes_max }
+        Self {
+            bytes: 0,
+            bytes_max,
+            skipped: None,
+        }
+    }
+
+    fn skip_invalid<T>(&mut self, parsed: Result<T, Error>, name: impl FnOnce() -> String) -> Result<Option<T>, Error> {
+        match (parsed, &mut self.skipped) {
+            (Err(_), Some(skipped)) if self.bytes <= self.bytes_max => {
+                skipped.push(name());
+                Ok(None)
+            }
+            (parsed, _) => parsed.map(Some),
+        }
     }
 
     fn take(&mut self, rule: &RuleSpec, node: &Node) -> Result<(), Error> {
@@ -226,12 +291,11 @@ fn parse_group_within(file: &str, node: &Node, options: ParserOptions, room: &mu
             "a group label is not a valid template"
         );
     }
-    let rules = node.get("rules");
-    let rules = rules.items()?.iter().filter(|node| !node.is_blank()).map(|node| {
-        let rule = parse_rule(node, &labels, options)?;
-        room.take(&rule, node).map(|()| Arc::new(rule))
-    });
-    let rules = rules.collect::<Result<Vec<_>, _>>()?;
+    let mut rules = Vec::new();
+    for node in node.get("rules").items()?.iter().filter(|node| !node.is_blank()) {
+        let rule = parse_rule(node, &labels, options).and_then(|rule| room.take(&rule, node).map(|()| Arc::new(rule)));
+        rules.extend(room.skip_invalid(rule, || format!("rule {}", name_in(node, &["alert", "record"])))?);
+    }
     Ok(GroupSpec {
         bytes: LOADED_GROUP_BYTES + rules.iter().map(|rule| rule.loaded_bytes()).sum::<usize>(),
         file: file.to_owned(),
@@ -322,6 +386,12 @@ pub(crate) fn pairs(node: &Node, are_templates: bool) -> Result<Pairs, Error> {
         Ok((name.to_owned(), text.to_owned()))
     };
     node.entries()?.iter().map(pair).collect()
+}
+
+fn format_duration(ms: i64) -> String {
+    let mut units = [(3_600_000, "h"), (60_000, "m"), (1000, "s")].into_iter();
+    let (size, unit) = units.find(|(size, _)| ms % size == 0).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / size)
 }
 
 /// Parses a Prometheus duration to milliseconds. Returns `None` if the node is blank.

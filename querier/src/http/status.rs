@@ -25,14 +25,14 @@ const STATS_ENTRIES_MAX: i64 = 10_000;
 
 /// Handles `status/buildinfo`. Clients detect features by `version`, so it is the Prometheus version that the API
 /// follows. `features` makes Grafana treat the server as Mimir, so it is present only with the rules API.
-pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>) -> ApiResponse {
+pub(super) async fn buildinfo(State(querier): State<Arc<Querier>>, extensions: http::Extensions) -> ApiResponse {
     let mut response = ApiResponse::new();
     let json = response.json.raw("{").text_member("version", PROMETHEUS_VERSION);
     json.text_member("revision", &querier.status.revision());
     for key in ["branch", "buildUser", "buildDate", "goVersion"] {
         json.text_member(key, "");
     }
-    if querier.status.has_rules_api() {
+    if querier.status.has_rules_api() && extensions.get::<crate::access::WithoutRulesApi>().is_none() {
         json.key("features").raw(r#"{"ruler_config_api":"true"}"#);
     }
     json.text_member("application", "Narthex")

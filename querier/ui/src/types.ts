@@ -16,6 +16,7 @@ export interface Sender {
   tenant: string;
   address: string;
   agent: string;
+  credential?: string;
   protocol: string;
   nodes: string[];
   samplesPerSecond: number;

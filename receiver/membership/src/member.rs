@@ -199,7 +199,7 @@ impl Membership {
             bucket: OwnBucket::new(group.as_ref(), &ingester, client.clone(), settings, env).into(),
             current: current.transpose()?.map(Arc::new),
             gossip: Arc::new(gossip),
-            heartbeats: Heartbeats::open(dir, admission, env),
+            heartbeats: Heartbeats::open(dir, admission, env, registry),
             standing: Standing::new(is_new, had_peers, registry),
             verifier,
             readiness: readiness::Readiness::new(had_peers, registry),

@@ -17,8 +17,12 @@ pub(crate) const OVERLAPPING_DELTAS: &str = "overlapping_deltas";
 /// The reason of the warning that a text body is empty or may be incomplete.
 pub(crate) const DOUBTFUL_BODY: &str = "doubtful_body";
 
-/// The headers that identify a sender.
-pub(crate) const SENDER_HEADERS: [HeaderName; 2] = [header::USER_AGENT, HeaderName::from_static("x-forwarded-for")];
+/// The headers that identify a sender. Access control sets the last, to the names of the credentials.
+pub(crate) const SENDER_HEADERS: [HeaderName; 3] = [
+    header::USER_AGENT,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-narthex-credential"),
+];
 
 /// Why a write request was refused as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

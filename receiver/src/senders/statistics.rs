@@ -22,7 +22,7 @@ pub struct Rejection {
     pub(super) logged_at: Option<Timestamp>,
 }
 
-/// The statistics of one sender, which is identified by its tenant, address, user agent and protocol.
+/// The statistics of one sender, which is identified by its tenant, address, user agent, credential and protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[non_exhaustive]
@@ -34,6 +34,9 @@ pub struct Sender {
     pub address: String,
     /// The sender's `User-Agent` header.
     pub agent: String,
+    /// The names of the sender's credentials, such as `token agent`. Empty without authentication.
+    #[serde(default)]
+    pub credential: String,
     /// The protocol, as in the `version` label of the request metrics.
     pub protocol: String,
     /// Samples stored per second, over the last one to two minutes.

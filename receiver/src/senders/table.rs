@@ -21,7 +21,7 @@ const BUDGET_DIVISOR: usize = 16;
 
 /// Estimated memory, in bytes, of one tracked sender including its strings, and of one rejection excluding its example
 /// text.
-const SENDER_BYTES: usize = 640;
+const SENDER_BYTES: usize = 704;
 const REJECTION_BYTES: usize = 96;
 const SENDER_BYTES_MAX: usize = SENDER_BYTES + REASONS_MAX * (REJECTION_BYTES + EXAMPLE_BYTES_MAX);
 
@@ -242,11 +242,13 @@ impl Table {
     /// Adds a request to the statistics of its sender.
     pub(super) fn record<'a>(&mut self, request: &Observation<'a>, when_full: WhenFull) -> Result<Due<'a>, Full> {
         let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
-        let [agent, forwarded] = SENDER_HEADERS.map(header);
+        let [agent, forwarded, credential] = SENDER_HEADERS.map(header);
         let forwarded = forwarded.split(|byte| *byte == b',').next().unwrap_or_default();
         let peer = request.peer.filter(|_| forwarded.is_empty());
         let (tenant, now) = (request.tenant.map_or("", Tenant::as_str), request.now);
-        let key = self.hasher.hash_one((tenant, agent, forwarded, peer, request.protocol));
+        let key = self
+            .hasher
+            .hash_one((tenant, agent, forwarded, peer, credential, request.protocol));
         let tracked = match self.by_hash.get_mut(&key) {
             // Compare the tenant too, so that a hash collision cannot reveal one tenant's series to another.
             Some(tracked) if tracked.sender.tenant == tenant => tracked,
@@ -258,6 +260,7 @@ impl Table {
                     tenant: tenant.to_owned(),
                     address: peer.map_or_else(|| text(forwarded), |peer| peer.to_canonical().to_string()),
                     agent: text(agent),
+                    credential: text(credential),
                     protocol: request.protocol.to_owned(),
                     last_seen: now,
                     ..Sender::default()

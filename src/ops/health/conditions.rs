@@ -586,6 +586,16 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             raise `--rule.concurrency`.",
     },
     Condition {
+        name: "NarthexRulesNotLoaded",
+        expr: "narthex_rule_files_incomplete > 0",
+        hold: "5m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} does not run all rules of an invalid file",
+        runbook: "These rules raise no alerts and record nothing, because this process has no valid version of their\n\
+            file. The Rules page has the error. Validate the fix with `narthex check rules`.",
+    },
+    Condition {
         name: "NarthexRuleGroupInvalid",
         expr: "narthex_rule_groups_invalid > 0",
         hold: "5m",
@@ -681,6 +691,67 @@ pub(crate) const CONDITIONS: &[Condition] = &[
             `--grpc.config.file`, or put `--grpc.address` on loopback if no other process needs it.",
     },
     Condition {
+        name: "NarthexCertificateExpiring",
+        expr: "narthex_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400",
+        hold: "15m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has a certificate that expires within 14 days, or has expired: \
+            {{ $labels.subject }} from {{ $labels.source }}",
+        runbook: "Connections fail once it has expired. [Renew it](deploy/security.md#renew-a-certificate), or remove\n\
+            an authority that is no longer used.\n\
+            \n\
+            The certificates of buckets, Alertmanagers and `--endpoint.tls` are read only at start-up, so restart the\n\
+            process. If a tool renews certificates that last less than a month, lower the threshold of this alert.",
+    },
+    Condition {
+        name: "NarthexTlsHandshakesFailing",
+        expr: "sum by (job, instance, reason) \
+            (increase(narthex_tls_handshake_failures_total{reason!=\"other\"}[5m])) > 3",
+        hold: "10m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} fails TLS handshakes: {{ $labels.reason }}",
+        runbook: "Some clients cannot connect, and senders lose samples once their queues are full. The log has their\n\
+            addresses. This process does not accept their certificate (`client_certificate`), they do not accept its\n\
+            own (`server_certificate`), they use no TLS (`plain_text`), or no version or cipher suite is common\n\
+            (`protocol`). Check expiry, authorities, URLs and `min_version`.",
+    },
+    Condition {
+        name: "NarthexBackupOverdue",
+        expr: "max by (job) (narthex_backup_due_timestamp_seconds > 0) < time()",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "The last complete backup is too old",
+        runbook: "No [backup](operate/backup.md) has succeeded within its `--max-age`, 50 hours by default. Check the\n\
+            schedule, and the output of the last run. If backups are meant to be rarer or to end, run one with a\n\
+            longer `--max-age` or with 0.",
+    },
+    Condition {
+        name: "NarthexClockWrong",
+        expr: "abs(narthex_ring_clock_offset_seconds) > 5",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has a clock that is more than 5 s off that of the other members",
+        runbook: "Its rules and queries use the wrong time, and it may reject samples as too new or too old. Check\n\
+            the time synchronisation of its host. `narthex_ring_clock_offset_seconds` has the difference.",
+    },
+    Condition {
+        name: "NarthexReplicaLabelConflict",
+        expr: "max by (job, tenant, metric, label) (narthex_ingest_replica_label_conflict) == 1",
+        hold: "5m",
+        severity: Warning,
+        overview: AtOnce,
+        summary: "Queries merge distinct series of {{ $labels.metric }} in tenant {{ $labels.tenant }}, because \
+            {{ $labels.label }} is a replica label",
+        runbook: "An exporter has its own label of that name, so queries and alerts see only one of its series. Label\n\
+            your [HA pairs](use/ha-pairs.md) with `prometheus_replica`, and remove the other name from\n\
+            `--query.replica-label`, or rename the exporter's label. The alert ends half an hour after the last\n\
+            evidence.",
+    },
+    Condition {
         name: "NarthexMimirBlocksNotServed",
         expr: "narthex_bucket_mimir_layout == 1",
         hold: "10m",
@@ -698,8 +769,9 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         overview: By("narthex_config_last_reload_successful == 0\n\
             or narthex_rule_last_reload_successful == 0 or narthex_sidecar_last_reload_successful == 0"),
         summary: "{{ $labels.instance }} runs on an outdated configuration",
-        runbook: "A changed file is invalid and the previous version stays in use, but the next start would fail. The\n\
-            log names the file and line. Validate the fix with `narthex check config` or `narthex check rules`.",
+        runbook: "A changed file is invalid and the previous version stays in use. Unless it is a rule file, the\n\
+            next start would fail. The log names the file and line. Validate the fix with\n\
+            `narthex check config` or `narthex check rules`.",
     },
     Condition {
         name: "NarthexSidecarLostPrometheus",

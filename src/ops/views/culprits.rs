@@ -32,7 +32,14 @@ impl Culprits {
             return vec![problem.about(None, file)];
         }
         if let Some(ruler) = self.ruler.get().and_then(Weak::upgrade) {
-            let objects = in_ruler(&ruler, problem.alert).into_iter().take(LISTED_MAX);
+            let objects = match problem.alert {
+                "NarthexRulesNotLoaded" => ruler.rules_not_loaded(),
+                alert => Vec::from_iter(in_ruler(&ruler, alert)),
+            };
+            if problem.alert == "NarthexReloadFailed" && objects.is_empty() && !ruler.rules_not_loaded().is_empty() {
+                return found;
+            }
+            let objects = objects.into_iter().take(LISTED_MAX);
             found.extend(objects.map(|(tenant, object)| problem.about(Some(tenant.as_str()), &object)));
         }
         if let Some(gateway) = gateway.filter(|_| problem.alert == "NarthexBlocksUnreadable") {
@@ -57,6 +64,9 @@ fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
     for error in found.values_mut() {
         error.truncate(error.find(": ").unwrap_or(error.len()));
     }
+    // No previous version runs of a file whose rules are missing.
+    let missing = ruler.rules_not_loaded();
+    found.retain(|_, file| !missing.iter().any(|(_, rules)| rules.ends_with(&**file)));
     if matches!(alert, "NarthexAlertsNotDelivered" | "NarthexAlertsDropped") {
         for tenant in ruler.tenants() {
             let failed = ruler

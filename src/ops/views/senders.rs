@@ -73,7 +73,14 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
     for (node, (senders, more)) in replies {
         has_more |= more;
         for sender in senders {
-            let key = [&sender.tenant, &sender.agent, &sender.address, &sender.protocol].map(String::clone);
+            let key = [
+                &sender.tenant,
+                &sender.agent,
+                &sender.address,
+                &sender.protocol,
+                &sender.credential,
+            ]
+            .map(String::clone);
             let add = |(known, _): &mut (Sender, _)| absorb(known, &sender);
             let entry = merged
                 .entry(key)

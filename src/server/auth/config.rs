@@ -9,7 +9,10 @@ use super::{
     rate_limit::{RateLimit, RateLimitConfig},
     users::Users,
 };
-use crate::server::tls::{Protections, ServerTls, read_all, without_digest};
+use crate::{
+    metric_labels::label_value,
+    server::tls::{Protections, ServerTls, read_all, without_digest},
+};
 use anyhow::{Context, ensure};
 use axum::http::HeaderMap;
 use config::{
@@ -66,6 +69,7 @@ pub struct Access {
 pub struct Web {
     current: RwLock<Arc<Access>>,
     denied: Family<[(&'static str, &'static str); 1], Counter>,
+    uses: Family<[(&'static str, String); 1], Counter>,
     refusals: OnceLock<Refusals>,
 }
 
@@ -82,6 +86,14 @@ impl Web {
             "HTTP requests refused by access control",
             self.denied.clone(),
         );
+        let help = "HTTP requests by the credential of the web configuration file that they presented";
+        registry.register("narthex_http_requests_authenticated", help, self.uses.clone());
+    }
+
+    pub(super) fn count_use(&self, credential: &str) {
+        self.uses
+            .get_or_create(&[("credential", label_value(credential))])
+            .inc();
     }
 
     /// Sets where the listener records the writes that it refuses. Only the first call has an effect.

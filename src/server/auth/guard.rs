@@ -29,7 +29,7 @@ use model::{
     tenant::{TENANT_HEADERS, Tenant},
 };
 use querier::{
-    access::{CREDENTIAL_HEADER, ENFORCED_HEADER, SELECTOR_HEADER},
+    access::{CREDENTIAL_HEADER, ENFORCED_HEADER, SELECTOR_HEADER, WithoutRulesApi},
     limits::Purpose,
     usage::RULE_HEADER,
 };
@@ -158,6 +158,7 @@ impl Guard {
         permission: Option<Permission>,
         grants: &mut Vec<Grant>,
     ) -> Result<(), Denial> {
+        request.headers_mut().remove(CREDENTIAL_HEADER);
         if permission == Some(Permission::Public) {
             return Ok(());
         }
@@ -181,15 +182,23 @@ impl Guard {
         let listed = names.as_ref().and_then(|names| access.users.certificate(names));
         // A client certificate listed in the web configuration authenticates the caller by itself, so InfluxDB's `u`
         // and `p` parameters are then ignored.
-        if is_influx(request) && (listed.is_none() || !matches!(credentials, Credentials::None)) {
-            credentials = influx_credentials(credentials, request, &access.users);
+        if is_influx(request) && listed.is_none() && matches!(credentials, Credentials::None) {
+            credentials = influx_parameters(request, &access.users);
         }
+        let credentials = in_standard_form(credentials, &access.users);
         if !access.users.is_empty() && (listed.is_none() || !matches!(credentials, Credentials::None)) {
             grants.push(self.header_grant(&access.users, &credentials).await?);
         }
+        grants
+            .iter()
+            .chain(listed)
+            .for_each(|grant| self.web.count_use(&grant.name));
         // Scrapers and operators need no tenant certificate for the pages outside the API.
         let is_page = matches!(request.uri().path(), "/" | "/metrics" | "/ring");
         grants.extend(self.certificate_grant(names.as_ref(), listed, is_page)?);
+        if let Some(names) = names_of(grants).and_then(|names| HeaderValue::try_from(names).ok()) {
+            request.headers_mut().insert(CREDENTIAL_HEADER, names);
+        }
         cross_site::check(request, permission)?;
         match permission {
             Some(permission) => grants.iter().try_for_each(|grant| grant.check_permission(permission))?,
@@ -198,12 +207,6 @@ impl Guard {
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
         selector::attach(request, permission, selector_of(grants))?;
-        if permission == Some(Permission::Read) {
-            match names_of(grants).and_then(|names| HeaderValue::try_from(names).ok()) {
-                Some(names) => request.headers_mut().insert(CREDENTIAL_HEADER, names),
-                None => request.headers_mut().remove(CREDENTIAL_HEADER),
-            };
-        }
         // Anyone can send the header, so it does not change the limits of a credential that may only read.
         let may = |permission| grants.iter().all(|grant| grant.check_permission(permission).is_ok());
         if permission == Some(Permission::Read)
@@ -220,6 +223,9 @@ impl Guard {
             let named = self.tenancy.requested(request, unverified_user, true).ok().flatten();
             request.extensions_mut().insert(tenant::NamedTenants(named));
             request.extensions_mut().insert(Caller(grants.clone()));
+            if !may(Permission::AdminTenant) || selector_of(grants).is_some() {
+                request.extensions_mut().insert(WithoutRulesApi::default());
+            }
         }
         match permission.is_none_or(Permission::concerns_one_tenant) {
             true => self.resolve_tenant(request, permission, grants, unverified_user),
@@ -321,15 +327,23 @@ fn is_influx(request: &Request) -> bool {
     route.is_some_and(|route| receiver::api::text::is_influx_route(route.as_str()))
 }
 
-/// Returns the credentials, also accepting InfluxDB's forms: `Token USER:PASSWORD`, the parameters `u` and `p`, and a
-/// token as the password. If the web configuration lists no users, these forms yield no user name, because an
-/// authenticating proxy would have checked only basic authentication.
-fn influx_credentials(header: Credentials, request: &Request, users: &Users) -> Credentials {
+/// Returns the credentials in InfluxDB's parameters `u` and `p`. If the web configuration lists no users, they yield no
+/// user name, because an authenticating proxy would have checked only basic authentication.
+fn influx_parameters(request: &Request, users: &Users) -> Credentials {
     let parameter = |wanted: &str| {
         let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
         pairs.find_map(|(name, value)| (name == wanted && !value.is_empty()).then(|| value.into_owned()))
     };
-    let (user, password) = match header {
+    let password = parameter("p").filter(|_| !users.is_empty());
+    password.map_or(Credentials::None, |password| Credentials::Basic {
+        user: parameter("u").unwrap_or_default(),
+        password: password.as_str().into(),
+    })
+}
+
+/// Recognises `USER:PASSWORD` given as a token, and a token given as a password.
+fn in_standard_form(given: Credentials, users: &Users) -> Credentials {
+    let (user, password) = match given {
         Credentials::Basic { user, password } => (user, password),
         Credentials::Bearer(token) => match token.expose().split_once(':') {
             Some((user, password)) if !users.is_empty() && users.bearer(&token).is_none() => {
@@ -337,14 +351,11 @@ fn influx_credentials(header: Credentials, request: &Request, users: &Users) -> 
             }
             _ => return Credentials::Bearer(token),
         },
-        Credentials::None => match parameter("p").filter(|_| !users.is_empty()) {
-            Some(password) => (parameter("u").unwrap_or_default(), password.as_str().into()),
-            None => return Credentials::None,
-        },
+        Credentials::None => return Credentials::None,
     };
-    match users.bearer(&password) {
-        Some(_) if !users.passwords.contains_key(&user) => Credentials::Bearer(password),
-        _ => Credentials::Basic { user, password },
+    match !users.passwords.contains_key(&user) && users.bearer(&password).is_some() {
+        true => Credentials::Bearer(password),
+        false => Credentials::Basic { user, password },
     }
 }
 

@@ -18,6 +18,8 @@ enum State {
     /// Remaining bytes of a chunk, including its closing CRLF.
     Chunk(u64),
     Trailers,
+    /// The remaining headers of a request whose framing is ambiguous.
+    LastHeaders,
     /// The stream is HTTP/2 or its framing is ambiguous, so no more request lines are reported.
     Opaque,
 }
@@ -34,12 +36,28 @@ pub(super) struct Framing {
     state: State,
     /// The first bytes of the current line.
     line: Vec<u8>,
+    /// The number of request lines so far.
+    requests: u64,
 }
 
 impl Framing {
     /// Whether the next byte belongs to a request line.
     pub(super) fn in_request_line(&self) -> bool {
         self.state == State::RequestLine
+    }
+
+    /// Whether the stream is HTTP/2, or its framing is no longer followed.
+    pub(super) fn is_opaque(&self) -> bool {
+        self.state == State::Opaque
+    }
+
+    /// Returns the number, from 1, of the request whose headers have begun but not ended. The first begins at once.
+    pub(super) fn unfinished_headers(&self) -> Option<u64> {
+        match self.state {
+            State::RequestLine if self.requests == 0 || !self.line.is_empty() => Some(self.requests + 1),
+            State::Headers(_) | State::LastHeaders => Some(self.requests),
+            _ => None,
+        }
     }
 
     /// Consumes `bytes` up to the end of the current line, chunk or body. Returns the number of bytes consumed.
@@ -63,7 +81,12 @@ impl Framing {
         let kept = end.unwrap_or(bytes.len()).min(KEPT_BYTES_MAX - self.line.len());
         self.line.extend_from_slice(&bytes[..kept]);
         let Some(end) = end else { return bytes.len() };
-        self.state = self.after_line().unwrap_or(State::Opaque);
+        let next = self.after_line().unwrap_or(match self.state {
+            State::Headers(_) => State::LastHeaders,
+            _ => State::Opaque,
+        });
+        self.requests += u64::from(self.state == State::RequestLine && next != State::RequestLine);
+        self.state = next;
         self.line.clear();
         end + 1
     }
@@ -93,6 +116,7 @@ impl Framing {
                 };
                 (is_whole && known.is_none()).then_some(State::Headers(Some(length)))?
             }
+            State::LastHeaders if !line.is_empty() => State::LastHeaders,
             State::ChunkSize if is_whole => match number(before_crlf?.split(|&byte| byte == b';').next()?, 16)? {
                 0 => State::Trailers,
                 size => State::Chunk(size.checked_add(2)?),

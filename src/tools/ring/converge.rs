@@ -44,6 +44,20 @@ impl Goal<'_> {
         .await
     }
 
+    /// Waits until every member responds.
+    pub(super) async fn all_respond(&self) -> Result<()> {
+        self.repeat(async |ring| {
+            match ring
+                .iter()
+                .find(|member| member["state"] != "GONE" && member["reachable"] != true)
+            {
+                Some(member) => bail!("{} does not respond; restart no other member", member["address"]),
+                None => Ok(()),
+            }
+        })
+        .await
+    }
+
     /// Waits until the listed members are active and redundancy is whole, and brings back those that were drained.
     pub(super) async fn activate(&self, credentials: &Credentials) -> Result<()> {
         let until = Cell::default();

@@ -5,6 +5,7 @@
 #![warn(missing_docs)]
 
 mod variables;
+mod in_use;
 mod tls;
 mod client;
 mod proxy;
@@ -21,6 +22,7 @@ mod s3;
 
 use anyhow::{Context, bail};
 pub use builder::http_client;
+pub use in_use::{Certificates, certificates_in_use, set_certificates_in_use};
 pub use proxy::proxy_except;
 pub use tls::{TlsConfig, accept_any_name, accept_any_server};
 pub use variables::expand_variables;

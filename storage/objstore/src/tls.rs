@@ -1,6 +1,6 @@
 //! `http_config.tls_config`: server verification and the client certificate.
 
-use super::variables::non_empty;
+use super::{set_certificates_in_use, variables::non_empty};
 
 use anyhow::{Context, ensure};
 use model::env::Env;
@@ -115,9 +115,10 @@ fn certificates(path: &str, env: &Env) -> anyhow::Result<Vec<CertificateDer<'sta
     let pem = config::read(&*env.fs, path.as_ref())?;
     // The parser's error is discarded, because it can quote the file, which may hold a private key.
     let found: Option<Vec<_>> = CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::ok).collect();
-    found
-        .filter(|found| !found.is_empty())
-        .with_context(|| format!("{path} contains no PEM certificate"))
+    let found = found.filter(|found| !found.is_empty());
+    let found = found.with_context(|| format!("{path} contains no PEM certificate"))?;
+    set_certificates_in_use(path.to_owned(), [(path.to_owned(), found.clone())].into());
+    Ok(found)
 }
 
 /// WebPKI verification, except that a server may present a trusted certificate itself, as in Go. WebPKI alone rejects

@@ -2,8 +2,9 @@
 
 use super::{
     faults::Bucket,
-    rig::{Rig, eventually},
+    rig::{Rig, eventually, grpc_flag},
 };
+use crate::operations;
 use anyhow::{Result, ensure};
 use axum::{Router, extract::Request};
 use loadtest::harness::{
@@ -54,6 +55,56 @@ fn add_token(launch: &mut Launch) -> Result<tokio::runtime::Runtime> {
     runtime.spawn(axum::serve(listener, Router::new().fallback(forward)).into_future());
     launch.url.authority = address.to_string();
     Ok(runtime)
+}
+
+pub(super) fn neglect(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::new(rig)?;
+    let node = rig.fires("NarthexCertificateExpiring", || {
+        let tls = operations::grpc_tls(&rig.home()?, 3)?;
+        rig.node("receive", &[&tls, &bucket.flag, "--query.replica-label=replica"])
+    })?;
+    rig.fires("NarthexTlsHandshakesFailing", || {
+        operations::fail_handshakes(node.launch().grpc_address())
+    })?;
+    rig.fires("NarthexBackupOverdue NarthexReplicaLabelConflict", || {
+        let backup = [
+            "tools",
+            "backup",
+            &bucket.flag,
+            "--objstore-backup.config={",
+            "--bucket-only",
+            "--max-age=1s",
+        ];
+        ensure!(crate::peers::narthex(&backup).is_err());
+        operations::write_own_replica_label(&node)
+    })?;
+    rig.fires("NarthexRulesNotLoaded", || {
+        let group = "{name: g, rules: [{alert: Good, expr: up}, {alert: Typo, expr: 'sum('}]}";
+        rig.node("receive", &[&super::rules::rule_file(rig, group)?])
+    })
+    .map(drop)
+}
+
+pub(super) fn wrong_clock(rig: &Rig) -> Result<()> {
+    let bucket = Bucket::new(rig)?;
+    let first = rig.node("receive", &[&bucket.flag])?;
+    rig.fires("NarthexClockWrong", || {
+        let mut launch = rig.launch("receive", &[&bucket.flag, &grpc_flag("cluster.join", &first)])?;
+        let library = format!(
+            "/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1",
+            std::env::consts::ARCH
+        );
+        let variables = [
+            ("LD_PRELOAD", &*library),
+            ("FAKETIME", "+60"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ];
+        launch
+            .environment
+            .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        rig.watch(launch.start()?)
+    })
+    .map(drop)
 }
 
 pub(super) fn no_compactor(rig: &Rig) -> Result<()> {

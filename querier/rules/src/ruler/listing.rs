@@ -5,6 +5,7 @@ use super::{Ruler, State};
 use crate::{
     group::Group,
     sharding::{self, Members, SYNCED},
+    spec::GroupSpec,
     status, store,
 };
 use bytes::Bytes;
@@ -14,7 +15,10 @@ use model::{
     select::{Listed, SelectError},
     tenant::Tenant,
 };
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+};
 
 impl Ruler {
     /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
@@ -54,6 +58,18 @@ impl Ruler {
             self.file_problems(&state)
                 .map(|(tenant, problem)| (tenant.clone(), problem.clone())),
         )
+    }
+
+    /// The rules that do not run because their file is invalid, each with its tenant.
+    pub fn rules_not_loaded(&self) -> Vec<(Tenant, String)> {
+        self.state.lock().incomplete_files.clone()
+    }
+
+    /// The groups of `tenant` that are defined in files.
+    pub(crate) fn file_groups(&self, tenant: &Tenant) -> Vec<Arc<GroupSpec>> {
+        let state = self.state.lock();
+        let own = state.from_files.iter().filter(|(owner, _)| owner == tenant);
+        own.map(|(_, group)| group.clone()).collect()
     }
 
     /// The tenants that have an invalid group in the bucket, each with an error.

@@ -27,6 +27,8 @@ model::metrics! {
         pub(super) waiting: Gauge as "groups_waiting",
         /// Rule groups in the bucket that this process cannot parse or has no memory for
         pub(super) invalid: Gauge as "groups_invalid",
+        /// Invalid rule files of which no valid version runs
+        pub(super) incomplete: Gauge as "files_incomplete",
         /// Whether the last reload of the rule files succeeded
         pub(super) reloaded: Gauge as "last_reload_successful",
         /// Whether the rules in the bucket could be read at the last attempt

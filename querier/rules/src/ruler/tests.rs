@@ -61,6 +61,7 @@ async fn start_with(
     };
     let options = RulerOptions {
         groups_dir: Some("/rule-groups".into()),
+        files_copy: Some("/rule-files.json".into()),
         spare_slots,
         ..RulerOptions::default()
     };
@@ -446,12 +447,41 @@ async fn an_invalid_file_affects_only_its_tenant() {
     drop(running);
     let (ruler, _running) = start(&site, &fs, None).await;
     pass(1).await;
-    assert_eq!((listed(&ruler).await, ruler.own_groups(&other).len()), ((vec![], 1), 1));
+    assert_eq!(listed(&ruler).await, (vec!["old".to_owned()], 1));
+    assert_eq!((ruler.own_groups(&other).len(), ruler.rules_not_loaded()), (1, vec![]));
     write(&fs, "a", "{name: new}");
     pass(3).await;
     assert_eq!(
         (listed(&ruler).await, ruler.metrics.reloaded.get()),
         ((vec!["new".to_owned()], 0), 1)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn valid_rules_of_a_file_that_was_never_valid_run_and_the_others_are_named() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    let rules = "[{record: good, expr: up}, {alert: Bad, expr: 'sum('}]";
+    write(
+        &fs,
+        "a",
+        &format!("{{name: mixed, rules: {rules}}}, {{name: typo, intervall: 1m}}"),
+    );
+    write(&fs, "b", "{name: [");
+    let (ruler, _running) = start(&site, &fs, None).await;
+    pass(1).await;
+    assert_eq!(ruler.own_groups(&tenant())[0].rules.len(), 1);
+    let missing = ruler.rules_not_loaded();
+    assert!(
+        missing[0].1.starts_with("rule Bad, group typo in /rules/a/"),
+        "{missing:?}"
+    );
+    assert!(missing[1].1.starts_with("all rules in /rules/b/"), "{missing:?}");
+    assert_eq!(ruler.metrics.incomplete.get(), 2);
+    write(&fs, "a", "{name: [");
+    pass(3).await;
+    assert_eq!(
+        (ruler.own_groups(&tenant())[0].rules.len(), ruler.rules_not_loaded()),
+        (1, missing)
     );
 }
 

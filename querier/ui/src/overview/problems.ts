@@ -59,7 +59,8 @@ function placeOf({ alert = "", tenant, object = "", reason = "" }: NodeProblem):
   if (alert === "NarthexSettingsDiffer") return at("cluster", { search: object });
   if (alert === "NarthexTemplatesFailing") return at("rules", { tab: "alerts", search: object });
   // The page shows the error above the rules, which a search would hide.
-  if (tenant && /^Narthex(ReloadFailed|RuleGroupInvalid)/.test(alert)) return at("rules", { tab: "rules" });
+  if (tenant && /^Narthex(ReloadFailed|RuleGroupInvalid|RulesNotLoaded)/.test(alert))
+    return at("rules", { tab: "rules" });
   if (/^NarthexAlerts/.test(alert)) return at("rules", { tab: "alertmanagers", search: object });
   if (/^NarthexRule/.test(alert)) return at("rules", { tab: "rules", search: object });
   if (/^NarthexWrites/.test(alert)) return at("senders", { tenant: "" });

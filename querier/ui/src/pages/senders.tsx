@@ -75,6 +75,9 @@ export function SendersPage({ session }: { session: Session }) {
                 cell: (sender) => <code title={`Received by ${sender.nodes.join(", ")}`}>{sender.address || "–"}</code>,
               },
               { title: "Tenant", cell: (sender) => sender.tenant || <span class="muted">unknown</span> },
+              ...(senders.some((sender) => sender.credential)
+                ? [{ title: "Credential", cell: (sender: Sender) => sender.credential || "–" }]
+                : []),
               { title: "Protocol", cell: (sender) => PROTOCOLS[sender.protocol] ?? sender.protocol },
               { title: "Samples/s", numeric: true, cell: (sender) => rate(sender.samplesPerSecond) },
               { title: "Lag", numeric: true, cell: (sender) => (sender.lagMs === null ? "–" : duration(sender.lagMs)) },

@@ -5,3 +5,4 @@ pub(super) mod heartbeat;
 pub(super) mod identity;
 pub(super) mod discovery;
 pub(super) mod admission;
+mod clock;

@@ -2,10 +2,11 @@
 //!
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
-use super::lineage::Lineage;
+use super::{clock::ClockOffset, lineage::Lineage};
 use crate::member::{Membership, records::disks::MissedScope};
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
+use prometheus_client::registry::Registry;
 use proto::peer::{Client, Error, Method, Topic};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -96,6 +97,8 @@ pub(crate) struct Reply {
     pub(crate) listed: Option<(u64, String)>,
     /// Members that the responder has found at addresses other than the listed ones.
     moved: Vec<(MemberId, String)>,
+    /// The responder's clock.
+    now: Option<Timestamp>,
 }
 
 /// The content of [`FILE`].
@@ -147,12 +150,13 @@ pub(crate) struct Heartbeats {
     pub(crate) admission: watch::Sender<Admission>,
     /// Held while the file is written.
     saving: tokio::sync::Mutex<()>,
+    clock_offset: ClockOffset,
     path: PathBuf,
     env: Env,
 }
 
 impl Heartbeats {
-    pub(crate) fn open(data_dir: &Path, admission: Admission, env: &Env) -> Self {
+    pub(crate) fn open(data_dir: &Path, admission: Admission, env: &Env, registry: &mut Registry) -> Self {
         let path = data_dir.join(FILE);
         let read = env.fs.read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let saved = read.unwrap_or_else(|error| {
@@ -168,6 +172,7 @@ impl Heartbeats {
             }),
             admission: watch::Sender::new(admission),
             saving: tokio::sync::Mutex::default(),
+            clock_offset: ClockOffset::new(registry),
             path,
             env: env.clone(),
         }
@@ -297,15 +302,22 @@ impl Membership {
             seen,
             listed,
             moved: self.group.iter().flat_map(|group| group.detours()).collect(),
+            now: Some(self.env.clock.now()),
         })
     }
 
     /// Sends a heartbeat to whichever process has `address`.
     pub(crate) async fn send_heartbeat(&self, client: &Client, address: &str) -> Result<Reply, Error> {
+        let sent = self.monotonic();
         let reply = client.call(address, &self.heartbeat()).await?;
         let reply = reply.filter(|reply| self.is_same_ring(&reply.sender));
         let mut reply = reply.ok_or_else(|| Error::Unreachable("it belongs to another ring".to_owned()))?;
         self.hear(&reply.sender);
+        let (now, is_peer) = (self.monotonic(), reply.sender.disk != self.gossip.id());
+        if let Some(theirs) = reply.now.filter(|_| is_peer && now < sent + TIMEOUT) {
+            let ahead_ms = self.env.clock.now().saturating_sub(theirs) - (now - sent).as_millis() as i64 / 2;
+            self.heartbeats.clock_offset.compare(reply.sender.disk, ahead_ms, now);
+        }
         self.add_leads(std::mem::take(&mut reply.moved), false);
         Ok(reply)
     }

@@ -1,0 +1,62 @@
+//! Warns if an exporter's own label has the name of a replica label, so that queries merge its series.
+
+use crate::{env::spawn, metric_labels::label_value};
+use ingest::Ingester;
+use model::env::Env;
+use prometheus_client::{
+    metrics::{family::Family, gauge::Gauge},
+    registry::Registry,
+};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio_util::sync::CancellationToken;
+
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Names that only scrapers use.
+const UNAMBIGUOUS: [&str; 2] = ["prometheus_replica", "__replica__"];
+
+/// How long a finding is kept. The values of two series need not differ at every scrape.
+const KEPT_FOR: Duration = Duration::from_secs(30 * 60);
+
+/// Looks for such `labels` in the head until `stop`.
+pub(crate) fn follow(
+    ingester: &Arc<Ingester>,
+    labels: &[String],
+    registry: &mut Registry,
+    env: &Env,
+    stop: &CancellationToken,
+) {
+    let merged = Family::<[(&str, String); 3], Gauge>::default();
+    let help = "1 for a metric whose own label is a --query.replica-label, so that queries merge distinct series";
+    registry.register("narthex_ingest_replica_label_conflict", help, merged.clone());
+    let labels = Vec::from_iter(labels.iter().filter(|label| !UNAMBIGUOUS.contains(&&***label)).cloned());
+    if labels.is_empty() {
+        return;
+    }
+    let (ingester, own) = (Arc::downgrade(ingester), env.clone());
+    spawn(env, "replica-labels", stop, async move {
+        let mut findings = BTreeMap::new();
+        for round in 0.. {
+            own.clock.sleep(INTERVAL).await;
+            let now = own.clock.monotonic();
+            for label in &labels {
+                let (ingester, name) = (ingester.upgrade().filter(|ingester| ingester.is_ready()), label.clone());
+                let find = move || ingester.map(|ingester| ingester.metrics_with_own_label(&name, round));
+                let found = own.spawn.run_blocking("replica labels", find).await;
+                for (tenant, metric) in found.flatten().unwrap_or_default() {
+                    let (_, seen) = findings.entry((tenant.clone(), label.clone())).or_insert_with(|| {
+                        tracing::warn!(%tenant, metric, label, "queries merge distinct series that differ only in a replica label");
+                        let names = [("tenant", tenant.as_str()), ("metric", &metric), ("label", label)];
+                        let names = names.map(|(name, value)| (name, label_value(value)));
+                        merged.get_or_create(&names).set(1);
+                        (names, now)
+                    });
+                    *seen = now;
+                }
+            }
+            for (_, (names, _)) in findings.extract_if(.., |_, (_, seen)| now >= *seen + KEPT_FOR) {
+                merged.remove(&names);
+            }
+        }
+    });
+}
