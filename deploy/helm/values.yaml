@@ -23,7 +23,8 @@ serviceAccount:
 
 # Such as 90d. Empty keeps samples forever.
 retention: ""
-# The labels that tell the servers of an HA pair apart, in queries and in rules.
+# The labels that tell the servers of an HA pair apart, in queries and in rules. Some exporters have their own label
+# `replica`, so prefer [prometheus_replica, __replica__] unless your pairs use it.
 replicaLabels: [replica, prometheus_replica]
 # Further flags for all processes, such as {query.timeout: 1m}.
 settings: {}
@@ -34,8 +35,12 @@ limits: {}
 rules: {}
 alertmanagers: []
 
-# The chart generates a certificate and tokens, and keeps them across upgrades. Tools that use `helm template`, such as
-# Argo CD, would get new ones each time, so give them both existingSecret values.
+# A hook refuses an installation or upgrade if `narthex check` finds a mistake in the settings, limits, rules or tokens.
+# It gets pod.env and pod.volumes, so whatever they refer to must exist beforehand.
+check: true
+
+# The chart generates a certificate and tokens, and keeps them across upgrades and a reinstallation. Tools that use
+# `helm template`, such as Argo CD, would get new ones each time, so give them both existingSecret values.
 tls:
   # Serve HTTPS. The pods of a ring always use mutual TLS among themselves.
   enabled: true
@@ -44,6 +49,8 @@ tls:
   existingSecret: ""
   # Further names or IP addresses for the generated certificate, which lasts ten years.
   extraNames: []
+  # The generated authorities, each in a Secret NAME-AUTHORITY. All are trusted, and the first signs the certificate.
+  authorities: [ca]
 
 auth:
   enabled: true
@@ -69,6 +76,8 @@ ring:
   hookTimeout: 1h
   # Helm notices a scale-down itself. With Argo CD, set this while lowering `replicas`.
   alwaysDrain: false
+  # An upgrade that restarts receivers is refused while a member is down. Set this for one that is meant to repair it.
+  upgradeWhileDown: false
 
 # The single node, or each receiver. A process sizes itself by its memory limit, which is also the default request.
 receive:
@@ -80,6 +89,8 @@ receive:
 # Queriers of a ring. With none, the receivers serve the queries.
 query:
   replicas: 0
+  # Instead of `replicas`: run queriers, and leave their number to your autoscaler.
+  autoscaled: false
   resources:
     requests: {cpu: 250m, memory: 1Gi}
     limits: {memory: 4Gi}
@@ -96,6 +107,8 @@ backup:
   # Such as "0 3 * * *". It turns on the admin API. Empty makes no backups.
   schedule: ""
   keep: 14
+  # NarthexBackupOverdue fires once the last complete backup is this old.
+  maxAge: 50h
   bucket:
     config: {}
     existingSecret: ""
@@ -123,6 +136,8 @@ networkPolicy: true
 
 # For all pods.
 pod:
+  # How long a stopping receiver or querier keeps serving, until Services and load balancers have noticed.
+  shutdownDelaySeconds: 15
   labels: {}
   annotations: {}
   nodeSelector: {}

@@ -21,6 +21,7 @@ spec:
             - {name: NARTHEX_CONFIG_FILE, value: /etc/narthex/narthex.yml}
             - {name: NARTHEX_DATA_DIR, value: /data}
             - {name: NARTHEX_HTTP_ADDRESS, value: ":10902"}
+            - {name: NARTHEX_SHUTDOWN_DELAY, value: 5s}
           ports:
             - {name: http, containerPort: 10902}
           # Replaying a large WAL may take minutes.

@@ -1,11 +1,12 @@
 """Stands in for the kubelets and the cluster's DNS.
 
 A scheduled pod runs with its rendered arguments, as its user, on a read-only root with its volumes, and at a new address.
-A Service's name resolves to its ready endpoints. Resource limits and network policies are not enforced, and volumes are
-not updated in a running pod.
+A Service's name resolves to its ready endpoints. Secrets and ConfigMaps are updated in running pods. Resource limits and
+network policies are not enforced.
 """
 
 import base64
+import collections
 import os
 import re
 import shlex
@@ -18,7 +19,9 @@ from plane import CORE, NAMESPACE, api, fetch, run, start
 
 GATEWAY = '10.244.0.1'
 # What the Dockerfile sets.
-IMAGE_ENV = {'NARTHEX_DATA_DIR': '/data', 'NARTHEX_HTTP_ADDRESS': '0.0.0.0:10902', 'NARTHEX_GRPC_ADDRESS': '0.0.0.0:10901'}
+IMAGE_ENV = {'NARTHEX_DATA_DIR': '/data', 'NARTHEX_HTTP_ADDRESS': ':10902', 'NARTHEX_GRPC_ADDRESS': ':10901'}
+# For how many seconds the names of pods lag behind, and the pods that are not to be started.
+FAULTS = {'dns_seconds': 0, 'stuck': set()}
 
 
 def secret(name):
@@ -31,20 +34,25 @@ def writable(path):
     return path
 
 
-def prepare_volume(volume, path):
+def prepare_volume(volume, path, meta):
     if 'persistentVolumeClaim' in volume:
         return writable(Path('claims', volume['persistentVolumeClaim']['claimName']))
     if 'emptyDir' in volume:
         return writable(path)
-    source = volume.get('secret') or volume['configMap']
-    data = secret(source['secretName']) if 'secret' in volume else api(f'{CORE}/configmaps/{source["name"]}')['data']
+    if 'downwardAPI' in volume:
+        files = {item['path']: meta['annotations'][item['fieldRef']['fieldPath'].split("'")[1]] for item in volume['downwardAPI']['items']}
+    else:
+        source = volume.get('secret') or volume['configMap']
+        data = secret(source['secretName']) if 'secret' in volume else api(f'{CORE}/configmaps/{source["name"]}')['data']
+        files = {item['path']: data[item['key']] for item in source.get('items') or [{'key': key, 'path': key} for key in data]}
     # A kubelet links each entry through `..data`, so that it can replace all at once.
-    for item in source.get('items') or [{'key': key, 'path': key} for key in data]:
-        file = path / '..2000_01_01' / item['path']
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(data[item['key']])
-    (path / '..data').symlink_to('..2000_01_01')
-    for name in os.listdir(path / '..data'):
+    version = f'..{hash(tuple(files.items())):x}'
+    for name, text in {} if (path / version).exists() else files.items():
+        (path / version / name).parent.mkdir(parents=True, exist_ok=True)
+        (path / version / name).write_text(text)
+    (path / '..new').symlink_to(version)
+    (path / '..new').rename(path / '..data')
+    for name in set(os.listdir(path / '..data')) - set(os.listdir(path)):
         (path / name).symlink_to(f'..data/{name}')
     return path
 
@@ -61,7 +69,8 @@ class Pod:
             env[entry['name']] = entry['value'] if 'value' in entry else fields.get(entry['valueFrom']['fieldRef']['fieldPath'], '')
         args = [re.sub(r'\$\((\w+)\)', lambda match: env[match[1]], arg) for arg in self.container['args']]
         root = f'pods/{number}/root'
-        volumes = {volume['name']: prepare_volume(volume, Path(f'pods/{number}', volume['name'])) for volume in spec['volumes']}
+        self.prepare = lambda: {volume['name']: prepare_volume(volume, Path(f'pods/{number}', volume['name']), meta) for volume in spec['volumes']}
+        volumes, self.prepared_at = self.prepare(), time.monotonic()
         system = ['/lib', '/lib64', '/proc', '/dev/null', '/dev/urandom', '/etc/ssl/certs/ca-certificates.crt', '/etc/hosts',
                   '/etc/nsswitch.conf', '/etc/resolv.conf']
         mounts = [(root, '', True), (binary, '/narthex', True), *((path, path, True) for path in system if os.path.exists(path))]
@@ -106,6 +115,9 @@ class Pod:
         if pod['spec']['restartPolicy'] == 'Always':
             assert code is None, f'{self.name} exited with {code}'
             self.probe()
+            if time.monotonic() > self.prepared_at + 5:
+                self.prepared_at = time.monotonic()
+                self.prepare()
         state = ({None: 'Running', 0: 'Succeeded'}.get(code, 'Failed'), self.is_ready)
         if state != self.reported:
             ready = {'type': 'Ready', 'status': str(self.is_ready), 'lastTransitionTime': time.strftime('%FT%TZ', time.gmtime())}
@@ -118,14 +130,20 @@ def endpoint_slices():
     return api(f'/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices')['items']
 
 
-def publish_names(pods):
-    lines = ['127.0.0.1 localhost', *(f'{pod.address} {pod.name}' for pod in pods if not pod.is_stopping)]
+def publish_names(pods, earlier=collections.deque()):
+    """A Service stands for its cluster IP, which follows its endpoints at once. The names of single pods are cached."""
+    lines, of_pods = ['127.0.0.1 localhost', *(f'{pod.address} {pod.name}' for pod in pods if not pod.is_stopping)], []
     for group in endpoint_slices():
         service = group['metadata']['labels']['kubernetes.io/service-name']
         for endpoint in group['endpoints'] or []:
             if endpoint['conditions']['ready']:
-                names = [service, f'{endpoint["hostname"]}.{service}'] if 'hostname' in endpoint else [service]
-                lines += [f'{endpoint["addresses"][0]} {name} {name}.{NAMESPACE}.svc' for name in names]
+                lines.append(f'{endpoint["addresses"][0]} {service} {service}.{NAMESPACE}.svc')
+                if name := endpoint.get('hostname'):
+                    of_pods.append(f'{endpoint["addresses"][0]} {name}.{service} {name}.{service}.{NAMESPACE}.svc')
+    earlier.append((time.monotonic(), of_pods))
+    while len(earlier) > 1 and earlier[1][0] <= time.monotonic() - FAULTS['dns_seconds']:
+        earlier.popleft()
+    lines += earlier[0][1]
     # The pods have this file mounted, so it is overwritten in place and never shrinks.
     text = '\n'.join(sorted(lines)).ljust(16000, '\n')
     if text != Path('hosts').read_text():
@@ -149,7 +167,7 @@ def start_kubelet(binary, on_crash):
             uid = pod['metadata']['uid']
             if uid in pods:
                 pods[uid].sync(pod)
-            elif 'nodeName' in pod['spec']:
+            elif 'nodeName' in pod['spec'] and pod['metadata']['name'] not in FAULTS['stuck']:
                 pods[uid] = Pod(pod, next(numbers), binary)
         publish_names(pods.values())
 

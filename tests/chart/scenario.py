@@ -6,12 +6,13 @@ import shutil
 import ssl
 import subprocess
 import sys
+import threading
 import time
 import traceback
 import urllib.parse
 from pathlib import Path
 
-from kubelet import GATEWAY, endpoint_slices, secret, start_kubelet, start_network
+from kubelet import FAULTS, GATEWAY, endpoint_slices, secret, start_kubelet, start_network
 from plane import CORE, NAMESPACE, api, fetch, run, start, start_plane, until, write
 
 DEPLOY = Path(__file__).resolve().parents[2] / 'deploy'
@@ -25,7 +26,7 @@ def bucket(name):
 
 BASE = {
     'image': {'repository': 'narthex'},
-    'pod': {'volumes': [{'name': 'buckets', 'persistentVolumeClaim': {'claimName': 'buckets'}}],
+    'pod': {'shutdownDelaySeconds': 3, 'volumes': [{'name': 'buckets', 'persistentVolumeClaim': {'claimName': 'buckets'}}],
             'volumeMounts': [{'name': 'buckets', 'mountPath': '/buckets'}]},
 }
 RING = {
@@ -47,17 +48,36 @@ RING = {
 }
 
 
-def deploy(release, values, *changes):
-    run('helm', 'upgrade', '--install', '--wait', '--timeout=6m', release, CHART, '-f', write('values.json', values),
-        *(f'--set={change}' for change in changes))
+def upgrade_command(release, values, *changes):
+    return ['helm', 'upgrade', '--install', '--wait', '--timeout=6m', release, CHART, '-f', write('values.json', values),
+            *(f'--set={change}' for change in changes)]
+
+
+def deploy(*arguments):
+    run(*upgrade_command(*arguments))
+
+
+def assert_refused(hook, cause, *arguments):
+    """Checks that an upgrade fails in `hook`, with `cause` in its log, and leaves the pods and their files as they were."""
+    def state():
+        return receiver_ids(), [api(f'{CORE}/configmaps/{name}')['data'] for name in ('narthex', 'narthex-rules')]
+
+    before, done = state(), subprocess.run(upgrade_command('narthex', *arguments), capture_output=True)
+    log = max(Path().glob(f'narthex-{hook}-?????.log'), key=os.path.getmtime).read_text()
+    assert done.returncode and cause in log and state() == before, (done.stderr, log)
 
 
 class Client:
     """Keeps the credentials that a release had at first, so an upgrade must not replace them."""
 
     def __init__(self, name):
-        self.name, self.tokens, self.ca = name, secret(f'{name}-auth'), secret(f'{name}-tls')['ca.crt']
-        self.context = ssl.create_default_context(cadata=self.ca)
+        self.name, self.tokens = name, secret(f'{name}-auth')
+        self.context = ssl.create_default_context(cadata=secret(f'{name}-tls')['ca.crt'])
+
+    def trust(self):
+        """Makes this client and Prometheus trust the release's present authorities."""
+        Path('ca.new').write_text(secret(f'{self.name}-tls')['ca.crt'])
+        self.context = ssl.create_default_context(cafile=Path('ca.new').rename('ca.crt'))
 
     def call(self, path, token='operator', service='', body=None):
         url = f'https://{self.name}{service}.{NAMESPACE}.svc:10902/api/v1/{path}'
@@ -171,7 +191,7 @@ def install():
 
 
 def push_and_alert(client):
-    Path('ca.crt').write_text(client.ca)
+    client.trust()
     for replica, address in PAIR.items():
         config = write(f'{replica}.yml', {
             'global': {'scrape_interval': '1s', 'external_labels': {'replica': replica}},
@@ -233,6 +253,105 @@ def upgrade(client):
     await_every_sample(client)
 
 
+def query_strictly(client):
+    """Queries in the background. Returns a function that ends this, and fails if any query did."""
+    failures, is_over = [], threading.Event()
+
+    def repeat():
+        while not is_over.wait(0.5):
+            try:
+                assert client.query('count(up)', partial_response='false')
+            except (OSError, AssertionError) as error:
+                failures.append((time.strftime('%T'), error))
+
+    def finish():
+        is_over.set()
+        assert not failures, failures[:5]
+
+    threading.Thread(target=repeat, daemon=True).start()
+    return finish
+
+
+def assert_no_drift():
+    """Checks that the API server keeps every field as it was rendered."""
+    def check(rendered, live, path):
+        if isinstance(rendered, dict) and isinstance(live, dict):
+            for key, value in rendered.items():
+                check(value, live.get(key), f'{path}.{key}')
+        elif isinstance(rendered, list) and isinstance(live, list) and len(rendered) == len(live):
+            for pair in zip(rendered, live):
+                check(*pair, path)
+        else:
+            assert rendered == live, (path, rendered, live)
+
+    manifest = run('helm', 'get', 'manifest', 'narthex')
+    rendered = run('kubectl', 'create', '--dry-run=client', '-o', 'jsonpath={@}{"\\n"}', '-f-', stdin=manifest).splitlines()
+    live = json.loads(run('kubectl', 'get', '-ojson', '-f-', stdin=manifest))['items']
+    assert len(rendered) == len(live) > 10
+    for text, stored in zip(rendered, live):
+        check(json.loads(text), stored, f'{stored["kind"]}/{stored["metadata"]["name"]}')
+
+
+def refuse_bad_upgrades():
+    typo = {'acme': {'groups': [{'name': 'g', 'rules': [{'alert': 'Typo', 'expr': 'rate(m[5m)'}]}]}}
+    assert_refused('check', 'Typo', {**RING, 'rules': typo})
+    assert_refused('check', 'active_series_mx', RING, 'limits.default.active_series_mx=5')
+    assert_refused('check', 'selector', RING, 'auth.tokens.grafana.selector=team=')
+    assert_refused('check', 'soon', RING, 'settings.query.timeout=soon')
+
+
+def evict(pod):
+    name = pod['metadata']['name']
+    eviction = {'apiVersion': 'policy/v1', 'kind': 'Eviction', 'metadata': {'name': name}}
+    until(f'the eviction of {name}', lambda: api(f'{CORE}/pods/{name}/eviction', eviction))
+    until(f'the end of {name}', lambda: pod['metadata']['uid'] not in receiver_ids())
+
+
+def await_ready_receivers():
+    until('ready receivers', lambda: api(f'/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/narthex-receive')['status'].get('readyReplicas') == 3)
+
+
+def evict_in_turn(client):
+    """Evicts each receiver as soon as the disruption budget allows."""
+    FAULTS['dns_seconds'] = 30
+    for pod in receivers():
+        evict(pod)
+    await_ready_receivers()
+    FAULTS['dns_seconds'] = 0
+    await_every_sample(client)
+
+
+def refuse_a_rollout_while_a_member_is_down():
+    FAULTS['stuck'] = {'narthex-receive-0'}
+    evict(receivers()[0])
+    until('its successor', lambda: len(receivers()) == 3)
+    assert_refused('all-up', 'narthex-receive-0', RING, 'retention=2y')
+    FAULTS['stuck'] = set()
+    await_ready_receivers()
+
+
+def rotate_the_authority(client):
+    assert b'do not trust' in subprocess.run(upgrade_command('narthex', RING, 'tls.authorities={ca2}'), capture_output=True).stderr
+    old = secret('narthex-tls')['ca.crt']
+    for authorities in 'ca,ca2', 'ca2,ca', 'ca2':
+        deploy('narthex', RING, f'tls.authorities={{{authorities}}}')
+        client.trust()
+        # The kubelet updates the files, and the pods reload them.
+        time.sleep(10)
+    assert old not in secret('narthex-tls')['ca.crt']
+    RING['tls'] = {'authorities': ['ca2']}
+    await_every_sample(client)
+
+
+def reinstall(client):
+    run('helm', 'uninstall', '--wait', 'narthex')
+    until('the pods to end', lambda: not receivers())
+    assert b'other mode' in subprocess.run(upgrade_command('narthex', BASE), capture_output=True).stderr
+    deploy('narthex', RING, 'query.replicas=0', 'query.autoscaled=true')
+    assert 'replicas' not in run('helm', 'get', 'manifest', 'narthex').split('kind: Deployment')[1].split('template:')[0]
+    await_every_sample(client)
+
+
 def back_up(name):
     run('kubectl', 'create', 'job', f'{name}-now', f'--from=cronjob/{name}-backup')
     until('the backup', lambda: api(f'/apis/batch/v1/namespaces/{NAMESPACE}/jobs/{name}-now')['status'].get('succeeded'))
@@ -270,7 +389,7 @@ def fail():
         print(f'--- {log}', *(line[:400] for line in log.read_text().splitlines()[-10:]), sep='\n')
     traceback.print_exc()
     # Helm does not say why a hook failed.
-    for log in sorted([*Path().glob('*-activate-*.log'), *Path().glob('*-drain-others-*.log')], key=os.path.getmtime)[-1:]:
+    for log in sorted([*Path().glob('*-activate-*.log'), *Path().glob('*-drain-others-*.log'), *Path().glob('*-check-*.log')], key=os.path.getmtime)[-1:]:
         print(f'--- the last hook, {log}', *log.read_text().splitlines()[-3:], sep='\n')
     os._exit(1)
 
@@ -289,11 +408,19 @@ def main():
     client = step(install)
     step(push_and_alert, client)
     step(monitor)
+    step(assert_no_drift)
+    finish_queries = query_strictly(client)
     # The second time, the fourth receiver returns on the volume that it was drained on.
     for replicas in 4, 3, 4:
         step(scale, client, replicas)
     step(roll_back, client)
+    step(refuse_bad_upgrades)
+    step(evict_in_turn, client)
+    step(refuse_a_rollout_while_a_member_is_down)
+    step(rotate_the_authority, client)
     step(upgrade, client)
+    finish_queries()
+    step(reinstall, client)
     step(restore_to_one_node, client)
     step(one_node_without_a_bucket)
 

@@ -37,6 +37,28 @@ metadata:
 {{ if .Values.bucket.config }}{{ include "narthex.name" . }}-bucket{{ else }}{{ .Values.bucket.existingSecret }}{{ end }}
 {{- end }}
 
+{{/* Empty if the receivers serve the queries. */}}
+{{- define "narthex.hasQueriers" -}}
+{{ if or .Values.query.replicas .Values.query.autoscaled }}true{{ end }}
+{{- end }}
+
+{{/* With `helm upgrade --reuse-values`, values that are newer than the release are missing. */}}
+{{- define "narthex.authorities" -}}
+{{ .Values.tls.authorities | default (list "ca") | toJson }}
+{{- end }}
+
+{{/* auth.tokens without those that are set to null. */}}
+{{- define "narthex.tokens" -}}
+{{- $tokens := dict }}
+{{- range $name, $grant := .Values.auth.tokens }}{{ if $grant }}{{ $_ := set $tokens $name $grant }}{{ end }}{{ end }}
+{{- toJson $tokens }}
+{{- end }}
+
+{{/* The key of a bucket's configuration in the generated Secret. */}}
+{{- define "narthex.bucketKey" -}}
+{{ sha256sum . | trunc 16 }}.yml
+{{- end }}
+
 {{/* What follows a receiver's pod name in its address. */}}
 {{- define "narthex.memberSuffix" -}}
 .{{ include "narthex.name" . }}-pods.{{ .Release.Namespace }}.svc:10901

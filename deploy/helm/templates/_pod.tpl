@@ -1,6 +1,8 @@
 {{/*
 The template of every pod. It ends inside `spec`. Takes root, component, args and resources, and optionally:
   isServer  for probes, settings and the private key; other pods are tools that call the main Service
+  isLocal   for a tool that calls nothing
+  isEarly   for a tool that may run before the release's Secrets exist
   hasData   for the bucket and a volume named data
   volumes and mounts
 */}}
@@ -10,20 +12,28 @@ The template of every pod. It ends inside `spec`. Takes root, component, args an
 {{- $name := include "narthex.name" $root }}
 {{- $bucket := and .hasData (include "narthex.bucketSecret" $root) }}
 {{- $hasWeb := or $values.tls.enabled $values.auth.enabled }}
-{{- $hasAuth := ternary $hasWeb $values.auth.enabled (not (empty .isServer)) }}
+{{- $hasAuth := and (not .isLocal) (ternary $hasWeb $values.auth.enabled (not (empty .isServer))) }}
+{{- $delay := ternary (dig "shutdownDelaySeconds" 15 $values.pod | int) 0 (has .component (list "receive" "query")) }}
 {{- $annotations := deepCopy $values.pod.annotations }}
 {{- if .isServer }}
-{{- $_ := list (include "narthex.settings" $root) $values.bucket $values.tls.enabled $values.auth.enabled | toJson | sha256sum | set $annotations "checksum/settings" }}
+{{- /* The settings are part of the pod, so that one of an earlier revision keeps them when it restarts. */}}
+{{- $_ := include "narthex.settings" $root | printf "%s\n" | set $annotations "narthex/settings" }}
+{{- $_ := list $values.bucket $values.tls.enabled $values.auth.enabled | toJson | sha256sum | set $annotations "checksum/settings" }}
 {{- end -}}
 metadata:
   labels: {{ merge (include "narthex.selector" (list $root .component) | fromJson) $values.pod.labels | toJson }}
-  annotations: {{ toJson $annotations }}
+  {{- with $annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   {{- if .hasData }}
   serviceAccountName: {{ $values.serviceAccount.existing | default $name | quote }}
   {{- end }}
   automountServiceAccountToken: false
   enableServiceLinks: false
+  {{- with $delay }}
+  terminationGracePeriodSeconds: {{ add . 30 }}
+  {{- end }}
   restartPolicy: {{ if .isServer }}Always{{ else }}Never{{ end }}
   {{- range $key, $value := pick $values.pod "securityContext" "nodeSelector" "tolerations" "priorityClassName" }}
   {{- if $value }}
@@ -46,12 +56,12 @@ spec:
         - --objstore.config-file=/etc/narthex/bucket/bucket.yml
         {{- end }}
         {{- if .isServer }}
-        - --config.file=/etc/narthex/config/narthex.yml
+        - --config.file=/etc/narthex/settings/narthex.yml
         - --http.address=:10902
         {{- if $hasWeb }}
         - --web.config.file=/etc/narthex/auth/web.yml
         {{- end }}
-        {{- else }}
+        {{- else if not .isLocal }}
         - --server={{ include "narthex.scheme" $root }}://{{ $name }}:10902
         {{- if $values.tls.enabled }}
         - --tls.ca=/etc/narthex/tls/ca.crt
@@ -61,8 +71,11 @@ spec:
         {{- end }}
         {{- end }}
       env:
-        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+        - {name: POD_NAME, valueFrom: {fieldRef: {apiVersion: v1, fieldPath: metadata.name}}}
+        - {name: ZONE, valueFrom: {fieldRef: {apiVersion: v1, fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+        {{- with $delay }}
+        - {name: NARTHEX_SHUTDOWN_DELAY, value: {{ . }}s}
+        {{- end }}
         {{- range $values.pod.env }}
         - {{ toJson . }}
         {{- end }}
@@ -93,11 +106,14 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
+        {{- if not .isLocal }}
         - {name: tls, mountPath: /etc/narthex/tls, readOnly: true}
+        {{- end }}
         {{- if $hasAuth }}
         - {name: auth, mountPath: /etc/narthex/auth, readOnly: true}
         {{- end }}
         {{- if .isServer }}
+        - {name: settings, mountPath: /etc/narthex/settings, readOnly: true}
         - {name: config, mountPath: /etc/narthex/config, readOnly: true}
         {{- end }}
         {{- if .hasData }}
@@ -111,24 +127,40 @@ spec:
         {{- end }}
   volumes:
     - {name: tmp, emptyDir: {}}
+    {{- if not .isLocal }}
     - name: tls
       secret:
         secretName: {{ include "narthex.tlsSecret" $root | quote }}
         {{- if not .isServer }}
         items: [{key: ca.crt, path: ca.crt}]
         {{- end }}
+        {{- if .isEarly }}
+        optional: true
+        {{- end }}
+    {{- end }}
     {{- if $hasAuth }}
     {{- $key := ternary "operator" "web.yml" (empty .isServer) }}
     - name: auth
       secret:
         secretName: {{ include "narthex.authSecret" $root | quote }}
         items: [{key: {{ $key }}, path: {{ $key }}}]
+        {{- if .isEarly }}
+        optional: true
+        {{- end }}
     {{- end }}
     {{- if .isServer }}
+    - name: settings
+      downwardAPI:
+        items: [{path: narthex.yml, fieldRef: {apiVersion: v1, fieldPath: "metadata.annotations['narthex/settings']"}}]
     - {name: config, configMap: {name: {{ $name }}}}
     {{- end }}
     {{- if $bucket }}
-    - {name: bucket, secret: {secretName: {{ quote $bucket }}}}
+    - name: bucket
+      secret:
+        secretName: {{ quote $bucket }}
+        {{- with $values.bucket.config }}
+        items: [{key: {{ include "narthex.bucketKey" (toYaml .) | quote }}, path: bucket.yml}]
+        {{- end }}
     {{- end }}
     {{- range concat (.volumes | default list) $values.pod.volumes }}
     - {{ toJson . }}
@@ -137,8 +169,11 @@ spec:
 
 {{- define "narthex.claim" -}}
 volumeClaimTemplates:
-  - metadata: {name: data}
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: {name: data}
     spec:
+      volumeMode: Filesystem
       accessModes: [ReadWriteOnce]
       resources: {requests: {storage: {{ .size }}}}
       {{- with .className }}

@@ -29,6 +29,10 @@
 {{- toYaml (mergeOverwrite $all $given) }}
 {{- end }}
 
+{{- define "narthex.limits" -}}
+{{ .Values.limits | default (dict "default" dict) | toYaml }}
+{{- end }}
+
 {{/* The flags of receivers and queriers in a ring. The first three members are enough, so scaling restarts no pod. */}}
 {{- define "narthex.ringFlags" -}}
 - --grpc.address=:10901

@@ -7,11 +7,12 @@
 apiVersion: v1
 kind: Secret
 {{ include "narthex.metadata" (list . "-auth") }}
+  annotations: {helm.sh/resource-policy: keep}
 data:
   {{- if .Values.auth.enabled }}
   {{- $own := fromYaml "{operator: {roles: [read, admin], tenants: ['*']}, monitor: {roles: [read], tenants: ['*']}}" }}
   {{- $entries := list }}
-  {{- range $name, $grant := merge $own .Values.auth.tokens }}
+  {{- range $name, $grant := merge $own (include "narthex.tokens" . | fromJson) }}
   {{- $token := get $stored $name | b64dec | default (randAlphaNum 48) }}
   {{- $entries = append $entries (merge (dict "name" $name "token_sha256" (sha256sum $token)) $grant) }}
   {{ quote $name }}: {{ b64enc $token }}

@@ -7,7 +7,7 @@
 {{- end }}
 {{- $secret := .Values.backup.bucket.existingSecret | default (print $name "-backup") }}
 {{- $pod := dict "root" . "component" "backup" "hasData" true "resources" .Values.backup.resources }}
-{{- $_ := set $pod "args" (list "tools" "backup" (print "--keep=" .Values.backup.keep) "--objstore-backup.config-file=/etc/narthex/backup/bucket.yml") }}
+{{- $_ := set $pod "args" (list "tools" "backup" (print "--keep=" .Values.backup.keep) (print "--max-age=" (.Values.backup.maxAge | default "50h")) "--objstore-backup.config-file=/etc/narthex/backup/bucket.yml") }}
 {{- $_ := set $pod "volumes" (list $data (dict "name" "backup" "secret" (dict "secretName" $secret))) }}
 {{- $_ := set $pod "mounts" (list (dict "name" "backup" "mountPath" "/etc/narthex/backup" "readOnly" true)) }}
 apiVersion: batch/v1

@@ -2,8 +2,9 @@ apiVersion: v1
 kind: ConfigMap
 {{ include "narthex.metadata" (list . "") }}
 data:
+  # For pods of chart 0.4 and earlier, while they are being replaced.
   narthex.yml: | {{- include "narthex.settings" . | nindent 4 }}
-  limits.yml: | {{- .Values.limits | default (dict "default" dict) | toYaml | nindent 4 }}
+  limits.yml: | {{- include "narthex.limits" . | nindent 4 }}
   grpc.yml: |
     tls_server_config:
       cert_file: /etc/narthex/tls/tls.crt

@@ -1,5 +1,5 @@
 {{- $scheme := include "narthex.scheme" . }}
-{{- range $suffix, $component := dict "" "receive" "-query" (ternary "receive" "query" (empty .Values.query.replicas)) }}
+{{- range $suffix, $component := dict "" "receive" "-query" (ternary "receive" "query" (empty (include "narthex.hasQueriers" .))) }}
 ---
 apiVersion: v1
 kind: Service

@@ -1,4 +1,4 @@
-{{- if .Values.query.replicas }}
+{{- if include "narthex.hasQueriers" . }}
 {{- $selector := include "narthex.selector" (list . "query") }}
 {{- $pod := dict "root" . "component" "query" "isServer" true "hasData" true "resources" .Values.query.resources }}
 {{- $_ := set $pod "args" (include "narthex.ringFlags" . | fromYamlArray | concat (list "query" "--limits.file=/etc/narthex/config/limits.yml")) }}
@@ -7,7 +7,9 @@ apiVersion: apps/v1
 kind: Deployment
 {{ include "narthex.metadata" (list . "-query") }}
 spec:
-  replicas: {{ .Values.query.replicas }}
+  {{- with .Values.query.replicas }}
+  replicas: {{ . }}
+  {{- end }}
   selector:
     matchLabels: {{ $selector }}
   template:

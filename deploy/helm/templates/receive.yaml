@@ -21,6 +21,7 @@
 {{- end }}
 {{- end }}
 
+{{- define "narthex.receiveTemplate" }}
 {{- $name := include "narthex.name" . }}
 {{- $isRing := eq .Values.mode "ring" }}
 {{- $selector := include "narthex.selector" (list . "receive") }}
@@ -29,33 +30,44 @@
 {{- with .Values.rules }}
 {{- $items := list }}
 {{- range keys . | sortAlpha }}{{ $items = append $items (dict "key" . "path" (print . "/rules.yml")) }}{{ end }}
-{{- $_ := set $pod "volumes" (list (dict "name" "rules" "configMap" (dict "name" (print $name "-rules") "items" $items))) }}
+{{- $_ := set $pod "volumes" (list (dict "name" "rules" "configMap" (dict "name" (print $name "-rules") "items" $items "optional" true))) }}
 {{- $_ := set $pod "mounts" (list (dict "name" "rules" "mountPath" "/etc/narthex/rules" "readOnly" true)) }}
 {{- end }}
+{{- include "narthex.pod" $pod }}
+  {{- if $isRing }}
+  topologySpreadConstraints:
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq .Values.ring.zoneSpread "required") }}
+      labelSelector: {matchLabels: {{ $selector }}}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $selector }}}}
+  {{- end }}
+{{- end }}
+
+{{- $name := include "narthex.name" . }}
+{{- $isRing := eq .Values.mode "ring" }}
+{{- $selector := include "narthex.selector" (list . "receive") }}
+{{- $template := include "narthex.receiveTemplate" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "narthex.metadata" (list . (ternary "-receive" "-single" $isRing)) }}
+  # By this, a hook knows whether an upgrade restarts the pods.
+  annotations: {checksum/template: {{ sha256sum $template | quote }}}
 spec:
   replicas: {{ ternary .Values.ring.replicas 1 $isRing }}
   serviceName: {{ $name }}-pods
   # The first pod founds the ring only after the others have responded. Upgrades still replace one pod at a time.
   podManagementPolicy: Parallel
-  minReadySeconds: {{ ternary .Values.ring.minReadySeconds 0 $isRing }}
+  {{- if and $isRing .Values.ring.minReadySeconds }}
+  minReadySeconds: {{ .Values.ring.minReadySeconds }}
+  {{- end }}
   selector:
     matchLabels: {{ $selector }}
   template:
-    {{- include "narthex.pod" $pod | nindent 4 }}
-      {{- if $isRing }}
-      topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq .Values.ring.zoneSpread "required") }}
-          labelSelector: {matchLabels: {{ $selector }}}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $selector }}}}
-      {{- end }}
+    {{- $template | nindent 4 }}
   {{- include "narthex.claim" .Values.receive.storage | nindent 2 }}
 {{- if $isRing }}
 ---

@@ -13,16 +13,24 @@
 {{- if lt (int .Values.ring.replicas) (int .Values.ring.replicationFactor) }}
 {{- fail "ring.replicas must be at least ring.replicationFactor" }}
 {{- end }}
+{{- if and .Values.query.replicas .Values.query.autoscaled }}
+{{- fail "give either query.replicas or query.autoscaled" }}
+{{- end }}
 {{- else }}
 {{- with .Values }}
 {{- $given := list .query.replicas .ring.replicas .ring.replicationFactor .ring.zoneSpread .compact.storage.size .compact.storage.className }}
-{{- if ne (toJson (append $given (dig "resources" "limits" "memory" "" .compact))) `[0,3,3,"preferred","50Gi","","4Gi"]` }}
+{{- if or .query.autoscaled .ring.upgradeWhileDown (ne (toJson (append $given (dig "resources" "limits" "memory" "" .compact))) `[0,3,3,"preferred","50Gi","","4Gi"]`) }}
 {{- fail "the values of ring and query, and the compactor's resources and storage, need mode=ring" }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace (print $name (ternary "-single" "-receive" (eq .Values.mode "ring"))) }}
 {{- fail "a release cannot change its mode; install another one, and restore a backup there" }}
+{{- end }}
+{{- $other := printf "data-%s-%s-0" $name (ternary "single" "receive" (eq .Values.mode "ring")) }}
+{{- $own := printf "data-%s-%s-0" $name (ternary "receive" "single" (eq .Values.mode "ring")) }}
+{{- if and (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $other) (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $own)) }}
+{{- fail (printf "the volume claim %s has the data of a release with the other mode; keep that mode, choose another name, or delete the claim" $other) }}
 {{- end }}
 {{- range list .Values.bucket .Values.backup.bucket }}
 {{- if and .config .existingSecret }}
@@ -40,8 +48,8 @@
 {{- if and .Values.auth.existingSecret (not .Values.auth.enabled) }}
 {{- fail "auth.existingSecret needs auth.enabled" }}
 {{- end }}
-{{- if and .Values.tls.existingSecret .Values.tls.extraNames }}
-{{- fail "tls.extraNames cannot change the certificate of tls.existingSecret" }}
+{{- if and .Values.tls.existingSecret (or .Values.tls.extraNames (ne (include "narthex.authorities" .) `["ca"]`)) }}
+{{- fail "tls.extraNames and tls.authorities cannot change the certificate of tls.existingSecret" }}
 {{- end }}
 {{- range $name, $token := .Values.auth.tokens }}
 {{- $default := dict "roles" (list (get (dict "agent" "write" "grafana" "read") $name)) "tenants" (list "default-tenant") }}
@@ -60,7 +68,7 @@
 {{- if pick .Values.auth.tokens "operator" "monitor" }}
 {{- fail "the chart defines the tokens operator and monitor; choose another name" }}
 {{- end }}
-{{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix)$` }}
+{{- $owned := `^(data\.dir|(http|grpc)\.address|(web|grpc)\.config.*|objstore\..*|cluster\.(join|advertise|zone|replication-factor)|limits\.file|compact\.enable|web\.route-prefix|shutdown-delay)$` }}
 {{- $setBy := dict "rule.tenant-dir" .Values.rules "web.enable-admin-api" .Values.backup.schedule "alertmanagers.url" .Values.alertmanagers }}
 {{- $settings := dict }}
 {{- include "narthex.flatten" (list $settings "" .Values.settings) }}
