@@ -258,7 +258,11 @@ impl TenantState {
     /// catching up after a long outage. Acceptance and cuts then follow the tenant's time instead of the clock, so
     /// history can be written to an empty server in time order, as with Prometheus.
     pub(crate) fn update_lag(&mut self, now: Timestamp) {
-        let lag_ms = clamp_time(now).saturating_sub(clamp_time(self.newest));
+        // After a restart the head may have only old samples, while the newest are in blocks.
+        let cut = self
+            .cut_until
+            .map_or(i64::MIN, |until| until.saturating_sub(BLOCK_RANGE_MS));
+        let lag_ms = clamp_time(now).saturating_sub(clamp_time(self.newest.max(cut)));
         self.lag_ms = Some(if lag_ms < LAG_MIN_MS { 0 } else { lag_ms });
         self.delay_ms = delay_of(lag_ms);
     }
