@@ -433,7 +433,7 @@ async fn group_changed_through_the_api_is_not_overwritten_by_an_older_bucket_lis
 #[tokio::test(start_paused = true)]
 async fn an_invalid_file_affects_only_its_tenant() {
     let (site, fs, other) = (Site::new(), MemoryFs::new(), Tenant::new("b").unwrap());
-    write(&fs, "a", "{name: old}");
+    write(&fs, "a", "{name: old, rules: [{record: a, expr: up}]}");
     write(&fs, "b", "{name: old}");
     let (ruler, running) = start(&site, &fs, None).await;
     write(&fs, "a", "{name: new, rules: [{record: a, expr: 'sum('}]}");
