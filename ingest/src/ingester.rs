@@ -127,6 +127,8 @@ pub struct Ingester {
     /// The data directory's lock, held until shutdown.
     lock: Mutex<Option<Box<dyn Send + Sync>>>,
     tenants: AllTenants,
+    /// `None` unless [`Self::sample_requests`] was called.
+    requests: Mutex<Option<replica_labels::Requests>>,
 }
 
 impl Ingester {
@@ -216,6 +218,7 @@ impl Ingester {
             maintenance,
             lock: Mutex::new(Some(lock)),
             tenants,
+            requests: Mutex::new(None),
         }))
     }
 
@@ -412,6 +415,9 @@ impl Ingester {
             )));
         }
         self.count(batch, &committed);
+        if let Some(requests) = &mut *self.requests.lock() {
+            requests.add(batch, &committed.outcome, received);
+        }
         Ok(committed.outcome)
     }
 

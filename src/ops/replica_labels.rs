@@ -10,7 +10,8 @@ use prometheus_client::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-const INTERVAL: Duration = Duration::from_secs(30);
+/// No multiple of a usual scrape interval, so that each round samples other requests.
+const INTERVAL: Duration = Duration::from_millis(28_700);
 
 /// Names that only scrapers use.
 const UNAMBIGUOUS: [&str; 2] = ["prometheus_replica", "__replica__"];
@@ -33,26 +34,28 @@ pub(crate) fn follow(
     if labels.is_empty() {
         return;
     }
+    ingester.sample_requests();
     let (ingester, own) = (Arc::downgrade(ingester), env.clone());
     spawn(env, "replica-labels", stop, async move {
         let mut findings = BTreeMap::new();
         for round in 0.. {
             own.clock.sleep(INTERVAL).await;
             let now = own.clock.monotonic();
-            for label in &labels {
-                let (ingester, name) = (ingester.upgrade().filter(|ingester| ingester.is_ready()), label.clone());
-                let find = move || ingester.map(|ingester| ingester.metrics_with_own_label(&name, &UNAMBIGUOUS, round));
-                let found = own.spawn.run_blocking("replica labels", find).await;
-                for (tenant, metric) in found.flatten().unwrap_or_default() {
-                    let (_, seen) = findings.entry((tenant.clone(), label.clone())).or_insert_with(|| {
-                        tracing::warn!(%tenant, metric, label, "queries merge distinct series that differ only in a replica label");
-                        let names = [("tenant", tenant.as_str()), ("metric", &metric), ("label", label)];
-                        let names = names.map(|(name, value)| (name, label_value(value)));
-                        merged.get_or_create(&names).set(1);
-                        (names, now)
-                    });
-                    *seen = now;
-                }
+            let (ingester, labels) = (
+                ingester.upgrade().filter(|ingester| ingester.is_ready()),
+                labels.clone(),
+            );
+            let find = move || Some(ingester?.metrics_with_own_label(&labels, &UNAMBIGUOUS, round));
+            let found = own.spawn.run_blocking("replica labels", find).await;
+            for (tenant, label, metric) in found.flatten().unwrap_or_default() {
+                let (_, seen) = findings.entry((tenant.clone(), label.clone())).or_insert_with(|| {
+                    tracing::warn!(%tenant, metric, label, "queries merge distinct series that differ only in a replica label");
+                    let names = [("tenant", tenant.as_str()), ("metric", &metric), ("label", &label)];
+                    let names = names.map(|(name, value)| (name, label_value(value)));
+                    merged.get_or_create(&names).set(1);
+                    (names, now)
+                });
+                *seen = now;
             }
             for (_, (names, _)) in findings.extract_if(.., |_, (_, seen)| now >= *seen + KEPT_FOR) {
                 merged.remove(&names);

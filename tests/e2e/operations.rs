@@ -200,22 +200,14 @@ fn process_starts_with_a_mistyped_rule_and_names_only_that() -> Result<()> {
 /// Writes an exporter's series with their own label `replica`, and those of an HA pair that resemble them.
 pub(crate) fn write_own_replica_label(node: &Server) -> Result<()> {
     let at = now_ms();
-    let line = |(series, value)| format!("{series} {value} {at}\n");
-    let series = [
-        (r#"lag{replica="db1"}"#, 1),
-        (r#"lag{replica="db2"}"#, 500),
-        (r#"up{replica="a"}"#, 1),
-        (r#"up{replica="b"}"#, 1),
-        (r#"recorded{replica="a"}"#, 1),
-        (r#"recorded{replica="b"}"#, 2),
-    ];
-    let body = String::from_iter(series.map(line));
-    ensure!(
-        client(node, "")
-            .post("/api/v1/import/prometheus", "", body.as_bytes())?
-            .status
-            == 204
-    );
+    for (database, lag, scraper) in [("db1", 1, "a"), ("db2", 500, "b")] {
+        let body = format!(
+            "lag{{replica=\"{database}\"}} {lag} {at}\nup{{replica=\"{scraper}\"}} 1 {at}\n\
+             recorded{{replica=\"{scraper}\"}} {lag} {at}\n"
+        );
+        let response = client(node, "").post("/api/v1/import/prometheus", "", body.as_bytes())?;
+        ensure!(response.status == 204);
+    }
     Ok(())
 }
 

@@ -1,13 +1,58 @@
 //! Finds series that queries merge as replicas of an HA pair although one scraper collected them.
 
 use super::Ingester;
-use crate::head::{Head, chunk::FLAG_HISTOGRAM};
+use crate::{
+    head::{Head, chunk::FLAG_HISTOGRAM},
+    state::Core,
+};
 use hashbrown::{HashMap, HashSet};
-use model::{label::METRIC_NAME, matcher::Matcher, sample::is_stale, tenant::Tenant, time::Timestamp};
+use model::{
+    label::METRIC_NAME,
+    matcher::Matcher,
+    push::{SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    sample::is_stale,
+    tenant::Tenant,
+    time::Timestamp,
+};
 use std::hash::BuildHasher as _;
 
 /// The most series of a tenant that are compared in one round.
 const COMPARED_MAX: usize = 250_000;
+
+/// The most series that the sampled requests of one round may have, in one tenant and in all.
+const SAMPLED_TENANT_MAX: usize = 16_384;
+const SAMPLED_MAX: usize = 250_000;
+
+/// A request whose first sample is older copies history, which may be that of both replicas.
+const SAMPLED_AGE_MAX_MS: i64 = 5 * 60_000;
+
+/// The series of the first write requests of a round.
+#[derive(Default)]
+pub(super) struct Requests {
+    series: usize,
+    /// Each tenant's count of series, and its requests.
+    tenants: HashMap<Tenant, (usize, Vec<Vec<SeriesRef>>)>,
+}
+
+impl Requests {
+    pub(super) fn add(&mut self, batch: &WriteBatch, outcome: &WriteOutcome, now: Timestamp) {
+        let is_live = (batch.floats.first()).is_some_and(|first| first.at > now - SAMPLED_AGE_MAX_MS);
+        if !is_live || batch.series.len() < 2 || self.series >= SAMPLED_MAX {
+            return;
+        }
+        let (count, requests) = self.tenants.entry(batch.tenant.clone()).or_default();
+        if *count < SAMPLED_TENANT_MAX {
+            let known = batch.series.iter().filter_map(|series| match series.id {
+                SeriesId::Known(known) => Some(known),
+                SeriesId::New(_) => None,
+            });
+            let all = known.chain(outcome.refs.iter().map(|(_, new)| *new));
+            requests.push(all.take(SAMPLED_TENANT_MAX - *count).collect());
+            *count += batch.series.len();
+            self.series += batch.series.len().min(SAMPLED_TENANT_MAX);
+        }
+    }
+}
 
 /// The samples of a series in the head.
 #[derive(Clone, Copy)]
@@ -41,18 +86,48 @@ impl Samples {
 }
 
 impl Ingester {
-    /// Returns one metric of each tenant in which `label` does not tell scrapers apart. Two series differ only in it, or
-    /// one lacks it, and either one of the `scraper_labels` shows that the same scraper collects both, or they have
-    /// different values at the same time. It blocks while it visits the series with that label, of which each `round`
-    /// takes another part if they are many.
-    pub fn metrics_with_own_label(&self, label: &str, scraper_labels: &[&str], round: usize) -> Vec<(Tenant, String)> {
-        let head = &self.core.head;
-        let tenants = Vec::from_iter(head.index.read().tenants().iter().map(|one| one.tenant.clone()));
-        let found = |(tenant, id): (Tenant, u32)| {
-            metric_with_own_label(head, (&tenant, id), label, scraper_labels, round).map(|metric| (tenant, metric))
-        };
-        tenants.into_iter().zip(0..).filter_map(found).collect()
+    /// Starts keeping the series of some write requests for [`Self::metrics_with_own_label`].
+    pub fn sample_requests(&self) {
+        *self.requests.lock() = Some(Requests::default());
     }
+
+    /// Returns each tenant and each of the `labels` that does not tell its scrapers apart, with a metric. Two series
+    /// differ only in the label, or one lacks it, and one request had both, or one of the `scraper_labels` shows that
+    /// the same scraper collects both, or they have different values at the same time. It blocks while it visits the
+    /// series with the labels, of which each `round` takes another part if they are many.
+    pub fn metrics_with_own_label(
+        &self,
+        labels: &[String],
+        scraper_labels: &[&str],
+        round: usize,
+    ) -> Vec<(Tenant, String, String)> {
+        let (head, mut found) = (&self.core.head, Vec::new());
+        let sampled = self.requests.lock().as_mut().map(std::mem::take).unwrap_or_default();
+        let tenants = Vec::from_iter(head.index.read().tenants().iter().map(|one| one.tenant.clone()));
+        for (tenant, id) in tenants.iter().zip(0..) {
+            for label in labels {
+                let mut requests = sampled.tenants.get(tenant).into_iter().flat_map(|(_, all)| all);
+                let metric = (requests.find_map(|request| metric_sent_twice(&self.core, id, request, label)))
+                    .or_else(|| metric_with_own_label(head, (tenant, id), label, scraper_labels, round));
+                found.extend(metric.map(|metric| (tenant.clone(), label.clone(), metric)));
+            }
+        }
+        found
+    }
+}
+
+/// Returns the metric of two series in one `request` that differ only in `label`.
+fn metric_sent_twice(core: &Core, tenant: u32, request: &[SeriesRef], label: &str) -> Option<String> {
+    let mut seen = HashMap::new();
+    request.iter().find_map(|series| {
+        let ((slot, generation), index) = (core.decode_ref(*series), core.head.index.read());
+        let labels = index.labels(slot).filter(|_| index.number(slot) as u32 == generation)?;
+        let rest = labels.without(|name| name == label);
+        let has_twin = seen
+            .insert(index.hash(tenant, &rest), slot)
+            .is_some_and(|other| other != slot);
+        rest.get(METRIC_NAME).filter(|_| has_twin).map(str::to_owned)
+    })
 }
 
 fn metric_with_own_label(

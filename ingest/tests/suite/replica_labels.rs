@@ -26,7 +26,34 @@ async fn series_of_one_scraper_are_reported_and_those_of_a_pair_are_not() {
             assert_eq!(node.push(tenant, &[(labels, &samples)]).await, 1);
         }
     }
-    let found = node.ingester.metrics_with_own_label("replica", &["scraper"], 0);
-    let tenants = Vec::from_iter(found.iter().map(|(tenant, _)| tenant.as_str()));
-    assert_eq!(tenants, reported.map(|(tenant, _)| tenant));
+    assert_eq!(tenants_with_own_label(&node), reported.map(|(tenant, _)| tenant));
+}
+
+#[tokio::test(start_paused = true)]
+async fn series_of_one_request_are_reported_unless_it_copies_history_or_repeats_a_series() {
+    let node = Node::with_limit(1000).await;
+    node.ingester.sample_requests();
+    for (tenant, replicas, age) in [
+        ("target", ["db1", "db2"], 0),
+        ("history", ["a", "b"], 3_600_000),
+        ("repeated", ["a", "a"], 0),
+    ] {
+        let samples = [(NOW - age, 1.0)];
+        let up = |replica| {
+            (
+                Labels::new([("__name__", "up"), ("replica", replica)]).unwrap(),
+                &samples[..],
+            )
+        };
+        node.push(tenant, &replicas.map(up)).await;
+    }
+    assert_eq!(tenants_with_own_label(&node), ["target"]);
+    assert!(tenants_with_own_label(&node).is_empty(), "a request is examined once");
+}
+
+fn tenants_with_own_label(node: &Node) -> Vec<String> {
+    let found = node
+        .ingester
+        .metrics_with_own_label(&["replica".into()], &["scraper"], 0);
+    found.iter().map(|(tenant, ..)| tenant.to_string()).collect()
 }
