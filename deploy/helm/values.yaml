@@ -77,7 +77,8 @@ ring:
   hookTimeout: 1h
   # Helm notices a scale-down itself. With Argo CD, set this while lowering `replicas`.
   alwaysDrain: false
-  # An upgrade that restarts receivers is refused while a member is down. Set this for one that is meant to repair it.
+  # An upgrade that restarts receivers is refused or paused while a member is down. Set this for one that is meant to repair
+  # it. Changing it restarts the receivers.
   upgradeWhileDown: false
 
 # The single node, or each receiver. A process sizes itself by its memory limit, which is also the default request.

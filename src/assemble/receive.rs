@@ -141,6 +141,9 @@ impl Build<'_> {
         }
         let (ring, dir) = (membership.clone(), &self.settings.data_dir);
         self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
+        if let Some(revision) = &self.settings.cluster_revision {
+            membership.set_revision(revision);
+        }
         membership.follow(&self.settings.base, self.stop.clone());
         if self.settings.cluster_fill_holes {
             membership.fill_holes(self.stop.clone(), &mut self.registry);

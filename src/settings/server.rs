@@ -46,6 +46,16 @@ pub struct ServerSettings {
     #[arg(long = "cluster.fill-holes", env = "NARTHEX_CLUSTER_FILL_HOLES", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Cluster")]
     pub cluster_fill_holes: bool,
 
+    /// Revision of this member's deployment. After a restart it is not ready while a member is down and a ready one has
+    /// another revision, which pauses a rollout
+    #[arg(
+        long = "cluster.revision",
+        env = "NARTHEX_CLUSTER_REVISION",
+        value_name = "TEXT",
+        help_heading = "Cluster"
+    )]
+    pub(crate) cluster_revision: Option<String>,
+
     /// gRPC address of a store gateway that cannot announce itself in the bucket, such as a read-only one. It must confirm
     /// each deletion, or the response warns. `dns+HOST:PORT` stands for all addresses of a name (repeatable)
     #[arg(

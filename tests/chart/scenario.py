@@ -330,6 +330,21 @@ def refuse_a_rollout_while_a_member_is_down():
     await_ready_receivers()
 
 
+def pause_a_rollout_when_a_member_fails():
+    """The last pod is replaced first. The first one fails meanwhile, so the middle one must stay."""
+    _, middle, last = (pod['metadata']['uid'] for pod in receivers())
+    FAULTS['stuck'] = {'narthex-receive-0', 'narthex-receive-2'}
+    helm = subprocess.Popen(upgrade_command('narthex', RING, 'retention=2y'), stdout=subprocess.DEVNULL)
+    until('the rollout', lambda: last not in receiver_ids())
+    run('kubectl', 'delete', 'pod', 'narthex-receive-0')
+    FAULTS['stuck'] = {'narthex-receive-0'}
+    until('the pause', lambda: any('the rollout must not' in log.read_text() for log in Path().glob('narthex-receive-2*.log')))
+    time.sleep(10)
+    assert middle in receiver_ids() and 'deletionTimestamp' not in receivers()[1]['metadata']
+    FAULTS['stuck'] = set()
+    assert helm.wait() == 0 and middle not in receiver_ids()
+
+
 def rotate_the_authority(client):
     assert b'do not trust' in subprocess.run(upgrade_command('narthex', RING, 'tls.authorities={ca2}'), capture_output=True).stderr
     old = secret('narthex-tls')['ca.crt']
@@ -420,6 +435,7 @@ def main():
     step(rotate_the_authority, client)
     step(upgrade, client)
     finish_queries()
+    step(pause_a_rollout_when_a_member_fails)
     step(reinstall, client)
     step(restore_to_one_node, client)
     step(one_node_without_a_bucket)

@@ -76,6 +76,9 @@ spec:
         {{- with $delay }}
         - {name: NARTHEX_SHUTDOWN_DELAY, value: {{ . }}s}
         {{- end }}
+        {{- if and (eq .component "receive") (eq $values.mode "ring") (not $values.ring.upgradeWhileDown) }}
+        - {name: NARTHEX_CLUSTER_REVISION, valueFrom: {fieldRef: {apiVersion: v1, fieldPath: "metadata.labels['controller-revision-hash']"}}}
+        {{- end }}
         {{- range $values.pod.env }}
         - {{ toJson . }}
         {{- end }}

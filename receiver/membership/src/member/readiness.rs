@@ -1,5 +1,6 @@
 //! Decides whether this node reports ready for writes: its disk must respond, and it must reach a write quorum.
-//! A restarted member first waits until its peers reach it, so that the next one may be restarted once it is ready.
+//! A restarted member first waits until its peers reach it, and in a rollout until none is down, so that the next one may
+//! be restarted once it is ready.
 //!
 //! Orchestrators start a node, or publish its name, only once others are ready. So a node without a quorum still
 //! reports ready when being unready could keep the missing members from ever starting.
@@ -14,10 +15,7 @@ use receiver::replicate::{Link, quorum::Rule};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 use tokio_util::sync::CancellationToken;
@@ -42,6 +40,20 @@ const UNREACHED_PAUSE: Duration = Duration::from_millis(100);
 
 const DISK_HANGS: &str = "its disk does not respond";
 const UNREACHED: &str = "not all members reach it yet";
+const ROLLOUT_PAUSED: &str = "a member is down, so the rollout must not restart another";
+
+/// How often a member that pauses a rollout asks its peers.
+const ROLLOUT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Asks a member whether it is ready with another revision than this one, so that a rollout has yet to restart it.
+#[derive(Serialize, Deserialize)]
+struct IsOutdated(String);
+
+impl Topic for IsOutdated {
+    const NAME: &'static str = "is-outdated";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(5)).periodic();
+    type Reply = bool;
+}
 
 /// Asks a member whether its writes reach the process with this id.
 #[derive(Serialize, Deserialize)]
@@ -94,8 +106,9 @@ impl Quorum {
 pub(super) struct Readiness {
     /// The quorum history, and the reason why the node is not ready, if any.
     quorum: Mutex<(Quorum, Option<String>)>,
-    /// Whether this member has restarted, and still waits for its peers to reach it.
-    awaits_peers: AtomicBool,
+    /// What this member still waits for after a restart.
+    awaited: Mutex<Option<&'static str>>,
+    revision: OnceLock<String>,
     quorum_reachable: Gauge,
     disk_hanging: Gauge,
 }
@@ -109,7 +122,8 @@ impl Readiness {
         registry.register("narthex_ring_disk_hanging", help, disk_hanging.clone());
         Self {
             quorum: Mutex::default(),
-            awaits_peers: has_restarted.into(),
+            awaited: Mutex::new(has_restarted.then_some(UNREACHED)),
+            revision: OnceLock::new(),
             quorum_reachable,
             disk_hanging,
         }
@@ -118,9 +132,14 @@ impl Readiness {
 
 /// Starts the background task that ends a restarted member's wait for its peers.
 pub(super) fn start(membership: &Arc<Membership>, stop: CancellationToken) {
-    if membership.readiness.awaits_peers.load(Ordering::Relaxed) {
+    if membership.readiness.awaited.lock().is_some() {
         let node = Arc::clone(membership);
-        let task = async move { _ = stop.run_until_cancelled(node.wait_until_reached()).await };
+        let wait = async move {
+            node.wait_until_reached().await;
+            node.pause_rollout().await;
+            *node.readiness.awaited.lock() = None;
+        };
+        let task = async move { _ = stop.run_until_cancelled(wait).await };
         membership.env.spawn.task("ring-reach", Box::pin(task));
     }
 }
@@ -130,6 +149,33 @@ impl Membership {
         (self.handlers).serve(self, async |node, Reaches(process)| {
             Ok(node.replicator.reaches(process))
         });
+        (self.handlers).serve(self, async |node, IsOutdated(revision)| {
+            Ok(node.readiness.revision.get() != Some(&revision) && node.unready_reason().is_none())
+        });
+    }
+
+    /// Names the revision of this node's deployment. Call it before [`Self::follow`].
+    pub fn set_revision(&self, revision: &str) {
+        self.readiness.revision.get_or_init(|| revision.to_owned());
+    }
+
+    /// Waits while a member is down and a ready one has another revision. That one takes this member's senders, so the
+    /// wait never leaves the ring without a ready member.
+    async fn pause_rollout(&self) {
+        let Some(request) = self.readiness.revision.get().cloned().map(IsOutdated) else {
+            return;
+        };
+        while self.replicator.peers().iter().any(|(_, is_up)| !is_up) {
+            let peers = self.peer_addresses();
+            let replies = join_all(peers.iter().map(|address| self.client.call(address, &request))).await;
+            if !(replies.iter()).any(|reply| matches!(reply, Ok(true) | Err(Error::Unsupported))) {
+                return;
+            }
+            if self.readiness.awaited.lock().replace(ROLLOUT_PAUSED) != Some(ROLLOUT_PAUSED) {
+                tracing::warn!("not ready yet: {ROLLOUT_PAUSED}");
+            }
+            self.env.clock.sleep(ROLLOUT_PAUSE).await;
+        }
     }
 
     async fn wait_until_reached(&self) {
@@ -158,18 +204,13 @@ impl Membership {
                 "some members do not reach this node; restart no other member until they do"
             );
         }
-        self.readiness.awaits_peers.store(false, Ordering::Relaxed);
     }
 
     /// Why this node is not ready although it has started, as of the last [`Self::check_writes`].
     pub fn unready_reason(&self) -> Option<String> {
         let hangs = || self.ingester.is_disk_hanging().then_some(DISK_HANGS);
-        let unreached = self.readiness.awaits_peers.load(Ordering::Relaxed).then_some(UNREACHED);
-        let reason = self
-            .unavailable_reason()
-            .or_else(hangs)
-            .or(unreached)
-            .map(str::to_owned);
+        let awaited = *self.readiness.awaited.lock();
+        let reason = self.unavailable_reason().or_else(hangs).or(awaited).map(str::to_owned);
         reason.or_else(|| self.readiness.quorum.lock().1.clone())
     }
 
