@@ -26,7 +26,19 @@ fn main() -> io::Result<()> {
     let shown = if commit.is_empty() { "unknown" } else { &commit };
     println!("cargo::rustc-env=NARTHEX_COMMIT={commit}");
     println!("cargo::rustc-env=NARTHEX_LONG_VERSION={version} (commit {shown})");
+    if has_packed_relocations() {
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
+    }
     embed_ui()
+}
+
+/// Whether the target's C library is known to support packed relocations, as glibc does since 2.36. Unpacked, they take
+/// over 2 MB of the file and of each process's resident memory.
+fn has_packed_relocations() -> bool {
+    let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok();
+    let version = output.and_then(|output| String::from_utf8(output.stdout).ok());
+    let minor = version.and_then(|text| text.trim().strip_prefix("glibc 2.")?.parse::<u32>().ok());
+    env::var("HOST") == env::var("TARGET") && minor >= Some(36)
 }
 
 fn is_release() -> bool {

@@ -8,9 +8,13 @@ use crate::{
 };
 use clap::Args;
 use model::env::Env;
+use object_store::ObjectStore;
 use prometheus_client::registry::Registry;
 use std::process::ExitCode;
-use storage::compact::{Compactor, Scope};
+use storage::{
+    bucket::{block_object, list_blocks},
+    compact::{Compactor, Scope},
+};
 
 /// Flags of `narthex compact`.
 #[derive(Debug, Args)]
@@ -103,12 +107,8 @@ impl Pass {
             tracing::warn!("--{flag} has no effect without --wait; `narthex tools bucket verify --deep` verifies once");
         }
         CompactSettings::warn_if_minutes(&settings.retention);
-        let mut compactor = Compactor::new(
-            env.clone(),
-            unless_backup(self.open_bucket(env)?.store),
-            settings,
-            &mut Registry::default(),
-        );
+        let store = unless_backup(self.open_bucket(env)?.store);
+        let mut compactor = Compactor::new(env.clone(), store.clone(), settings, &mut Registry::default());
         if self.dry_run {
             let steps = compactor.preview().await?;
             steps.iter().for_each(|step| say(format_args!("would {step}")));
@@ -122,6 +122,22 @@ impl Pass {
         }
         let report = compactor.run_once(&|line| say(line)).await?;
         say(&report);
+        if scope == Scope::Cleanup {
+            remove_empty_directories(&*store).await?;
+        }
         Ok(exit_code(report.is_success()))
     }
+}
+
+/// Removes the directories of deleted blocks that other programs have left in a hierarchical namespace.
+async fn remove_empty_directories(store: &dyn ObjectStore) -> anyhow::Result<()> {
+    let dirs = store.list_with_delimiter(None).await?.common_prefixes;
+    let blocks = list_blocks(store).await?;
+    for id in dirs.iter().filter_map(|dir| dir.as_ref().parse().ok()) {
+        if !blocks.contains_key(&id) {
+            // A deletion takes the empty directories above its object along. No block has a file of this name.
+            crate::backup::copy::delete(store, &block_object(id, "chunks/none")).await?;
+        }
+    }
+    Ok(())
 }

@@ -72,6 +72,10 @@ async fn deletion_removes_empty_directories_but_no_blob_of_that_name() {
             .into_iter()
             .filter(|name| !(is_hierarchical && name.starts_with("p/a")));
         assert_eq!(*names.lock().unwrap(), left.collect());
+        // An object that does not exist takes its empty directories along too.
+        names.lock().unwrap().insert("p/empty");
+        store.delete(&"empty/chunks/none".into()).await.unwrap_err();
+        assert_eq!(names.lock().unwrap().contains("p/empty"), !is_hierarchical);
         let delete = async |name: &str| store.delete(&name.into()).await.unwrap_err();
         assert!(matches!(delete("a/index.x").await, Error::NotFound { .. }));
         assert!(matches!(delete("locked").await, Error::PermissionDenied { .. }));

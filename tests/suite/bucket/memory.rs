@@ -6,7 +6,7 @@
 
 use crate::bucket::{
     server::S3,
-    world::{SAMPLES, SERIES, env, gateway, open, put_thousand_blocks, reqwest_client},
+    world::{SAMPLES, SERIES, env, gateway, open, put_thousand_blocks, reqwest_client, value_in},
 };
 use loadtest::harness::{
     process::{Process, free_address, narthex_command},
@@ -157,7 +157,8 @@ async fn stays_small(different: u128, everything: bool) {
     let took = clock.monotonic() - begun;
     let after_all = store.peak();
     eprintln!("after one for all samples, {got:?} in {took:?}: {after_all} bytes, {CACHE_BYTES} of them for the cache");
-    let chunks = SERIES * SAMPLES.div_ceil(120) * different as usize;
+    // StoreAPI responses have no overlapping chunks.
+    let chunks = SERIES * SAMPLES.div_ceil(120);
     assert_eq!((got.series, got.chunks), (SERIES, chunks), "{got:?}");
 
     let queries = (0..CONCURRENT_QUERIES).map(|_| read_series(&client, &all));
@@ -182,10 +183,18 @@ async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     let body = reqwest_client().get(url).send().await.unwrap().text().await.unwrap();
     let expected = format!("[7199,\"{}\"]", SERIES * SAMPLES);
     assert!(body.contains(&expected), "{body}");
+    // Of different values with one copy each, the greatest wins.
+    let url = format!(
+        "http://{}/api/v1/query?query=max(max_over_time(m[2h]))&time=7199",
+        querier.http
+    );
+    let body = reqwest_client().get(url).send().await.unwrap().text().await.unwrap();
+    let greatest = value_in(different - 1, SERIES - 1, SAMPLES - 1);
+    assert!(body.contains(&format!("[7199,\"{greatest}\"]")), "{body}");
     let after = querier.peak();
     eprintln!("a querier before it: {at_start} bytes at its start, {after} after the same question");
     // The querier holds all chunks of the response at once, within the query limits, so allow for them.
-    let response = SERIES * SAMPLES * 16 * different as usize;
+    let response = SERIES * SAMPLES * 16;
     assert!(after <= PROCESS_BYTES + response, "{after} bytes");
 }
 

@@ -75,7 +75,7 @@ fn write_block_of(folder: &Path, number: u128, value: impl Fn(usize, usize) -> f
 /// are copies under other IDs.
 pub(crate) fn put_thousand_blocks(server: &S3, dir: &Path, different: u128) {
     for kind in 0..different {
-        let (first, block) = write_block_of(dir, kind, |series, step| value(series, step) + kind as f64 * 0.7);
+        let (first, block) = write_block_of(dir, kind, |series, step| value_in(kind, series, step));
         let read = |file: &str| Bytes::from(Disk.read(&block.join(file)).unwrap());
         let (chunks, index, meta) = (read("chunks/000001"), read("index"), read("meta.json"));
         let meta = String::from_utf8(meta.to_vec()).unwrap();
@@ -87,6 +87,11 @@ pub(crate) fn put_thousand_blocks(server: &S3, dir: &Path, different: u128) {
             server.put(&format!("{ulid}/meta.json"), meta.into());
         }
     }
+}
+
+/// The value of a sample in the blocks of one `kind`.
+pub(crate) fn value_in(kind: u128, series: usize, step: usize) -> f64 {
+    value(series, step) + kind as f64 * 0.7
 }
 
 fn value(series: usize, step: usize) -> f64 {

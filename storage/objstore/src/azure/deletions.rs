@@ -6,7 +6,7 @@ use crate::{
     layout::Delete,
 };
 use http::{
-    HeaderValue,
+    HeaderValue, StatusCode,
     header::{AUTHORIZATION, CONTENT_LENGTH, ETAG, LAST_MODIFIED},
 };
 use object_store::{
@@ -48,14 +48,14 @@ impl Deletions {
         let is_signed = !signature.is_empty() || head.headers().contains_key(AUTHORIZATION);
         let blob = http::Request::delete(url).header("x-ms-delete-snapshots", "include");
         let mut response = self.send(blob, is_signed).await?;
-        if !response.status().is_success() {
+        if !is_gone(&response) {
             return Ok(response);
         }
         let parents = url.rmatch_indices('/').map(|(end, _)| &url[..end]).take(directories);
         for parent in parents.filter(|_| self.is_hierarchical.load(Ordering::Relaxed)) {
             // The service refuses to delete a directory that has entries.
             let removed = self.send(http::Request::delete(parent), is_signed).await;
-            if !removed.is_ok_and(|response| response.status().is_success()) {
+            if !removed.as_ref().is_ok_and(is_gone) {
                 break;
             }
         }
@@ -68,6 +68,10 @@ impl Deletions {
         (response.headers_mut()).extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
         Ok(response)
     }
+}
+
+fn is_gone(response: &HttpResponse) -> bool {
+    response.status().is_success() || response.status() == StatusCode::NOT_FOUND
 }
 
 #[async_trait::async_trait]
