@@ -90,6 +90,8 @@ enum Tool {
     Restore(Box<tools::restore::Restore>),
     /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
     Export(Box<tools::export::Export>),
+    /// Copy history from a running store through the write API, and verify that it has arrived
+    Migrate(Box<tools::migrate::Migrate>),
     /// Rank what unused metrics and labels cost, and print the configuration that saves it; changes nothing
     Usage(Box<tools::usage::Usage>),
     #[command(flatten)]
@@ -174,7 +176,16 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
             settings.given = arguments.given;
             return runtime()?.block_on(sidecar::run(*settings));
         }
-        Some(Command::Tools(Tool::Released(tool))) => return tool.run(&start_tool()?),
+        Some(Command::Tools(Tool::Released(mut tool))) => {
+            if let tools::Tool::Import(import) = &mut tool {
+                import.given.clone_from(&arguments.given);
+            }
+            return tool.run(&start_tool()?);
+        }
+        Some(Command::Tools(Tool::Migrate(tool))) => {
+            let runtime = start_tool()?;
+            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
+        }
         Some(Command::Tools(Tool::Rules(tool))) => return start_tool()?.block_on(tool.run()),
         Some(Command::Tools(Tool::RulesCheck(tool))) => return Ok(start_tool()?.block_on(tool.check())),
         Some(Command::Tools(Tool::Backup(tool))) => {

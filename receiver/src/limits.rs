@@ -67,6 +67,17 @@ pub(crate) struct RequestLimits {
     process_rate: Option<Rate>,
 }
 
+impl RequestLimits {
+    /// Keeps half of each burst for other requests, and limits the size so that a few requests cannot overdraw that.
+    pub(crate) fn lower_priority(&mut self) {
+        for rate in [&mut self.rate, &mut self.process_rate].into_iter().flatten() {
+            rate.reserved = rate.burst / 2.0;
+            let most = ((rate.burst / 16.0) as u64).max(1);
+            self.samples_max = Some(self.samples_max.map_or(most, |own| own.min(most)));
+        }
+    }
+}
+
 /// The rate limit that was exceeded, and how long to wait before retrying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RateLimited {
@@ -314,6 +325,20 @@ mod tests {
         let allowance = limits.allowance(&other, &LabelLimits::default());
         limits.sent(&other, &allowance, u64::MAX);
         assert_eq!(limits.may_send(&other, &allowance, at(1)), Ok(()));
+    }
+
+    #[test]
+    fn low_priority_leaves_half_of_the_burst_to_other_requests() {
+        let (limits, now) = (limited(per_second(200), Limits::default()), Duration::ZERO);
+        let tenant = Tenant::new("bounded").unwrap();
+        let live = limits.allowance(&tenant, &LabelLimits::default());
+        let mut low = live.clone();
+        low.lower_priority();
+        while limits.may_send(&tenant, &low, now).is_ok() {
+            limits.sent(&tenant, &low, low.samples_max.unwrap());
+        }
+        limits.sent(&tenant, &live, 400);
+        assert_eq!(limits.may_send(&tenant, &live, now), Ok(()));
     }
 
     #[test]

@@ -385,7 +385,10 @@ impl Receiver {
         let tenant = headers::tenant(&request.headers, request.tenant.as_deref())?;
         span.record("tenant", tenant.as_str());
         let encoding = protocol.encoding(&request.headers, &request.body)?;
-        let allowance = self.limits.allowance(&tenant, &self.settings.labels);
+        let mut allowance = self.limits.allowance(&tenant, &self.settings.labels);
+        if request.headers.contains_key("x-narthex-low-priority") {
+            allowance.lower_priority();
+        }
         self.admit_request(&tenant, &allowance, request.body.len())?;
         let received = self.env.clock.now();
         self.series_cache.age(Duration::from_millis(received.max(0) as u64));

@@ -63,6 +63,12 @@ impl Copied {
         Ok(())
     }
 
+    /// Lists the copied files and their checksums in `meta`.
+    pub(crate) fn list_files(&self, meta: &mut storage::block::BlockMeta) {
+        let files = self.checksums.iter().filter(|(name, _)| *name != META_FILE);
+        meta.set_files(files.map(|(name, sum)| (name.clone(), sum.bytes, sum.crc32c)));
+    }
+
     /// Writes the block's `meta.json` to `target`, which makes the block visible there.
     pub(crate) async fn publish(self, target: &dyn ObjectStore) -> Result<()> {
         put(target, &block_object(self.id, META_FILE), self.meta).await
@@ -71,13 +77,22 @@ impl Copied {
 
 /// Copies the data of a block. A file that differs from its `expected` checksum is an error, and is not written.
 pub(crate) async fn copy_block(
-    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    stores: (&dyn ObjectStore, &dyn ObjectStore),
     listing: &BlockListing,
     expected: Option<&Checksums>,
 ) -> Result<Copied> {
-    let id = listing.ulid;
+    copy_block_as(stores, listing, listing.ulid, expected).await
+}
+
+/// Like [`copy_block`], to the directory of the block `id`.
+pub(crate) async fn copy_block_as(
+    (source, target): (&dyn ObjectStore, &dyn ObjectStore),
+    listing: &BlockListing,
+    id: ulid::Ulid,
+    expected: Option<&Checksums>,
+) -> Result<Copied> {
     let expected = |name: &str| expected.and_then(|checksums| checksums.get(name)).copied();
-    let path = block_object(id, META_FILE);
+    let path = block_object(listing.ulid, META_FILE);
     let meta = get(source, &path).await?;
     let checksum = Checksum::of(&meta);
     check(&path, checksum, expected(META_FILE))?;
@@ -92,8 +107,8 @@ pub(crate) async fn copy_block(
         delete(target, &mark).await?;
     }
     for (name, size) in block_files(listing).filter(|(name, _)| *name != META_FILE) {
-        let path = block_object(id, name);
-        let copied = copy_object((source, target), &path, size, expected(name)).await;
+        let (from, to) = (block_object(listing.ulid, name), block_object(id, name));
+        let copied = copy_object((source, target), (&from, &to), size, expected(name)).await;
         checksums.insert(name.clone(), copied.with_context(|| format!("copy {name}"))?);
     }
     Ok(Copied { checksums, meta, id })
@@ -135,7 +150,7 @@ pub(crate) async fn has_checksums(
 
 async fn copy_object(
     (source, target): (&dyn ObjectStore, &dyn ObjectStore),
-    path: &Path,
+    (path, to): (&Path, &Path),
     bytes: u64,
     expected: Option<Checksum>,
 ) -> Result<Checksum> {
@@ -152,9 +167,9 @@ async fn copy_object(
     if bytes <= PIECE_BYTES {
         let content = get(source, path).await?;
         is_whole(add(&content))?;
-        target.put(path, content.into()).await?;
+        target.put(to, content.into()).await?;
     } else {
-        let mut upload = LargeUpload::begin(target, path, bytes, 2, Default::default()).await?;
+        let mut upload = LargeUpload::begin(target, to, bytes, 2, Default::default()).await?;
         let send = async {
             let mut found = add(&Bytes::new());
             for start in (0..bytes).step_by(PIECE_BYTES as usize) {
@@ -167,7 +182,7 @@ async fn copy_object(
         let added = send.await;
         upload.end(added).await??;
     }
-    let stored = target.head(path).await?.size;
+    let stored = target.head(to).await?.size;
     ensure!(stored == bytes, "the copy has {stored} bytes instead of {bytes}");
     Ok(checksum)
 }

@@ -16,6 +16,8 @@ use object_store::ObjectStore;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
+    fs::{File, OpenOptions},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -244,17 +246,24 @@ impl Location {
     /// Raises the format version of the data directory if its bucket is the one in use, and needs that for its blocks or
     /// for new ones in `format`.
     pub(super) fn cover_blocks(&self, env: &Env, format: BlockFormat) -> anyhow::Result<()> {
-        match (&self.config, &self.config_file) {
-            (None, None) => crate::data_format::cover_blocks(&*env.fs, &self.data_dir, format),
-            _ => Ok(()),
-        }
+        let cover = |dir| crate::data_format::cover_blocks(&*env.fs, dir, format);
+        self.embedding_dir().map_or(Ok(()), cover)
     }
 
     pub(super) fn open(&self, env: &Env) -> anyhow::Result<Arc<dyn ObjectStore>> {
-        match open_given(env, &self.config, &self.config_file)? {
-            Some(store) => Ok(store),
-            None => Ok(bucket::open_own(&self.data_dir, env)?.store),
+        Ok(self.open_named(env)?.store)
+    }
+
+    pub(super) fn open_named(&self, env: &Env) -> anyhow::Result<bucket::Bucket> {
+        match given_document(env, &self.config, &self.config_file)? {
+            Some(text) => bucket::open_document(&text, env),
+            None => bucket::open_own(&self.data_dir, env),
         }
+    }
+
+    /// The data directory, if its embedded bucket is the one in use.
+    pub(super) fn embedding_dir(&self) -> Option<&Path> {
+        (self.config.is_none() && self.config_file.is_none()).then_some(&self.data_dir)
     }
 }
 
@@ -285,9 +294,13 @@ pub(super) struct TempDir {
 
 impl TempDir {
     pub(super) fn new(env: &Env) -> Self {
+        Self::within(env, &std::env::temp_dir())
+    }
+
+    pub(super) fn within(env: &Env, parent: &Path) -> Self {
         Self {
             fs: Arc::clone(&env.fs),
-            path: std::env::temp_dir().join(format!("narthex-{:016x}", env.rng.next_u64())),
+            path: parent.join(format!("narthex-{:016x}", env.rng.next_u64())),
         }
     }
 }
@@ -296,6 +309,20 @@ impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = self.fs.remove_dir(&self.path);
     }
+}
+
+/// Creates a file in `dir` and unlinks it, so that it disappears however the process ends.
+pub(super) fn unlinked_file(env: &Env, dir: &Path) -> anyhow::Result<File> {
+    let path = dir.join(format!(".narthex-{:016x}", env.rng.next_u64()));
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
+    let file = file.with_context(|| format!("create a temporary file in {}", dir.display()))?;
+    env.fs.remove_file(&path)?;
+    Ok(file)
 }
 
 async fn find(options: &Options, env: &Env) -> anyhow::Result<(Arc<dyn ObjectStore>, Vec<ListedBlock>)> {

@@ -16,6 +16,8 @@ mod openmetrics;
 mod parquet;
 mod copy;
 
+pub(super) use from_server::omitted_spans;
+
 use super::{
     bucket::{Location, TempDir},
     server::{Credentials, server},
@@ -160,16 +162,8 @@ impl Export {
             Moment(start),
             Moment(end)
         );
-        let parse = |text: &String| {
-            let matchers = promql::parse::parse_selector(text).map_err(|error| anyhow!("--match {text}: {error}"))?;
-            ensure!(
-                !matchers.iter().all(Matcher::matches_empty),
-                "--match {text} needs a matcher that does not match the empty string; {{__name__!=\"\"}} selects all"
-            );
-            Ok(matchers)
-        };
         Ok(Selection {
-            selectors: self.selectors.iter().map(parse).collect::<anyhow::Result<_>>()?,
+            selectors: selectors(&self.selectors)?,
             range: TimeRange::new(start, end),
             tenant: self.tenant.clone(),
             requires_raw: !self.omit.contains(&Omit::Downsampled),
@@ -209,6 +203,19 @@ impl Export {
         counts.report(self.format);
         Ok(())
     }
+}
+
+/// Parses the values of `--match`.
+pub(super) fn selectors(texts: &[String]) -> anyhow::Result<Vec<Vec<Matcher>>> {
+    let parse = |text: &String| {
+        let matchers = promql::parse::parse_selector(text).map_err(|error| anyhow!("--match {text}: {error}"))?;
+        ensure!(
+            !matchers.iter().all(Matcher::matches_empty),
+            "--match {text} needs a matcher that does not match the empty string; {{__name__!=\"\"}} selects all"
+        );
+        Ok(matchers)
+    };
+    texts.iter().map(parse).collect()
 }
 
 /// Parses `--start` and `--end`. A plain number is a Unix time, as in the HTTP API.

@@ -1,5 +1,6 @@
 //! `narthex tools import`: uploads a Prometheus data directory to the bucket, including the recent samples in its WAL.
 
+use super::adopt::{Adopter, Description, Lineage, Outcome, Repeat, is_used, labels_of, location};
 use crate::{
     assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
     env,
@@ -9,11 +10,14 @@ use crate::{
 use anyhow::{Context, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
-use model::{external::TENANT_LABEL, tenant::Tenant};
+use model::{
+    external::{COPY_LABEL, TENANT_LABEL, is_hidden},
+    tenant::Tenant,
+};
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
     block::{Block, BlockMeta, META_FILE},
-    bucket::{BucketError, ObjectStore, UploadError, Uploaded, list_blocks, read_meta, upload_block_as},
+    bucket::{BucketError, ObjectStore, list_blocks, read_meta},
     prometheus::{Import as Job, Imported, Summary},
 };
 use ulid::Ulid;
@@ -37,13 +41,21 @@ pub struct Import {
     replica: String,
 
     #[command(flatten)]
+    repeat: Repeat,
+
+    #[command(flatten)]
     settings: Settings,
+
+    /// The flags that are set.
+    #[arg(skip)]
+    pub(crate) given: Vec<String>,
 }
 
 /// Whether a flag affects the import. The other server settings are accepted with a warning.
 pub(crate) fn uses(flag: &str) -> bool {
     let used = [
         "prometheus.",
+        "again",
         "import.",
         "objstore.",
         "config.file",
@@ -76,7 +88,10 @@ impl Import {
             }
         }
         let _lock = lock_data_dir(&*env.fs, &self.prometheus_data, "Prometheus")?;
+        self.check_destination(&env).await?;
         let bucket = bucket::open(&self.settings, &env)?;
+        let data_dir = (!self.settings.has_bucket()).then_some(&*self.settings.data_dir);
+        let mut target = Adopter::open(&env, &bucket, data_dir, self.repeat).await?;
         let folder = self.settings.data_dir.join(WORK_DIR);
         // Remove the leftovers of an interrupted import. Block IDs are deterministic, so nothing is imported twice.
         if env.fs.list(&folder).is_ok() {
@@ -126,7 +141,15 @@ impl Import {
             labels: own_labels.clone(),
         };
         let (mut imported, summary) = convert(&job, |block| {
-            present.select(block, &labels, default_tenant.as_str(), &mut conflicts)
+            if block.meta().resolution() > 0 {
+                let id = block.meta().ulid;
+                conflicts.push(format!("block {id} is downsampled; use `tools bucket upload-blocks`"));
+                return Err("it is downsampled".to_owned());
+            }
+            match self.repeat.again {
+                true => Ok(true),
+                false => present.select(block, &labels, default_tenant.as_str(), &mut conflicts),
+            }
         })?;
         imported.unreadable.append(&mut conflicts);
         ensure!(
@@ -134,19 +157,61 @@ impl Import {
             "{} is not a Prometheus data directory: it has neither blocks nor a write-ahead log",
             self.prometheus_data.display()
         );
+        // The default value of `replica` is never shown.
+        let is_shown = |name: &&String| !is_hidden(name) || (*name == COPY_LABEL && own_labels[*name] != "import");
+        let added = Vec::from_iter(own_labels.keys().filter(is_shown).cloned());
         for meta in std::mem::take(&mut imported.blocks) {
-            let dir = folder.join(meta.ulid.to_string());
-            let (store, now) = (&*bucket.store, env.clock.now());
-            let uploaded = upload_block_as(store, &*env.fs, &dir, own_labels.clone(), source, now).await;
-            match check(&meta, &own_labels, uploaded)? {
-                None => imported.blocks.push(meta),
-                Some(reason) => imported.unreadable.push(reason),
+            // A block of Thanos keeps the labels that tell it from those of other servers.
+            let original = local.iter().filter(|original| original.ulid == meta.ulid);
+            let kept = original
+                .flat_map(labels_of)
+                .filter(|(name, _)| !is_hidden(name) && !name.starts_with("__"));
+            let description = Description {
+                labels: kept
+                    .chain(&own_labels)
+                    .map(|(name, value)| (name.clone(), value.clone()))
+                    .collect(),
+                source,
+                // A block that replaces some of the sidecar's must say so, or Thanos's compactor halts at the overlap.
+                lineage: sidecar.map_or(Lineage::Own, |_| Lineage::Kept),
+            };
+            let (dir, stats) = (folder.join(meta.ulid.to_string()), &meta.stats);
+            match Box::pin(target.local(&dir, description, (&added, &folder))).await {
+                Ok(Outcome::Added { id, .. } | Outcome::Present(id)) => {
+                    say(format_args!(
+                        "{id} {} series {} samples",
+                        stats.num_series, stats.num_samples
+                    ));
+                    imported.blocks.push(meta);
+                }
+                Ok(Outcome::Deleted | Outcome::Planned) => say(format_args!("{}: {}", meta.ulid, Outcome::DELETED)),
+                Err(error) => imported.unreadable.push(format!("block {}: {error:#}", meta.ulid)),
             }
         }
         env.fs
             .remove_dir(&folder)
             .with_context(|| format!("remove {}", folder.display()))?;
-        Ok(print_report(&tenant, &imported, &summary, &bucket.shown))
+        Ok(print_report(&tenant, &imported, &summary, &location(&bucket)))
+    }
+
+    /// Fails if a settings file leaves the bucket to the working directory, where no server uses it. A service gets its
+    /// data directory from its unit, so the file looks as if it named that service's bucket.
+    async fn check_destination(&self, env: &model::env::Env) -> anyhow::Result<()> {
+        let is_given = |flag: &str| self.given.iter().any(|given| given == flag);
+        if !is_given("config.file") || is_given("data.dir") || self.settings.has_bucket() {
+            return Ok(());
+        }
+        let dir = &self.settings.data_dir;
+        ensure!(
+            match bucket::open_own(dir, env) {
+                Ok(bucket) => is_used(env, &*bucket.store, Some(dir)).await?,
+                Err(_) => false,
+            },
+            "the settings file names no bucket, and no server has used {}; add --data.dir with the server's directory, \
+             which is /var/lib/narthex for the packaged service",
+            std::path::absolute(dir.join("bucket"))?.display()
+        );
+        Ok(())
     }
 }
 
@@ -231,6 +296,10 @@ impl Present {
     ) -> Result<bool, String> {
         let (meta, has_tombstones) = (block.meta(), !block.tombstones().is_empty());
         let (id, same) = (meta.ulid, self.copy_of(meta));
+        // Only in Prometheus's own blocks do equal sources mean equal samples.
+        if meta.thanos.is_some() && !self.0.contains_key(&id) {
+            return Ok(true);
+        }
         // Removing tombstones makes a new block, whose only parent is the old one.
         let cleaned = match &meta.compaction.parents[..] {
             [parent] => self.0.get(&parent.ulid).map(|stored| &**stored),
@@ -248,46 +317,13 @@ impl Present {
         if !found.fits(labels, default_tenant) {
             conflicts.push(format!(
                 "block {id} is already in the bucket with other labels: {there:?} instead of {labels:?}; import with \
-                 those labels, or delete it there first"
+                 those labels, or delete its series and then add --again"
             ));
         } else if same.is_none() || has_tombstones {
             conflicts.push(format!("block {id}: {DELETED_AFTER_UPLOAD}"));
         }
         Err(format!("the bucket has its samples, with the labels {there:?}"))
     }
-}
-
-/// Checks the bucket's copy of a block after its upload, and prints a line for it. Returns a problem if that copy
-/// differs from the imported block.
-fn check(
-    meta: &BlockMeta,
-    labels: &BTreeMap<String, String>,
-    uploaded: Result<Uploaded, UploadError>,
-) -> anyhow::Result<Option<String>> {
-    let found = match uploaded {
-        Ok(uploaded) => uploaded.meta,
-        Err(UploadError::Another(found)) => *found,
-        Err(error) => {
-            return Err(error).with_context(|| format!("upload block {}; run the import again to resume", meta.ulid));
-        }
-    };
-    let (ulid, stats) = (meta.ulid, &meta.stats);
-    let found_labels = found.thanos.map(|thanos| thanos.labels).unwrap_or_default();
-    ensure!(
-        found_labels == *labels,
-        "block {ulid} is already in the bucket with other labels: {found_labels:?} instead of {labels:?}; delete \
-         it there first"
-    );
-    // Compare sample counts, because another version may write the same data as different bytes.
-    let (there, here) = (found.stats.num_samples, stats.num_samples);
-    if there != here {
-        return Ok(Some(format!(
-            "block {ulid} is already in the bucket with {there} samples instead of {here} and was not replaced; \
-             delete it there first"
-        )));
-    }
-    say(format_args!("{ulid} {} series {here} samples", stats.num_series));
-    Ok(None)
 }
 
 fn print_report(tenant: &Tenant, imported: &Imported, summary: &Summary, bucket: &str) -> ExitCode {

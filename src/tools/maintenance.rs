@@ -2,12 +2,8 @@
 //! cannot grow, so these are attached to the same command here.
 
 use super::{
-    bucket::Check,
-    compact::Pass,
-    convert::Convert,
-    import_mimir::ImportMimir,
-    rewrite::Rewrite,
-    transfer::{Replicate, UploadBlocks},
+    bucket::Check, compact::Pass, convert::Convert, import_mimir::ImportMimir, rewrite::Rewrite, transfer::Replicate,
+    upload::UploadBlocks,
 };
 use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 use model::env::Env;

@@ -86,6 +86,50 @@ pub(super) struct Credentials {
     proxy_from_environment: bool,
 }
 
+/// How a tool authenticates to the server that `--from` names, and verifies it.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Authentication to the source")]
+pub(super) struct SourceCredentials {
+    /// Bearer token; prefer the variable or --from.token-file
+    #[arg(
+        long = "from.token",
+        env = "NARTHEX_FROM_TOKEN",
+        hide_env_values = true,
+        value_name = "TOKEN"
+    )]
+    from_token: Option<Secret>,
+
+    /// File that contains the bearer token
+    #[arg(long = "from.token-file", value_name = "FILE")]
+    from_token_file: Option<PathBuf>,
+
+    /// PEM file with the authorities that sign the source's certificate
+    #[arg(long = "from.tls.ca", value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+
+    /// PEM file with the client certificate
+    #[arg(long = "from.tls.cert", value_name = "FILE")]
+    from_cert: Option<PathBuf>,
+
+    /// PEM file with the client certificate's private key
+    #[arg(long = "from.tls.key", value_name = "FILE")]
+    from_key: Option<PathBuf>,
+}
+
+impl SourceCredentials {
+    /// Returns these credentials. They share only the use of a proxy with the `other` server's.
+    pub(super) fn beside(&self, other: &Credentials) -> Credentials {
+        Credentials {
+            token: self.from_token.clone(),
+            token_file: self.from_token_file.clone(),
+            ca: self.from_ca.clone(),
+            cert: self.from_cert.clone(),
+            key: self.from_key.clone(),
+            proxy_from_environment: other.proxy_from_environment,
+        }
+    }
+}
+
 impl Credentials {
     pub(super) fn uses_tls(&self) -> bool {
         self.ca.is_some() || self.cert.is_some()

@@ -1,4 +1,4 @@
-//! `narthex tools bucket replicate` and `upload-blocks`: copy blocks into a bucket. Both can be repeated.
+//! `narthex tools bucket replicate`: copies blocks to another bucket. It can be repeated.
 
 use super::{
     bucket::{Location, TempDir, open_given},
@@ -13,24 +13,19 @@ use crate::{
     },
     notices::{self, RetentionNotice},
     ops::banner::say,
-    settings::{compact::warn_of_thanos_readers, duration, label},
+    settings::duration,
 };
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use config::Secret;
 use model::{env::Env, external::TENANT_LABEL, matcher::Matcher, tenant::DEFAULT_TENANT};
 use object_store::ObjectStore;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    process::ExitCode,
-    time::Duration,
-};
+use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duration};
 use storage::{
-    block::{BlockFormat, BlockMeta},
+    block::BlockMeta,
     bucket::{
         DeletionRequest, DeletionState, expect_blocks, list_deletion_states, removed_blocks, settle_expected_blocks,
-        upload_block, upload_block_with_labels, vanished_blocks,
+        vanished_blocks,
     },
     compact::BlockEditor,
 };
@@ -291,58 +286,4 @@ async fn replicate_block(
         put(target, &path, get(source, &path).await?).await?;
     }
     copied.publish(target).await
-}
-
-/// Flags of `upload-blocks`.
-#[derive(Debug, Args)]
-pub(crate) struct UploadBlocks {
-    #[command(flatten)]
-    bucket: Location,
-    /// Directory that contains the blocks
-    #[arg(long, value_name = "DIR")]
-    path: PathBuf,
-    /// External label for the blocks, replacing those they have (repeatable). `tenant_id` sets the tenant
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = label)]
-    labels: Vec<(String, String)>,
-}
-
-impl UploadBlocks {
-    /// Uploads the blocks. The exit code is 1 if a block could not be uploaded.
-    pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
-        let store = self.bucket.open(env)?;
-        let labels: BTreeMap<String, String> = self.labels.into_iter().collect();
-        let mut entries = env.fs.list(&self.path)?;
-        entries.retain(|entry| entry.is_dir && Ulid::from_string(&entry.name).is_ok());
-        ensure!(!entries.is_empty(), "{} contains no block", self.path.display());
-        let mut code = ExitCode::SUCCESS;
-        for entry in entries {
-            let (dir, now) = (self.path.join(&entry.name), env.clock.now());
-            let uploaded = match labels.is_empty() {
-                true => upload_block(&*store, &*env.fs, &dir, now).await,
-                false => upload_block_with_labels(&*store, &*env.fs, &dir, labels.clone(), now).await,
-            };
-            uploaded
-                .iter()
-                .for_each(|done| warn_of_thanos_readers(done.meta.format()));
-            let stored = |meta: &BlockMeta| meta.thanos.as_ref().is_some_and(|thanos| thanos.labels == labels);
-            let result = match uploaded {
-                Ok(done) if !labels.is_empty() && !stored(&done.meta) => {
-                    Err("already in the bucket with other labels".to_owned())
-                }
-                Ok(done) if done.objects == 0 => Ok("already in the bucket".to_owned()),
-                Ok(done) => Ok(format!("uploaded {} bytes", done.bytes)),
-                Err(error) => Err(error.to_string()),
-            };
-            if result.is_err() {
-                code = ExitCode::FAILURE;
-            }
-            say(format_args!(
-                "{}: {}",
-                entry.name,
-                result.unwrap_or_else(|problem| problem)
-            ));
-        }
-        self.bucket.cover_blocks(env, BlockFormat::Thanos)?;
-        Ok(code)
-    }
 }

@@ -18,6 +18,8 @@ const AVERAGE_SECONDS: f64 = 10.0;
 pub(crate) struct Rate {
     pub(crate) per_second: f64,
     pub(crate) burst: f64,
+    /// The part of `burst` that the request must leave to others.
+    pub(crate) reserved: f64,
 }
 
 impl Rate {
@@ -25,7 +27,11 @@ impl Rate {
     /// rate.
     pub(crate) fn new(per_second: f64, burst: Option<f64>) -> Self {
         let burst = burst.map_or(per_second * BURST_SECONDS, |burst| burst.max(per_second));
-        Self { per_second, burst }
+        Self {
+            per_second,
+            burst,
+            reserved: 0.0,
+        }
     }
 }
 
@@ -59,14 +65,14 @@ impl Bucket {
         self.filled
     }
 
-    /// Refills the bucket and admits a request if any tokens remain. Otherwise returns how long to wait.
+    /// Refills the bucket and admits a request if any tokens remain that are not reserved. Otherwise returns how long to wait.
     pub(crate) fn may_send(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         self.fill(rate, now);
-        if self.tokens > 0.0 {
+        if self.tokens > rate.reserved {
             return Ok(());
         }
         self.refused += 1;
-        let wait = (1.0 - self.tokens) / rate.per_second;
+        let wait = (1.0 + rate.reserved - self.tokens) / rate.per_second;
         Err(Duration::try_from_secs_f64(wait).unwrap_or(WAIT_MAX).min(WAIT_MAX))
     }
 

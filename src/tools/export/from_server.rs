@@ -23,7 +23,7 @@ use proto::remote_read::ReadRequest;
 use querier::{http::received_error, raw_only};
 use reqwest::{
     Client, RequestBuilder,
-    header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue},
+    header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap},
 };
 use std::{path::Path, time::Duration};
 
@@ -167,17 +167,7 @@ impl Server {
             "{url} did not answer with a streamed remote read response"
         );
         self.checks_raw &= response.headers().contains_key(raw_only::HEADER);
-        let span = |value: &HeaderValue| {
-            let (min, max) = value.to_str().ok()?.split_once(',')?;
-            Some(TimeRange::new(min.parse().ok()?, max.parse().ok()?))
-        };
-        (self.omitted).extend(
-            response
-                .headers()
-                .get_all(raw_only::OMITTED_HEADER)
-                .iter()
-                .filter_map(span),
-        );
+        self.omitted.extend(omitted_spans(response.headers()));
         loop {
             match response.chunk().await {
                 Ok(Some(bytes)) => {
@@ -189,4 +179,12 @@ impl Server {
             }
         }
     }
+}
+
+/// Returns the times that a response to a remote read has left out, because only downsampled data is left of them.
+pub(in crate::tools) fn omitted_spans(headers: &HeaderMap) -> impl Iterator<Item = TimeRange> {
+    headers.get_all(raw_only::OMITTED_HEADER).iter().filter_map(|value| {
+        let (min, max) = value.to_str().ok()?.split_once(',')?;
+        Some(TimeRange::new(min.parse().ok()?, max.parse().ok()?))
+    })
 }

@@ -4,6 +4,7 @@ use super::{
     progress,
     selection::{Progress, Selected},
 };
+use crate::tools::bucket::unlinked_file;
 use anyhow::Context;
 use futures::future::BoxFuture;
 use indicatif::ProgressBar;
@@ -17,9 +18,9 @@ use model::{
 use proto::remote_read::{FrameError, FramedSeries, read_frame};
 use std::{
     collections::BTreeSet,
-    fs::{File, OpenOptions},
+    fs::File,
     ops::Range,
-    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -44,19 +45,9 @@ pub(super) struct Spool {
 }
 
 impl Spool {
-    /// Creates a file in `dir` and unlinks it, so that it disappears however the process ends.
     pub(super) fn create(env: &Env, dir: &Path) -> anyhow::Result<Self> {
-        let path = dir.join(format!(".narthex-{:016x}", env.rng.next_u64()));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path);
-        let file = file.with_context(|| format!("create a temporary file in {}", dir.display()))?;
-        env.fs.remove_file(&path)?;
         Ok(Self {
-            file: Arc::new(file),
+            file: Arc::new(unlinked_file(env, dir)?),
             dir: dir.to_owned(),
             responses: Vec::new(),
             current: 0..0,

@@ -237,6 +237,18 @@ impl BlockMeta {
         }
     }
 
+    /// Lists the files of the block besides `meta.json`, each with its size and its CRC-32C.
+    pub fn set_files(&mut self, files: impl IntoIterator<Item = (String, u64, u32)>) {
+        let listed = &mut self.thanos.get_or_insert_default().files;
+        *listed = vec![BlockFile::new(super::META_FILE.to_owned(), 0)];
+        for (path, size, checksum) in files {
+            let mut file = BlockFile::new(path, size);
+            file.set_checksum(checksum);
+            listed.push(file);
+        }
+        listed.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
+    }
+
     /// Adds a `thanos` section with the external labels and the creating component.
     pub fn with_thanos(mut self, labels: BTreeMap<String, String>, source: &str) -> Self {
         self.thanos = Some(ThanosMeta {

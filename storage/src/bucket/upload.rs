@@ -157,6 +157,18 @@ pub async fn upload_block_as(
     .await
 }
 
+/// Like [`upload_block`], but the bucket gets the files under the ID and with the description of `meta`.
+pub async fn upload_block_described(
+    store: &dyn ObjectStore,
+    fs: &dyn Fs,
+    dir: &Path,
+    meta: BlockMeta,
+    now: Timestamp,
+) -> Result<Uploaded, UploadError> {
+    let files = Source::open(fs, dir)?.files;
+    upload(store, fs, dir, Source { meta, files }, false, now).await
+}
+
 /// Like [`upload_open_block`], but the uploaded `meta.json` gets the external `labels` and names `source` as the
 /// component that made the block.
 pub async fn upload_open_block_as(
@@ -227,19 +239,18 @@ fn meta_for_upload(block: &Source, fs: &dyn Fs, dir: &Path, now: Timestamp) -> R
     let Some(thanos) = meta.thanos.as_mut().filter(|thanos| !thanos.labels.is_empty()) else {
         return Err(UploadError::NoLabels(meta.ulid));
     };
-    thanos.files = vec![BlockFile::new(META_FILE.to_owned(), 0)];
+    thanos.upload_time = jiff::Timestamp::from_millisecond(now).ok().map(|time| time.to_string());
+    let mut files = Vec::new();
     for (path, bytes) in &block.files {
-        let mut file = BlockFile::new(path.clone(), bytes.len() as u64);
         // Keep the writer's checksum, which also reveals damage from before the upload.
         let written = block.meta.data_files().find(|written| written.rel_path == *path);
-        file.set_checksum(match written.and_then(BlockFile::checksum) {
+        let checksum = match written.and_then(BlockFile::checksum) {
             Some(checksum) => checksum,
-            None => file_checksum(fs, &dir.join(path), file.size_bytes)?,
-        });
-        thanos.files.push(file);
+            None => file_checksum(fs, &dir.join(path), bytes.len() as u64)?,
+        };
+        files.push((path.clone(), bytes.len() as u64, checksum));
     }
-    thanos.files.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
-    thanos.upload_time = jiff::Timestamp::from_millisecond(now).ok().map(|time| time.to_string());
+    meta.set_files(files);
     Ok(meta)
 }
 

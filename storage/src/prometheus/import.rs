@@ -168,7 +168,9 @@ impl Import<'_> {
                 Err(error) => unreadable.push((id, error)),
             }
         }
-        let parents = blocks.iter().flat_map(|block| &block.meta().compaction.parents);
+        // Other compactors split their inputs, so that one output does not replace them.
+        let own = blocks.iter().filter(|block| block.meta().thanos.is_none());
+        let parents = own.flat_map(|block| &block.meta().compaction.parents);
         let parents: BTreeSet<Ulid> = parents.map(|parent| parent.ulid).collect();
         let is_replaced = |block: &mut Block| block.meta().compaction.deletable || parents.contains(&block.meta().ulid);
         let mut replaced: Vec<_> = blocks

@@ -1,0 +1,140 @@
+//! Requests to one side of a migration, and their repetition.
+
+use crate::tools::server::shown;
+use anyhow::anyhow;
+use model::{backoff::Backoff, env::Env, tenant::TENANT_HEADERS};
+use querier::http::received_error;
+use reqwest::{
+    Client, RequestBuilder, Response,
+    header::{CONTENT_ENCODING, CONTENT_TYPE},
+};
+use std::time::Duration;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+
+/// The most bytes of an error response that are read.
+const ERROR_BYTES_MAX: usize = 16 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The request or its response is too large for a proxy or for this tool.
+    TooLarge,
+    /// The server has refused this request, but may accept a smaller one.
+    Refused,
+    /// The same request may succeed later.
+    Temporary,
+    Fatal,
+}
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) kind: Kind,
+    pub(super) error: anyhow::Error,
+}
+
+impl Kind {
+    pub(super) fn of(self, error: impl Into<anyhow::Error>) -> Failure {
+        Failure {
+            kind: self,
+            error: error.into(),
+        }
+    }
+}
+
+impl From<Failure> for anyhow::Error {
+    fn from(failure: Failure) -> Self {
+        failure.error
+    }
+}
+
+/// A server, with the credentials and the tenant for it.
+pub(super) struct Endpoint<'a> {
+    pub(super) env: &'a Env,
+    client: Client,
+    url: String,
+    tenant: Option<&'a str>,
+    retry_for: Duration,
+}
+
+impl<'a> Endpoint<'a> {
+    pub(super) fn new(env: &'a Env, client: Client, url: &str, tenant: Option<&'a str>, retry_for: Duration) -> Self {
+        Self {
+            env,
+            client,
+            url: url.to_owned(),
+            tenant,
+            retry_for,
+        }
+    }
+
+    /// The URL of `path` without a password.
+    pub(super) fn shown(&self, path: &str) -> String {
+        shown(&format!("{}{path}", self.url))
+    }
+
+    /// Sends a POST, and returns its response if that is a success.
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        build: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, Failure> {
+        let mut request = self.client.post(format!("{}{path}", self.url));
+        for (name, tenant) in TENANT_HEADERS.iter().filter_map(|name| Some((*name, self.tenant?))) {
+            request = request.header(name, tenant);
+        }
+        let mut response = build(request).send().await.map_err(|error| {
+            let kind = if error.is_builder() {
+                Kind::Fatal
+            } else {
+                Kind::Temporary
+            };
+            kind.of(anyhow!(error.without_url()).context(format!("request {}", self.shown(path))))
+        })?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let mut body = Vec::new();
+        while body.len() < ERROR_BYTES_MAX
+            && let Ok(Some(piece)) = response.chunk().await
+        {
+            body.extend_from_slice(&piece);
+        }
+        let kind = match status.as_u16() {
+            413 => Kind::TooLarge,
+            400 | 422 => Kind::Refused,
+            408 | 429 | 500.. => Kind::Temporary,
+            _ => Kind::Fatal,
+        };
+        let message = received_error(response.headers(), &body);
+        Err(kind.of(anyhow!("{} answered {status}: {message}", self.shown(path))))
+    }
+
+    /// Repeats `attempt` while it fails for a temporary reason.
+    pub(super) async fn retrying<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        let (clock, mut deadline) = (&self.env.clock, None);
+        for retry in 0.. {
+            match attempt().await {
+                Err(failure) if failure.kind == Kind::Temporary => {
+                    let now = clock.monotonic();
+                    if now >= *deadline.get_or_insert(now.saturating_add(self.retry_for)) {
+                        return Err(failure);
+                    }
+                    // A server that is only busy usually accepts one of the first repetitions.
+                    if retry == 4 {
+                        tracing::warn!("{:#}; retrying for up to {:?}", failure.error, self.retry_for);
+                    }
+                    clock.sleep(BACKOFF.delay(retry)).await;
+                }
+                outcome => return outcome,
+            }
+        }
+        unreachable!("the deadline ends the loop")
+    }
+}
+
+/// Makes a compressed protobuf message the body of `request`.
+pub(super) fn protobuf(request: RequestBuilder, media_type: &str, compressed: bytes::Bytes) -> RequestBuilder {
+    let request = request.header(CONTENT_TYPE, media_type);
+    request.header(CONTENT_ENCODING, "snappy").body(compressed)
+}
