@@ -47,8 +47,18 @@ create_block() {
     promtool tsdb create-blocks-from openmetrics up.om "$1"
 }
 
+# start_prometheus DIR PORT [FLAG...]: serves a copy of the blocks in DIR, with the external labels in $labels.
+start_prometheus() {
+    cp -r "$1" running
+    echo "global: {external_labels: {${labels:-}}}" >source.yml
+    prometheus --config.file=source.yml --storage.tsdb.path=running --web.listen-address="127.0.0.1:$2" "${@:3}" >source.log 2>&1 &
+    eventually grep -q 'ready to receive' source.log
+}
+
+# Prometheus stands in for Mimir's remote read.
 create_mimir_bucket() {
     create_block mimir/acme
+    start_prometheus mimir/acme 8080 --web.route-prefix=/prometheus
     jq '.thanos = {labels: {__org_id__: "acme"}, downsample: {resolution: 0}, source: "receive"}' \
         mimir/acme/*/meta.json >meta.json
     mv meta.json mimir/acme/*/meta.json

@@ -1,6 +1,8 @@
 //! History that moves in from other systems has the same samples as at its source.
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
+mod adoption;
+mod migrate;
 pub(crate) mod mimir;
 mod vmctl;
 

@@ -168,7 +168,6 @@ fn history_of_victoria_metrics() -> Result<()> {
         &history(|host, value, at| format!("cpu_load{{host={host:?}}} {value} {at}\n")),
     )?;
     let expected = eventually(|| post(&source, "/internal/force_flush", "").and_then(|_| queried(&source)))?;
-    // The manual's command, with smaller pieces.
     let script = r#"curl -fsS "$FROM/api/v1/export" -d 'match[]={__name__!=""}' -d max_rows_per_line=1200 |
         split -C 40K --filter='curl -sS --fail-with-body --retry 9 --data-binary @- "$TO/api/v1/import"'"#;
     moves(&expected, |target| {
