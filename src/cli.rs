@@ -121,6 +121,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> anyhow::Result<ExitCode
 fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     // Use one TLS provider for the whole process. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let typed = arguments.clone();
     let mut arguments = match arguments::parse(CommandLine::command(), arguments) {
         Ok(arguments) => arguments,
         Err(error) => error.downcast::<clap::Error>()?.exit(),
@@ -178,7 +179,7 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         }
         Some(Command::Tools(Tool::Released(mut tool))) => {
             if let tools::Tool::Import(import) = &mut tool {
-                import.given.clone_from(&arguments.given);
+                (import.given, import.typed) = (arguments.given.clone(), typed);
             }
             return tool.run(&start_tool()?);
         }

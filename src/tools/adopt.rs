@@ -1,8 +1,9 @@
 //! Adds blocks that another program wrote to the bucket. Every import and upload command goes through [`Adopter`].
 
+mod ids;
 mod sender_labels;
 
-pub(super) use sender_labels::holds_samples;
+pub(super) use sender_labels::{SenderLabels, holds_samples};
 
 use super::bucket::TempDir;
 use crate::{
@@ -18,16 +19,16 @@ use crate::{
 };
 use anyhow::{Result, bail, ensure};
 use clap::Args;
+use ids::Ids;
 use model::{
     env::Env,
-    external::{COPY_LABEL, COPY_LABELS, TENANT_LABEL},
+    external::{COPY_LABELS, TENANT_LABEL},
+    label::Labels,
     tenant::DEFAULT_TENANT,
 };
 use object_store::ObjectStore;
-use sha2::{Digest as _, Sha256};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Display,
     path::Path,
 };
 use storage::{
@@ -38,9 +39,6 @@ use storage::{
     },
 };
 use ulid::Ulid;
-
-/// How often one block can be imported while the bucket remembers the earlier times.
-const ATTEMPTS: usize = 32;
 
 /// Pushed samples outlast their retention by up to this long, as part of a block.
 const BLOCK_SPAN_MS: i64 = 14 * 86_400_000;
@@ -171,31 +169,26 @@ impl<'a> Adopter<'a> {
         })
     }
 
-    /// Adopts the block in `dir`. The labels named in `added` are a sender's, so a series that has one keeps its value.
-    /// A block that must be rewritten for that is staged in `scratch`.
+    /// Adopts the block in `dir`. If it must be rewritten for the `sender`'s labels, it is staged in `scratch`.
     pub(super) async fn local(
         &mut self,
         dir: &Path,
         mut description: Description<'_>,
-        (added, scratch): (&[String], &Path),
+        (sender, scratch): (&SenderLabels, &Path),
     ) -> Result<Outcome> {
         let scratch = TempDir::within(self.env, scratch);
-        let rewritten = sender_labels::move_into_series(self.env, dir, &mut description.labels, added, &scratch.path)?;
-        if rewritten.is_some() {
-            description.lineage = Lineage::Own;
-            // Readers hide this label only in blocks with that source.
-            if description
-                .labels
-                .get(COPY_LABEL)
-                .is_some_and(|value| value == "import")
-            {
-                description.source = "import";
-            }
-        }
-        let dir = rewritten.as_deref().unwrap_or(dir);
-        let original = BlockMeta::read(&*self.env.fs, dir)?;
+        let (dir, gained) = sender.apply(self.env, dir, &mut description, &scratch.path)?;
+        let (dir, original) = (&*dir, BlockMeta::read(&*self.env.fs, &dir)?);
         ensure!(!description.labels.is_empty(), UploadError::NoLabels(original.ulid));
-        let (meta, outcome) = self.plan(original, description).await?;
+        let (meta, outcome) = self.plan(original, description, &gained).await?;
+        let overlaps = |other: &BlockMeta| other.range().overlaps(meta.range()) && labels_of(other) == labels_of(&meta);
+        if outcome == Outcome::Planned && !gained.is_empty() && self.inventory.metas().any(overlaps) {
+            tracing::warn!(
+                "block {} has {gained} in its series instead of its external labels, and so overlaps another; Thanos's \
+                 compactor needs --compact.enable-vertical-compaction for that",
+                meta.ulid
+            );
+        }
         // Uploading a block again replaces the objects that are missing or truncated.
         let is_there = outcome == Outcome::Present(meta.ulid) && self.live(meta.ulid).is_some();
         if !is_there && outcome != Outcome::Planned {
@@ -218,7 +211,7 @@ impl<'a> Adopter<'a> {
         original: BlockMeta,
         description: Description<'_>,
     ) -> Result<Outcome> {
-        let (mut meta, outcome) = self.plan(original, description).await?;
+        let (mut meta, outcome) = self.plan(original, description, &Labels::empty()).await?;
         if self.dry_run || outcome != Outcome::Planned {
             return Ok(outcome);
         }
@@ -234,26 +227,28 @@ impl<'a> Adopter<'a> {
         self.inventory.metas().find(|meta| meta.ulid == id)
     }
 
-    /// Describes the block as the bucket has it or is to get it.
-    async fn plan(&mut self, mut meta: BlockMeta, description: Description<'_>) -> Result<(BlockMeta, Outcome)> {
+    /// Describes the block, whose series have `gained` some labels, as the bucket has it or is to get it.
+    async fn plan(
+        &mut self,
+        mut meta: BlockMeta,
+        description: Description<'_>,
+        gained: &Labels,
+    ) -> Result<(BlockMeta, Outcome)> {
         let now = self.env.clock.now();
         let thanos = meta.thanos.get_or_insert_default();
         (thanos.version, thanos.labels, thanos.source) = (1, description.labels, description.source.to_owned());
         // Earlier deletions spare the block by this time.
         thanos.upload_time = Some(jiff::Timestamp::from_millisecond(now)?.to_string());
-        // Readers cache a block by its ID, and deletion requests name it, so each import of it takes the next ID.
-        let ids =
-            Vec::from_iter(std::iter::successors(Some(meta.ulid), |id| Some(derived_id(*id, "again"))).take(ATTEMPTS));
+        let ids = Ids::new(meta.ulid, gained);
+        let holders = self.holders(ids, &meta);
         if !self.repeat.again
-            && let Some(outcome) = self.earlier_import(&mut meta, &ids)?
+            && let Some(outcome) = self.earlier_import(&mut meta, ids, &holders)?
         {
             return Ok((meta, outcome));
         }
-        let is_free = |id: &&Ulid| {
-            !self.inventory.blocks.contains_key(id) && !self.removed.contains(id) && self.holder(**id, &meta).is_none()
-        };
-        let Some(&id) = ids.iter().find(is_free) else {
-            bail!("it was already imported {ATTEMPTS} times");
+        let is_free = |id: &Ulid| !self.has_had(*id) && holders.iter().all(|(held, _)| held != id);
+        let Some(id) = ids.iter().find(is_free) else {
+            bail!("it was imported too often");
         };
         let is_hidden = self.repeat.again || self.inventory.metas().any(|other| hides(other, &meta));
         meta.ulid = id;
@@ -266,24 +261,46 @@ impl<'a> Adopter<'a> {
         Ok((meta, Outcome::Planned))
     }
 
-    /// Returns the live block that has the samples of `meta`, if that was added under this `id`.
-    fn holder(&self, id: Ulid, meta: &BlockMeta) -> Option<&BlockMeta> {
-        let is_successor = |other: &&BlockMeta| {
-            other.range().overlaps(meta.range())
-                && (other.compaction.sources.contains(&id) || other.compaction.parents.iter().any(|one| one.ulid == id))
-        };
-        self.live(id).or_else(|| self.inventory.metas().find(is_successor))
+    fn has_had(&self, id: Ulid) -> bool {
+        self.removed.contains(&id) || self.inventory.blocks.contains_key(&id)
     }
 
-    /// Looks for the block under its possible `ids`, and gives `meta` the one that it has in the bucket.
-    fn earlier_import(&self, meta: &mut BlockMeta, ids: &[Ulid]) -> Result<Option<Outcome>> {
-        let holders = Vec::from_iter(ids.iter().filter_map(|id| Some((*id, self.holder(*id, meta)?))));
+    /// Returns the ID of each earlier import of `meta` that is still live, and the block that has its samples now.
+    fn holders(&self, ids: Ids, meta: &BlockMeta) -> Vec<(Ulid, &BlockMeta)> {
+        let mut holders = BTreeMap::new();
+        for other in self
+            .inventory
+            .metas()
+            .filter(|other| other.range().overlaps(meta.range()))
+        {
+            let parents = other.compaction.parents.iter().map(|parent| &parent.ulid);
+            for id in parents
+                .chain(&other.compaction.sources)
+                .filter(|id| ids.is_related(**id))
+            {
+                holders.entry(*id).or_insert(other);
+            }
+            holders.extend(ids.is_related(other.ulid).then_some((other.ulid, other)));
+        }
+        holders.into_iter().collect()
+    }
+
+    /// Judges the earlier imports of a block, and gives `meta` the ID that it has in the bucket.
+    fn earlier_import(
+        &self,
+        meta: &mut BlockMeta,
+        ids: Ids,
+        holders: &[(Ulid, &BlockMeta)],
+    ) -> Result<Option<Outcome>> {
         let is_same = |id: Ulid, holder: &BlockMeta| {
             // Compaction drops the labels that tell copies apart.
             let matters = |(name, _): &(&String, &String)| holder.ulid == id || !COPY_LABELS.contains(&name.as_str());
             (labels_of(holder).iter().filter(matters)).eq(labels_of(meta).iter().filter(matters))
         };
-        if let Some(&(id, holder)) = holders.iter().rfind(|(id, holder)| is_same(*id, holder)) {
+        if let Some(&(id, holder)) = holders
+            .iter()
+            .rfind(|(id, holder)| ids.contains(*id) && is_same(*id, holder))
+        {
             let (there, here) = (holder.stats.num_samples, meta.stats.num_samples);
             ensure!(
                 holder.ulid != id || there == here,
@@ -294,17 +311,19 @@ impl<'a> Adopter<'a> {
             return Ok(Some(Outcome::Present(id)));
         }
         if let Some(&(id, holder)) = holders.last() {
-            let (there, here) = (labels_of(holder), labels_of(meta));
+            let labels = match ids.contains(id) {
+                true => format!("{:?} instead of {:?}", labels_of(holder), labels_of(meta)),
+                false => "its series got other values of --label".to_owned(),
+            };
             bail!(
-                "it is already in the bucket with other labels: {there:?} instead of {here:?}; {}",
+                "it is already in the bucket with other labels: {labels}; {}",
                 remedy(id, holder)
             );
         }
-        let was_deleted = |id: &Ulid| {
-            let earlier = BlockMeta::new(*id, meta.min_time, meta.max_time);
+        let was_deleted = |id: Ulid| {
+            let earlier = BlockMeta::new(id, meta.min_time, meta.max_time);
             let mut requests = deletions::in_force(&self.deletions).into_values().flatten();
-            (self.removed.contains(id) || self.inventory.blocks.contains_key(id))
-                && requests.any(|request| request.covers(&earlier) && is_for(request.tenant(), meta))
+            self.has_had(id) && requests.any(|request| request.covers(&earlier) && is_for(request.tenant(), meta))
         };
         Ok(ids.iter().any(was_deleted).then_some(Outcome::Deleted))
     }
@@ -380,13 +399,4 @@ fn remedy(id: Ulid, holder: &BlockMeta) -> String {
         true => format!("run `tools bucket mark --marker=deletion --id={id}` first, or add --again to keep both"),
         false => "delete its series first, and then add --again".to_owned(),
     }
-}
-
-/// Returns another ID with the same time.
-fn derived_id(id: Ulid, salt: impl Display) -> Ulid {
-    let hash = Sha256::digest(format!("{id} {salt}"));
-    let random = hash[..10]
-        .iter()
-        .fold(0, |random, byte| random << 8 | u128::from(*byte));
-    Ulid::from_parts(id.timestamp_ms(), random)
 }

@@ -1,6 +1,6 @@
 //! `narthex tools import`: uploads a Prometheus data directory to the bucket, including the recent samples in its WAL.
 
-use super::adopt::{Adopter, Description, Lineage, Outcome, Repeat, is_used, labels_of, location};
+use super::adopt::{Adopter, Description, Lineage, Outcome, Repeat, SenderLabels, is_used, labels_of, location};
 use crate::{
     assemble::tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
     env,
@@ -11,7 +11,8 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
-    external::{COPY_LABEL, TENANT_LABEL, is_hidden},
+    external::{COPY_LABEL, COPY_LABELS, TENANT_LABEL, is_hidden},
+    label::Labels,
     tenant::Tenant,
 };
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
@@ -36,7 +37,8 @@ pub struct Import {
     #[arg(long = "import.tenant", value_name = "TENANT")]
     tenant: Option<String>,
 
-    /// External label `replica` of the new blocks; use a different value for each Prometheus
+    /// External label `replica` of the new blocks, which queries show only with --query.replica-label=replica. Prefer
+    /// --label replica=NAME
     #[arg(long = "import.replica", value_name = "NAME", default_value = "import")]
     replica: String,
 
@@ -49,6 +51,10 @@ pub struct Import {
     /// The flags that are set.
     #[arg(skip)]
     pub(crate) given: Vec<String>,
+
+    /// The command line, without the settings file.
+    #[arg(skip)]
+    pub(crate) typed: Vec<std::ffi::OsString>,
 }
 
 /// Whether a flag affects the import. The other server settings are accepted with a warning.
@@ -76,6 +82,21 @@ impl Import {
             None => self.settings.tenancy.default_tenant()?,
         };
         let mut labels: BTreeMap<String, String> = self.settings.labels.iter().cloned().collect();
+        // In the server's settings, these labels name its copy. Typed here, they are Prometheus's.
+        let is_typed = |name: &str, value: &str| {
+            (self.typed.iter()).any(|word| word.to_string_lossy().contains(&format!("{name}={value}")))
+        };
+        let hidden = labels.extract_if(.., |name, value| {
+            COPY_LABELS.contains(&name.as_str()) && is_typed(name, value)
+        });
+        let hidden = Labels::new(hidden)?;
+        if self.replica != "import" && hidden.is_empty() {
+            tracing::warn!(
+                "queries show --import.replica only with --query.replica-label=replica; if Prometheus has the external \
+                 label `replica`, use --label replica={} instead",
+                self.replica
+            );
+        }
         for (name, value, flag) in [
             ("replica", &*self.replica, "--import.replica"),
             ("tenant_id", tenant.as_str(), "--import.tenant"),
@@ -159,7 +180,10 @@ impl Import {
         );
         // The default value of `replica` is never shown.
         let is_shown = |name: &&String| !is_hidden(name) || (*name == COPY_LABEL && own_labels[*name] != "import");
-        let added = Vec::from_iter(own_labels.keys().filter(is_shown).cloned());
+        let sender = SenderLabels {
+            external: own_labels.keys().filter(is_shown).cloned().collect(),
+            hidden: sidecar.map_or(hidden, |_| Labels::empty()),
+        };
         for meta in std::mem::take(&mut imported.blocks) {
             // A block of Thanos keeps the labels that tell it from those of other servers.
             let original = local.iter().filter(|original| original.ulid == meta.ulid);
@@ -176,7 +200,7 @@ impl Import {
                 lineage: sidecar.map_or(Lineage::Own, |_| Lineage::Kept),
             };
             let (dir, stats) = (folder.join(meta.ulid.to_string()), &meta.stats);
-            match Box::pin(target.local(&dir, description, (&added, &folder))).await {
+            match Box::pin(target.local(&dir, description, (&sender, &folder))).await {
                 Ok(Outcome::Added { id, .. } | Outcome::Present(id)) => {
                     say(format_args!(
                         "{id} {} series {} samples",

@@ -6,6 +6,7 @@
 mod endpoint;
 mod spool;
 mod json_lines;
+mod download;
 mod reader;
 mod windows;
 mod compare;
@@ -16,23 +17,28 @@ mod verify;
 use super::{
     exit_code,
     export::{selectors, time},
-    server::{Credentials, SourceCredentials, server, shown},
+    server::{Credentials, SourceCredentials, server},
 };
 use crate::{ops::banner::say, settings::duration};
 use anyhow::{Context as _, Result, ensure};
 use checkpoint::Checkpoint;
 use clap::Args;
+use download::{Api, Selection};
 use endpoint::Endpoint;
 use model::{
     env::Env,
     tenant::Tenant,
     time::{Moment, TimeRange},
 };
-use reader::{Api, Reader};
+use reader::Reader;
+use reqwest::Url;
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 use storage::gateway::TimeBound;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// How long a sample usually takes at most to reach both stores.
+const IN_TRANSIT_MS: i64 = 60_000;
 
 /// Flags of `migrate`.
 #[derive(Debug, Args)]
@@ -48,14 +54,14 @@ pub(crate) struct Migrate {
     #[arg(long, value_name = "URL", value_parser = server, conflicts_with = "verify_only")]
     write_server: Option<String>,
     /// Series selector (repeatable)
-    #[arg(long = "match", value_name = "SELECTOR", default_value = "{__name__!=\"\"}")]
+    #[arg(long = "match", value_name = "SELECTOR", default_value = reader::ALL_SERIES)]
     selectors: Vec<String>,
     /// Earliest time, inclusive: RFC 3339, Unix seconds, or relative such as -30d. Default: the source's oldest sample
     #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
     start: Option<TimeBound>,
-    /// Latest time, inclusive. The default leaves out samples that are still on their way
-    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true, default_value = "-1m")]
-    end: TimeBound,
+    /// Latest time, inclusive. Default: a minute ago, which leaves out samples that are still on their way
+    #[arg(long, value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
+    end: Option<TimeBound>,
     /// Tenant to copy, optionally under another name (repeatable). Default: on each side, that of the credentials or
     /// the default tenant
     #[arg(long, value_name = "ID[=NEW]", value_parser = tenant)]
@@ -96,6 +102,14 @@ fn tenant(text: &str) -> Result<(String, Tenant)> {
     Ok((old.to_owned(), Tenant::new(new)?))
 }
 
+/// Returns what decides whose data a request to `url` reaches.
+fn identity(url: &str, credentials: &Credentials) -> (String, String) {
+    let without_password = Url::parse(url)
+        .ok()
+        .and_then(|mut url| url.set_password(None).ok().map(|()| url.into()));
+    (without_password.unwrap_or_default(), credentials.identity())
+}
+
 impl Migrate {
     /// Migrates each tenant. The exit code is 1 if samples were rejected, the sides differ or nothing was found.
     pub(crate) async fn run(self, env: &Env) -> Result<ExitCode> {
@@ -106,17 +120,12 @@ impl Migrate {
             if let Some((old, new)) = names {
                 say(format_args!("tenant {old} to {new}:"));
             }
-            // Credentials may change before a run is resumed.
-            let task = (shown(&self.from), shown(&self.server), names, &self.selectors);
-            let mode = (
-                self.start,
-                self.end,
-                self.verify_only,
-                &self.ignore_label,
-                self.ignore_extra,
-            );
-            let dir = Some(&*self.checkpoint_dir).filter(|_| !self.dry_run);
-            let mut checkpoint = Checkpoint::open(env, dir, &format!("{task:?} {mode:?}"));
+            // Credentials may choose the tenant.
+            let from = identity(&self.from, &self.from_credentials.beside(&self.credentials));
+            let to = identity(self.write_server.as_ref().unwrap_or(&self.server), &self.credentials);
+            let task = format!("{:?}", (from, to, names, &self.selectors, self.start, self.end));
+            let dir = Some(&*self.checkpoint_dir).filter(|_| !self.dry_run && !self.verify_only);
+            let mut checkpoint = Checkpoint::open(env, dir, &task);
             is_success &= Box::pin(self.migrate(env, names, &mut checkpoint)).await?;
             checkpoints.push(checkpoint);
         }
@@ -127,7 +136,7 @@ impl Migrate {
     async fn migrate(&self, env: &Env, names: Option<(&str, &str)>, checkpoint: &mut Checkpoint<'_>) -> Result<bool> {
         let (old, new) = names.unzip();
         ensure!(
-            self.from != self.server || old != new,
+            old != new || !self.is_one_server(),
             "--from and --server name the same data"
         );
         let endpoint = |url: &str, credentials: &Credentials, tenant| {
@@ -136,16 +145,19 @@ impl Migrate {
         };
         let from = self.from.trim_end_matches("/api/v1/read");
         let from = endpoint(from, &self.from_credentials.beside(&self.credentials), old).context("--from")?;
-        let source = Reader::detect(from, selectors(&self.selectors)?, &self.selectors).await?;
+        let mut selection = Selection {
+            selectors: selectors(&self.selectors)?,
+            texts: self.selectors.clone(),
+            ..Selection::default()
+        };
+        let source = Reader::detect(from, selection.clone()).await?;
         ensure!(
             source.api == Api::RemoteRead || self.tenant.len() <= 1,
-            "VictoriaMetrics has its tenant in the URL, so copy one tenant at a time"
+            "{} does not take a tenant in a header, so each --tenant would get the same data",
+            source.api.name()
         );
-        let mut target = Reader::new(
-            endpoint(&self.server, &self.credentials, new)?,
-            selectors(&self.selectors)?,
-        );
-        target.ignored_labels.clone_from(&self.ignore_label);
+        selection.ignored_labels.clone_from(&self.ignore_label);
+        let target = Reader::new(endpoint(&self.server, &self.credentials, new)?, selection);
         let writes = endpoint(
             self.write_server.as_ref().unwrap_or(&self.server),
             &self.credentials,
@@ -167,15 +179,28 @@ impl Migrate {
             Moment(range.min),
             Moment(range.max)
         ));
+        source.warn_of_omissions(range, self.end.is_none()).await;
         let mut is_success = true;
         if !self.verify_only {
             let writes = (!self.dry_run).then_some((&writes, self.concurrency.into()));
             is_success &= copy::copy(&source, writes, range, checkpoint).await?;
         }
         if !self.no_verify && !self.dry_run {
-            is_success &= verify::verify((&source, &target), range, self.ignore_extra, checkpoint).await?;
+            is_success &= verify::verify((&source, &target), range, self.ignore_extra).await?;
         }
         Ok(is_success)
+    }
+
+    /// Whether both sides have the same address, path and credentials.
+    fn is_one_server(&self) -> bool {
+        let (Ok(from), Ok(to)) = (Url::parse(&self.from), Url::parse(&self.server)) else {
+            return false;
+        };
+        // Different names may be virtual hosts of one proxy, except on this machine.
+        let is_local = |url: &Url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        (from.host() == to.host() || (is_local(&from) && is_local(&to)))
+            && (from.port(), from.path(), from.username()) == (to.port(), to.path(), to.username())
+            && self.from_credentials.beside(&self.credentials).identity() == self.credentials.identity()
     }
 
     /// Returns the time range, which a resumed run keeps. `None` if the source has no samples.
@@ -189,7 +214,12 @@ impl Migrate {
             return Ok(Some(TimeRange::new(start, end)));
         }
         let now = env.clock.now();
-        let end = self.end.at(now).min(now);
+        let end = self.end.map_or(now - IN_TRANSIT_MS, |end| end.at(now));
+        ensure!(
+            end <= now + download::DAY_MS,
+            "the end, {}, is over a day in the future",
+            Moment(end)
+        );
         let start = match self.start {
             Some(start) => Some(start.at(now)),
             None => {

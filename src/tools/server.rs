@@ -135,6 +135,17 @@ impl Credentials {
         self.ca.is_some() || self.cert.is_some()
     }
 
+    /// Returns a text that tells these credentials from others. It may contain the token.
+    pub(super) fn identity(&self) -> String {
+        let read = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
+        let token = self.token.as_ref().map(|token| token.expose().to_owned());
+        format!(
+            "{:?} {:?}",
+            token.or(read(&self.token_file)).as_deref().map(str::trim),
+            self.cert
+        )
+    }
+
     /// A client for `url` that gives up after `timeout`.
     pub(super) fn client(&self, url: &str, timeout: Duration) -> anyhow::Result<Client> {
         // Exported variables may be meant for another server. They still keep a secret from being sent in plain text.

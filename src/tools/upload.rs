@@ -1,14 +1,18 @@
 //! `narthex tools bucket upload-blocks`: adds local blocks to the bucket. It can be repeated.
 
 use super::{
-    adopt::{Adopter, Description, External, Lineage, Outcome, Repeat, labels_of},
+    adopt::{Adopter, Description, External, Lineage, Outcome, Repeat, SenderLabels, labels_of},
     bucket::Location,
     exit_code,
 };
 use crate::{mimir, ops::banner::say, settings::label};
 use anyhow::{Result, ensure};
 use clap::Args;
-use model::{env::Env, external::is_hidden};
+use model::{
+    env::Env,
+    external::{TENANT_LABEL, is_hidden},
+    label::Labels,
+};
 use std::{collections::BTreeSet, path::PathBuf, process::ExitCode};
 use storage::block::{BlockFormat, BlockMeta};
 use ulid::Ulid;
@@ -50,9 +54,9 @@ impl UploadBlocks {
         for entry in entries {
             let upload = async {
                 let meta = read(&entry.name)?;
-                let (description, added) = self.describe(&meta, &all)?;
+                let (description, sender) = self.describe(&meta, &all)?;
                 let (dir, scratch) = (self.path.join(&entry.name), std::env::temp_dir());
-                target.local(&dir, description, (&added, &scratch)).await
+                target.local(&dir, description, (&sender, &scratch)).await
             };
             let line = match Box::pin(upload).await {
                 Ok(Outcome::Added { id, bytes }) if id.to_string() == entry.name => format!("uploaded {bytes} bytes"),
@@ -70,8 +74,8 @@ impl UploadBlocks {
         Ok(exit_code(failed == 0))
     }
 
-    /// Returns the description of a block among `all`, and the names of the visible labels that it gains.
-    fn describe<'a>(&self, meta: &'a BlockMeta, all: &[BlockMeta]) -> Result<(Description<'a>, Vec<String>)> {
+    /// Returns the description of a block among `all`, and the visible labels that it gains.
+    fn describe<'a>(&self, meta: &'a BlockMeta, all: &[BlockMeta]) -> Result<(Description<'a>, SenderLabels)> {
         let own = labels_of(meta);
         let (labels, source) = match &meta.thanos {
             Some(thanos) if self.labels.is_empty() => (own.clone(), thanos.source.as_str()),
@@ -81,10 +85,13 @@ impl UploadBlocks {
             own.is_empty() || !self.labels.is_empty() || !mimir::wrote(meta),
             "it has only the internal labels of Mimir or Cortex; add --label=tenant_id=TENANT, or use `import-mimir`"
         );
-        let added = labels
-            .keys()
-            .filter(|name| !is_hidden(name) && !own.contains_key(*name));
-        let added = added.cloned().collect();
+        // Readers hide the labels of copies only in blocks with a tenant label.
+        let is_shown = |name: &String| !is_hidden(name) || !labels.contains_key(TENANT_LABEL);
+        let added = labels.keys().filter(|name| is_shown(name) && !own.contains_key(*name));
+        let added = SenderLabels {
+            external: added.cloned().collect(),
+            hidden: Labels::empty(),
+        };
         let lineage = Lineage::of(meta, all.iter());
         Ok((
             Description {

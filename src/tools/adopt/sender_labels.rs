@@ -1,7 +1,7 @@
 //! Gives the series of a block a sender's external labels as remote write does: a series that has one keeps its value.
 //! A block's external label would replace that value instead, and merge the series that differ only in it.
 
-use super::{External, derived_id};
+use super::{Description, Lineage};
 use anyhow::{Result, ensure};
 use futures::executor::block_on;
 use model::{
@@ -23,53 +23,68 @@ use storage::{
 /// The block is read once for each combination of the labels that series have.
 const MOVED_MAX: usize = 8;
 
-/// If series of the block in `dir` have any of the `added` labels, takes these out of `external` and writes a copy of
-/// the block into `folder`, in which the other series have them too. Returns the copy's directory.
-pub(super) fn move_into_series(
-    env: &Env,
-    dir: &Path,
-    external: &mut External,
-    added: &[String],
-    folder: &Path,
-) -> Result<Option<PathBuf>> {
-    let old = BlockMeta::read(&*env.fs, dir)?;
-    if added.is_empty() {
-        return Ok(None);
-    }
-    if old.format() != BlockFormat::Thanos {
-        tracing::warn!(
-            "block {}: series that differ only in {} become one",
-            old.ulid,
-            added.join(" or ")
+/// The labels that the sender of a block's samples adds to them.
+pub(in crate::tools) struct SenderLabels {
+    /// The names of those that stay external labels of the block, unless a series has them too.
+    pub(in crate::tools) external: Vec<String>,
+    /// Those that readers would hide as external labels.
+    pub(in crate::tools) hidden: Labels,
+}
+
+impl SenderLabels {
+    /// Returns the directory of the block to upload, and the labels that its series have gained. If there are any, that
+    /// is a copy in `folder` of the block in `dir`, and the `description` no longer has them.
+    pub(super) fn apply(
+        &self,
+        env: &Env,
+        dir: &Path,
+        description: &mut Description<'_>,
+        folder: &Path,
+    ) -> Result<(PathBuf, Labels)> {
+        let (old, unchanged) = (BlockMeta::read(&*env.fs, dir)?, (dir.to_owned(), Labels::empty()));
+        if self.external.is_empty() && self.hidden.is_empty() {
+            return Ok(unchanged);
+        }
+        if old.format() != BlockFormat::Thanos {
+            let names = self.external.join(" or ");
+            tracing::warn!("block {}: series that differ only in {names} become one", old.ulid);
+            return Ok(unchanged);
+        }
+        let (block, labels) = (Block::open(&*env.fs, dir)?, &mut description.labels);
+        let is_taken =
+            |name: &String| self.external.contains(name) && block.index().label_values(name).next().is_some();
+        let moved = Labels::new(labels.extract_if(.., |name, _| is_taken(name)))?.overridden_by(&self.hidden);
+        if moved.is_empty() {
+            return Ok(unchanged);
+        }
+        let mut files = old.thanos.iter().flat_map(|thanos| &thanos.files);
+        ensure!(
+            old.resolution() == 0 && moved.len() <= MOVED_MAX && files.all(|file| holds_samples(&file.rel_path)),
+            "its series have their own values of {moved}, which would be lost; choose other label names"
         );
-        return Ok(None);
+        // A block needs an external label. Readers hide this one, with this value and source.
+        if labels.is_empty() || moved.get(COPY_LABEL).is_some() {
+            labels.insert(COPY_LABEL.to_owned(), "import".to_owned());
+            description.source = "import";
+        }
+        description.lineage = Lineage::Own;
+        rewrite(env, &block, &moved, folder)?;
+        Ok((folder.join(old.ulid.to_string()), moved))
     }
-    let block = Block::open(&*env.fs, dir)?;
-    let is_taken = |name: &String| added.contains(name) && block.index().label_values(name).next().is_some();
-    let moved = Labels::new(external.extract_if(.., |name, _| is_taken(name)))?;
-    if moved.is_empty() {
-        return Ok(None);
-    }
-    let mut files = old.thanos.iter().flat_map(|thanos| &thanos.files);
-    ensure!(
-        old.resolution() == 0 && moved.len() <= MOVED_MAX && files.all(|file| holds_samples(&file.rel_path)),
-        "its series have their own values of {moved}, which would be lost; choose other label names"
-    );
-    // Queries do not show this label, and a block needs one.
-    if external.is_empty() || moved.get(COPY_LABEL).is_some() {
-        external.insert(COPY_LABEL.to_owned(), "import".to_owned());
-    }
+}
+
+fn rewrite(env: &Env, block: &Block, moved: &Labels, folder: &Path) -> Result<()> {
     let mut symbols = block.symbols_in_use()?;
     symbols.extend(
         moved
             .iter()
             .flat_map(|(name, value)| [name.to_owned(), value.to_owned()]),
     );
-    let id = derived_id(old.ulid, &moved);
+    let old = block.meta();
     env.fs.create_dir(folder)?;
-    let meta = BlockMeta::new(id, old.min_time, old.max_time);
+    let meta = BlockMeta::new(old.ulid, old.min_time, old.max_time);
     let mut writer = BlockWriter::create(env.fs.clone(), folder, meta, symbols)?;
-    let mut set = labelled(&block, &moved)?;
+    let mut set = labelled(block, moved)?;
     while let Some(batch) = block_on(set.next()) {
         for series in batch? {
             let mut chunks = series.samples.chunks()?;
@@ -84,7 +99,7 @@ pub(super) fn move_into_series(
     }
     ensure!(set.warnings().is_empty(), "{}", set.warnings().join("; "));
     ensure!(writer.finish()?.is_some(), "all its samples are deleted");
-    Ok(Some(folder.join(id.to_string())))
+    Ok(())
 }
 
 /// Whether a file is one of those that Prometheus's blocks have.

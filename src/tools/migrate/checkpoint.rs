@@ -1,23 +1,17 @@
-//! The file from which an interrupted migration resumes. It is saved only while nothing has gone wrong, so that a
-//! resumed run meets every rejection and difference again.
+//! The file from which an interrupted copy resumes. It is saved only while nothing has been rejected, so that a resumed
+//! run sends that again. Verification always starts over, because either side may have changed since.
 
-use super::compare::Finding;
 use crate::ops::banner::say;
 use model::{env::Env, time::Timestamp};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct State {
     pub(super) range: Option<(Timestamp, Timestamp)>,
     /// The end of the last window that was copied, and the samples up to there.
     pub(super) copied: Option<(Timestamp, u64)>,
-    /// The end of the last window that was verified, and what was found up to there.
-    pub(super) verified: Option<(Timestamp, BTreeMap<Finding, u64>)>,
 }
 
 pub(super) struct Checkpoint<'a> {

@@ -6,7 +6,6 @@ use model::{
     select::Chunk,
     time::{TimeRange, Timestamp},
 };
-use serde::{Deserialize, Serialize};
 use std::{cmp::Ordering, fmt, sync::Arc};
 use storage::chunk::{ChunkError, decode};
 
@@ -14,8 +13,11 @@ use storage::chunk::{ChunkError, decode};
 const ROUNDING: f64 = 1e-11;
 const SHARED_ROUNDING: f64 = 1e-16;
 
+/// That greatest value may be outside the window. So the last decimal of a value also counts as the cut, from this one on.
+const DECIMALS_MIN: usize = 6;
+
 /// What was found at one timestamp of a series.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Finding {
     Equal,
     Missing,
@@ -138,8 +140,16 @@ fn is_rounded(pair: (&Value, &Value), greatest: f64) -> bool {
     // Integers keep all their digits, up to where floats lose them.
     let is_integer = exact.fract() == 0.0 && exact.abs() < 2_f64.powi(f64::MANTISSA_DIGITS as i32);
     let own = if is_integer { 0.0 } else { rounded.abs() * ROUNDING };
+    let difference = (rounded - exact).abs();
+    let is_cut = || {
+        let decimals = rounded
+            .to_string()
+            .split_once('.')
+            .map_or(0, |(_, decimals)| decimals.len());
+        decimals >= DECIMALS_MIN && difference < 10_f64.powi(-(decimals as i32))
+    };
     (rounded.is_nan() && exact.is_nan())
-        || (rounded.is_finite() && (rounded - exact).abs() <= own + greatest * SHARED_ROUNDING)
+        || (rounded.is_finite() && (difference <= own + greatest * SHARED_ROUNDING || is_cut()))
 }
 
 #[cfg(test)]
@@ -169,6 +179,19 @@ mod tests {
             findings(&source, &target, &allowances),
             [Rounded, Changed, Changed, Unsupported, Extra]
         );
+    }
+
+    #[test]
+    fn digits_that_the_source_has_cut_off_for_a_greater_value_are_no_difference() {
+        let allowances = Allowances {
+            is_lossy: true,
+            ..Allowances::default()
+        };
+        let (source, target) = (
+            [(1, 4.372e-9), (2, 4.372e-9), (3, 0.25)],
+            [(1, 4.37218e-9), (2, 4.38e-9), (3, 0.251)],
+        );
+        assert_eq!(findings(&source, &target, &allowances), [Rounded, Changed, Changed]);
     }
 
     #[test]

@@ -79,12 +79,14 @@ pub(super) async fn copy(
         Ok((spool, bytes))
     };
     let (mut next, mut surplus, mut downsampled) = (windows.next(&source.endpoint, &read).await?, 0, None);
+    let mut unreadable = None;
     while let Some(spool) = next {
+        unreadable = unreadable.or(spool.unreadable.clone());
         let write = async {
             let written = writer.write(&spool).await;
             samples +=
                 written.with_context(|| format!("write from {}; the same command resumes", Moment(spool.range.min)))?;
-            if writer.rejected > 0 {
+            if writer.rejected > 0 || unreadable.is_some() {
                 checkpoint.freeze();
             }
             checkpoint.state.copied = Some((spool.range.max, samples));
@@ -123,10 +125,15 @@ pub(super) async fn copy(
             writer.rejected
         ));
     }
+    if let Some(line) = &unreadable {
+        say(format_args!(
+            "failed: series that cannot be read were not copied, such as {line}"
+        ));
+    }
     if samples == 0 {
         say("failed: the source has no samples; check --from, --tenant, --match and the time range");
     }
-    Ok(writer.rejected == 0 && samples > 0)
+    Ok(writer.rejected == 0 && unreadable.is_none() && samples > 0)
 }
 
 struct Writer<'a> {

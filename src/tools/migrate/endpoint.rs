@@ -2,15 +2,22 @@
 
 use crate::tools::server::shown;
 use anyhow::anyhow;
-use model::{backoff::Backoff, env::Env, tenant::TENANT_HEADERS};
+use model::{
+    backoff::Backoff,
+    env::{Env, within},
+    tenant::TENANT_HEADERS,
+};
 use querier::http::received_error;
 use reqwest::{
-    Client, RequestBuilder, Response,
+    Client, Method, RequestBuilder, Response,
     header::{CONTENT_ENCODING, CONTENT_TYPE},
 };
 use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+
+/// How often the user learns that a server has not answered yet.
+const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 16 << 10;
@@ -78,11 +85,20 @@ impl<'a> Endpoint<'a> {
         path: &str,
         build: impl FnOnce(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, Failure> {
-        let mut request = self.client.post(format!("{}{path}", self.url));
+        self.send(Method::POST, path, build).await
+    }
+
+    pub(super) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        build: impl FnOnce(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Response, Failure> {
+        let mut request = self.client.request(method, format!("{}{path}", self.url));
         for (name, tenant) in TENANT_HEADERS.iter().filter_map(|name| Some((*name, self.tenant?))) {
             request = request.header(name, tenant);
         }
-        let mut response = build(request).send().await.map_err(|error| {
+        let mut response = self.waiting(path, build(request).send()).await.map_err(|error| {
             let kind = if error.is_builder() {
                 Kind::Fatal
             } else {
@@ -108,6 +124,17 @@ impl<'a> Endpoint<'a> {
         };
         let message = received_error(response.headers(), &body);
         Err(kind.of(anyhow!("{} answered {status}: {message}", self.shown(path))))
+    }
+
+    /// Waits for a part of the response of `path`, and says so if that takes long.
+    pub(super) async fn waiting<T>(&self, path: &str, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            match within(&*self.env.clock, PATIENCE, &mut work).await {
+                Some(output) => return output,
+                None => tracing::warn!("still waiting for {}", self.shown(path)),
+            }
+        }
     }
 
     /// Repeats `attempt` while it fails for a temporary reason.

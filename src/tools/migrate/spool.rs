@@ -5,7 +5,11 @@ use crate::tools::bucket::unlinked_file;
 use anyhow::{Context as _, Result};
 use model::{env::Env, label::Labels, select::Chunk, time::TimeRange};
 use proto::remote_read::{encode_frame, read_frame};
-use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt as _};
+use std::{
+    collections::{BTreeMap, HashSet},
+    fs::File,
+    os::unix::fs::FileExt as _,
+};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -32,6 +36,10 @@ pub(super) struct Spool {
     pub(super) range: TimeRange,
     /// The times of which the server has only downsampled data.
     pub(super) downsampled: Vec<TimeRange>,
+    /// The hashes of the series that the server has for those times, at any resolution.
+    pub(super) downsampled_series: HashSet<u64>,
+    /// The start of the first line of an export that could not be read.
+    pub(super) unreadable: Option<String>,
     /// The values that were left out because the series has another one at the same time.
     pub(super) surplus: u64,
 }
@@ -46,6 +54,8 @@ impl Spool {
             bytes: 0,
             range,
             downsampled: Vec::new(),
+            downsampled_series: HashSet::new(),
+            unreadable: None,
             surplus: 0,
         })
     }
@@ -85,6 +95,14 @@ impl Spool {
     /// Returns the hashes of the series, ascending and distinct.
     pub(super) fn hashes(&self) -> impl Iterator<Item = u64> {
         (self.pieces.chunk_by(|a, b| a.hash == b.hash)).map(|pieces| pieces[0].hash)
+    }
+
+    /// Returns the times at which the raw samples of a series may have expired.
+    pub(super) fn expired(&self, hash: u64) -> &[TimeRange] {
+        match self.downsampled_series.contains(&hash) {
+            true => &self.downsampled,
+            false => &[],
+        }
     }
 
     /// Returns the series with this hash, of which there is nearly always at most one.

@@ -1,9 +1,9 @@
 //! Reads both sides, and reports their differences by day and metric.
 
 use super::{
-    checkpoint::Checkpoint,
     compare::{Allowances, Finding, Point, compare, points},
-    reader::{Api, DAY_MS, Reader},
+    download::{Api, DAY_MS},
+    reader::Reader,
     spool::Spool,
     windows::{Progress, Windows},
 };
@@ -56,18 +56,12 @@ pub(super) async fn verify(
     (source, target): (&Reader<'_>, &Reader<'_>),
     range: TimeRange,
     ignores_extra: bool,
-    checkpoint: &mut Checkpoint<'_>,
 ) -> Result<bool> {
-    let (done, totals) = checkpoint
-        .state
-        .verified
-        .clone()
-        .unwrap_or((range.min - 1, Counts::new()));
-    let mut windows = Windows::new(TimeRange::new(done + 1, range.max));
-    let mut progress = Progress::new(source.endpoint.env, "verifying", range, done + 1);
+    let (mut windows, mut unreadable) = (Windows::new(range), None);
+    let mut progress = Progress::new(source.endpoint.env, "verifying", range, range.min);
     let mut report = Report {
         ignores_extra,
-        totals,
+        totals: Counts::new(),
         day: BTreeMap::new(),
     };
     let read = async |window| {
@@ -77,18 +71,20 @@ pub(super) async fn verify(
     };
     while let Some((wanted, stored)) = windows.next(&source.endpoint, &read).await? {
         report.add_window(&wanted, &stored, source.api)?;
-        if !report.day.is_empty() {
-            checkpoint.freeze();
-        }
+        unreadable = unreadable.or(wanted.unreadable);
         let end = wanted.range.max;
         if end == range.max || (end + 1) % DAY_MS == 0 {
             report.end_day(end);
         }
-        checkpoint.state.verified = Some((end, report.totals.clone()));
-        checkpoint.save();
         progress.show(end, report.totals.values().sum());
     }
-    Ok(report.conclude())
+    let is_equal = report.conclude();
+    if let Some(line) = &unreadable {
+        say(format_args!(
+            "failed: some series of the source cannot be read, such as {line}"
+        ));
+    }
+    Ok(is_equal && unreadable.is_none())
 }
 
 impl Report {
@@ -97,16 +93,16 @@ impl Report {
     }
 
     fn add_window(&mut self, wanted: &Spool, stored: &Spool, api: Api) -> Result<()> {
-        let allowances = Allowances {
-            is_lossy: api == Api::Export,
-            expired: &stored.downsampled,
-            expired_in_source: &wanted.downsampled,
-        };
         *self.totals.entry(Finding::Surplus).or_default() += wanted.surplus;
         let (mut one, mut other) = (wanted.hashes().peekable(), stored.hashes().peekable());
         while let Some(hash) = one.peek().into_iter().chain(other.peek()).min().copied() {
             one.next_if_eq(&hash);
             other.next_if_eq(&hash);
+            let allowances = Allowances {
+                is_lossy: api == Api::Export,
+                expired: stored.expired(hash),
+                expired_in_source: wanted.expired(hash),
+            };
             let mut extra = stored.group(hash)?;
             for (labels, chunks) in wanted.group(hash)? {
                 let stored = extra.remove(&labels).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Divides a time range into windows whose length follows the data, and shows the progress through them.
 
 use super::{
+    download::{DAY_MS, WINDOW_BYTES_MAX, WINDOW_MS_MIN},
     endpoint::{Endpoint, Failure, Kind},
-    reader::{DAY_MS, WINDOW_BYTES_MAX, WINDOW_MS_MIN},
 };
 use crate::ops::banner::say;
 use anyhow::{Context as _, Result};

@@ -145,9 +145,27 @@ fn series_keep_their_own_values_of_a_senders_labels() -> Result<()> {
             site.run(tool, &["--label=cluster=eu", "--label=zone=z", "--label=site=s"])?;
             assert_eq!(metas(site.bucket.0.path()).len(), 1);
         }
+        for labels in [&["--label=cluster=typo"][..], &[]] {
+            assert!(
+                site.run(tool, labels).unwrap_err().to_string().contains("other labels"),
+                "{tool:?}"
+            );
+        }
         site.assert_series(&["eu a s z", "eu s z", "logs s own", "logs s z"])?;
     }
     Ok(())
+}
+
+#[test]
+fn external_label_replica_of_prometheus_is_shown_but_that_of_the_settings_file_is_not() -> Result<()> {
+    let site = Site::new()?;
+    let settings = crate::setup::file(site.home.path(), "narthex.yml", "label: [receive_replica=node]")?;
+    site.add_block(1, AT, &[&[]])?;
+    site.run(Tool::Import, &["--label=replica=a"])?;
+    fs::remove_dir_all(site.source().join(Ulid::from_parts(1, 1).to_string()))?;
+    site.add_block(2, AT, &[&[("id", "b")]])?;
+    site.run(Tool::Import, &[&format!("--config.file={settings}")])?;
+    site.assert_series(&["a", "b"])
 }
 
 #[test]

@@ -220,6 +220,9 @@ fn rejected_samples_fail_the_copy_and_expired_ones_are_not_compared() -> Result<
         "{printed}"
     );
     assert!(printed.contains("no sample was compared"), "{printed}");
+    write(&from, "", &encode_v1(&[series(begin, 1, 0..600)]))?;
+    let printed = failure(&mut command(home.path(), (&from, &aged), &["--verify-only"])?)?;
+    assert!(printed.contains("m1: 600 missing"), "{printed}");
     Ok(())
 }
 
@@ -249,6 +252,59 @@ fn source_that_cannot_stream_is_read_as_samples() -> Result<()> {
     let printed = narthex(&["tools", "migrate", &from, "--server", &to.launch().url.authority, &dir])?;
     assert!(printed.contains("verified: 11 samples"), "{printed}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn selectors_see_the_external_labels_of_prometheus() -> Result<()> {
+    let (home, at) = (tempfile::tempdir()?, now_ms() - 600_000);
+    let from = Launch::prometheus(home.path(), "{global: {external_labels: {site: eu}}}")?.start()?;
+    let all = [("m", ""), ("own", "eu"), ("own", "us")];
+    let all = all.map(|(name, site)| {
+        AnySeries::new(
+            &[("__name__", name), ("site", site)][..1 + site.len() / 2],
+            &[(at, 1.0)],
+        )
+    });
+    write(&from, "", &encode_v1(&all))?;
+    for (selector, count) in [
+        (r#"{site="eu"}"#, 2),
+        (r#"{site=~"eu|us"}"#, 3),
+        (r#"{site!="eu",__name__!=""}"#, 1),
+    ] {
+        let to = start(home.path(), "receive", &[])?;
+        let printed = run(&mut command(home.path(), (&from, &to), &["--match", selector])?)?;
+        assert!(
+            printed.contains(&format!("verified: {count} samples")),
+            "{selector}: {printed}"
+        );
+        assert!(
+            failure(&mut command(home.path(), (&from, &to), &["--tenant=a", "--tenant=b"])?)?.contains("same data")
+        );
+        assert!(failure(&mut command(home.path(), (&to, &to), &["--verify-only"])?)?.contains("same data"));
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs victoria-metrics"]
+fn series_of_victoria_metrics_that_cannot_be_stored_are_named() -> Result<()> {
+    let (home, begin) = (tempfile::tempdir()?, begin());
+    let (from, to) = (
+        Launch::victoria_metrics(home.path())?.start()?,
+        start(home.path(), "receive", &[])?,
+    );
+    let mut all = [0, 1, 2].map(|number| series(begin, number, 0..10));
+    all[1].labels[1].1 = b"caf\xe9".to_vec();
+    all[2].labels.remove(0);
+    write(&from, "", &encode_v1(&all))?;
+    eventually(|| {
+        from.api().get("/internal/force_flush")?;
+        let printed = failure(&mut command(home.path(), (&from, &to), &[])?)?;
+        let parts = ["sent 10 samples", r"caf\xe9", "without a metric name"];
+        ensure!(parts.iter().all(|part| printed.contains(part)), "{printed}");
+        Ok(())
+    })
 }
 
 /// Copies `samples` from `from` into a ring with TLS and tokens, while the tool and a member are killed.
