@@ -313,7 +313,7 @@ impl<'a> Adopter<'a> {
         if let Some(&(id, holder)) = holders.last() {
             let labels = match ids.contains(id) {
                 true => format!("{:?} instead of {:?}", labels_of(holder), labels_of(meta)),
-                false => "its series got other values of --label".to_owned(),
+                false => "its series were labelled differently".to_owned(),
             };
             bail!(
                 "it is already in the bucket with other labels: {labels}; {}",

@@ -78,13 +78,7 @@ pub(super) async fn verify(
         }
         progress.show(end, report.totals.values().sum());
     }
-    let is_equal = report.conclude();
-    if let Some(line) = &unreadable {
-        say(format_args!(
-            "failed: some series of the source cannot be read, such as {line}"
-        ));
-    }
-    Ok(is_equal && unreadable.is_none())
+    Ok(report.conclude(unreadable.as_deref()))
 }
 
 impl Report {
@@ -170,7 +164,8 @@ impl Report {
         }
     }
 
-    fn conclude(&self) -> bool {
+    /// Prints the result. `unreadable` is the start of a line of the source that was skipped.
+    fn conclude(&self, unreadable: Option<&str>) -> bool {
         let count = |finding| self.totals.get(&finding).copied().unwrap_or(0);
         let ignored = self
             .ignores_extra
@@ -184,6 +179,11 @@ impl Report {
             count(Finding::Equal) + count(Finding::Rounded),
             self.describe(&self.totals),
         );
+        if let Some(line) = unreadable {
+            say(format_args!(
+                "failed: some series of the source cannot be read, such as {line}"
+            ));
+        }
         if !differences.is_empty() {
             say(format_args!("failed: {equal} samples are equal, {differences}"));
             if count(Finding::Extra) > 0 && !self.ignores_extra {
@@ -191,9 +191,9 @@ impl Report {
             }
         } else if equal == 0 {
             say("failed: no sample was compared; check --from, --tenant, --match and the time range");
-        } else {
+        } else if unreadable.is_none() {
             say(format_args!("verified: {equal} samples are equal"));
         }
-        differences.is_empty() && equal > 0
+        differences.is_empty() && equal > 0 && unreadable.is_none()
     }
 }
