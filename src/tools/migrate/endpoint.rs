@@ -16,8 +16,8 @@ use std::time::Duration;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// How often the user learns that a server has not answered yet.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The time between warnings that a server has not responded yet.
+const WARNING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The most bytes of an error response that are read.
 const ERROR_BYTES_MAX: usize = 16 << 10;
@@ -130,7 +130,7 @@ impl<'a> Endpoint<'a> {
     pub(super) async fn waiting<T>(&self, path: &str, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
-            match within(&*self.env.clock, PATIENCE, &mut work).await {
+            match within(&*self.env.clock, WARNING_INTERVAL, &mut work).await {
                 Some(output) => return output,
                 None => tracing::warn!("still waiting for {}", self.shown(path)),
             }

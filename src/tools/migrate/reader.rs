@@ -9,6 +9,7 @@ use anyhow::{Result, anyhow, bail};
 use config::Node;
 use model::{
     env::within,
+    label::METRIC_NAME,
     time::{Moment, TimeRange, Timestamp},
 };
 use reqwest::Method;
@@ -43,6 +44,11 @@ impl<'a> Reader<'a> {
             Ok(()) => {
                 if let Some(names) = reader.external_labels().await {
                     (reader.api, reader.selection.external_labels) = (Api::Prometheus, names);
+                } else if (reader.selection.selectors.iter().flatten()).any(|matcher| *matcher.name != *METRIC_NAME) {
+                    tracing::warn!(
+                        "the source shows no Prometheus configuration; if it is a Prometheus, --match on its external \
+                         labels can miss series"
+                    );
                 }
             }
             Err(failure) if failure.kind == Kind::Temporary => return Err(failure.error),

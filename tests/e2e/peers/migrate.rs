@@ -251,6 +251,9 @@ fn source_that_cannot_stream_is_read_as_samples() -> Result<()> {
     let dir = format!("--checkpoint-dir={}", home.path().display());
     let printed = narthex(&["tools", "migrate", &from, "--server", &to.launch().url.authority, &dir])?;
     assert!(printed.contains("verified: 11 samples"), "{printed}");
+    let server = format!("--server={}", to.launch().url.authority);
+    let dry_run = |selector| narthex(&["tools", "migrate", &from, &server, "--dry-run", "--match", selector]);
+    assert!(dry_run(r#"m{site="eu"}"#)?.contains("can miss series") && !dry_run("m")?.contains("can miss series"));
     Ok(())
 }
 
