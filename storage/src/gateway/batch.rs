@@ -38,7 +38,7 @@ const BATCH_SERIES: usize = 8192;
 const BATCH_BYTES: u64 = 12 << 20;
 
 /// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory.
-const LARGE_BATCH_BYTES: u64 = 6 << 20;
+const LARGE_BATCH_BYTES: u64 = 4 << 20;
 
 /// Base chunk bytes per batch for a remote bucket. [`STREAM_BYTES_MIN`] is added for each block, and the total is
 /// capped at a quarter of the query memory pool.

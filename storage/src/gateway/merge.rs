@@ -115,6 +115,8 @@ impl CursorMerge {
             }
         };
         let capacity = shared.cache.capacity(entry_bytes / candidates.max(1) as u64);
+        // A large query leaves half of the cache to the others.
+        let capacity = if lease.is_some() { capacity / 2 } else { capacity };
         let windows = Windows {
             bytes: bytes / count as u64,
             reads_ahead,

@@ -9,7 +9,10 @@ use model::{
     sample::{SampleBuffer, is_stale},
     time::Timestamp,
 };
-use std::cmp::Ordering;
+use std::{
+    cmp::{Ordering, Reverse},
+    collections::{BinaryHeap, binary_heap::PeekMut},
+};
 
 /// Truncates `out` to `floats` floats and `histograms` histograms, then appends the union of `replicas` with conflicts
 /// resolved by majority.
@@ -18,30 +21,60 @@ pub fn elect(replicas: &[SampleBuffer], (floats, histograms): (usize, usize), ou
     out.values.truncate(floats);
     out.starts.truncate(floats);
     out.histograms.truncate(histograms);
-    let mut votes: Vec<Vote<'_>> = replicas.iter().flat_map(votes_of).collect();
-    // Sort stably, so that among equal values the first replica's sample and its metadata win.
-    votes.sort_by_key(|vote| vote.at);
-    for votes in votes.chunk_by(|a, b| a.at == b.at) {
+    for_each_timestamp(replicas, |votes| {
         if let Some(elected) = elected(votes) {
             elected.push_to(out);
         }
-    }
+    });
 }
 
 /// Returns whether two values have the most votes at some timestamp. Stale markers have no vote against a value.
 pub(super) fn has_tie(replicas: &[SampleBuffer]) -> bool {
-    let mut votes = Vec::from_iter(
-        replicas
-            .iter()
-            .flat_map(votes_of)
-            .filter(|vote| !is_stale(vote.number())),
-    );
-    votes.sort_by(|a, b| a.at.cmp(&b.at).then_with(|| a.order(b)));
-    votes.chunk_by(|a, b| a.at == b.at).any(|votes| {
+    let mut is_tied = false;
+    for_each_timestamp(replicas, |votes| {
+        votes.retain(|vote| !is_stale(vote.number()));
+        votes.sort_by(Vote::order);
         let counts = || votes.chunk_by(|a, b| a.order(b).is_eq()).map(<[_]>::len);
         let most = counts().max();
-        counts().filter(|count| Some(*count) == most).count() > 1
-    })
+        is_tied |= counts().filter(|count| Some(*count) == most).count() > 1;
+    });
+    is_tied
+}
+
+/// Passes the votes of one timestamp after the other to `count`, so that memory does not grow with the samples. The
+/// votes are in the order of the replicas: among equal values, the first replica's sample and its metadata win.
+fn for_each_timestamp<'a>(replicas: &'a [SampleBuffer], mut count: impl FnMut(&mut Vec<Vote<'a>>)) {
+    // Each replica has two sorted lists of votes: its floats and its histograms.
+    let vote = |list: usize, index: usize| {
+        let samples = &replicas[list / 2];
+        let (at, histogram) = if list.is_multiple_of(2) {
+            (*samples.timestamps.get(index)?, None)
+        } else {
+            let sample = samples.histograms.get(index)?;
+            (sample.at, Some(&*sample.histogram))
+        };
+        Some(Vote {
+            at,
+            samples,
+            index,
+            histogram,
+        })
+    };
+    let entry = |list, index| Some(Reverse((vote(list, index)?.at, list, index)));
+    let mut heads = BinaryHeap::from_iter((0..2 * replicas.len()).filter_map(|list| entry(list, 0)));
+    let mut votes = Vec::new();
+    while let Some(&Reverse((at, ..))) = heads.peek() {
+        votes.clear();
+        while let Some(mut head) = heads.peek_mut().filter(|head| head.0.0 == at) {
+            let (_, list, index) = head.0;
+            votes.extend(vote(list, index));
+            match entry(list, index + 1) {
+                Some(next) => *head = next,
+                None => drop(PeekMut::pop(head)),
+            }
+        }
+        count(&mut votes);
+    }
 }
 
 /// One replica's sample at one timestamp.
@@ -50,22 +83,6 @@ struct Vote<'a> {
     samples: &'a SampleBuffer,
     index: usize,
     histogram: Option<&'a Histogram>,
-}
-
-fn votes_of(samples: &SampleBuffer) -> impl Iterator<Item = Vote<'_>> {
-    let floats = samples.timestamps.iter().enumerate().map(|(index, at)| Vote {
-        at: *at,
-        samples,
-        index,
-        histogram: None,
-    });
-    let histograms = samples.histograms.iter().enumerate().map(|(index, sample)| Vote {
-        at: sample.at,
-        samples,
-        index,
-        histogram: Some(&sample.histogram),
-    });
-    floats.chain(histograms)
 }
 
 fn elected<'a, 'b>(votes: &'b [Vote<'a>]) -> Option<&'b Vote<'a>> {

@@ -9,7 +9,7 @@ use crate::bucket::{
     world::{SAMPLES, SERIES, env, gateway, open, put_thousand_blocks, reqwest_client, value_in},
 };
 use loadtest::harness::{
-    process::{Process, free_address, narthex_command},
+    process::{Process, free_address, narthex_binary, narthex_command},
     wait::until_async,
 };
 use model::{env::Fs, matcher::Matcher, select::SelectRequest, tenant::Tenant, time::TimeRange};
@@ -103,6 +103,16 @@ async fn read_series(store: &StoreClient, matchers: &[Matcher]) -> Counts {
     got
 }
 
+/// Removes the binary from the page cache. The kernel maps a file that was just written in larger pieces, which adds up
+/// to 8 MB of unused pages to the resident size.
+#[expect(clippy::disallowed_methods, reason = "the page cache belongs to the real file")]
+fn evict_binary() {
+    let binary = std::fs::File::open(narthex_binary().unwrap()).unwrap();
+    binary.sync_all().unwrap();
+    #[cfg(target_os = "linux")]
+    rustix::fs::fadvise(&binary, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+}
+
 /// Checks the store gateway's memory. With `everything`, also queries all samples: once, concurrently and through a
 /// querier.
 async fn stays_small(different: u128, everything: bool) {
@@ -113,6 +123,7 @@ async fn stays_small(different: u128, everything: bool) {
     begun.sync().await.unwrap();
     let cache = CACHE_BYTES.to_string();
     let (document, cache) = (server.document(), ["--store.cache-memory-bytes", &cache]);
+    evict_binary();
     let store = Running::start(
         "store",
         dir.path(),
