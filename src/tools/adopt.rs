@@ -25,6 +25,7 @@ use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
     tenant::DEFAULT_TENANT,
+    time::BLOCK_RANGE_MS,
 };
 use object_store::ObjectStore;
 use std::{
@@ -256,6 +257,9 @@ impl<'a> Adopter<'a> {
             meta.compaction = BlockMeta::new(id, 0, 0).compaction;
             meta.thanos.get_or_insert_default().unknown.remove("rewrites");
         }
+        if !self.repeat.again {
+            self.report_twin(ids, &meta);
+        }
         self.check_retention(&meta).await?;
         self.report_deletions(&meta)?;
         Ok((meta, Outcome::Planned))
@@ -326,6 +330,31 @@ impl<'a> Adopter<'a> {
             self.has_had(id) && requests.any(|request| request.covers(&earlier) && is_for(request.tenant(), meta))
         };
         Ok(ids.iter().any(was_deleted).then_some(Outcome::Deleted))
+    }
+
+    /// The ID of a block made from a WAL has the start of its two hours and a hash of its labels, so an earlier import
+    /// with other labels shows only in its times.
+    fn report_twin(&self, ids: Ids, meta: &BlockMeta) {
+        let is_twin = |id: Ulid, times| {
+            !ids.is_related(id)
+                && id.timestamp_ms() == meta.ulid.timestamp_ms()
+                && id.timestamp_ms().is_multiple_of(BLOCK_RANGE_MS as u64)
+                && times == (meta.min_time, meta.max_time)
+        };
+        let has_twin = |other: &&BlockMeta| {
+            let mut parents = other.compaction.parents.iter();
+            is_twin(other.ulid, (other.min_time, other.max_time))
+                || parents.any(|parent| is_twin(parent.ulid, (parent.min_time, parent.max_time)))
+        };
+        if let Some(other) = self.inventory.metas().find(has_twin) {
+            tracing::warn!(
+                "block {} seems to be in the bucket already, as {} with the labels {:?}; if those are wrong, remove that \
+                 import",
+                meta.ulid,
+                other.ulid,
+                labels_of(other)
+            );
+        }
     }
 
     /// Fails if the compactor would remove the block without leaving a downsampled one, as a node rejects such samples.

@@ -70,11 +70,15 @@ fn add_block(data: &Path, users: &[&str], at: i64) -> Result<PathBuf> {
 
 /// Imports into the directory of `narthex`. Returns the exit code and the output.
 fn import(prometheus: &Launch, narthex: &Launch) -> Result<(i32, String)> {
+    import_with(prometheus, narthex, &[])
+}
+
+fn import_with(prometheus: &Launch, narthex: &Launch, flags: &[&str]) -> Result<(i32, String)> {
     let mut command = Command::new(narthex_binary()?);
     command
         .args(["tools", "import", "--prometheus.data"])
         .arg(&prometheus.data);
-    let output = command.arg("--data.dir").arg(&narthex.data).output()?;
+    let output = command.arg("--data.dir").arg(&narthex.data).args(flags).output()?;
     Ok((
         output.status.code().unwrap(),
         String::from_utf8([output.stdout, output.stderr].concat())?,
@@ -205,6 +209,13 @@ fn stray_timestamp_adds_only_one_block_and_a_missing_wal_segment_is_reported() -
     assert!(code == 0 && output.contains("2 blocks are in"), "{output}");
     let bucket = narthex.data.join("bucket").metadata()?;
     assert!(bucket.uid() != 0 || bucket.mode() & 0o070 == 0o070, "{bucket:?}");
+    assert!(!output.contains("seems to be in the bucket"), "{output}");
+    let (_, output) = import_with(&source, &narthex, &["--label=site=other"])?;
+    assert_eq!(
+        output.matches("seems to be in the bucket already").count(),
+        2,
+        "{output}"
+    );
     std::fs::remove_file(source.data.join("wal/00000000"))?;
     let (code, output) = import(&source, &narthex)?;
     assert!(code == 1 && output.contains("segment 00000000 is missing"), "{output}");
