@@ -11,6 +11,7 @@ mod reader;
 mod windows;
 mod compare;
 mod checkpoint;
+mod requests;
 mod copy;
 mod verify;
 

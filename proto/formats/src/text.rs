@@ -63,8 +63,8 @@ fn utf8_body(body: &[u8]) -> Result<&[u8], String> {
         return Err(cause.to_owned());
     }
     let cause = match body.trim_ascii() {
-        text if text.contains(&b'\n') || text == b"# EOF" => return Ok(body),
-        text if text.contains(&b'\r') => "lines end with a lone CR; use LF or CRLF",
+        text if memchr::memchr(b'\n', text).is_some() || text == b"# EOF" => return Ok(body),
+        text if memchr::memchr(b'\r', text).is_some() => "lines end with a lone CR; use LF or CRLF",
         // Reject a body that is a single comment without a line break. It may be a whole exposition whose line breaks
         // were stripped, and accepting it would acknowledge samples without storing them.
         [b'#', ..] if !body.ends_with(b"\n") => {

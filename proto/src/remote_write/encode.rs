@@ -34,10 +34,7 @@ impl V1Encoder {
         self.series.clear();
         put_labels(&mut self.series, &mut self.message, labels);
         for sample in points.floats {
-            self.message.clear();
-            put_double(&mut self.message, 1, sample.value);
-            put_integer(&mut self.message, 2, sample.at as u64);
-            put_bytes(&mut self.series, 2, &self.message);
+            put_sample(&mut self.series, &FloatSample { start: 0, ..*sample });
         }
         for exemplar in points.exemplars {
             let mut label = Vec::new();
@@ -76,6 +73,32 @@ impl V1Encoder {
     }
 }
 
+/// Appends a float sample as field 2 of a series. Only version 2.0 has a start time.
+#[inline]
+fn put_sample(out: &mut Vec<u8>, sample: &FloatSample) {
+    // Room for the longest sample is made once, which is faster than growing `out` for each byte.
+    let (begin, mut len) = (out.len(), 11);
+    out.extend_from_slice(&[0; 33]);
+    let bytes = &mut out[begin..begin + 33];
+    (bytes[0], bytes[2]) = (2 << 3 | wire::BYTES, 1 << 3 | wire::FIXED64);
+    bytes[3..11].copy_from_slice(&sample.value.to_le_bytes());
+    let mut put_time = |field: u8, mut time: u64| {
+        bytes[len] = field << 3 | wire::VARINT;
+        while time >= 0x80 {
+            bytes[len + 1] = time as u8 | 0x80;
+            (time, len) = (time >> 7, len + 1);
+        }
+        bytes[len + 1] = time as u8;
+        len += 2;
+    };
+    put_time(2, sample.at as u64);
+    if sample.start != 0 {
+        put_time(3, sample.start as u64);
+    }
+    bytes[1] = len as u8 - 2;
+    out.truncate(begin + len);
+}
+
 fn put_labels<'l>(out: &mut Vec<u8>, label: &mut Vec<u8>, labels: impl IntoIterator<Item = (&'l str, &'l str)>) {
     for (name, value) in labels {
         label.clear();
@@ -108,13 +131,7 @@ impl V2Encoder {
         series.clear();
         self.put_refs(&mut series, labels);
         for sample in points.floats {
-            self.message.clear();
-            put_double(&mut self.message, 1, sample.value);
-            put_integer(&mut self.message, 2, sample.at as u64);
-            if sample.start != 0 {
-                put_integer(&mut self.message, 3, sample.start as u64);
-            }
-            put_bytes(&mut series, 2, &self.message);
+            put_sample(&mut series, sample);
         }
         for sample in points.histograms {
             self.message.clear();

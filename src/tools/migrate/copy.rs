@@ -4,34 +4,26 @@ use super::{
     checkpoint::Checkpoint,
     endpoint::{Endpoint, Failure, Kind, protobuf},
     reader::Reader,
+    requests::{REQUEST_SIZE, encode},
     spool::Spool,
     windows::{Progress, Windows},
 };
 use crate::ops::banner::say;
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on};
 use model::{
+    env::Env,
     error::compat::{WriteCause, has_only_conflicts},
-    sample::{FloatSample, SampleBuffer},
     time::{Moment, TimeRange},
 };
-use proto::{
-    compression::snappy,
-    remote_write::encode::{Points, V2Encoder},
-};
+use proto::{compression::snappy, remote_write::encode::V2Encoder};
 use reqwest::StatusCode;
-use std::time::Duration;
-use storage::chunk::decode_run;
+use std::{pin::pin, sync::Arc, time::Duration};
 
 const WRITE_PATH: &str = "/api/v1/write";
 const MEDIA_TYPE: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The size of a request in floats, unless the server wants smaller ones. A histogram and a label count as several.
-const REQUEST_SIZE: usize = 50_000;
-const HISTOGRAM_SIZE: usize = 32;
-const LABEL_SIZE: usize = 2;
 
 /// How many rejections are printed.
 const SHOWN_MAX: u64 = 5;
@@ -68,6 +60,7 @@ pub(super) async fn copy(
     let mut windows = Windows::new(TimeRange::new(done + 1, range.max));
     let mut progress = Progress::new(source.endpoint.env, "copying", range, done + 1);
     let mut writer = Writer {
+        env: source.endpoint.env,
         target,
         request_size: REQUEST_SIZE,
         rejected: 0,
@@ -76,7 +69,7 @@ pub(super) async fn copy(
     let read = async |window| {
         let spool = source.read(window).await?;
         let bytes = spool.bytes;
-        Ok((spool, bytes))
+        Ok((Arc::new(spool), bytes))
     };
     let (mut next, mut surplus, mut downsampled) = (windows.next(&source.endpoint, &read).await?, 0, None);
     let mut unreadable = None;
@@ -137,6 +130,7 @@ pub(super) async fn copy(
 }
 
 struct Writer<'a> {
+    env: &'a Env,
     target: Option<(&'a Endpoint<'a>, usize)>,
     request_size: usize,
     /// The requests of which samples were rejected.
@@ -147,7 +141,7 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// Writes a window, and returns the number of its samples.
-    async fn write(&mut self, spool: &Spool) -> Result<u64> {
+    async fn write(&mut self, spool: &Arc<Spool>) -> Result<u64> {
         loop {
             match self.try_write(spool).await {
                 Err(failure) if failure.kind == Kind::TooLarge && self.request_size > 1 => self.request_size /= 2,
@@ -156,65 +150,28 @@ impl Writer<'_> {
         }
     }
 
-    async fn try_write(&mut self, spool: &Spool) -> Result<u64, Failure> {
-        let (mut encoder, mut size, mut count) = (V2Encoder::default(), 0, 0);
-        let (mut samples, mut floats, mut sending) = (SampleBuffer::default(), Vec::new(), FuturesUnordered::new());
-        let start = |endpoint, message: Vec<u8>| async move {
-            let body = Bytes::from(snappy(&message));
-            Endpoint::retrying(endpoint, async || send(endpoint, body.clone()).await).await
+    /// Sends the requests that another thread encodes meanwhile.
+    async fn try_write(&mut self, spool: &Arc<Spool>) -> Result<u64, Failure> {
+        let ((mut bodies, ready), spool, size) = (mpsc::channel(0), Arc::clone(spool), self.request_size);
+        let (env, target) = (self.env, self.target);
+        let encoding = async {
+            let work = move || encode(&spool, size, |body| Ok(block_on(bodies.send(body))?));
+            let count = env.spawn.run_blocking("migrate", work).await;
+            (count.context("the encoder has stopped").flatten()).map_err(|error| Kind::Fatal.of(error))
         };
-        for hash in spool.hashes() {
-            for (labels, chunks) in spool.group(hash).map_err(|error| Kind::Fatal.of(error))? {
-                samples.clear();
-                decode_run(
-                    chunks.iter().map(|chunk| (chunk.encoding, &*chunk.data)),
-                    spool.range,
-                    &mut samples,
-                )
-                .map_err(|error| Kind::Fatal.of(anyhow!("a chunk of {labels}: {error}")))?;
-                count += samples.len() as u64;
-                let Some((endpoint, concurrency)) = self.target else {
-                    continue;
-                };
-                floats.clear();
-                floats.extend(samples.timestamps.iter().enumerate().map(|(index, at)| FloatSample {
-                    at: *at,
-                    value: samples.values[index],
-                    start: samples.starts.get(index).copied().unwrap_or(0),
-                }));
-                let of_floats = floats.chunks(self.request_size).map(|floats| Points {
-                    floats,
-                    ..Points::default()
-                });
-                let of_histograms =
-                    (samples.histograms.chunks(self.request_size.div_ceil(HISTOGRAM_SIZE))).map(|histograms| Points {
-                        histograms,
-                        ..Points::default()
-                    });
-                for points in of_floats.chain(of_histograms) {
-                    let added =
-                        points.floats.len() + points.histograms.len() * HISTOGRAM_SIZE + labels.len() * LABEL_SIZE;
-                    if size > 0 && size + added > self.request_size {
-                        while sending.len() >= concurrency
-                            && let Some(outcome) = sending.next().await
-                        {
-                            self.judge(outcome)?;
-                        }
-                        sending.push(start(endpoint, encoder.finish()));
-                        size = 0;
-                    }
-                    encoder.series(labels.iter(), points, None);
-                    size += added;
-                }
+        let sending = async {
+            let request = async |body: Bytes| match target {
+                Some((endpoint, _)) => endpoint.retrying(async || send(endpoint, body.clone()).await).await,
+                None => Ok(()),
+            };
+            let concurrency = target.map_or(1, |(_, concurrency)| concurrency);
+            let mut outcomes = pin!(ready.map(&request).buffer_unordered(concurrency));
+            while let Some(outcome) = outcomes.next().await {
+                self.judge(outcome)?;
             }
-        }
-        if let Some((endpoint, _)) = self.target.filter(|_| size > 0) {
-            sending.push(start(endpoint, encoder.finish()));
-        }
-        while let Some(outcome) = sending.next().await {
-            self.judge(outcome)?;
-        }
-        Ok(count)
+            Ok(())
+        };
+        futures::try_join!(sending, encoding).map(|((), count)| count)
     }
 
     /// Counts a request that was stored in part.

@@ -209,6 +209,8 @@ impl Download<'_> {
                     return Err(too_large());
                 }
                 buffer.drain(..buffer.len() - rest.len());
+                // The other side's requests share this task, and would wait for as long as the source keeps up.
+                tokio::task::yield_now().await;
             }
         };
         (read.await).map_err(|failure| failure.kind.of(failure.error.context(format!("the response of {url}"))))
@@ -259,9 +261,11 @@ impl Download<'_> {
                 }
                 Err(error) => return Err(Kind::Temporary.of(error)),
             };
-            let mut samples = SampleBuffer::default();
-            let wanted = floats.iter().filter(|sample| self.spool.range.contains(sample.at));
-            wanted.for_each(|sample| samples.push_float(sample.at, sample.value));
+            let (mut samples, range) = (SampleBuffer::default(), self.spool.range);
+            let floats = &floats[..floats.partition_point(|sample| sample.at <= range.max)];
+            let wanted = &floats[floats.partition_point(|sample| sample.at < range.min)..];
+            samples.timestamps.extend(wanted.iter().map(|sample| sample.at));
+            samples.values.extend(wanted.iter().map(|sample| sample.value));
             self.spool.surplus += surplus;
             self.add(&labels, encode_samples(&samples))?;
         }

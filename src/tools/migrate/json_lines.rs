@@ -64,9 +64,13 @@ impl Sink for Line {
 
     fn exemplar(&mut self, _: &[Pair<'_>], _: f64, _: Timestamp) {}
 
-    fn float(&mut self, _: Key, locator: Locator, sample: FloatSample) {
+    fn float(&mut self, key: Key, locator: Locator, sample: FloatSample) {
+        self.floats(key, locator, &[sample]);
+    }
+
+    fn floats(&mut self, _: Key, locator: Locator, samples: &[FloatSample]) {
         self.locator = Some(locator);
-        self.samples.push(sample);
+        self.samples.extend_from_slice(samples);
     }
 
     fn histogram(&mut self, _: Key, _: Locator, _: HistogramSample) {}

@@ -14,6 +14,9 @@ const METRIC_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of samples that are passed on at once.
 const BATCH: usize = 1024;
 
+/// A float holds every integer with this many digits.
+const EXACT_DIGITS: usize = 15;
+
 /// A body of JSON lines.
 pub(crate) struct Lines<'a> {
     pub(super) body: &'a [u8],
@@ -73,7 +76,7 @@ impl Lines<'_> {
                 }
                 "values" | "timestamps" => {
                     let items = after(b'[', text)?;
-                    let end = split_at_first(items, |byte| byte == b']').1;
+                    let end = &items[memchr::memchr(b']', items).unwrap_or(items.len())..];
                     let slot = if name == "values" { &mut values } else { &mut timestamps };
                     (slot, offset(items)..offset(end), after(b']', end)?)
                 }
@@ -114,12 +117,20 @@ impl Lines<'_> {
     fn pass_batch(&self, line: &mut Line, batch: &mut Vec<FloatSample>, sink: &mut impl Sink) {
         let next = |items: &mut Range<usize>| {
             let item = split_at_first(&self.body[items.clone()], |byte| byte == b',').0;
-            items.start = items.end.min(items.start + item.len() + 1);
+            skip_item(items, item.len());
             item.trim_ascii()
         };
         batch.clear();
         for _ in 0..line.unread.min(BATCH) {
             line.unread -= 1;
+            if let Some((value, value_len)) = plain_value(&self.body[line.values.clone()])
+                && let Some((at, time_len)) = plain_time(&self.body[line.timestamps.clone()])
+            {
+                skip_item(&mut line.values, value_len);
+                skip_item(&mut line.timestamps, time_len);
+                batch.push(FloatSample { at, value, start: 0 });
+                continue;
+            }
             let (text, time) = (next(&mut line.values), next(&mut line.timestamps));
             match value(text).zip(integer(time)) {
                 Some((value, at)) => batch.push(FloatSample { at, value, start: 0 }),
@@ -145,6 +156,66 @@ impl Lines<'_> {
             is_typed: false,
         }))
     }
+}
+
+/// Moves past an item of `len` bytes and its comma.
+#[inline]
+fn skip_item(items: &mut Range<usize>, len: usize) {
+    items.start = items.end.min(items.start + len + 1);
+}
+
+/// Appends the digits at the start of `text` to `number`, at most `most` of them. Returns the result and their count.
+#[inline]
+fn digits(text: &[u8], mut number: i64, most: usize) -> (i64, usize) {
+    let mut count = 0;
+    if most >= 8
+        && let Some(eight) = text.first_chunk().and_then(eight_digits)
+    {
+        (number, count) = (number * 100_000_000 + eight, 8);
+    }
+    for byte in text
+        .iter()
+        .take(most)
+        .skip(count)
+        .take_while(|byte| byte.is_ascii_digit())
+    {
+        (number, count) = (number * 10 + i64::from(byte - b'0'), count + 1);
+    }
+    (number, count)
+}
+
+/// Converts eight digits at once, by adding neighbouring digits, then pairs, then groups of four.
+#[inline]
+fn eight_digits(text: &[u8; 8]) -> Option<i64> {
+    let ones = u64::from_le_bytes(*text) ^ 0x3030_3030_3030_3030;
+    if (ones | ones.wrapping_add(0x7676_7676_7676_7676)) & 0x8080_8080_8080_8080 != 0 {
+        return None;
+    }
+    let twos = (ones * 10 + (ones >> 8)) & 0x00ff_00ff_00ff_00ff;
+    let fours = (twos * 100 + (twos >> 16)) & 0x0000_ffff_0000_ffff;
+    Some(i64::from((fours * 10_000 + (fours >> 32)) as u32))
+}
+
+#[inline]
+fn is_item(items: &[u8], len: usize) -> bool {
+    len > 0 && matches!(items.get(len), None | Some(b','))
+}
+
+/// Reads the first item in one pass, with its length, if it has only digits.
+#[inline]
+fn plain_time(items: &[u8]) -> Option<(i64, usize)> {
+    Some(digits(items, 0, EXACT_DIGITS)).filter(|(_, len)| is_item(items, *len))
+}
+
+/// Like [`plain_time`], with an optional decimal point. The division of two exact floats is correctly rounded.
+#[inline]
+fn plain_value(items: &[u8]) -> Option<(f64, usize)> {
+    let (whole, len) = digits(items, 0, EXACT_DIGITS);
+    let [b'.', fraction @ ..] = &items[len..] else {
+        return is_item(items, len).then_some((whole as f64, len));
+    };
+    let (number, decimals) = digits(fraction, whole, EXACT_DIGITS - len);
+    is_item(fraction, decimals).then(|| (number as f64 / 10_i64.pow(decimals as u32) as f64, len + 1 + decimals))
 }
 
 /// Exporters write a staleness marker as `null` or `NaN`. Stored as an ordinary NaN, it would spoil every aggregate
@@ -226,4 +297,22 @@ fn go_string(text: &[u8]) -> Option<(String, usize)> {
 fn after(expected: u8, text: &[u8]) -> Result<&[u8], String> {
     let rest = skip_blanks(text).strip_prefix(&[expected]).map(skip_blanks);
     rest.ok_or_else(|| format!("expected {:?} at {}", char::from(expected), quoted(text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn plain_items_are_read_as_by_the_general_parsers(item in "[0-9]{0,17}[.e-]?[0-9]{0,17}", rest in "(,1)?") {
+            let items = format!("{item}{rest}");
+            if let Some((number, len)) = plain_value(items.as_bytes()) {
+                prop_assert_eq!((Some(number), len), (value(item.as_bytes()), item.len()));
+            }
+            let time = integer(item.as_bytes()).filter(|_| item.len() <= EXACT_DIGITS && !item.starts_with('-'));
+            prop_assert_eq!(plain_time(items.as_bytes()), time.map(|at| (at, item.len())));
+        }
+    }
 }

@@ -70,8 +70,8 @@ impl<'a> Document<'a> {
     /// have none.
     pub fn new(body: &'a [u8], content_type: &str, query: &str, now: Timestamp) -> Result<Self, String> {
         let body = utf8_body(body)?;
-        let last_line = body.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-        let has_eof = last_line.is_some_and(|line| skip_blanks(line) == EOF);
+        let text = body.trim_ascii_end();
+        let has_eof = skip_blanks(&text[memchr::memrchr(b'\n', text).map_or(0, |at| at + 1)..]) == EOF;
         let lacks_eof = !has_eof && content_type.starts_with("application/openmetrics-text");
         // Scripts omit the last line feed. An exporter, whose page begins with comments, does not.
         let (lines, rest) = body.split_at(memchr::memrchr(b'\n', body).map_or(0, |at| at + 1));
