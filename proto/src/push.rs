@@ -29,7 +29,7 @@ pub use read::{read_client_message, read_server_message};
 pub(crate) use read::{read_note, read_push_header};
 pub use write::{Name, PushWriter, Sent, Written, write_hello, write_outcome, write_ping, write_pong};
 #[cfg(feature = "grpc")]
-pub(crate) use write::{write_note, write_origin};
+pub(crate) use write::{write_note, write_origin, write_token};
 
 use crate::{histogram::HistogramError, protobuf::WireError};
 use model::{
@@ -153,6 +153,9 @@ mod field {
     /// The origin of the series, as an index into `ORIGINS`. Older servers skip this field.
     #[cfg(feature = "grpc")]
     pub(super) const ORIGIN: u32 = 15;
+    /// The fencing token, unless it is 0. Older servers skip this field.
+    #[cfg(feature = "grpc")]
+    pub(super) const TOKEN: u32 = 16;
 
     pub(super) const VERSION: u32 = 3;
     pub(super) const UNAVAILABLE: u32 = 4;

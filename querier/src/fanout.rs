@@ -20,7 +20,7 @@ mod lookup;
 mod served;
 mod narrowed;
 
-pub use completeness::{FailureTolerance, Zone};
+pub use completeness::{FailureTolerance, Partners, Zone};
 pub use pushdown::Scans;
 
 pub(crate) use completeness::{EndpointKind, Holdings};
@@ -152,6 +152,9 @@ struct Options {
     holdings: Arc<RwLock<Vec<HoldingsLookup>>>,
     replica_check: Arc<RwLock<Option<ReplicaCheck>>>,
     uninvolved: Arc<RwLock<Option<Uninvolved>>>,
+    partners: Arc<RwLock<Option<PartnersLookup>>>,
+    /// The tenant of this read.
+    tenant: Option<Tenant>,
     /// The replicas that this read leaves out, because they have nothing of its tenant.
     left_out: Option<Arc<BTreeSet<String>>>,
     /// The state for push-down; `None` if it is disabled and every source is read in full.
@@ -186,7 +189,16 @@ type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 /// Names the replicas that have nothing of a tenant, if there are any.
 type Uninvolved = Box<dyn Fn(&Tenant) -> Option<BTreeSet<String>> + Send + Sync>;
 
+/// The partners of replicas, by name.
+type PartnersByName = Arc<BTreeMap<String, Partners>>;
+
+type PartnersLookup = Box<dyn Fn(&Tenant, &[&str]) -> Option<PartnersByName> + Send + Sync>;
+
 impl Options {
+    fn partners(&self, responded: &[&str]) -> Option<PartnersByName> {
+        self.partners.read().as_ref()?(self.tenant.as_ref()?, responded)
+    }
+
     fn uninvolved(&self, tenant: &Tenant) -> Option<BTreeSet<String>> {
         self.uninvolved.read().as_ref()?(tenant)
     }
@@ -281,6 +293,16 @@ impl Fanout {
         *self.options.uninvolved.write() = Some(Box::new(names));
     }
 
+    /// Sets the lookup of the replicas' partners for a tenant. Replicas that are not partners do not count together against
+    /// [`FailureTolerance`]. It also gets the names of those that have responded, and must return `None` if one of them
+    /// knows better.
+    pub fn set_partners(
+        &self,
+        lookup: impl Fn(&Tenant, &[&str]) -> Option<Arc<BTreeMap<String, Partners>>> + Send + Sync + 'static,
+    ) {
+        *self.options.partners.write() = Some(Box::new(lookup));
+    }
+
     /// Returns the replicas that the reads of all `tenants` leave out. A ring member gets none: its own data version
     /// always counts, so members agree on versions only if each asks all.
     pub(crate) fn left_out(&self, tenants: &[Tenant]) -> BTreeSet<String> {
@@ -363,6 +385,7 @@ impl SelectTenants for Fanout {
         // If the list of sources is incomplete now, keep that warning for this read, even if the fan-out learns of the
         // other sources meanwhile.
         let (mut options, incomplete_reason) = (self.options.clone(), *self.options.incomplete_reason.read());
+        options.tenant = Some(tenant.clone());
         if incomplete_reason.is_some() {
             options.incomplete_reason = Arc::new(RwLock::new(incomplete_reason));
         }

@@ -40,6 +40,7 @@ use prometheus_client::registry::Registry;
 use proto::grpc::batch_pool::BatchPool;
 use round::Round;
 use shared::Shared;
+use stand_ins::Availability;
 use std::{
     sync::{
         Arc,
@@ -213,7 +214,10 @@ impl Replicator {
             .tenant(&batch.tenant)
             .map_err(|error| retryable_error(error.to_string()))?;
         self.shared.catalog.expire(self.shared.env.clock.now());
-        let result = Round::new(&self.shared, view, placement, batch, received).run().await;
+        let availability = Availability::new(&self.shared, view);
+        let result = Round::new(&self.shared, view, (placement, availability), batch, received)
+            .run()
+            .await;
         self.shared.metrics.series.set(self.shared.catalog.len() as i64);
         result
     }

@@ -1,19 +1,20 @@
 //! Series placement: which nodes own a series.
 //!
 //! A hash of tenant and labels ([`series_hash`]) is looked up in a table built from the ring document ([`placement`])
-//! or from a ring file in Thanos's schema ([`thanos`]). Tables are immutable and deterministic, so nodes with the same
-//! document place every series identically. [`Placement`] wraps either kind. Node indices are valid only for the
-//! placement that produced them.
+//! and its replica [`groups`], or from a ring file in Thanos's schema ([`thanos`]). Tables are immutable. [`Placement`]
+//! wraps either kind. Node indices are valid only for the placement that produced them.
 
 mod circle;
 mod owners;
 mod spread;
-pub mod placement;
 pub mod series_hash;
+pub mod groups;
+pub mod placement;
 pub mod thanos;
 
 pub use owners::{Node, NodeIndex, OWNERS_MAX, Owners};
 
+use groups::{GroupTable, Groups, Partners};
 use model::tenant::Tenant;
 use placement::Ring;
 use series_hash::{Grouping, SeriesHasher};
@@ -97,6 +98,28 @@ impl Placement {
         self.grouping().step > 0
     }
 
+    fn groups(&self) -> Option<&Groups> {
+        match self {
+            Placement::Document(ring) => ring.groups.as_deref(),
+            Placement::File(_) => None,
+        }
+    }
+
+    /// Returns the replica groups, and how many of [`series_hash::GROUPING_STEPS`] parts of the series they place.
+    pub fn group_table(&self) -> Option<(&GroupTable, u8)> {
+        self.groups().map(|groups| (&groups.table, groups.step))
+    }
+
+    /// Returns a hash of [`Self::group_table`], or 0 without one.
+    pub fn groups_version(&self) -> u64 {
+        self.groups().map_or(0, Groups::version)
+    }
+
+    /// Returns the members that share a replica group with `node`, once the ring has changed over to groups.
+    pub fn partners(&self, node: NodeIndex) -> Option<&Partners> {
+        self.groups()?.partners.get(&node)
+    }
+
     /// Returns a hasher whose [`SeriesHasher::place`] follows this placement.
     pub fn hasher(&self, tenant: &Tenant) -> SeriesHasher {
         SeriesHasher::grouped(tenant.as_str(), self.grouping())
@@ -137,6 +160,14 @@ impl TenantPlacement<'_> {
         match self {
             TenantPlacement::Document(view) => view.owners(hash),
             TenantPlacement::File(view) => view.owners(hash),
+        }
+    }
+
+    /// Returns the replica groups that may take a series in place of its own, or `None` if any nodes may.
+    pub(crate) fn other_groups(&self, hash: u64) -> Option<impl Iterator<Item = Owners> + Clone> {
+        match self {
+            TenantPlacement::Document(view) => view.groups_for(hash).map(|groups| groups.others(hash)),
+            TenantPlacement::File(_) => None,
         }
     }
 

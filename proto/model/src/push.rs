@@ -191,6 +191,18 @@ pub trait Push: Send + Sync {
         self.push(batch, received)
     }
 
+    /// Like [`Self::push_from`], with a fencing token. It identifies the replica groups that the sender assumes for the
+    /// recipient, and is 0 if the write quorum may include any members.
+    fn push_fenced<'a>(
+        &'a self,
+        _token: u64,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(origin, batch, received)
+    }
+
     /// Returns an explanation of the tenant's latest [`Reason::SeriesLimit`] rejection, which names the limit and the
     /// fastest-growing metric and label.
     fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<str>> {

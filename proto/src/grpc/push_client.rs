@@ -13,7 +13,7 @@ mod queue;
 mod session;
 
 use super::{identity::Verifier, security::Security};
-use crate::push::{Name, PushWriter, Sent, Written, write_origin};
+use crate::push::{Name, PushWriter, Sent, Written, write_origin, write_token};
 use bytes::Bytes;
 use futures::{
     channel::{mpsc::UnboundedSender, oneshot},
@@ -303,6 +303,18 @@ impl PushClient {
         numbers: &[SeriesRef],
         received: Timestamp,
     ) -> Option<BoxFuture<'static, Result<WriteOutcome, PushError>>> {
+        self.push_part_fenced(0, batch, series, numbers, received)
+    }
+
+    /// Like [`Self::push_part`], with a [fencing token](Push::push_fenced).
+    pub fn push_part_fenced(
+        &self,
+        token: u64,
+        batch: &WriteBatch,
+        series: &[u32],
+        numbers: &[SeriesRef],
+        received: Timestamp,
+    ) -> Option<BoxFuture<'static, Result<WriteOutcome, PushError>>> {
         let session = match &*self.shared.state.borrow() {
             State::Open(session) if !self.shared.silent.load(Ordering::Relaxed) => session.clone(),
             State::Open(_) | State::Connecting | State::Down(_) => return None,
@@ -313,7 +325,7 @@ impl PushClient {
             numbers,
             epoch: session.epoch,
         };
-        let sent = self.shared.send_whole(&session, batch, received, &part)?;
+        let sent = self.shared.send_whole(&session, token, batch, received, &part)?;
         let shared = Arc::clone(&self.shared);
         Some(Box::pin(async move {
             let result = match sent {
@@ -340,8 +352,18 @@ impl Push for PushClient {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_fenced(0, origin, batch, received)
+    }
+
+    fn push_fenced<'a>(
+        &'a self,
+        token: u64,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         Box::pin(async move {
-            let result = self.shared.push(origin, batch, received).await;
+            let result = self.shared.push((token, origin), batch, received).await;
             self.shared.count_failure(result)
         })
     }
@@ -425,10 +447,15 @@ impl Shared {
         }
     }
 
-    async fn push(&self, origin: Origin, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    async fn push(
+        &self,
+        sender: (u64, Origin),
+        batch: &WriteBatch,
+        received: Timestamp,
+    ) -> Result<WriteOutcome, PushError> {
         let session = self.session().await?;
         let begun = self.clock.monotonic();
-        let waits = self.send_all(&session, origin, batch, received)?;
+        let waits = self.send_all(&session, sender, batch, received)?;
         let mut outcome = WriteOutcome::default();
         let mut sent = 0;
         for mut wait in waits {
@@ -492,7 +519,7 @@ impl Shared {
     fn send_all(
         &self,
         session: &Session,
-        origin: Origin,
+        (token, origin): (u64, Origin),
         batch: &WriteBatch,
         received: Timestamp,
     ) -> Result<Vec<PendingResponse>, PushError> {
@@ -508,6 +535,7 @@ impl Shared {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             let mut written = writer.write(id, batch, received, first, &series);
             write_origin(origin, &mut written.message);
+            write_token(token, &mut written.message);
             first = written.next;
             if !written.sent.is_empty() || !batch.metadata.is_empty() {
                 waits.push(self.send(session, id, &batch.tenant, written, writer.compressed_input())?);
@@ -529,6 +557,7 @@ impl Shared {
     fn send_whole(
         &self,
         session: &Session,
+        token: u64,
         batch: &WriteBatch,
         received: Timestamp,
         part: &BatchPart<'_>,
@@ -536,7 +565,8 @@ impl Shared {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
         writer.compresses_labels = session.compresses_labels;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let written = writer.write(id, batch, received, 0, part);
+        let mut written = writer.write(id, batch, received, 0, part);
+        write_token(token, &mut written.message);
         let label_bytes = writer.compressed_input();
         self.writers.lock().push(writer);
         if written.sent.len() < part.series.len() {

@@ -177,10 +177,10 @@ impl Session {
             self.in_flight.clear();
             return None;
         }
-        let (mut admitted, mut origin) = (None, Origin::New);
-        if let Some((id, tenant, bytes, sent_origin)) = read_push_header(message) {
+        let (mut admitted, mut sender) = (None, (0, Origin::New));
+        if let Some((id, tenant, bytes, stated)) = read_push_header(message) {
             match self.intake.admit(tenant, bytes) {
-                Ok(push) => (admitted, origin) = (Some(push), sent_origin),
+                Ok(push) => (admitted, sender) = (Some(push), stated),
                 Err(reason) => {
                     let mut refusal = Vec::new();
                     write_outcome(id, &Err(unavailable(&reason)), &mut refusal);
@@ -190,7 +190,7 @@ impl Session {
         }
         match read_client_message(message, self.pool.take()) {
             Ok(ClientMessage::Push(request)) => {
-                self.in_flight.push(Box::pin(self.outcome(request, origin, admitted)));
+                self.in_flight.push(Box::pin(self.outcome(request, sender, admitted)));
                 None
             }
             Ok(ClientMessage::Ping { id }) => {
@@ -211,7 +211,7 @@ impl Session {
     fn outcome(
         &self,
         request: PushRequest,
-        origin: Origin,
+        sender: (u64, Origin),
         admitted: Option<Admitted>,
     ) -> impl Future<Output = Bytes> + Send + 'static {
         let PushRequest {
@@ -223,7 +223,7 @@ impl Session {
         let pool = Arc::clone(&self.pool);
         async move {
             let unknown = numbered.resolve(&mut batch, received);
-            let pushed = push_known(&*sink, origin, &batch, unknown, received, &numbered);
+            let pushed = push_known(&*sink, sender, &batch, unknown, received, &numbered);
             // A panic in the sink fails only this batch, not the session.
             let result = AssertUnwindSafe(pushed).catch_unwind().await;
             let result = result.unwrap_or_else(|_| Err(unavailable("internal ingester error; see its log")));
@@ -289,14 +289,14 @@ fn unavailable(reason: &str) -> PushError {
 
 async fn push_known(
     sink: &dyn Push,
-    origin: Origin,
+    (token, origin): (u64, Origin),
     batch: &WriteBatch,
     unknown: Vec<u32>,
     received: i64,
     numbered: &SeriesNumbers,
 ) -> Result<WriteOutcome, PushError> {
     if unknown.is_empty() {
-        let mut outcome = sink.push_from(origin, batch, received).await?;
+        let mut outcome = sink.push_fenced(token, origin, batch, received).await?;
         numbered.number(&batch.tenant, &mut outcome);
         return Ok(outcome);
     }
@@ -305,7 +305,7 @@ async fn push_known(
         .collect();
     let ids = kept.iter().map(|index| batch.series[*index as usize].id.clone());
     let part = batch.part(&kept, ids.collect());
-    let mut outcome = sink.push_from(origin, &part, received).await?;
+    let mut outcome = sink.push_fenced(token, origin, &part, received).await?;
     numbered.number(&batch.tenant, &mut outcome);
     let Some(mut outcome) = outcome.of_whole(batch, &kept) else {
         return Err(unavailable(

@@ -323,15 +323,17 @@ pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
     }
 }
 
-/// Reads the ID and tenant of a push, and estimates its memory once decoded. Returns `None` if the message is invalid
-/// or not a push.
+/// Reads the ID, tenant, fencing token and origin of a push, and estimates its memory once decoded. Returns `None` if the
+/// message is invalid or not a push.
 #[cfg(feature = "grpc")]
-pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize, model::push::Origin)> {
+pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize, (u64, model::push::Origin))> {
     let (mut reader, mut id, mut tenant, mut memory) = (Reader::new(bytes), 0, None, bytes.len());
-    let mut origin = None;
+    let (mut token, mut origin) = (0, None);
     while let Some(tag) = reader.tag().ok()? {
         if tag.field == field::ID && tag.expect(wire::VARINT).is_ok() {
             id = reader.varint().ok()?;
+        } else if tag.field == field::TOKEN && tag.expect(wire::VARINT).is_ok() {
+            token = reader.varint().ok()?;
         } else if tag.field == field::ORIGIN && tag.expect(wire::VARINT).is_ok() {
             origin = super::ORIGINS.get(reader.varint().ok()? as usize).copied();
         } else if tag.expect(wire::BYTES).is_ok() {
@@ -356,7 +358,7 @@ pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize, mode
             reader.skip(tag).ok()?;
         }
     }
-    Some((id, tenant?, memory, origin.unwrap_or_default()))
+    Some((id, tenant?, memory, (token, origin.unwrap_or_default())))
 }
 
 fn small(value: u64) -> Result<u32, MessageError> {

@@ -384,3 +384,11 @@ pub(crate) fn write_origin(origin: model::push::Origin, out: &mut Vec<u8>) {
         put_integer(out, field::ORIGIN, index as u64);
     }
 }
+
+/// Appends a fencing token to an encoded push.
+#[cfg(feature = "grpc")]
+pub(crate) fn write_token(token: u64, out: &mut Vec<u8>) {
+    if token != 0 {
+        put_integer(out, field::TOKEN, token);
+    }
+}

@@ -1,7 +1,7 @@
 //! Decides whether a read is complete: a pure function of its time range, the ring, and what each source reported.
 //!
-//! An acknowledged sample is on a write quorum of members. Any member that may hold the tenant can accept a write in
-//! place of the series' owner, so the rule counts failures among all those and ignores which series a member owns.
+//! An acknowledged sample is on a write quorum of members, which need not own its series. So the rule counts the failures
+//! among members that may have formed a quorum: those of one replica group, or else any.
 
 use model::{
     external::is_hidden,
@@ -52,6 +52,32 @@ impl Zone {
     }
 }
 
+/// The members with which a ring member has formed all its write quorums.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Partners {
+    names: BTreeSet<String>,
+    since: Timestamp,
+    is_uploaded: bool,
+}
+
+impl Partners {
+    /// Creates a list that holds for samples from `since` on. `is_uploaded` says that earlier ones are in the bucket.
+    pub fn new(names: BTreeSet<String>, since: Timestamp, is_uploaded: bool) -> Self {
+        Self {
+            names,
+            since,
+            is_uploaded,
+        }
+    }
+}
+
+/// Where a read finds the samples that members have uploaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Uploads {
+    OnMembers,
+    InBucket,
+}
+
 /// What an endpoint last announced, as far as it concerns one read.
 #[derive(Debug)]
 pub(crate) struct Holdings {
@@ -94,6 +120,9 @@ pub(super) struct Report<'a> {
 pub(super) struct Member<'a> {
     pub(super) index: usize,
     pub(super) zone: Option<&'a Zone>,
+    /// The name by which other members list it as a partner, and its own partners, if those are known.
+    pub(super) name: Option<&'a str>,
+    pub(super) partners: Option<&'a Partners>,
 }
 
 /// A failure domain: members that fail together, and hold at most one copy in any write quorum.
@@ -167,7 +196,18 @@ impl Read<'_> {
     pub(super) fn verdict(&self, index: usize) -> Verdict {
         let source = &self.sources[index];
         let is_replaced = match (source.has_failed, source.is_replica) {
-            (true, true) => self.has_copies_without(|other| other.has_failed && other.is_replica),
+            (true, true) => {
+                let has_bucket = self
+                    .sources
+                    .iter()
+                    .any(|other| !other.has_failed && other.view.is_some());
+                let uploads = if has_bucket {
+                    Uploads::InBucket
+                } else {
+                    Uploads::OnMembers
+                };
+                self.has_copies_without(uploads, |other| other.has_failed && other.is_replica)
+            }
             (true, false) if self.has_twin(source) => true,
             (true, false) => {
                 return source
@@ -182,7 +222,7 @@ impl Read<'_> {
 
     /// Returns whether the unqueried ring members alone make the result incomplete, even if every source responds.
     pub(super) fn lacks_members(&self) -> bool {
-        !self.has_copies_without(|_| false)
+        !self.has_copies_without(Uploads::OnMembers, |_| false)
     }
 
     /// Returns whether the responding ring members still hold locally all the data in the read's range that the ring
@@ -202,13 +242,31 @@ impl Read<'_> {
         let mut members = replicas.filter_map(|source| source.member).peekable();
         members.peek().is_some()
             && members.all(|member| is_covered(member.index))
-            && self.has_copies_without(|other| other.has_failed && other.is_replica)
+            && self.has_copies_without(Uploads::OnMembers, |other| other.has_failed && other.is_replica)
     }
 
     /// Returns whether every possible write quorum includes a member for which `is_lost` is false.
-    fn has_copies_without(&self, is_lost: impl Fn(&Report<'_>) -> bool) -> bool {
-        let lost = self.sources.iter().filter(|source| is_lost(source));
-        let domains = lost.filter_map(|source| source.member).map(|member| {
+    fn has_copies_without(&self, uploads: Uploads, is_lost: impl Fn(&Report<'_>) -> bool) -> bool {
+        let lost =
+            Vec::from_iter((self.sources.iter().filter(|source| is_lost(source))).filter_map(|source| source.member));
+        let applies = |of: &&Partners| of.since <= self.oldest || (of.is_uploaded && uploads == Uploads::InBucket);
+        let excludes = |one: &Member<'_>, other: &Member<'_>| {
+            (one.partners.filter(applies).zip(other.name))
+                .is_some_and(|(partners, name)| !partners.names.contains(name))
+        };
+        self.tolerates(lost.iter())
+            || (!lost.is_empty()
+                && lost.iter().all(|one| {
+                    self.tolerates(
+                        lost.iter()
+                            .filter(|other| !excludes(one, other) && !excludes(other, one)),
+                    )
+                }))
+    }
+
+    /// Returns whether the `lost` members are too few to be a write quorum.
+    fn tolerates<'a>(&self, lost: impl Iterator<Item = &'a Member<'a>>) -> bool {
+        let domains = lost.map(|member| {
             let zone = member.zone.filter(|zone| zone.since <= self.oldest);
             zone.map_or(Domain::Member(member.index), |zone| Domain::Zone(&zone.name))
         });
@@ -289,7 +347,7 @@ impl Read<'_> {
             (other.has_failed && other.is_replica) || (other.is_impaired() && !self.has_other_gateway(other))
         };
         let covers = |other: &Report<'_>| !other.has_failed && !other.is_impaired() && other.includes(impaired);
-        self.sources.iter().any(covers) && self.has_copies_without(is_lost)
+        self.sources.iter().any(covers) && self.has_copies_without(Uploads::OnMembers, is_lost)
     }
 }
 

@@ -2,7 +2,7 @@
 //! finds that data may be missing, turns that into a warning or an error.
 
 use super::{
-    Options, Policy, Source,
+    Options, PartnersByName, Policy, Source,
     completeness::{Holdings, Member, Read, Report, Verdict},
     observed::Trace,
 };
@@ -44,6 +44,8 @@ pub(super) struct Failures {
     pub(super) failed: Vec<(usize, SelectError)>,
     /// The number of replicas that exist but are not among the sources of this read.
     pub(super) unqueried: usize,
+    /// The replicas' partners. They are provisional until [`Self::check_replicas`] has compared them with the responses.
+    pub(super) partners: Option<PartnersByName>,
     /// Reasons other than failed sources why the result is incomplete.
     pub(super) gaps: Vec<String>,
     /// Warnings that sources returned before sending any series: with their lists of blocks, or at the start of a
@@ -102,6 +104,7 @@ impl Failures {
             is_sole: false,
             buckets: Vec::new(),
             views: Vec::new(),
+            partners: options.partners(&[]),
             options,
             range,
             has_tie: false,
@@ -135,7 +138,8 @@ impl Failures {
         let own = self.sources[..self.local_count]
             .iter()
             .position(|source| source.replicated);
-        let report = |(index, source): (usize, &Source)| {
+        let report = |index: usize| {
+            let source = &self.sources[index];
             let (member, zone) = match (index < self.local_count, source.replicated) {
                 (true, true) => (Some(index), zones.own.as_ref()),
                 (true, false) => (own, zones.own.as_ref()),
@@ -143,7 +147,16 @@ impl Failures {
             };
             let bucket = self.buckets.get(index).and_then(Option::as_ref);
             Report {
-                member: member.map(|index| Member { index, zone }),
+                member: member.map(|index| {
+                    let name = (index >= self.local_count).then_some(&*source.name);
+                    let partners = name.and_then(|name| self.partners.as_ref()?.get(name));
+                    Member {
+                        index,
+                        zone,
+                        name,
+                        partners,
+                    }
+                }),
                 is_replica: source.replicated,
                 has_failed: missing.contains(&index) || self.failed.iter().any(|(failed, _)| *failed == index),
                 view: self.views.get(index).copied().flatten(),
@@ -153,7 +166,7 @@ impl Failures {
                 holdings: (holdings.get(index).and_then(Option::as_ref)).filter(|_| !missing.contains(&index)),
             }
         };
-        let sources = Vec::from_iter(self.sources.iter().enumerate().map(report));
+        let sources = Vec::from_iter((0..self.sources.len()).map(report));
         let tolerance = *self.options.tolerance.read();
         decide(&Read {
             oldest: self.range.min,
@@ -252,8 +265,12 @@ impl Failures {
                 .iter()
                 .flat_map(|names| names.iter().map(String::as_str)),
         );
+        let responded = names(&has_failed);
+        if self.partners.is_some() {
+            self.partners = self.options.partners(&responded);
+        }
         let unqueried = match &*self.options.replica_check.read() {
-            Some(check) if !self.is_sole => check(&accounted, &names(&has_failed)),
+            Some(check) if !self.is_sole => check(&accounted, &responded),
             _ => return Ok(()),
         };
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);

@@ -64,6 +64,9 @@ export interface Ring {
   node?: string;
   this: number | string;
   leader?: number | null;
+  groups?: { members: string[]; share: number }[];
+  /** The fraction of the series that are placed by those groups. */
+  groups_changeover?: number;
   members: {
     id: number | string;
     address: string;

@@ -13,12 +13,14 @@ mod records;
 mod peers;
 mod buckets;
 mod tenants;
+mod groups;
 mod redundancy;
 mod gate;
 mod readiness;
 mod lifecycle;
 pub mod http;
 
+pub(crate) use groups::readers::Promises;
 pub use peers::identity::follower_verifier;
 pub(crate) use records::gossip::{Fetched, fetch_history};
 pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
@@ -222,6 +224,9 @@ impl Membership {
             replica_labels,
             env: env.clone(),
         });
+        if let Some(promise) = &membership.heartbeats.state.lock().saved.group_promise {
+            membership.gate.groups.resume(promise);
+        }
         membership.verifier.attach(&membership);
         membership.serve_ring();
         match &settings.ring_file {
@@ -467,13 +472,18 @@ impl Membership {
         // Build on the blocking pool: the largest rings take up to a second.
         let (grouping_step, replica_labels) = self.grouping();
         let grouped_by = replica_labels.join(",");
-        let before = self.replicator.placement();
+        let (before, groups) = (self.replicator.placement(), self.replica_groups(&document));
+        let replica_groups_step = groups.as_ref().map(|(_, step)| *step);
         let build = move || {
             let before = match before.as_deref() {
                 Some(Placement::Document(ring)) => Some(ring),
                 Some(Placement::File(_)) | None => None,
             };
-            Ring::after(before, document).with_grouping(grouping_step, &replica_labels)
+            let ring = Ring::after(before, document).with_grouping(grouping_step, &replica_labels);
+            match groups {
+                Some((table, step)) => ring.with_groups(&table, step),
+                None => ring,
+            }
         };
         let built = self.env.spawn.run_blocking("ring", build).await;
         let Some(ring) = built else { return };
@@ -482,6 +492,7 @@ impl Membership {
             epoch = ring.document().epoch,
             nodes = ring.nodes().len(),
             grouping_step,
+            replica_groups_step,
             replica_labels = grouped_by,
             "applied a new ring"
         );

@@ -5,7 +5,7 @@
 //! counts as failed.
 
 use crate::{
-    member::{Fetched, Membership, NO_RING, STALE_RING, Shards, fetch_history, has_shards},
+    member::{Fetched, Membership, NO_RING, Promises, STALE_RING, Shards, fetch_history, has_shards},
     roster::Roster,
 };
 use axum::{Router, http::HeaderValue, middleware::map_response, response::Response};
@@ -30,6 +30,9 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest interval between probes of a ring with shards, whose members rely on readers noticing a partition.
 const SHARDED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a reader has derived from the disk records.
+type Known<T> = Arc<RwLock<Option<T>>>;
 
 /// A reader's view of a ring.
 #[derive(Clone)]
@@ -62,11 +65,19 @@ pub fn follow(
     let shards = Arc::new(RwLock::new(None));
     let (checked, members, known) = (ring.clone(), Arc::downgrade(&set), shards.clone());
     fanout.set_uninvolved(move |tenant| checked.uninvolved(known.read().as_ref()?, &*members.upgrade()?, tenant));
+    let promises = Arc::new(RwLock::new(None::<Promises>));
+    let (checked, members, known) = (ring.clone(), Arc::downgrade(&set), promises.clone());
+    fanout.set_partners(move |tenant, responded| {
+        let known = known.read();
+        let (known, members) = (known.as_ref()?, members.upgrade()?);
+        let partners = known.partners(tenant, checked.document()?.epoch)?;
+        checked.confirms(known, &members, responded).then_some(partners)
+    });
     let fetched = Arc::new(RwLock::new(Fetched::default()));
     ring.update(&set, &fanout, &fetched.read());
     let history = ring
         .clone()
-        .follow_history(fanout.clone(), fetched.clone(), shards, env.clone());
+        .follow_history(fanout.clone(), fetched.clone(), (shards, promises), env.clone());
     let until_stop = stop.clone().run_until_cancelled_owned(history);
     env.spawn.service("ring-history", Box::pin(until_stop.map(drop)));
     let follow = async move {
@@ -116,17 +127,24 @@ pub fn served(own: Fanout, membership: Option<&Arc<Membership>>) -> Arc<dyn Sele
 
 /// Adds this node's list of members to the responses of the StoreAPI `routes`.
 pub fn with_roster(routes: Router, membership: Arc<Membership>) -> Router {
-    let ring = Ring::Own(membership);
+    let ring = Ring::Own(membership.clone());
     // Building the list for each response would make a query's cost grow with the square of the ring's size.
-    let last = Arc::new(RwLock::new((Arc::<Document>::default(), None)));
+    let last = Arc::new(RwLock::new((Arc::<Document>::default(), 0, None)));
     let encode = |roster: Roster| HeaderValue::try_from(roster.to_string()).ok();
     routes.layer(map_response(move |mut response: Response| {
         let roster = match ring.document() {
             None => ring.roster().and_then(encode),
             Some(document) => {
-                let (of, roster) = &mut *last.write();
-                if !Arc::ptr_eq(of, &document) {
-                    (*roster, *of) = (encode(Roster::of_document(&document)), document);
+                let digest = membership.promises_digest();
+                let (of, known, roster) = &mut *last.write();
+                if !Arc::ptr_eq(of, &document) || *known != digest {
+                    let suffix = if digest == 0 {
+                        String::new()
+                    } else {
+                        format!(";{digest:x}")
+                    };
+                    let text = format!("{}{suffix}", Roster::of_document(&document));
+                    (*roster, *of, *known) = (HeaderValue::try_from(text).ok(), document, digest);
                 }
                 roster.clone()
             }
@@ -234,13 +252,13 @@ impl Ring {
         }
     }
 
-    /// Periodically updates the fan-out's zones and `shards` from the members' disk records. A process outside the ring first
+    /// Periodically updates the fan-out's zones, `shards` and `promises` from the members' disk records. A process outside the ring first
     /// fetches those records from a member.
     async fn follow_history(
         self,
         fanout: Arc<Fanout>,
         fetched: Arc<RwLock<Fetched>>,
-        shards: Arc<RwLock<Option<Shards>>>,
+        (shards, promises): (Known<Shards>, Known<Promises>),
         env: Env,
     ) {
         loop {
@@ -251,6 +269,11 @@ impl Ring {
                 *fetched.write() = newer;
             }
             self.set_zones(&fanout, &fetched.read());
+            let newer = match &self {
+                Ring::Own(membership) => membership.promises(),
+                Ring::Other(follower) => Promises::new(follower.document(), &fetched.read().records),
+            };
+            *promises.write() = newer;
             let placement = shards.read().as_ref().map(|known| known.placement.clone());
             let mut newer = self.shards(placement, &fetched, &env).await;
             if let Some((newer, before)) = newer.as_mut().zip(shards.read().as_ref()) {
@@ -293,6 +316,17 @@ impl Ring {
         let unreachable = members.iter().filter(|member| member.status().error.is_some()).count();
         let is_current = reported.fold(document.epoch, u64::max) == shards.placement.epoch();
         (is_current && 2 * unreachable < document.present().count()).then_some(uninvolved)
+    }
+
+    /// Whether this process and the members that have `responded` know exactly these promises.
+    fn confirms(&self, promises: &Promises, set: &EndpointSet, responded: &[&str]) -> bool {
+        let own = match self {
+            Ring::Own(membership) => Some(membership.promises_digest()),
+            Ring::Other(_) => None,
+        };
+        let members = responded.iter().filter_map(|address| set.endpoint(address));
+        let reported = members.map(|member| member.roster().map_or(0, |roster| Roster::split(&roster).1));
+        reported.chain(own).all(|digest| digest == promises.digest)
     }
 
     /// Returns the reasons why a response over `range` may be incomplete even if every known member responds.

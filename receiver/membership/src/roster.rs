@@ -3,7 +3,7 @@
 //!
 //! The format is `EPOCH;MEMBERS;ARRIVING`. Each list holds comma-separated 32-bit keys in hex, at most 4.5 kB for 500
 //! members. A key is the hash of a member's id, which survives address changes, or with a ring file the hash of its
-//! address.
+//! address. A member that knows promises about replica groups appends `;` and their digest in hex.
 
 use cluster::{
     document::{Document, MEMBERS_MAX},
@@ -83,6 +83,17 @@ impl Roster {
             .ok()
     }
 
+    /// Splits an encoded roster into its lists and its digest of promises, which is 0 if it has none.
+    pub(crate) fn split(text: &[u8]) -> (&[u8], u64) {
+        let Some((end, _)) = text.iter().enumerate().filter(|(_, byte)| **byte == b';').nth(2) else {
+            return (text, 0);
+        };
+        let digest = str::from_utf8(&text[end + 1..])
+            .ok()
+            .and_then(|hex| u64::from_str_radix(hex, 16).ok());
+        (&text[..end], digest.unwrap_or(0))
+    }
+
     fn key(&self, address: &str) -> u32 {
         self.keys.get(address).copied().unwrap_or_else(|| hash(address))
     }
@@ -97,7 +108,7 @@ impl Roster {
         reported: impl Iterator<Item = (&'a str, impl AsRef<[u8]>)>,
     ) -> Unqueried {
         let own = self.to_string();
-        for (address, text) in reported.filter(|(_, text)| text.as_ref() != own.as_bytes()) {
+        for (address, text) in reported.filter(|(_, text)| Self::split(text.as_ref()).0 != own.as_bytes()) {
             let Some(other) = Self::parse(text.as_ref()) else {
                 continue;
             };

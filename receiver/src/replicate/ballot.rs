@@ -43,6 +43,8 @@ enum State {
     Unknown,
     /// The series does not fit a limit.
     Refused,
+    /// Other nodes have decided the series, so its votes are ignored.
+    HandedOver,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -93,9 +95,17 @@ impl Ballot {
         self.set_state(series, State::Refused);
     }
 
+    /// Marks a series that other nodes have decided.
+    pub(crate) fn set_handed_over(&mut self, series: u32) {
+        self.set_state(series, State::HandedOver);
+    }
+
     #[inline]
     fn set_state(&mut self, series: u32, state: State) {
-        self.open -= usize::from(std::mem::replace(&mut self.series[series as usize].state, state) == State::Open);
+        let current = &mut self.series[series as usize].state;
+        if *current != State::HandedOver {
+            self.open -= usize::from(std::mem::replace(current, state) == State::Open);
+        }
     }
 
     /// Returns whether no outstanding response can change the outcome.

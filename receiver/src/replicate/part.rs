@@ -9,6 +9,8 @@ use proto::grpc::push_client::BY_LABELS;
 pub struct Part {
     pub(super) node: NodeIndex,
     pub(super) origin: Origin,
+    /// The fencing token, which is set when the part is sent.
+    pub(super) token: u64,
     /// Indices of the series in the whole batch.
     pub(super) series: Vec<u32>,
     /// The node's reference for each series, or [`BY_LABELS`].
@@ -21,6 +23,7 @@ impl Part {
         Self {
             node,
             origin: Origin::New,
+            token: 0,
             series: Vec::with_capacity(series),
             numbers: Vec::with_capacity(series),
         }
@@ -32,6 +35,7 @@ impl Part {
             numbers: vec![BY_LABELS; series.len()],
             node,
             origin,
+            token: 0,
             series,
         }
     }

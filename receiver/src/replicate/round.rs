@@ -1,13 +1,13 @@
-//! Replicates one batch: splits it among the owners, substitutes failed or slow nodes, and waits for a quorum.
+//! Replicates one batch: splits it among the owners, and waits for a quorum.
 //!
 //! Parts for remote owners are encoded and queued immediately; the local ingester commits its part after they have
 //! left. The request's own task awaits all of them, since handing off to another task costs more than the work itself.
 //! The round returns as soon as the [`Ballot`] is settled, and outstanding pushes continue in a background task.
 //!
-//! A node known to be down is skipped. If the owners of a series cannot reach a quorum, those that fail or are slow are
-//! replaced, for this batch, by the next nodes of the tenant's shard. A substitute needs no later handoff, because readers
-//! query the whole shard.
+//! A node known to be down is skipped. If the owners of a series cannot reach a quorum, it is handed over to other nodes
+//! of the tenant's shard. They need not return it later, because readers query the whole shard.
 
+mod handover;
 mod limits;
 
 use super::{
@@ -18,7 +18,7 @@ use super::{
     part::Part,
     retryable_error,
     shared::Shared,
-    stand_ins::Availability,
+    stand_ins::{Attempt, Availability, Targets},
     timeout_message,
     view::{Pushed, Replica, View},
 };
@@ -37,7 +37,7 @@ use model::{
 use proto::grpc::push_client::BY_LABELS;
 use smallvec::SmallVec;
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, atomic::Ordering},
@@ -56,6 +56,15 @@ struct PartResponse {
     result: Result<WriteOutcome, PushError>,
 }
 
+/// What a round waits for.
+enum Event {
+    Response(PartResponse),
+    Handover(handover::Ended),
+}
+
+/// The error of a round: the last failure of a node, if there was one.
+type NoQuorum = Option<String>;
+
 /// The replication state of one batch.
 pub(super) struct Round<'a> {
     shared: &'a Arc<Shared>,
@@ -68,16 +77,13 @@ pub(super) struct Round<'a> {
     /// The ring hash of each series.
     hashes: Vec<u64>,
     availability: Availability,
-    /// Per node, whether it accepts series that it does not own.
-    takes_any: Vec<bool>,
+    /// Whether some series goes to nodes that are not a replica group, although it has one.
+    mixes_groups: bool,
     /// Per node, whether it failed or timed out during this round.
     excluded: Vec<bool>,
     /// Per node, its session epoch when the round began.
     session_epochs: Vec<u32>,
-    /// The substitute nodes of each series.
-    substitutes: HashMap<u32, SmallVec<[NodeIndex; 2]>>,
-    /// The `(node, series)` pairs whose push failed.
-    lost: HashSet<(NodeIndex, u32)>,
+    handovers: handover::Handovers<'a>,
     /// The `(node, series)` pairs that were resent with labels.
     repeated: HashSet<(NodeIndex, u32)>,
     /// The parts awaiting a response, by node.
@@ -98,28 +104,23 @@ impl<'a> Round<'a> {
     pub(super) fn new(
         shared: &'a Arc<Shared>,
         view: &'a View,
-        placement: TenantPlacement<'a>,
+        (placement, availability): (TenantPlacement<'a>, Availability),
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> Self {
-        let takes_any = view.replicas.iter().map(|replica| match replica {
-            Replica::Local => true,
-            Replica::Remote(peer) => peer.takes_any(),
-        });
         let session_epochs = view.replicas.iter().map(|replica| match replica {
             Replica::Local => 0,
             Replica::Remote(peer) => peer.life(),
         });
         Self {
-            availability: Availability::new(shared, view),
-            takes_any: takes_any.collect(),
+            availability,
+            mixes_groups: false,
             session_epochs: session_epochs.collect(),
             excluded: vec![false; view.replicas.len()],
             ballot: Ballot::new(view.rule, batch.series.len()),
             identities: Arc::new(Identities::new(&shared.catalog, batch)),
             hashes: vec![0; batch.series.len()],
-            substitutes: HashMap::new(),
-            lost: HashSet::new(),
+            handovers: handover::Handovers::default(),
             repeated: HashSet::new(),
             in_flight: HashMap::new(),
             voted: SmallVec::new(),
@@ -137,27 +138,39 @@ impl<'a> Round<'a> {
 
     /// Sends the batch to its owners and waits for a quorum.
     pub(super) async fn run(mut self) -> Result<WriteOutcome, PushError> {
+        match self.decide().await {
+            Ok(outcome) => Ok(self.with_references(outcome)),
+            Err(failure) => Err(self.unavailable(failure)),
+        }
+    }
+
+    async fn decide(&mut self) -> Result<WriteOutcome, NoQuorum> {
         let mut parts = self.plan();
-        if self.availability.unusable() > 0 {
+        if self.availability.attempt == Attempt::First && self.availability.unusable() > 0 {
             self.count_skipped();
         }
         let undecidable = (0..self.batch.series.len() as u32).find(|series| !self.ballot.is_decidable(*series));
         if undecidable.is_some() {
-            return Err(self.unavailable());
+            return Err(None);
         }
         self.separate_moved(&mut parts);
         for part in parts {
             self.launch(part);
         }
-        while !self.ballot.is_settled() && !self.in_flight.is_empty() {
+        while !self.ballot.is_settled() && (!self.in_flight.is_empty() || self.handovers.is_running()) {
             let hedge_delay = if self.is_hedged { None } else { self.hedge_delay() };
             let pause = self.shared.env.clock.sleep(hedge_delay.unwrap_or(LOCAL_TIMEOUT));
-            let response = match select(self.responses.next(), pause).await {
-                Either::Left((response, _)) => response,
+            let next = poll_fn(|context| match self.responses.poll_next_unpin(context) {
+                Poll::Ready(Some(response)) => Poll::Ready(Event::Response(response)),
+                Poll::Ready(None) | Poll::Pending => self.handovers.poll_next(context).map(Event::Handover),
+            });
+            let event = match select(next, pause).await {
+                Either::Left((event, _)) => Some(event),
                 Either::Right(_) => None,
             };
-            match response {
-                Some(response) => self.record_response(response)?,
+            match event {
+                Some(Event::Response(response)) => self.record_response(response)?,
+                Some(Event::Handover(ended)) => self.record_handover(ended)?,
                 None if hedge_delay.is_some() => self.hedge(),
                 // The wait timed out. Remote pushes have their own deadlines, so the local disk must be hanging. The
                 // local push continues in the background.
@@ -167,9 +180,10 @@ impl<'a> Round<'a> {
                 }
             }
         }
-        let mut outcome = self.ballot.close().ok_or_else(|| self.unavailable())?;
+        let mut outcome = self.ballot.close().ok_or_else(|| self.last_failure.take())?;
         self.add_refused_samples(&mut outcome);
-        Ok(self.with_references(outcome))
+        outcome.exceptions.append(&mut self.handovers.exceptions);
+        Ok(outcome)
     }
 
     /// Splits the batch into one part per owner.
@@ -186,7 +200,7 @@ impl<'a> Round<'a> {
             ballot,
             hashes,
             availability,
-            takes_any,
+            mixes_groups,
             placement,
             batch,
             view,
@@ -204,12 +218,16 @@ impl<'a> Round<'a> {
                     return;
                 };
                 hashes[series as usize] = entry.hash;
-                let owners = everyone.unwrap_or_else(|| availability.targets(placement, entry.hash));
+                let owners = everyone.unwrap_or_else(|| {
+                    let Targets {
+                        nodes,
+                        mixes_groups: mixes,
+                    } = availability.targets(placement, entry.hash);
+                    *mixes_groups |= mixes;
+                    nodes
+                });
                 has_stand_in |= !availability.is_all_prompt && *owners != *placement.owners(entry.hash);
-                let contacted = |owner: NodeIndex| {
-                    availability.is_usable(owner)
-                        && (takes_any[owner as usize] || placement.owners(entry.hash).contains(&owner))
-                };
+                let contacted = |owner: NodeIndex| availability.contacts(placement, entry.hash, owner);
                 let has_labels = labels_of(batch, series).is_some();
                 let mut numbers = [BY_LABELS; OWNERS_MAX];
                 for (owner, number) in owners.iter().zip(&mut numbers) {
@@ -253,7 +271,14 @@ impl<'a> Round<'a> {
         self.shared.metrics.skipped.inc_by(down.len() as u64);
     }
 
-    fn launch(&mut self, part: Part) {
+    fn launch(&mut self, mut part: Part) {
+        if !self.mixes_groups {
+            part.token = self
+                .view
+                .placement
+                .partners(part.node)
+                .map_or(0, |partners| partners.token);
+        }
         let part = Arc::new(part);
         self.in_flight.entry(part.node).or_default().push(Arc::clone(&part));
         self.shared.metrics.pushes.inc();
@@ -299,7 +324,7 @@ impl<'a> Round<'a> {
     /// Starts pushing a part. For a remote node it is encoded and sent immediately, without a copy if the peer supports
     /// that.
     fn push(&self, part: &Part) -> Pushed {
-        let (origin, received) = (part.origin, self.received);
+        let (token, origin, received) = (part.token, part.origin, self.received);
         match &self.view.replicas[part.node as usize] {
             Replica::Local => {
                 let shared = Arc::clone(self.shared);
@@ -310,7 +335,7 @@ impl<'a> Round<'a> {
                 Box::pin(async move {
                     let _charge = charge;
                     yield_now().await;
-                    let taken = shared.push_local(origin, &copy, received).await;
+                    let taken = shared.push_local((token, origin), &copy, received).await;
                     shared.batch_pool.keep(copy);
                     taken
                 })
@@ -321,7 +346,7 @@ impl<'a> Round<'a> {
                 sent.unwrap_or_else(|_| Some(Box::pin(ready(Err(panic_error())))))
                     .unwrap_or_else(|| {
                         let (peer, copy) = (Arc::clone(peer), part.copy(self.batch, WriteBatch::default()));
-                        Box::pin(async move { peer.push_from(origin, &copy, received).await })
+                        Box::pin(async move { peer.push_fenced(token, origin, &copy, received).await })
                     })
             }
         }
@@ -340,7 +365,7 @@ impl<'a> Round<'a> {
     }
 
     /// Records a response. Fails if some series can no longer reach a quorum.
-    fn record_response(&mut self, response: PartResponse) -> Result<(), PushError> {
+    fn record_response(&mut self, response: PartResponse) -> Result<(), NoQuorum> {
         let PartResponse { part, process, result } = response;
         let (node, series) = (part.node, &part.series[..]);
         if let Some(parts) = self.in_flight.get_mut(&node) {
@@ -370,9 +395,6 @@ impl<'a> Round<'a> {
             }
             None => {
                 self.excluded[node as usize] = true;
-                if self.view.is_zoned {
-                    self.lost.extend(series.iter().map(|series| (node, *series)));
-                }
                 series.iter().for_each(|series| self.ballot.add_failure(*series));
             }
         }
@@ -383,21 +405,9 @@ impl<'a> Round<'a> {
             .filter(|index| !self.ballot.is_decidable(*index))
             .collect();
         if !stuck.is_empty() {
-            self.substitute(&stuck, false);
+            self.hand_over(stuck.clone(), Attempt::Substitute);
         }
-        for index in stuck {
-            if self.ballot.is_decidable(index) {
-                continue;
-            }
-            match labels_of(self.batch, index) {
-                // A substitute node is available but needs the series' labels, so make the caller resend the series
-                // with them.
-                None if self.has_candidate(index) => self.ballot.set_unknown(index),
-                Some(_) if self.ballot.may_refuse(index) => self.ballot.set_refused(index),
-                None | Some(_) => return Err(self.unavailable()),
-            }
-        }
-        Ok(())
+        self.give_up(&stuck)
     }
 
     /// Returns whether a node's response counts. It does not if the same process already voted as another node.
@@ -441,83 +451,21 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Resends to substitute nodes every part that a remote node has not responded to yet.
+    /// Hands over the series that a remote node has not responded about yet.
     fn hedge(&mut self) {
         self.is_hedged = true;
         self.settle_refusals();
-        let slow: Vec<(NodeIndex, Vec<Arc<Part>>)> = self.in_flight.clone().into_iter().collect();
-        for (node, parts) in slow {
-            if matches!(self.view.replicas[node as usize], Replica::Remote(_)) {
-                self.excluded[node as usize] = true;
-                for part in parts {
-                    self.substitute(&part.series, true);
-                }
+        if self.availability.attempt != Attempt::First {
+            return;
+        }
+        let mut series = BTreeSet::new();
+        for (node, parts) in &self.in_flight {
+            if matches!(self.view.replicas[*node as usize], Replica::Remote(_)) {
+                self.excluded[*node as usize] = true;
+                series.extend(parts.iter().flat_map(|part| part.series.iter().copied()));
             }
         }
-    }
-
-    /// Returns the nodes that could substitute for the excluded owners of series `index`.
-    fn candidates(&self, index: u32) -> SmallVec<[NodeIndex; OWNERS_MAX]> {
-        let hash = self.hashes[index as usize];
-        let first = self.availability.targets(&self.placement, hash);
-        let free = |node: NodeIndex| self.availability.is_usable(node) && !self.excluded[node as usize];
-        let contacted = |node: &NodeIndex| {
-            let substitutes = self.substitutes.get(&index);
-            first.contains(node) || substitutes.is_some_and(|nodes| nodes.contains(node))
-        };
-        let now = self.placement.write_owners(hash, free);
-        let may_take = |node: &NodeIndex| self.takes_any[*node as usize] || self.placement.owners(hash).contains(node);
-        let fresh = now.iter().copied().filter(|node| free(*node) && !contacted(node));
-        // Do not substitute within the zone of a slow node: it may still respond, and each zone may vote only once.
-        let zone = |node: NodeIndex| &self.view.placement.nodes()[node as usize].zone;
-        let has_vote = |node: NodeIndex| self.availability.is_usable(node) && !self.lost.contains(&(node, index));
-        let is_zone_taken = |node: &NodeIndex| {
-            let mut voters = first.iter().chain(self.substitutes.get(&index).into_iter().flatten());
-            self.view.is_zoned && voters.any(|voter| has_vote(*voter) && zone(*voter) == zone(*node))
-        };
-        fresh.filter(may_take).filter(|node| !is_zone_taken(node)).collect()
-    }
-
-    fn has_candidate(&self, index: u32) -> bool {
-        !self.candidates(index).is_empty()
-    }
-
-    /// Pushes the undecided ones among `series` to substitute nodes, where a reference or the labels are available.
-    fn substitute(&mut self, series: &[u32], hedge: bool) {
-        let open: Vec<u32> = series
-            .iter()
-            .copied()
-            .filter(|series| !self.ballot.is_series_settled(*series))
-            .collect();
-        let mut parts: HashMap<NodeIndex, Part> = HashMap::new();
-        let mut contacted = Vec::new();
-        let numbers = open.iter().map(|series| self.identities.numbers[*series as usize]);
-        let mut position = 0;
-        self.shared.catalog.visit(&self.batch.tenant, numbers, |entry| {
-            let index = open[position];
-            position += 1;
-            let Some(entry) = entry.or_else(|| self.identities.unregistered(index)) else {
-                return;
-            };
-            let labels = labels_of(self.batch, index);
-            for node in self.candidates(index) {
-                let number = reference_for(self.view, &self.session_epochs, node, &entry);
-                if number.is_some() || labels.is_some() {
-                    let part = parts.entry(node).or_insert_with(|| Part::new(node, open.len()));
-                    part.add(index, number.unwrap_or(BY_LABELS));
-                    contacted.push((index, node));
-                }
-            }
-        });
-        for (index, node) in contacted {
-            self.ballot.add_pending(index);
-            self.substitutes.entry(index).or_default().push(node);
-        }
-        for part in parts.into_values() {
-            let metrics = &self.shared.metrics;
-            if hedge { &metrics.hedges } else { &metrics.substitutes }.inc();
-            self.launch(part);
-        }
+        self.hand_over(series.into_iter().collect(), Attempt::Hedge);
     }
 
     /// Adds the catalog's references for the series that arrived with labels.
@@ -526,12 +474,12 @@ impl<'a> Round<'a> {
         outcome
     }
 
-    fn unavailable(&self) -> PushError {
+    fn unavailable(&self, last_failure: NoQuorum) -> PushError {
         self.shared.metrics.quorums_missed.inc();
         let rule = self.view.rule;
         let unreachable = self.availability.unusable();
         let nodes = self.view.replicas.len();
-        let why = match &self.last_failure {
+        let why = match last_failure {
             Some(reason) => format!("; {reason}"),
             None => String::new(),
         };

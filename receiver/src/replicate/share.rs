@@ -29,7 +29,7 @@ pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
         return 1.0;
     }
     let key = match &placement {
-        TenantPlacement::Document(ring) if ring.nodes().count() == view.replicas.len() => None,
+        TenantPlacement::Document(ring) if !ring.has_shard() => None,
         _ => Some(tenant.clone()),
     };
     let mut shares = view.shares.lock();

@@ -59,13 +59,13 @@ impl Shared {
 
     pub(super) async fn push_local(
         &self,
-        origin: Origin,
+        (token, origin): (u64, Origin),
         batch: &WriteBatch,
         received: Timestamp,
     ) -> Result<WriteOutcome, PushError> {
         let samples = batch.floats.len() + batch.histograms.len();
         self.local_samples.fetch_add(samples, Ordering::Relaxed);
         let _in_flight = InFlightGuard(&self.local_samples, samples);
-        self.local.push_from(origin, batch, received).await
+        self.local.push_fenced(token, origin, batch, received).await
     }
 }

@@ -1,7 +1,8 @@
-//! Decides which nodes a series is sent to: its owners, and stand-ins only where those are not enough.
+//! Decides which nodes a series is sent to: its owners, or other nodes where those are not enough.
 //!
-//! A stand-in adds the series to its head, which takes memory until the next cut. So while a write quorum of owners
-//! responds, an owner that restarts or stalls gets none, and hole filling and repair make up for what it misses.
+//! With replica groups that is another whole group, and otherwise a stand-in for each missing owner. Those add the series
+//! to their heads, which takes memory until the next cut. So while a write quorum of owners responds, an owner that
+//! restarts or stalls is not replaced, and hole filling and repair make up for what it misses.
 
 use super::{
     shared::Shared,
@@ -27,9 +28,29 @@ enum Health {
     Gone,
 }
 
+/// Why a batch is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    /// The first nodes are slow.
+    Hedge,
+    /// The first nodes have failed or disagree.
+    Substitute,
+}
+
+/// The nodes for a series. An owner that is down and has no stand-in stays in the list.
+pub(super) struct Targets {
+    pub(super) nodes: Owners,
+    /// Whether they are not a replica group, although the series has one.
+    pub(super) mixes_groups: bool,
+}
+
 /// The state of each node when a batch arrived.
 pub(super) struct Availability {
     nodes: Vec<Health>,
+    /// Per node, whether it accepts series that it does not own.
+    takes_any: Vec<bool>,
+    pub(super) attempt: Attempt,
     pub(super) is_all_prompt: bool,
     quorum: usize,
     /// The least time to wait for slow owners.
@@ -67,12 +88,36 @@ impl Availability {
             }
         });
         let nodes: Vec<Health> = health.collect();
+        let takes_any = view.replicas.iter().map(|replica| match replica {
+            Replica::Local => true,
+            Replica::Remote(peer) => peer.takes_any(),
+        });
         Self {
+            takes_any: takes_any.collect(),
+            attempt: Attempt::First,
             is_all_prompt: nodes.iter().all(|health| *health == Health::Prompt),
             quorum: view.rule.accept_at().into(),
             nodes,
             patience,
         }
+    }
+
+    /// Returns the state for a further `attempt`, in which the `excluded` nodes count as down.
+    pub(super) fn without(&self, excluded: &[bool], attempt: Attempt) -> Self {
+        let health = |(health, is_excluded): (&Health, &bool)| if *is_excluded { Health::Down } else { *health };
+        Self {
+            nodes: self.nodes.iter().zip(excluded).map(health).collect(),
+            takes_any: self.takes_any.clone(),
+            attempt,
+            is_all_prompt: false,
+            ..*self
+        }
+    }
+
+    /// Returns whether one of the targets of a series is sent it.
+    #[inline]
+    pub(super) fn contacts(&self, placement: &TenantPlacement<'_>, hash: u64, node: NodeIndex) -> bool {
+        self.is_usable(node) && (self.takes_any[node as usize] || placement.owners(hash).contains(&node))
     }
 
     /// Returns whether a node can be sent samples.
@@ -92,21 +137,43 @@ impl Availability {
             .count()
     }
 
-    /// Returns the nodes for a series. An owner that is down and has no stand-in stays in the list.
     #[inline]
-    pub(super) fn targets(&self, placement: &TenantPlacement<'_>, hash: u64) -> Owners {
+    pub(super) fn targets(&self, placement: &TenantPlacement<'_>, hash: u64) -> Targets {
         let owners = placement.owners(hash);
-        match self.is_all_prompt {
-            true => owners,
-            false => self.with_stand_ins(placement, hash, owners),
+        let (nodes, mixes_groups) = if self.is_all_prompt {
+            (owners, false)
+        } else if let Some(others) = placement.other_groups(hash) {
+            match self.group(owners, others) {
+                Some(group) => (group, false),
+                None if self.attempt == Attempt::Hedge => (owners, false),
+                // Readers then tolerate fewer failures, which is better than to refuse the write.
+                None => (self.with_stand_ins(placement, hash, owners), true),
+            }
+        } else {
+            (self.with_stand_ins(placement, hash, owners), false)
+        };
+        Targets { nodes, mixes_groups }
+    }
+
+    /// Chooses a group with a write quorum. While a member is gone, another group gives the series all its copies.
+    fn group(&self, own: Owners, mut others: impl Iterator<Item = Owners> + Clone) -> Option<Owners> {
+        let prompt = |group: &Owners| group.iter().filter(|node| self.is_prompt(**node)).count();
+        let has_quorum = |group: &Owners| group.iter().filter(|node| self.is_usable(**node)).count() >= self.quorum;
+        if self.attempt == Attempt::First && prompt(&own) >= self.quorum {
+            if own.iter().all(|node| self.nodes[*node as usize] != Health::Gone) {
+                return Some(own);
+            }
+            return Some(others.find(|group| prompt(group) == own.len()).unwrap_or(own));
         }
+        let mut all = [own].into_iter().chain(others.clone());
+        (others.find(|group| prompt(group) >= self.quorum)).or_else(|| all.find(has_quorum))
     }
 
     fn with_stand_ins(&self, placement: &TenantPlacement<'_>, hash: u64, owners: Owners) -> Owners {
         let health = |node: NodeIndex| self.nodes[node as usize];
         let is_prompt = |node: NodeIndex| self.is_prompt(node);
         let has_quorum = |nodes: &Owners| nodes.iter().filter(|node| is_prompt(**node)).count() >= self.quorum;
-        if has_quorum(&owners) {
+        if self.attempt == Attempt::First && has_quorum(&owners) {
             let stays = |node: NodeIndex| owners.contains(&node) && health(node) != Health::Gone;
             return placement.write_owners(hash, |node| stays(node) || is_prompt(node));
         }

@@ -1,5 +1,7 @@
 //! Tests the replicator over in-memory nodes: `Push` conformance, and behaviour when nodes fail, hang or restart.
 
+mod groups;
+
 use super::*;
 use crate::ring::placement::Ring;
 use cluster::document::Document;
@@ -89,6 +91,8 @@ struct Node {
     revealed_process: AtomicU64,
     /// The origins of the series that the node refuses.
     refuses: RwLock<Vec<Origin>>,
+    /// The fencing tokens of the pushes so far.
+    tokens: RwLock<Vec<u64>>,
 }
 
 impl Push for Node {
@@ -176,6 +180,17 @@ impl Push for TestPeer {
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         self.0.push_from(origin, batch, received)
     }
+
+    fn push_fenced<'a>(
+        &'a self,
+        token: u64,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.0.tokens.write().push(token);
+        self.0.push_from(origin, batch, received)
+    }
 }
 
 struct TestConnect(Vec<Arc<Node>>);
@@ -249,6 +264,7 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
             process: AtomicU64::new(1000 + number as u64),
             revealed_process: AtomicU64::new(0),
             refuses: RwLock::default(),
+            tokens: RwLock::default(),
         })
     };
     let local = node(1);
@@ -689,16 +705,11 @@ async fn write_quorum_counts_at_most_one_member_per_zone() {
     cluster.remote[1].panics.store(true, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(160);
-    // A slow member is not replaced, because both it and its substitute in the same zone might then vote.
+    // A slow member is replaced too, by a quorum of its own.
     cluster.world.instant_sleep_ms.store(PATIENCE_MS, Ordering::Relaxed);
     cluster.remote[1].hangs.store(true, Ordering::Relaxed);
-    let batch = new_series(40, NOW + 2);
-    let slow = tokio::select! {
-        biased;
-        outcome = cluster.push(&batch) => Some(outcome),
-        () = async { for _ in 0..1000 { tokio::task::yield_now().await } } => None,
-    };
-    assert!(slow.is_none(), "{slow:?}");
+    cluster.push(&new_series(40, NOW + 2)).await.unwrap();
+    assert_eq!(cluster.copies(), 240);
     set_up(&cluster.remote[1..], false);
     let refusal = cluster.push(&new_series(40, NOW + 3)).await.unwrap_err().to_string();
     assert!(refusal.contains("write quorum not reached"), "{refusal}");

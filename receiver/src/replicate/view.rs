@@ -86,7 +86,7 @@ impl Peer for PushClient {
     }
 
     fn send(&self, batch: &WriteBatch, part: &Part, received: Timestamp) -> Option<Pushed> {
-        self.push_part(batch, part.series(), part.numbers(), received)
+        self.push_part_fenced(part.token, batch, part.series(), part.numbers(), received)
     }
 }
 
@@ -111,8 +111,6 @@ pub(super) struct View {
     /// The replicas, indexed like the placement's nodes.
     pub(super) replicas: Vec<Replica>,
     pub(super) rule: Rule,
-    /// Whether every series has three or more copies, each in a different zone; see [`Placement::is_zoned`].
-    pub(super) is_zoned: bool,
     /// Whether this is the only node and the replication factor is 1.
     pub(super) alone: bool,
     /// A cache of this node's fraction of each tenant's series. The key `None` is shared by all tenants that use the
@@ -145,7 +143,6 @@ impl View {
         });
         let replicas: Vec<Replica> = replicas.collect();
         Self {
-            is_zoned: placement.is_zoned(),
             rule: Rule::new(placement.replication_factor()),
             alone: matches!(replicas[..], [Replica::Local]) && placement.replication_factor() == 1,
             shares: Mutex::default(),

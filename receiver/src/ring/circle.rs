@@ -57,6 +57,12 @@ impl Circle {
         if index == self.tokens.len() { 0 } else { index }
     }
 
+    /// Returns the node of the token with this index.
+    #[inline]
+    pub(super) fn node(&self, index: usize) -> NodeIndex {
+        self.nodes[index]
+    }
+
     /// Iterates once around the circle from token index `start`, yielding each token's node.
     pub(super) fn walk(&self, start: usize) -> impl Iterator<Item = NodeIndex> + Clone + '_ {
         let (before, behind) = self.nodes.split_at(start.min(self.nodes.len()));

@@ -46,6 +46,12 @@ impl Owners {
         owners
     }
 
+    /// Makes the owner at `position` the primary.
+    #[inline]
+    pub(super) fn swap_first(&mut self, position: usize) {
+        self.nodes.swap(0, position);
+    }
+
     /// Replaces the owner at `position` with `node`.
     pub(super) fn set(&mut self, position: usize, node: NodeIndex) {
         self.nodes[..self.len as usize][position] = node;

@@ -6,10 +6,12 @@
 //! possible. A join or leave moves only that member's share. A tenant with a shard size uses only the first members on
 //! the walk from the tenant's own hash.
 //!
-//! Placement is a pure function of the document and identical on every machine. The test vectors must never change.
+//! This placement is a pure function of the document and identical on every machine. The test vectors must never change.
+//! [Replica groups](super::groups) replace it for the tenants without a shard, once all members have them.
 
 use super::{
     circle::Circle,
+    groups::{GroupTable, Groups},
     owners::{Node, NodeIndex, OWNERS_MAX, Owners},
     series_hash::{Grouping, SeriesHasher},
     spread::{Subset, Zones, Zoning},
@@ -47,6 +49,7 @@ pub struct Ring {
     /// Replicas per series: the replication factor, or the number of nodes if that is lower.
     stride: usize,
     pub(super) grouping: Grouping,
+    pub(super) groups: Option<Arc<Groups>>,
 }
 
 impl Ring {
@@ -89,6 +92,7 @@ impl Ring {
             owners,
             stride,
             grouping: Grouping::default(),
+            groups: None,
         }
     }
 
@@ -99,6 +103,16 @@ impl Ring {
         let replica_labels = replica_labels.iter().filter(|_| self.document.replication_factor > 1);
         let ignored = replica_labels.cloned().chain(["le".to_owned()]).collect();
         self.grouping = Grouping { step, ignored };
+        self
+    }
+
+    /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the series by replica groups, which
+    /// differ as little as possible from those of `table`.
+    #[must_use]
+    pub fn with_groups(mut self, table: &GroupTable, step: u8) -> Self {
+        if !self.nodes.is_empty() {
+            self.groups = Some(Arc::new(Groups::new(table, step, &self.document, &self.nodes)));
+        }
         self
     }
 
@@ -124,6 +138,7 @@ impl Ring {
             return TenantRing {
                 ring: self,
                 shard: None,
+                groups: if size == 0 { self.groups.as_deref() } else { None },
             };
         }
         let no_labels: [(&str, &str); 0] = [];
@@ -136,6 +151,7 @@ impl Ring {
         TenantRing {
             ring: self,
             shard: Some(self.zones.subset(|node| shard.contains(&node))),
+            groups: None,
         }
     }
 }
@@ -146,12 +162,22 @@ pub struct TenantRing<'a> {
     ring: &'a Ring,
     /// The tenant's shard, or `None` if it uses all members.
     shard: Option<Subset>,
+    groups: Option<&'a Groups>,
 }
 
 impl TenantRing<'_> {
+    /// Returns the replica groups, if they place the series with this hash.
+    #[inline]
+    pub(super) fn groups_for(&self, hash: u64) -> Option<&Groups> {
+        self.groups.filter(|groups| groups.places(hash))
+    }
+
     /// Returns the owners of the series with this hash: one per replica, or all members if there are fewer.
     #[inline]
     pub fn owners(&self, hash: u64) -> Owners {
+        if let Some(groups) = self.groups_for(hash) {
+            return groups.owners(hash);
+        }
         let start = self.ring.circle.find(hash);
         match &self.shard {
             None if self.ring.nodes.is_empty() => Owners::default(),
@@ -199,6 +225,11 @@ impl TenantRing<'_> {
         (0..self.ring.nodes.len())
             .map(|node| node as NodeIndex)
             .filter(|&node| self.contains(node))
+    }
+
+    /// Whether the tenant's series are placed differently from those of tenants without a shard size.
+    pub(crate) fn has_shard(&self) -> bool {
+        self.shard.is_some() || self.groups.is_some() != self.ring.groups.is_some()
     }
 
     pub(super) fn contains(&self, node: NodeIndex) -> bool {

@@ -18,7 +18,7 @@ use node::Role;
 use std::{rc::Rc, time::Duration};
 
 /// Time allowed for the ring to notice an outage. Noticing a hanging bucket takes three sync periods plus 5 s.
-const NOTICE: Duration = Duration::from_secs(6);
+pub(crate) const NOTICE: Duration = Duration::from_secs(6);
 const NOTICE_OF_HANG: Duration = Duration::from_secs(15);
 
 /// Time to wait after startup, so that queries of recent data read no samples from before all zones had joined the
@@ -199,7 +199,7 @@ async fn outage(
     Ok(())
 }
 
-async fn check_availability(tenant: &Tenant<'_>, survivors: &[Rc<Machine>]) -> Result<()> {
+pub(crate) async fn check_availability(tenant: &Tenant<'_>, survivors: &[Rc<Machine>]) -> Result<()> {
     for machine in survivors {
         if let Outcome::Incomplete(reason) = tenant.query(machine, Query::Recent).await? {
             bail!("a strict query on recent data fails at {}: {reason}", machine.ip);

@@ -26,6 +26,7 @@ mod rest;
 mod faults;
 mod operator;
 mod drill;
+mod groups;
 mod scenario;
 
 use std::{

@@ -55,8 +55,8 @@ impl Operator<'_> {
     }
 
     /// Posts `change` to random members until one responds with a ring for which `is_done` holds. An empty `change`
-    /// only reads the ring.
-    async fn until(&self, change: &str, body: Value, is_done: impl Fn(&Value) -> bool) {
+    /// only reads the ring. Returns that ring.
+    pub(crate) async fn until(&self, change: &str, body: Value, is_done: impl Fn(&Value) -> bool) -> Value {
         loop {
             let member = world::pick(&self.cluster.members.borrow());
             let request = match change {
@@ -69,8 +69,9 @@ impl Operator<'_> {
                 .replace(format!("ring {change} at {}: {response:?}", member.ip));
             if let Some((StatusCode::OK, text)) = response {
                 let ring: Value = serde_json::from_str(&text).unwrap();
-                if is_done(ring.get("data").unwrap_or(&ring)) {
-                    return;
+                let ring = ring.get("data").unwrap_or(&ring);
+                if is_done(ring) {
+                    return ring.clone();
                 }
             }
             world::sleep_ms(300..1500).await;
@@ -166,8 +167,8 @@ impl Operator<'_> {
         let barrier = json!({"replication_factor": 3});
         self.until("replication-factor", barrier.clone(), |_| true).await;
         tokio::select! {
-            () = self.until(change, body, |_| false) => {}
-            () = self.until("replication-factor", barrier, is_gone) => {}
+            _ = self.until(change, body, |_| false) => {}
+            _ = self.until("replication-factor", barrier, is_gone) => {}
         }
     }
 

@@ -4,7 +4,7 @@ use crate::{
     cluster::{Cluster, Layout, TENANTS},
     drill, env,
     explosion::Explosion,
-    faults,
+    faults, groups,
     machine::{Crash, Machine},
     operator::Operator,
     rest,
@@ -40,6 +40,16 @@ const IDLE: Duration = Duration::from_secs(10);
 const CACHE_HITS: &str = "narthex_frontend_cache_hits_total";
 const SAMPLES_FILLED: &str = "narthex_ingest_samples_filled_total";
 
+/// What goes wrong in a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Plot {
+    Calm,
+    /// Random faults or [drills](drill).
+    Faults,
+    /// The drills of [`groups`].
+    Groups,
+}
+
 /// Runs the simulation with one seed. Returns its report, or the guarantee that was violated.
 pub(crate) fn run(seed: u64) -> Result<String> {
     world::seed(seed);
@@ -55,7 +65,16 @@ pub(crate) fn run(seed: u64) -> Result<String> {
         .enable_random_order()
         .build();
     let (is_drilled, members) = (seed % 4 == 3, std::env::var("NARTHEX_MEMBERS"));
-    let usual = if is_drilled { 6 } else { 3 };
+    let plot = match seed {
+        _ if seed % 20 == 10 => Plot::Calm,
+        _ if seed % 8 == 7 && seed % 3 != 2 => Plot::Groups,
+        _ => Plot::Faults,
+    };
+    let usual = match (plot, is_drilled) {
+        (Plot::Groups, _) => [6, 12, 7, 8][(seed / 8 % 4) as usize],
+        (_, true) => 6,
+        (_, false) => 3,
+    };
     let cluster = Rc::new(Cluster::new(Layout {
         has_ring_file: seed % 3 == 2,
         has_zones: seed % 2 == 1,
@@ -80,7 +99,7 @@ pub(crate) fn run(seed: u64) -> Result<String> {
             last_response: Default::default(),
         };
         let outcome = tokio::select! {
-            outcome = drive(&operator, seed % 20 == 10) => outcome,
+            outcome = drive(&operator, plot) => outcome,
             () = restart_exited(&driven) => Err(anyhow!("no recovery in time; {}", operator.last_response.borrow())),
         };
         outcome.map_err(|error| format!("at {:?}: {error:#}", world::elapsed()).into())
@@ -125,9 +144,8 @@ async fn restart_exited(cluster: &Cluster) {
     }
 }
 
-/// With `is_calm`, the run has no faults.
-async fn drive(operator: &Operator<'_>, is_calm: bool) -> Result<()> {
-    let (cluster, is_reckless) = (operator.cluster, operator.is_reckless);
+async fn drive(operator: &Operator<'_>, plot: Plot) -> Result<()> {
+    let (cluster, is_reckless, is_calm) = (operator.cluster, operator.is_reckless, plot == Plot::Calm);
     if is_calm {
         operator.wait_for_members().await;
         rest::wait(cluster, world::elapsed()).await?;
@@ -136,6 +154,9 @@ async fn drive(operator: &Operator<'_>, is_calm: bool) -> Result<()> {
     let (rollouts, explosion) = (Rollouts::new(cluster, FAULTS_END), Explosion::new(cluster, FAULTS_END));
     let pause_max = world::pick(&[6000, 15_000, 40_000]);
     let trouble = async {
+        if plot == Plot::Groups {
+            return groups::run(operator, &tenants[0]).await;
+        }
         if cluster.is_drilled {
             return drill::run(operator, &tenants, &explosion, DRILLS_END).await;
         }
@@ -161,7 +182,7 @@ async fn drive(operator: &Operator<'_>, is_calm: bool) -> Result<()> {
     };
     let last_fault = tokio::select! {
         outcome = work => outcome?.3,
-        () = operator.change_shards(), if !cluster.has_ring_file && !is_calm => unreachable!("it never returns"),
+        () = operator.change_shards(), if !cluster.has_ring_file && plot == Plot::Faults => unreachable!("it never returns"),
     };
     rest::wait(cluster, last_fault).await?;
     operator.wait_for_redundancy().await;

@@ -9,7 +9,8 @@ const OLDEST: Timestamp = 1000;
 /// States: `+` healthy; `!` failed; `~` its bucket listing is outdated, but it holds the queried range; `?` outdated,
 /// so blocks may be missing.
 /// Remarks: `n` zoned only since after the query's start; `o` another bucket; `p` a part of the bucket; `0` has never listed it;
-/// `e` has found it empty.
+/// `e` has found it empty; `1` to `3` its replica groups, `l` which it has only since after the query's start, `u` with
+/// the earlier samples uploaded, or `q` about which it has made no promise.
 fn is_complete(sources: &str, tolerance: FailureTolerance, unqueried: usize) -> bool {
     is_complete_after_loss(sources, tolerance, unqueried, None)
 }
@@ -38,6 +39,14 @@ fn is_complete_after_loss(
         (word[0] != b'x' && word[1] != b'!').then_some(status)
     };
     let (zones, statuses): (Vec<_>, Vec<_>) = words.iter().map(|word| (zone(word), status(word))).unzip();
+    let names = Vec::from_iter((0..words.len()).map(|index| index.to_string()));
+    let partners = Vec::from_iter(words.iter().map(|word| {
+        let shares_group = |other: &[u8]| (b'1'..=b'3').any(|group| has(word, group) && has(other, group));
+        let names = (names.iter().zip(&words)).filter(|(_, other)| shares_group(other));
+        let names = names.map(|(name, _)| name.clone());
+        let since = OLDEST + i64::from(has(word, b'l'));
+        (shares_group(word) && !has(word, b'q')).then(|| Partners::new(names.collect(), since, has(word, b'u')))
+    }));
     let report = |(index, word): (usize, &&[u8])| {
         let is_replica = word[0] <= b'm';
         let view = BucketView {
@@ -48,6 +57,8 @@ fn is_complete_after_loss(
             member: is_replica.then(|| Member {
                 index,
                 zone: zones[index].as_ref(),
+                name: Some(&names[index]),
+                partners: partners[index].as_ref(),
             }),
             is_replica,
             has_failed: word[1] == b'!',
@@ -93,6 +104,19 @@ fn read_is_complete_only_if_replicas_zones_gateways_or_heads_cover_each_failure(
         ("a+n b+n c! a+ b+ c!", 1, true),
         ("a+ b+ c+ d! e! d! e!", 2, true),
         ("a+ b+ c! c! m!", 1, false),
+        // Replica groups.
+        ("a!1 b+1 c+1 a+2 b!2 c+2 a+3 b+3 c!3", 1, true),
+        ("a!1 b!1 c+1 a+2 b+2 c+2", 1, false),
+        ("a!1 b+1 c+1 a+2 b!2 c+2", 0, false),
+        ("a!12 b+1 c+1 b!2 c+2", 1, false),
+        ("m!1 m!1 m+1 m+1 m+1 m!2 m!2 m+2 m+2 m+2", 2, true),
+        ("a!1 b+1 c+1 a+2 b!2q c+2", 1, true),
+        ("a!1q b+1 c+1 a+2 b!2q c+2", 1, false),
+        // Samples from before the groups.
+        ("a!1l b+1 c+1 a+2 b!2l c+2", 1, false),
+        ("a!1lu b+1 c+1 a+2 b!2lu c+2", 1, true),
+        ("a!1lu0 b+10 c+10 a+20 b!2lu0 c+20", 1, false),
+        ("a!1lu b?1 c?1 a?2 b!2lu c?2", 1, false),
         // The bucket is unreachable for every source.
         ("m~ m~ m~", 1, true),
         ("m~ m~ m~", 0, true),

@@ -2,6 +2,7 @@
 
 use super::{
     UNCHECKED,
+    groups::fence::GroupFence,
     tenants::{grouping::HistogramTenants, shards::Confinement, usage::Usage},
 };
 use futures::future::BoxFuture;
@@ -35,6 +36,7 @@ pub(super) struct Gate {
     pub(super) has_remote_writes: AtomicBool,
     /// Keeps out the tenants of other shards; `None` outside a consensus ring.
     pub(super) confinement: Option<Confinement>,
+    pub(super) groups: GroupFence,
     pub(super) histogram_tenants: HistogramTenants,
     /// The monotonic time at which this node last may have missed a stale marker, or gained series.
     missed_at: Mutex<Option<Duration>>,
@@ -48,6 +50,7 @@ impl Gate {
             held: AtomicBool::new(false),
             has_remote_writes: AtomicBool::new(false),
             confinement,
+            groups: GroupFence::new(),
             histogram_tenants: HistogramTenants::default(),
             missed_at: Mutex::default(),
         }
@@ -93,6 +96,16 @@ impl Push for Gate {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_fenced(0, origin, batch, received)
+    }
+
+    fn push_fenced<'a>(
+        &'a self,
+        token: u64,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let refused = |reason: &str| {
             Err(PushError::Unavailable {
                 reason: reason.to_owned(),
@@ -110,11 +123,18 @@ impl Push for Gate {
         match confinement.admit(&batch.tenant) {
             Some(fence) => Box::pin(async move {
                 let _fence = fence;
+                let Some(_admitted) = self.groups.admit(token, &*confinement.clock).await else {
+                    return refused("this member is changing its replica groups");
+                };
+                // The member may have begun to drain meanwhile.
+                if let Some(reason) = self.refusal() {
+                    return refused(reason);
+                }
                 self.ingester.push_from(origin, batch, received).await
             }),
             None => Box::pin(async move {
                 match confinement.wait_for_entry(&batch.tenant).await {
-                    true => self.push_from(origin, batch, received).await,
+                    true => self.push_fenced(token, origin, batch, received).await,
                     false => refused("this member is outside the tenant's shard"),
                 }
             }),
@@ -149,12 +169,22 @@ impl Push for CountingSink {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_fenced(0, origin, batch, received)
+    }
+
+    fn push_fenced<'a>(
+        &'a self,
+        token: u64,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
         let samples = batch.floats.len() + batch.histograms.len();
         self.usage
             .replicated
             .count(&batch.tenant, samples, self.clock.monotonic());
         self.gate.has_remote_writes.store(true, Ordering::Relaxed);
-        self.gate.push_from(origin, batch, received)
+        self.gate.push_fenced(token, origin, batch, received)
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {

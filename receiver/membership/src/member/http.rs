@@ -20,6 +20,7 @@ use cluster::{
 use config::Node;
 use model::time::{TimeRange, Timestamp};
 use receiver::http::BoundTenant;
+use receiver::ring::{Placement, series_hash::GROUPING_STEPS};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::HashMap, fmt::Write, sync::Arc};
@@ -105,6 +106,17 @@ async fn shown_members(membership: &Membership) -> Value {
                 shown["stays"] = reason.into();
             }
         }
+    }
+    if let Some((table, step)) = membership
+        .replicator
+        .placement()
+        .as_deref()
+        .and_then(Placement::group_table)
+    {
+        let address = |id: &MemberId| document.member(*id).map(|member| &member.address);
+        let group = |(members, share): (&[MemberId], f64)| json!({"members": Vec::from_iter(members.iter().filter_map(address)), "share": share});
+        shown["groups"] = table.groups().map(group).collect();
+        shown["groups_changeover"] = (f64::from(step) / f64::from(GROUPING_STEPS)).into();
     }
     shown["source"] = "consensus".into();
     shown["this"] = status.id.get().into();
@@ -203,6 +215,35 @@ pub fn text(shown: &Value) -> String {
         }
         text.truncate(text.trim_end().len());
         text.push('\n');
+    }
+    text + &groups(shown)
+}
+
+/// Formats the status page's list of replica groups, if there are several.
+fn groups(shown: &Value) -> String {
+    let Some(groups) = shown["groups"].as_array().filter(|groups| groups.len() > 1) else {
+        return String::new();
+    };
+    let percent = |fraction: &Value| 100.0 * fraction.as_f64().unwrap_or(0.0);
+    let mut text = "\nGROUP  SERIES  MEMBERS\n".to_owned();
+    for (number, group) in (1..).zip(groups) {
+        let members = Vec::from_iter(
+            group["members"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str),
+        );
+        let _ = writeln!(
+            text,
+            "{number:<5}  {:>5.1}%  {}",
+            percent(&group["share"]),
+            members.join(" ")
+        );
+    }
+    let moved = percent(&shown["groups_changeover"]);
+    if moved < 100.0 {
+        let _ = writeln!(text, "\n{moved:.0}% of the series have moved to their groups");
     }
     text
 }

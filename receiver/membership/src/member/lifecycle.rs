@@ -238,8 +238,11 @@ impl Lifecycle {
                 .apply_placement(Arc::clone(&current), Some(self.group.id()))
                 .await;
             let next_step = async {
-                while self.membership.grouping() == grouping {
+                loop {
                     self.membership.env.clock.sleep(cluster::follow::POLL_INTERVAL).await;
+                    if self.membership.grouping() != grouping || self.membership.has_outdated_groups(&current) {
+                        return;
+                    }
                 }
             };
             tokio::select! { () = self.current.changed(&current) => {}, () = next_step => {} }

@@ -3,7 +3,10 @@
 //! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
 
 use super::{clock::ClockOffset, lineage::Lineage};
-use crate::member::{Membership, records::disks::MissedScope};
+use crate::member::{
+    Membership,
+    records::disks::{GroupPromise, MissedScope},
+};
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
 use prometheus_client::registry::Registry;
@@ -27,13 +30,15 @@ pub(crate) enum Capability {
     Sections,
     /// Places classic histograms and HA pairs together once the disk records say so.
     Grouping,
+    /// Places series by replica groups once the disk records say so.
+    ReplicaGroups,
     /// A capability of a later release.
     #[serde(other)]
     Unknown,
 }
 
 /// What this release announces.
-const CAPABILITIES: &[Capability] = &[Capability::Sections, Capability::Grouping];
+const CAPABILITIES: &[Capability] = &[Capability::Sections, Capability::Grouping, Capability::ReplicaGroups];
 
 /// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";
@@ -114,8 +119,10 @@ pub(crate) struct Saved {
     pub(crate) was_idle: bool,
     /// The writes that may lack a copy, if it did and could list them.
     pub(crate) stopped: Option<MissedScope>,
-    /// An epoch and grouping step, and the time after which all samples on this disk were stored under them.
+    /// A placement's version and grouping step, and the time after which all samples on this disk were stored under them.
     pub(crate) settled: Option<((u64, u8), Timestamp)>,
+    /// The promise that peers may have from this disk.
+    pub(crate) group_promise: Option<GroupPromise>,
 }
 
 /// The last heartbeat received from a peer.

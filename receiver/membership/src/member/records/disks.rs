@@ -10,6 +10,7 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
+use receiver::ring::groups::{GroupTable, Partners};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
@@ -57,9 +58,15 @@ pub(crate) struct Disk {
     pub(crate) grouping: Option<Grouping>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) promise: Option<Promise>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) groups: Option<GroupRecord>,
 }
 
 impl Disk {
+    pub(crate) fn group_promise(&self) -> Option<&GroupPromise> {
+        self.groups.as_ref()?.promise.as_ref()
+    }
+
     /// Identifies the disk's loss, or else its latest report of missed copies.
     pub(crate) fn report(&self) -> Option<i64> {
         self.missing_since.map(|_| self.version).or(self.repair.missed_at)
@@ -76,6 +83,7 @@ impl Disk {
     /// Returns a hash that is equal for two records of the disk `id` if a merge would change neither.
     pub(crate) fn digest(&self, id: u64) -> u64 {
         let flags = [
+            self.groups.is_some(),
             self.accepted,
             self.repaired,
             self.history.is_some(),
@@ -98,6 +106,45 @@ impl Disk {
 pub(crate) struct Grouping {
     pub(crate) since: Timestamp,
     pub(crate) replica_labels: Vec<String>,
+}
+
+/// What a member knows about the ring's replica groups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupRecord {
+    /// When the changeover to groups began. The earliest time applies.
+    pub(crate) since: Timestamp,
+    /// The ring's table and its epoch, if this member has made it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) table: Option<(u64, GroupTable)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) promise: Option<GroupPromise>,
+}
+
+/// States that a disk forms write quorums only with its `partners`, and has done so for all samples from `since` on. It
+/// stays true while the member is down.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupPromise {
+    pub(crate) partners: Partners,
+    pub(crate) since: Timestamp,
+    /// Whether the earlier samples are in the bucket.
+    pub(crate) is_uploaded: bool,
+}
+
+/// Returns the promises of the disks that readers reach, each with its member.
+pub(crate) fn promises(records: &Records) -> impl Iterator<Item = (&str, &GroupPromise)> {
+    let live = records
+        .values()
+        .filter(|disk| disk.missing_since.is_none() && !disk.drained);
+    live.filter_map(|disk| Some((&*disk.member, disk.group_promise()?)))
+}
+
+/// Returns a hash that changes when a promise is made or withdrawn; 0 if there is none.
+pub(crate) fn promises_digest(records: &Records) -> u64 {
+    let hash = |(member, promise): (&str, &GroupPromise)| {
+        let words = [promise.partners.token, promise.since as u64, xxh3_64(member.as_bytes())];
+        xxh3_64(words.map(u64::to_le_bytes).as_flattened())
+    };
+    promises(records).map(hash).fold(0, u64::wrapping_add)
 }
 
 /// States that while the ring is at `epoch`, a disk has only the tenants whose shard its member is in, and `exceptions`.
@@ -200,11 +247,16 @@ pub(crate) struct Disks {
     pub(crate) records: Records,
     /// The members that readers query; `None` until the ring is known.
     members: Option<BTreeSet<String>>,
+    /// The [`promises_digest`] of the records.
+    pub(crate) promises_digest: u64,
 }
 
 impl Disks {
     pub(crate) fn new(records: Records) -> Self {
-        Self { records, members: None }
+        Self {
+            records,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn set_members(&mut self, members: BTreeSet<String>, now: Timestamp) {
@@ -285,6 +337,7 @@ impl Disks {
                     known.history = known.history.take().or(disk.history);
                     known.grouping = known.grouping.take().or(disk.grouping);
                     known.promise = known.promise.take().or(disk.promise);
+                    known.groups = known.groups.take().or(disk.groups);
                     known.missing_since = known.missing_since.into_iter().chain(disk.missing_since).min();
                 }
                 None if is_ours => drop(self.records.insert(id, disk)),
@@ -313,6 +366,7 @@ impl Disks {
             let is_read = disk.drained || latest.get(&disk.member) == Some(&(disk.version, *id));
             disk.missing_since = (!is_read).then(|| disk.missing_since.unwrap_or(now));
         }
+        self.promises_digest = promises_digest(&self.records);
         for lost in self.to_upload().lost {
             let is_uploaded = |disk: &Disk| disk.drained || disk.repair.uploaded.lost.contains(&lost);
             let current = self.current();

@@ -4,8 +4,8 @@
 //! its disk as drained.
 
 use crate::member::{
-    Membership, PEERS_PER_ROUND, buckets::bucket::Shared, peers::heartbeat::Admission, records::disks::Disk, sample,
-    sources::file,
+    Membership, PEERS_PER_ROUND, buckets::bucket::Shared, groups::keeper::Keeper, peers::heartbeat::Admission,
+    records::disks::Disk, sample, sources::file,
 };
 use crate::settings::RingSettings;
 use cluster::member::State;
@@ -38,7 +38,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
             let at_start = node.newest_sample().await;
             tokio::join!(
                 node.confine_tenants(),
-                node.report(has_bucket, at_start),
+                node.report(has_bucket, at_start, Keeper::new(&node, sync_interval)),
                 node.hand_over_when_out(sync_interval)
             )
         };
@@ -59,7 +59,7 @@ impl Membership {
     /// Publishes this disk's record and gossips with a few peers every [`INTERVAL`], or with all peers when this node's
     /// membership or ring file changes. `at_start` is the time of the newest sample that the disk held when the process
     /// started.
-    async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>) {
+    async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>, mut keeper: Keeper) {
         let brought = at_start.filter(|_| self.standing.is_new);
         let mut changes = self.changes();
         let (mut announced, mut last_state, mut save_failed) = (None, (0, false), false);
@@ -74,6 +74,7 @@ impl Membership {
                     .ingester
                     .uploaded_until()
                     .filter(|_| has_bucket && self.shares_bucket());
+                let group_promise = keeper.review(self, oldest).await;
                 let repair = self.repair.progress.lock().clone();
                 let uploaded_thin = *self.repair.uploaded_thin.lock();
                 let disk = Disk {
@@ -91,9 +92,13 @@ impl Membership {
                     uploaded_thin,
                     grouping: self.grouping_to_publish(),
                     promise: self.promise().filter(|_| has_bucket),
+                    groups: self.groups_to_publish(group_promise),
                     ..Disk::default()
                 };
                 self.gossip.publish(disk).await;
+                if keeper.withdraw(self).await {
+                    continue;
+                }
             }
             let part = Some((member, self.file.hash()));
             let limit = if announced == part { PEERS_PER_ROUND } else { usize::MAX };
@@ -116,7 +121,11 @@ impl Membership {
                 }
                 self.notify_change();
             }
-            tokio::select! { () = self.env.clock.sleep(INTERVAL) => {}, _ = changes.changed() => {} }
+            tokio::select! {
+                () = self.env.clock.sleep(INTERVAL) => {}
+                _ = changes.changed() => {}
+                () = self.promise_challenged() => {}
+            }
         }
     }
 

@@ -25,7 +25,8 @@ impl Membership {
                 .filter(|new| self.settled_after(new).is_none())
             {
                 // A ring file has no epoch, so it may have changed during a restart.
-                let layout = (!self.from_file).then(|| (placement.epoch(), self.grouping().0));
+                let layout =
+                    (!self.from_file).then(|| (placement.epoch() ^ placement.groups_version(), self.grouping().0));
                 let saved = self.heartbeats.state.lock().saved.settled;
                 let after = match saved.filter(|(saved, _)| Some(*saved) == layout) {
                     Some((_, after)) => after,

@@ -45,7 +45,7 @@ impl HistogramTenants {
     }
 }
 
-fn step_at(since: Timestamp, now: Timestamp) -> u8 {
+pub(crate) fn step_at(since: Timestamp, now: Timestamp) -> u8 {
     (now.saturating_sub(since) / STEP_MS).clamp(0, GROUPING_STEPS.into()) as u8
 }
 
@@ -55,8 +55,12 @@ impl Membership {
         Grouping { since, replica_labels }
     }
 
+    pub(crate) fn is_founding(&self) -> bool {
+        self.standing.is_new && self.id().is_some() && self.founder() == self.id()
+    }
+
     fn known_grouping(&self) -> Option<Grouping> {
-        let is_founding = self.standing.is_new && self.id().is_some() && self.founder() == self.id();
+        let is_founding = self.is_founding();
         let disks = self.gossip.disks.read();
         let published = disks.records.values().filter_map(|disk| disk.grouping.as_ref()).min();
         published
@@ -66,17 +70,19 @@ impl Membership {
 
     /// Returns the known grouping, or a new one once all members can group series.
     pub(crate) fn grouping_to_publish(&self) -> Option<Grouping> {
-        // While every member has every series, nothing moves. The founder's grouping still comes first.
+        (self.known_grouping()).or_else(|| Some(self.own_grouping(self.changeover_start(Capability::Grouping)?)))
+    }
+
+    /// Returns the starting time of a changeover to another placement, if all members have its `capability`.
+    pub(crate) fn changeover_start(&self, capability: Capability) -> Option<Timestamp> {
+        // While every member has every series, nothing moves. The founder's time still comes first.
         let (copies, nodes) = self.copies_and_nodes();
         let since = if nodes <= copies {
             Timestamp::MIN + 1
         } else {
             self.env.clock.now()
         };
-        (self.known_grouping()).or_else(|| {
-            self.all_members_have(Capability::Grouping)
-                .then(|| self.own_grouping(since))
-        })
+        self.all_members_have(capability).then_some(since)
     }
 
     /// Returns the current step and the replica labels.

@@ -82,7 +82,7 @@ pub(crate) struct Confinement {
     fence: watch::Sender<Arc<Fence>>,
     promise: Mutex<Option<Promise>>,
     serves_whole_bucket: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl Confinement {

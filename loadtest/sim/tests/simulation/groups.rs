@@ -1,0 +1,127 @@
+//! Drills for replica groups. One member of every group may fail, and a query is never short after exactly those members
+//! have failed that acknowledged a write outside today's groups.
+
+use crate::{
+    cluster::Cluster,
+    drill::{NOTICE, check_availability},
+    machine::{Crash, Machine, grpc_address},
+    operator::Operator,
+    workload::{Query, Tenant},
+    world,
+};
+use anyhow::{Context as _, Result, ensure};
+use node::Role;
+use serde_json::json;
+use std::{rc::Rc, time::Duration};
+
+/// Time after which a query of recent data reads nothing from before the members' promises.
+const SETTLED: Duration = Duration::from_secs(18);
+
+/// The ring's groups.
+type Groups = Vec<Vec<Rc<Machine>>>;
+
+pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<()> {
+    let cluster = operator.cluster;
+    operator.wait_for_members().await;
+    tokio::time::sleep(SETTLED).await;
+    let even = groups(operator).await;
+    let failed = one_of_each(&even);
+    ensure!(
+        failed.iter().any(|one| one.zone != failed[0].zone),
+        "all are in one zone"
+    );
+    world::trace("one_of_each_group_failed", failed.len());
+    let survivors = fail(cluster, &failed).await;
+    (check_availability(tenant, &survivors).await).context("one member of each group is down")?;
+    recover(cluster, &failed).await;
+
+    let acknowledging = if world::percent(50) {
+        // No group has a quorum.
+        write_to(cluster, tenant, &failed).await?;
+        failed
+    } else {
+        let (member, weigh) = (&failed[0], async |member: &Machine, weight: u32| {
+            let body = json!({"member": grpc_address(member.ip), "weight": weight});
+            operator.until("weight", body, |_| true).await;
+            world::sleep_ms(3000..3001).await;
+        });
+        // The heavier member joins the groups of the others in its zone, for a while.
+        weigh(member, 1000).await;
+        let foreign =
+            (even.iter().filter(|group| !has(group, member)).flatten()).find(|other| other.zone != member.zone);
+        let pair = vec![member.clone(), foreign.context("the ring has one group")?.clone()];
+        write_to(cluster, tenant, &pair).await?;
+        weigh(member, 100).await;
+        pair
+    };
+    world::trace("acknowledging_members_failed", acknowledging.len());
+    for machine in fail(cluster, &acknowledging).await {
+        tenant.query(&machine, Query::Samples).await?;
+    }
+    recover(cluster, &acknowledging).await;
+    Ok(())
+}
+
+fn has(machines: &[Rc<Machine>], machine: &Machine) -> bool {
+    machines.iter().any(|other| other.ip == machine.ip)
+}
+
+async fn groups(operator: &Operator<'_>) -> Groups {
+    let ring = operator.until("", json!({}), |_| true).await;
+    let members = |group: &serde_json::Value| {
+        let is_member = |machine: &&Rc<Machine>| {
+            (group["members"].as_array()).is_some_and(|all| all.contains(&json!(grpc_address(machine.ip))))
+        };
+        Vec::from_iter(operator.cluster.receivers.iter().filter(is_member).cloned())
+    };
+    Vec::from_iter(ring["groups"].as_array().into_iter().flatten().map(members))
+}
+
+/// Returns a member of each group, or of nearly each if they overlap, in as many zones as possible. No two share a group.
+fn one_of_each(groups: &Groups) -> Vec<Rc<Machine>> {
+    let mut chosen: Vec<Rc<Machine>> = Vec::new();
+    for group in groups {
+        let is_apart = |machine: &&Rc<Machine>| {
+            let mut own = groups.iter().filter(|group| has(group, machine));
+            own.all(|group| chosen.iter().all(|other| !has(group, other)))
+        };
+        let in_zone = |machine: &&Rc<Machine>| chosen.iter().filter(|other| other.zone == machine.zone).count();
+        let memberships = |machine: &&Rc<Machine>| groups.iter().filter(|group| has(group, machine)).count();
+        let next = (group.iter().filter(is_apart)).min_by_key(|machine| (in_zone(machine), memberships(machine)));
+        chosen.extend(next.cloned());
+    }
+    chosen
+}
+
+/// Kills the `machines`, and returns the readers that remain.
+async fn fail(cluster: &Cluster, machines: &[Rc<Machine>]) -> Vec<Rc<Machine>> {
+    machines.iter().for_each(|machine| cluster.crash(machine, Crash::Kill));
+    tokio::time::sleep(NOTICE).await;
+    let mut readers = cluster.with_role(&[Role::Receive, Role::Query]);
+    readers.retain(|machine| !has(machines, machine));
+    // The last one is the querier.
+    readers.split_off(readers.len().saturating_sub(6))
+}
+
+async fn recover(cluster: &Cluster, machines: &[Rc<Machine>]) {
+    machines.iter().for_each(|machine| cluster.start(machine));
+    tokio::time::sleep(NOTICE).await;
+}
+
+/// Has writes acknowledged while only the members `up` run.
+async fn write_to(cluster: &Cluster, tenant: &Tenant<'_>, up: &[Rc<Machine>]) -> Result<()> {
+    let others = Vec::from_iter(cluster.receivers.iter().filter(|machine| !has(up, machine)).cloned());
+    fail(cluster, &others).await;
+    let acknowledged = world::count("write_acknowledged");
+    for _ in 0..5 {
+        if world::count("write_acknowledged") == acknowledged {
+            tenant.write().await?;
+        }
+    }
+    ensure!(
+        world::count("write_acknowledged") > acknowledged,
+        "two zones accept no write"
+    );
+    recover(cluster, &others).await;
+    Ok(())
+}

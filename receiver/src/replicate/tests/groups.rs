@@ -1,0 +1,84 @@
+//! Tests writes to replica groups.
+
+use super::*;
+use crate::ring::{groups::GroupTable, series_hash::GROUPING_STEPS};
+
+/// Makes the cluster a ring with groups whose members are in `zones`, and returns the nodes of each group.
+fn follow_groups(cluster: &Cluster, zones: &str) -> Vec<Vec<usize>> {
+    let member =
+        |(id, zone)| serde_json::json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "zone": zone});
+    let members = Vec::from_iter((1..).zip(zones.chars()).map(member));
+    let document = serde_json::json!({"epoch": 2, "replication_factor": 3, "members": members});
+    let ring = Ring::new(Document::from_json(document.to_string().as_bytes()).unwrap());
+    let placement = Arc::new(Placement::Document(
+        ring.with_groups(&GroupTable::default(), GROUPING_STEPS),
+    ));
+    cluster.replicator.follow(placement.clone(), Some(0));
+    let groups = placement.group_table().unwrap().0.groups();
+    Vec::from_iter(groups.map(|(group, _)| Vec::from_iter(group.iter().map(|id| id.get() as usize - 1))))
+}
+
+impl Cluster {
+    fn node(&self, index: usize) -> &Node {
+        index.checked_sub(1).map_or(&self.local, |index| &self.remote[index])
+    }
+
+    fn has_mixed_groups(&self) -> bool {
+        self.remote.iter().any(|node| node.tokens.read().contains(&0))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_is_within_one_group_whichever_two_members_fail_and_however() {
+    let faults: [fn(&Node) -> &AtomicBool; 3] = [|node| &node.up, |node| &node.panics, |node| &node.hangs];
+    for zones in ["aaaa", "aaaaa", "abcabc", "abcabca", "aaaaaa"] {
+        let pairs = (1..zones.len()).flat_map(|one| (1..one).map(move |other| [one, other]));
+        for (failed, fault) in pairs.flat_map(|pair| faults.map(|fault| (pair, fault))) {
+            let cluster = cluster(zones.len(), 3);
+            let groups = follow_groups(&cluster, zones);
+            (failed.iter()).for_each(|node| _ = fault(cluster.node(*node)).fetch_not(Ordering::Relaxed));
+            cluster.world.instant_sleep_ms.store(PATIENCE_MS, Ordering::Relaxed);
+            for series in 0..12 {
+                let count = |node: usize| cluster.node(node).replica.sample_count();
+                let before = Vec::from_iter((0..zones.len()).map(count));
+                cluster
+                    .push(&batch([SeriesId::New(labels(series))], NOW))
+                    .await
+                    .unwrap();
+                let holders = |group: &Vec<usize>| group.iter().filter(|node| count(**node) > before[**node]).count();
+                assert!(
+                    groups.iter().any(|group| holders(group) >= 2),
+                    "{zones} without {failed:?}"
+                );
+            }
+            assert!(!cluster.has_mixed_groups(), "{zones} without {failed:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_different_groups_form_a_quorum_only_if_no_group_has_one_and_are_told_so() {
+    let cluster = cluster(6, 3);
+    let groups = follow_groups(&cluster, "aaaaaa");
+    for group in &groups {
+        group[1..]
+            .iter()
+            .for_each(|node| cluster.node(*node).up.store(false, Ordering::Relaxed));
+    }
+    cluster.register(20).await;
+    assert!(cluster.copies() == 40 && cluster.has_mixed_groups());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_group_gives_all_copies_once_a_member_is_gone() {
+    let cluster = cluster(6, 3);
+    follow_groups(&cluster, "abcabc");
+    cluster.node(1).up.store(false, Ordering::Relaxed);
+    cluster.register(40).await;
+    let before = cluster.copies();
+    assert!((81..120).contains(&before), "{before}");
+    cluster.world.seconds.store(600, Ordering::Relaxed);
+    cluster.push(&new_series(40, NOW + 1)).await.unwrap();
+    cluster.settled(before + 120);
+    assert!(!cluster.has_mixed_groups());
+}

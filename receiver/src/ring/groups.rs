@@ -1,0 +1,208 @@
+//! Placement by replica groups: the hash ring maps a series to a fixed group of members, which are all its owners.
+//!
+//! A [`GroupTable`] is derived from the previous one, so that a change of the ring moves few series. Nodes need not agree
+//! on it: each push names the [partners](Partners) that its sender assumes for the recipient.
+
+mod shares;
+mod arcs;
+
+use super::{
+    circle::Circle,
+    owners::{Node, NodeIndex, Owners},
+    series_hash::GROUPING_STEPS,
+};
+use arcs::SLICES;
+use cluster::{document::Document, member::MemberId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Which group stores each part of the hash ring.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GroupTable {
+    /// A hash of the members, zones, weights and replication factor for which the table was made.
+    layout: u64,
+    groups: Vec<Vec<MemberId>>,
+    arcs: Vec<arcs::Arc>,
+}
+
+fn hash_of(value: &impl Serialize) -> u64 {
+    xxh3_64(&serde_json::to_vec(value).expect("the value has no map"))
+}
+
+fn layout_of(document: &Document) -> u64 {
+    let members = Vec::from_iter(document.active().map(|member| (member.id, &member.zone, member.weight)));
+    hash_of(&(members, document.replication_factor))
+}
+
+fn group_size(document: &Document) -> usize {
+    document.active().count().min(document.replication_factor as usize)
+}
+
+/// Returns a hash of which tenants have a shard. Those are not placed by groups.
+pub fn sharding_of(document: &Document) -> u64 {
+    let overrides = document.tenants.iter();
+    let overrides = overrides.filter_map(|(tenant, limits)| Some((tenant, limits.shard_size? > 0)));
+    hash_of(&(document.limits.shard_size > Some(0), Vec::from_iter(overrides)))
+}
+
+impl GroupTable {
+    /// Whether the table is valid for the ring as `document` describes it.
+    pub fn fits(&self, document: &Document) -> bool {
+        let (size, active) = (
+            group_size(document),
+            BTreeSet::from_iter(document.active().map(|one| one.id)),
+        );
+        let is_valid = |group: &Vec<MemberId>| {
+            group.len() == size && group.is_sorted_by(|a, b| a < b) && group.iter().all(|id| active.contains(id))
+        };
+        self.layout == layout_of(document) && self.covers_ring() && self.groups.iter().all(is_valid)
+    }
+
+    fn covers_ring(&self) -> bool {
+        self.arcs.iter().map(|(len, _)| u64::from(*len)).sum::<u64>() == u64::from(SLICES)
+            && self
+                .arcs
+                .iter()
+                .all(|(len, group)| *len > 0 && *group < self.groups.len())
+            && self.groups.len() <= usize::from(NodeIndex::MAX)
+    }
+
+    /// Returns each group's members, and its share of the series.
+    pub fn groups(&self) -> impl Iterator<Item = (&[MemberId], f64)> {
+        let mut slices = vec![0; self.groups.len()];
+        self.arcs.iter().for_each(|(len, group)| slices[*group] += len);
+        (self.groups.iter().zip(slices)).map(|(group, slices)| (&group[..], f64::from(slices) / f64::from(SLICES)))
+    }
+
+    /// Returns the table for `document` that differs least from this one. The ring must have an active member.
+    fn adapted(&self, document: &Document) -> Self {
+        if self.fits(document) {
+            return self.clone();
+        }
+        let ids = Vec::from_iter(document.active().map(|member| member.id));
+        let zones = Vec::from_iter(BTreeSet::from_iter(document.active().map(|member| &member.zone)));
+        let members = Vec::from_iter(document.active().map(|member| shares::Member {
+            zone: zones.partition_point(|zone| **zone < member.zone),
+            weight: member.weight,
+        }));
+        let blank = Self {
+            layout: 0,
+            groups: vec![Vec::new()],
+            arcs: vec![(SLICES, 0)],
+        };
+        let before = if self.covers_ring() { self } else { &blank };
+        let remaining = |group: &[MemberId]| Vec::from_iter(group.iter().filter_map(|id| ids.binary_search(id).ok()));
+        let mut by_share = Vec::from_iter(before.groups());
+        by_share.sort_by(|a, b| b.1.total_cmp(&a.1));
+        let preferred = Vec::from_iter(by_share.into_iter().map(|(group, _)| remaining(group)));
+        let groups = shares::choose(&members, group_size(document), &preferred);
+        let former = Vec::from_iter(before.groups.iter().map(|group| remaining(group)));
+        let mut arcs = arcs::assign(&groups, &former, &before.arcs);
+        // A group whose share is less than a slice has no arc.
+        let used = Vec::from_iter(BTreeSet::from_iter(arcs.iter().map(|(_, group)| *group)));
+        (arcs.iter_mut()).for_each(|(_, group)| *group = used.partition_point(|other| other < group));
+        let named = |group: usize| Vec::from_iter(groups[group].0.iter().map(|member| ids[*member]));
+        Self {
+            layout: layout_of(document),
+            groups: used.into_iter().map(named).collect(),
+            arcs,
+        }
+    }
+}
+
+/// The members that share a group with one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Partners {
+    /// Those members, and the one itself.
+    pub members: BTreeSet<MemberId>,
+    /// The [tenants](sharding_of) to whose series this does not apply.
+    pub sharding: u64,
+    /// A hash of both, which is the [fencing token](model::push::Push::push_fenced) of pushes to the member. Never 0.
+    pub token: u64,
+}
+
+/// The lookup tables of a [`GroupTable`].
+#[derive(Debug, Clone)]
+pub(super) struct Groups {
+    pub(super) table: GroupTable,
+    /// How many of [`GROUPING_STEPS`] equal parts of the series are placed by groups.
+    pub(super) step: u8,
+    /// The end of each arc, with its group.
+    circle: Circle,
+    members: Vec<Owners>,
+    /// By node. Empty while some series are not placed by groups.
+    pub(super) partners: BTreeMap<NodeIndex, Partners>,
+}
+
+impl Groups {
+    /// Adapts `table` to `document`, whose active members are the `nodes`.
+    pub(super) fn new(table: &GroupTable, step: u8, document: &Document, nodes: &[Node]) -> Self {
+        let (table, sharding) = (table.adapted(document), sharding_of(document));
+        let index = |id: &MemberId| nodes.partition_point(|node| node.id < Some(*id)) as NodeIndex;
+        let mut end = 0_u64;
+        let tokens = table.arcs.iter().map(|(len, group)| {
+            end = end.wrapping_add(u64::from(*len).wrapping_mul(u64::MAX / u64::from(SLICES) + 1));
+            (end.wrapping_sub(1), *group as NodeIndex)
+        });
+        let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
+        for group in table.groups.iter().filter(|_| step >= GROUPING_STEPS) {
+            group
+                .iter()
+                .for_each(|id| sets.entry(index(id)).or_default().extend(group));
+        }
+        let partners = |members: BTreeSet<MemberId>| Partners {
+            token: hash_of(&(&members, sharding, document.replication_factor)).max(1),
+            members,
+            sharding,
+        };
+        Self {
+            circle: Circle::new(tokens),
+            members: Vec::from_iter(
+                (table.groups.iter()).map(|group| Owners::new(&Vec::from_iter(group.iter().map(index)))),
+            ),
+            partners: sets
+                .into_iter()
+                .map(|(node, members)| (node, partners(members)))
+                .collect(),
+            table,
+            step,
+        }
+    }
+
+    /// Returns a hash that changes with the placement.
+    pub(super) fn version(&self) -> u64 {
+        hash_of(&(&self.table, self.step))
+    }
+
+    /// Whether the series with this hash has changed over. The hash's high bits choose the group, and its lowest byte
+    /// the steps of this changeover and of the grouping of histograms.
+    #[inline]
+    pub(super) fn places(&self, hash: u64) -> bool {
+        hash as u8 / GROUPING_STEPS < self.step
+    }
+
+    #[inline]
+    fn group_of(&self, hash: u64) -> usize {
+        self.circle.node(self.circle.find(hash)).into()
+    }
+
+    /// Returns the members of a series' group. Each is the first for an equal part of the group's series.
+    #[inline]
+    pub(super) fn owners(&self, hash: u64) -> Owners {
+        let mut owners = self.members[self.group_of(hash)];
+        owners.swap_first((usize::from((hash >> 8) as u8) * owners.len()) >> 8);
+        owners
+    }
+
+    /// Returns the other groups, in the order in which they take a series. Those of one group spread over all others.
+    pub(super) fn others(&self, hash: u64) -> impl Iterator<Item = Owners> + Clone {
+        let (own, count) = (self.group_of(hash), self.members.len() - 1);
+        let first = (hash >> 16) as u16 as usize;
+        (0..count).map(move |turn| self.members[(own + 1 + (first + turn) % count) % (count + 1)])
+    }
+}
+
+#[cfg(test)]
+mod tests;
