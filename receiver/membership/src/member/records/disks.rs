@@ -5,7 +5,10 @@
 //! A missing disk is *repaired*, and no longer counts, once all members have uploaded what they held when it went missing.
 
 use super::disk_history::History;
-use cluster::document::{Document, UnderReplication};
+use cluster::{
+    document::{Document, UnderReplication},
+    member::MemberId,
+};
 use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp},
@@ -189,6 +192,9 @@ pub(crate) struct Progress {
 pub(crate) struct MissedScope {
     /// The [keys](Self::key) of the tenants whose writes it could not deliver to every owner.
     pub(crate) tenants: BTreeSet<u32>,
+    /// The members that those writes did not reach; `None` if they may be any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) members: Option<BTreeSet<MemberId>>,
     /// The ring's epoch when it shut down. It then missed the writes of its shards, which routers do not report.
     pub(crate) stopped_at_epoch: Option<u64>,
 }
@@ -200,8 +206,13 @@ impl MissedScope {
         xxh3_64(tenant.as_str().as_bytes()) as u32
     }
 
-    /// Adds `tenants`. Returns `None` if there are too many to list.
-    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>) -> Option<Self> {
+    /// Adds writes of `tenants` that did not reach `members`. Returns `None` if there are too many tenants to list.
+    pub(crate) fn with(mut self, tenants: &BTreeSet<Tenant>, members: Option<BTreeSet<MemberId>>) -> Option<Self> {
+        if self.tenants.is_empty() {
+            self.members = members;
+        } else if !tenants.is_empty() {
+            self.members = self.members.zip(members).map(|(known, new)| &known | &new);
+        }
         self.tenants.extend(tenants.iter().map(Self::key));
         (self.tenants.len() <= Self::TENANTS_MAX && !tenants.iter().any(Tenant::is_all)).then_some(self)
     }
@@ -509,10 +520,7 @@ impl Disks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::{
-        document::{Command, Newcomer},
-        member::MemberId,
-    };
+    use cluster::document::{Command, Newcomer};
     use proptest::prelude::*;
 
     fn disk(member: &str, oldest: Timestamp, quorum: usize) -> Disk {

@@ -76,7 +76,7 @@ impl Membership {
         });
         self.handlers.serve(self, async |node, RouterReport(ids)| {
             let tenant = |id: &String| Tenant::new(id).unwrap_or_else(|_| Tenant::all());
-            node.report_missed(ids.iter().map(tenant).collect());
+            node.report_missed(ids.iter().map(tenant).collect(), None);
             Ok(())
         });
     }

@@ -17,7 +17,7 @@ use crate::member::{
     records::disks::{MissedScope, Progress},
 };
 use crate::settings::RingSettings;
-use cluster::document::UnderReplication;
+use cluster::{document::UnderReplication, member::MemberId};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use model::{env::within, tenant::Tenant, time::Timestamp};
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
@@ -121,9 +121,10 @@ impl Membership {
     /// Passes on the copies that this node could not deliver, and returns what the machine must know.
     fn observe(&self, signs: &mut Signs) -> Vec<Event> {
         let missed = self.replicator.take_missed_writes();
+        let members = self.members_at(&missed.owners);
         self.repair.notices.add(missed.owners);
         if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
-            self.report_missed(missed.tenants);
+            self.report_missed(missed.tenants, members);
         }
         let is_whole = self.unrepaired(None).is_empty();
         self.repair.under_replicated.set((!is_whole).into());
@@ -162,12 +163,21 @@ impl Membership {
             && (self.gossip.disks.read().records.values()).any(|disk| disk.oldest > Timestamp::MIN)
     }
 
-    /// Reports that writes of `tenants` lack a copy. A router has no disk record, so it reports through a member.
-    pub(super) fn report_missed(&self, tenants: BTreeSet<Tenant>) {
+    /// Returns the members at the `addresses`, unless one is unknown.
+    fn members_at(&self, addresses: &BTreeSet<String>) -> Option<BTreeSet<MemberId>> {
+        let document = self.document()?;
+        addresses
+            .iter()
+            .map(|address| Some(document.find(address)?.id))
+            .collect()
+    }
+
+    /// Reports that writes of `tenants` lack a copy on `members`. A router has no disk record, so it reports through a member.
+    pub(super) fn report_missed(&self, tenants: BTreeSet<Tenant>, members: Option<BTreeSet<MemberId>>) {
         if self.is_out() {
             self.repair.notices.relay(tenants);
         } else {
-            self.publish_report(self.open_scope().and_then(|scope| scope.with(&tenants)));
+            self.publish_report(self.open_scope().and_then(|scope| scope.with(&tenants, members)));
         }
     }
 
@@ -198,7 +208,8 @@ impl Membership {
             }
             // A ring file has no epoch by which the next start could tell whether it has changed.
             let scope = self.open_scope().filter(|_| self.group.is_some());
-            let mut scope = scope.and_then(|scope| scope.with(&self.replicator.take_missed_writes().tenants));
+            let missed = self.replicator.take_missed_writes();
+            let mut scope = scope.and_then(|scope| scope.with(&missed.tenants, self.members_at(&missed.owners)));
             if let Some(scope) = &mut scope {
                 scope.stopped_at_epoch.get_or_insert(epoch);
             }
