@@ -147,7 +147,7 @@ const RING: &[OtherCall] = &[
     OtherCall {
         path: "/api/v1/cluster/ring",
         tag: "ring",
-        about: "The ring: its epoch, replication factor and members.",
+        about: "The ring: its epoch, replication factor, members and replica groups.",
         answers: &[("200", "The ring.", JSON)],
         ..GET
     },

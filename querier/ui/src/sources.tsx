@@ -22,17 +22,15 @@ function Members({ ring, nodes }: { ring: Ring; nodes: NodeStatus[] }) {
     nodes.find(({ node }) => node === (address === own ? (ring.node ?? nodes[0]?.node) : address));
   const total = ring.members.reduce((sum, member) => sum + (status(member.address)?.series ?? 0), 0);
   const zones = new Set(ring.members.map((member) => member.zone).filter(Boolean));
-  const groups = (ring.groups?.length ?? 0) > 1 ? (ring.groups ?? []) : [];
-  const groupsOf = (address: string) =>
-    groups.flatMap((group, index) => (group.members.includes(address) ? [index + 1] : [])).join(", ");
+  const groups = ring.group_shares?.length ?? 0;
   const moved = Math.round(100 * (ring.groups_changeover ?? 1));
   return (
     <>
       <p class="muted">
         Replication factor {ring.replication_factor}, {plural(ring.members.filter((m) => !isGone(m)).length, "member")}
         {zones.size > 0 && ` in ${plural(zones.size, "zone")}`}
-        {groups.length > 0 && `, ${groups.length} replica groups`}.
-        {groups.length > 0 && moved < 100 && ` ${moved}% of the series have moved to their groups.`}
+        {groups > 1 && `, ${groups} replica groups`}.
+        {groups > 1 && moved < 100 && ` ${moved}% of the series have moved to their groups.`}
       </p>
       {ring.incomplete && <Notice tone="bad">Disks are missing, and acknowledged samples may be lost.</Notice>}
       {ring.under_replicated.length > 0 && (
@@ -61,7 +59,7 @@ function Members({ ring, nodes }: { ring: Ring; nodes: NodeStatus[] }) {
             ),
           },
           { title: "Zone", cell: (member) => member.zone || "–" },
-          { title: "Groups", cell: (member) => (!isGone(member) && groupsOf(member.address)) || "–" },
+          { title: "Groups", cell: (member) => member.groups?.join(", ") || "–" },
           { title: "Version", cell: (member) => status(member.address)?.version ?? "–" },
           { title: "Weight", numeric: true, cell: (member) => member.weight ?? "–" },
           {

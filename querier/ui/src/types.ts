@@ -64,7 +64,8 @@ export interface Ring {
   node?: string;
   this: number | string;
   leader?: number | null;
-  groups?: { members: string[]; share: number }[];
+  /** The fraction of the series that each replica group stores. */
+  group_shares?: number[];
   /** The fraction of the series that are placed by those groups. */
   groups_changeover?: number;
   members: {
@@ -73,6 +74,7 @@ export interface Ring {
     zone?: string;
     state: string;
     weight?: number;
+    groups?: number[];
     reachable: boolean;
   }[];
 }

@@ -242,3 +242,42 @@ fn query_makes_one_call_to_each_member_for_all_selectors_and_versions() -> Resul
     }
     Ok(())
 }
+
+#[test]
+fn one_member_of_each_replica_group_may_fail_but_not_two_of_one() -> Result<()> {
+    let mut cluster = Cluster::start(6, 3)?;
+    // Samples from before all members have agreed on the groups do not count.
+    eventually(|| {
+        let file = |node: &Node| std::fs::read_to_string(node.launch.data.join("ring-lineage.json"));
+        let partners = |node: &usize| {
+            let saved: serde_json::Value = serde_json::from_str(&file(&cluster.nodes[*node])?)?;
+            anyhow::Ok(saved["group_promise"]["partners"]["members"].as_array().map(Vec::len))
+        };
+        ensure!((0..6).all(|node| partners(&node).is_ok_and(|count| count == Some(3))));
+        Ok(())
+    })?;
+    let shown = cluster.nodes[0].tools_ring(&["show"])?;
+    let groups = ["  1", "  2"].map(|group| {
+        let is_member = |node: &usize| {
+            let address = format!(" {} ", cluster.nodes[*node].grpc);
+            shown.lines().any(|row| row.contains(&address) && row.ends_with(group))
+        };
+        Vec::from_iter((0..6).filter(is_member))
+    });
+    assert_eq!(groups.each_ref().map(Vec::len), [3, 3], "{shown}");
+    let reader = groups[0][0];
+    let count =
+        |cluster: &Cluster, metric: &str| value(&cluster.nodes[reader].launch, "a", &format!("count({metric})"));
+    write(&cluster.nodes[reader], "first", "")?;
+    groups.iter().try_for_each(|group| cluster.kill(group[1]))?;
+    write(&cluster.nodes[reader], "second", "")?;
+    for metric in ["first", "second"] {
+        assert_eq!(eventually(|| count(&cluster, metric))?, 100.0);
+    }
+
+    cluster.kill(groups[1][2])?;
+    write(&cluster.nodes[reader], "third", "")?;
+    let refusal = count(&cluster, "first").unwrap_err().to_string();
+    assert!(refusal.contains("incomplete"), "{refusal}");
+    Ok(())
+}

@@ -25,11 +25,9 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
     operator.wait_for_members().await;
     tokio::time::sleep(SETTLED).await;
     let even = groups(operator).await;
-    let failed = one_of_each(&even);
-    ensure!(
-        failed.iter().any(|one| one.zone != failed[0].zone),
-        "all are in one zone"
-    );
+    let mut choices = cluster.receivers.iter().map(|first| one_of_each(&even, first));
+    let failed = choices.find(|failed| failed.iter().any(|one| one.zone != failed[0].zone));
+    let failed = failed.context("all members of different zones share a group")?;
     world::trace("one_of_each_group_failed", failed.len());
     let survivors = fail(cluster, &failed).await;
     (check_availability(tenant, &survivors).await).context("one member of each group is down")?;
@@ -68,26 +66,33 @@ fn has(machines: &[Rc<Machine>], machine: &Machine) -> bool {
 
 async fn groups(operator: &Operator<'_>) -> Groups {
     let ring = operator.until("", json!({}), |_| true).await;
-    let members = |group: &serde_json::Value| {
+    let members = ring["members"].as_array().cloned().unwrap_or_default();
+    let group = |number: usize| {
         let is_member = |machine: &&Rc<Machine>| {
-            (group["members"].as_array()).is_some_and(|all| all.contains(&json!(grpc_address(machine.ip))))
+            let mut own = members
+                .iter()
+                .filter(|member| member["address"] == json!(grpc_address(machine.ip)));
+            own.any(|member| {
+                member["groups"]
+                    .as_array()
+                    .is_some_and(|groups| groups.contains(&json!(number)))
+            })
         };
         Vec::from_iter(operator.cluster.receivers.iter().filter(is_member).cloned())
     };
-    Vec::from_iter(ring["groups"].as_array().into_iter().flatten().map(members))
+    Vec::from_iter((1..=ring["group_shares"].as_array().map_or(0, Vec::len)).map(group))
 }
 
 /// Returns a member of each group, or of nearly each if they overlap, in as many zones as possible. No two share a group.
-fn one_of_each(groups: &Groups) -> Vec<Rc<Machine>> {
-    let mut chosen: Vec<Rc<Machine>> = Vec::new();
+fn one_of_each(groups: &Groups, first: &Rc<Machine>) -> Vec<Rc<Machine>> {
+    let mut chosen = vec![first.clone()];
     for group in groups {
         let is_apart = |machine: &&Rc<Machine>| {
             let mut own = groups.iter().filter(|group| has(group, machine));
             own.all(|group| chosen.iter().all(|other| !has(group, other)))
         };
         let in_zone = |machine: &&Rc<Machine>| chosen.iter().filter(|other| other.zone == machine.zone).count();
-        let memberships = |machine: &&Rc<Machine>| groups.iter().filter(|group| has(group, machine)).count();
-        let next = (group.iter().filter(is_apart)).min_by_key(|machine| (in_zone(machine), memberships(machine)));
+        let next = (group.iter().filter(is_apart)).min_by_key(in_zone);
         chosen.extend(next.cloned());
     }
     chosen

@@ -113,9 +113,14 @@ async fn shown_members(membership: &Membership) -> Value {
         .as_deref()
         .and_then(Placement::group_table)
     {
-        let address = |id: &MemberId| document.member(*id).map(|member| &member.address);
-        let group = |(members, share): (&[MemberId], f64)| json!({"members": Vec::from_iter(members.iter().filter_map(address)), "share": share});
-        shown["groups"] = table.groups().map(group).collect();
+        let members = shown["members"].as_array_mut().into_iter().flatten();
+        for (shown, member) in members.zip(&document.members) {
+            let own = (1..)
+                .zip(table.groups())
+                .filter(|(_, (ids, _))| ids.contains(&member.id));
+            shown["groups"] = own.map(|(number, _): (u32, _)| number).collect();
+        }
+        shown["group_shares"] = table.groups().map(|(_, share)| share).collect();
         shown["groups_changeover"] = (f64::from(step) / f64::from(GROUPING_STEPS)).into();
     }
     shown["source"] = "consensus".into();
@@ -171,9 +176,22 @@ pub fn text(shown: &Value) -> String {
         plain(&shown["leader"]),
         plain(&shown["source"])
     );
-    let mut rows = vec![["MEMBER", "ADDRESS", "ZONE", "STATE", "WEIGHT", "VOTES", "REACHABLE"].map(str::to_owned)];
+    let mut rows = vec![
+        [
+            "MEMBER",
+            "ADDRESS",
+            "ZONE",
+            "STATE",
+            "WEIGHT",
+            "VOTES",
+            "REACHABLE",
+            "GROUPS",
+        ]
+        .map(str::to_owned),
+    ];
     for member in shown["members"].as_array().into_iter().flatten() {
         let this = if member["id"] == shown["this"] { " (this)" } else { "" };
+        let groups = Vec::from_iter(member["groups"].as_array().into_iter().flatten().map(plain));
         rows.push([
             format!("{}{this}", plain(&member["id"])),
             plain(&member["address"]),
@@ -182,6 +200,11 @@ pub fn text(shown: &Value) -> String {
             plain(&member["weight"]),
             plain(&member["voter"]),
             plain(&member["reachable"]),
+            if groups.is_empty() {
+                "-".to_owned()
+            } else {
+                groups.join(",")
+            },
         ]);
     }
     if let (Some(until), Some(spare)) = (shown["thin"]["until_ms"].as_i64(), shown["thin"]["spare"].as_u64()) {
@@ -206,8 +229,15 @@ pub fn text(shown: &Value) -> String {
     {
         let _ = writeln!(text, "warning: {warning}\n");
     }
+    if let Some(moved) = shown["groups_changeover"].as_f64().filter(|moved| *moved < 1.0) {
+        let _ = writeln!(
+            text,
+            "{:.0}% of the series have moved to their replica groups\n",
+            100.0 * moved
+        );
+    }
     text += &missing_disks(shown);
-    let widths: [usize; 7] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let widths: [usize; 8] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     for row in rows {
         for (cell, width) in row.iter().zip(widths) {
             // Writing to a string cannot fail.
@@ -215,35 +245,6 @@ pub fn text(shown: &Value) -> String {
         }
         text.truncate(text.trim_end().len());
         text.push('\n');
-    }
-    text + &groups(shown)
-}
-
-/// Formats the status page's list of replica groups, if there are several.
-fn groups(shown: &Value) -> String {
-    let Some(groups) = shown["groups"].as_array().filter(|groups| groups.len() > 1) else {
-        return String::new();
-    };
-    let percent = |fraction: &Value| 100.0 * fraction.as_f64().unwrap_or(0.0);
-    let mut text = "\nGROUP  SERIES  MEMBERS\n".to_owned();
-    for (number, group) in (1..).zip(groups) {
-        let members = Vec::from_iter(
-            group["members"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str),
-        );
-        let _ = writeln!(
-            text,
-            "{number:<5}  {:>5.1}%  {}",
-            percent(&group["share"]),
-            members.join(" ")
-        );
-    }
-    let moved = percent(&shown["groups_changeover"]);
-    if moved < 100.0 {
-        let _ = writeln!(text, "\n{moved:.0}% of the series have moved to their groups");
     }
     text
 }

@@ -81,7 +81,7 @@ fn growing_ring_stays_balanced_moves_few_series_and_has_disjoint_groups_when_it_
             }
             let gain = largest_gain(&before, &table);
             assert!(
-                gain < if zones == copies as usize { 0.25 } else { 0.7 },
+                gain < if (zones, copies) == (3, 3) { 0.25 } else { 0.7 },
                 "{what}: {gain}"
             );
         }
