@@ -115,7 +115,7 @@ impl Placement {
         self.groups().map_or(0, Groups::version)
     }
 
-    /// Returns the members that share a replica group with `node`, once the ring has changed over to groups.
+    /// Returns the members that share a replica group with `node`, if every write quorum lies within one group.
     pub fn partners(&self, node: NodeIndex) -> Option<&Partners> {
         self.groups()?.partners.get(&node)
     }
@@ -163,10 +163,13 @@ impl TenantPlacement<'_> {
         }
     }
 
-    /// Returns the replica groups that may take a series in place of its own, or `None` if any nodes may.
-    pub(crate) fn other_groups(&self, hash: u64) -> Option<impl Iterator<Item = Owners> + Clone> {
+    /// Returns the replica groups that may take a series in place of its own, and whether only those may. `None` if
+    /// the series has no group.
+    pub(crate) fn other_groups(&self, hash: u64) -> Option<(impl Iterator<Item = Owners> + Clone, bool)> {
         match self {
-            TenantPlacement::Document(view) => view.groups_for(hash).map(|groups| groups.others(hash)),
+            TenantPlacement::Document(view) => view
+                .groups_for(hash)
+                .map(|groups| (groups.others(hash), groups.is_binding())),
             TenantPlacement::File(_) => None,
         }
     }

@@ -200,7 +200,7 @@ impl Read<'_> {
                 let has_bucket = self
                     .sources
                     .iter()
-                    .any(|other| !other.has_failed && other.view.is_some());
+                    .any(|other| !other.has_failed && other.member.is_some() && other.view.is_some());
                 let uploads = if has_bucket {
                     Uploads::InBucket
                 } else {

@@ -61,7 +61,7 @@ use receiver::{
     replicate::transport::{GrpcConnect, GrpcPeers},
     ring::{NodeIndex, Placement, placement::Ring},
 };
-use records::gossip::Gossip;
+use records::gossip::{Gossip, Report};
 use redundancy::{custody, holes, repair};
 use sources::{current::Current, file};
 use standing::Standing;
@@ -277,8 +277,12 @@ impl Membership {
             self.bucket.serve(handlers);
             self.serve_reach();
             handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
-            handlers.serve(self, async |node, report| {
-                Ok(node.gossip.respond(report, node.founder()))
+            handlers.serve(self, async |node, report: Report| {
+                let (is_durable, response) = (report.is_durable, node.gossip.respond(report, node.founder()));
+                if is_durable {
+                    node.gossip.save().await.map_err(|error| format!("{error:#}"))?;
+                }
+                Ok(response)
             });
             handlers.serve_bytes(holes::METHOD, self, holes::respond);
             handlers.serve_bytes(holes::NEWEST_HELD, self, holes::newest_held);

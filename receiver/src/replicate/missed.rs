@@ -15,6 +15,8 @@ pub struct MissedWrites {
     pub tenants: BTreeSet<Tenant>,
     /// The addresses of the nodes that may lack them, or whose copy went to a stand-in.
     pub owners: BTreeSet<String>,
+    /// Whether another replica group has taken some of them.
+    pub has_stand_ins: bool,
 }
 
 impl MissedWrites {

@@ -18,7 +18,7 @@ use super::{
     part::Part,
     retryable_error,
     shared::Shared,
-    stand_ins::{Attempt, Availability, Targets},
+    stand_ins::{Attempt, Availability},
     timeout_message,
     view::{Pushed, Replica, View},
 };
@@ -77,8 +77,6 @@ pub(super) struct Round<'a> {
     /// The ring hash of each series.
     hashes: Vec<u64>,
     availability: Availability,
-    /// Whether some series goes to nodes that are not a replica group, although it has one.
-    mixes_groups: bool,
     /// Per node, whether it failed or timed out during this round.
     excluded: Vec<bool>,
     /// Per node, its session epoch when the round began.
@@ -114,7 +112,6 @@ impl<'a> Round<'a> {
         });
         Self {
             availability,
-            mixes_groups: false,
             session_epochs: session_epochs.collect(),
             excluded: vec![false; view.replicas.len()],
             ballot: Ballot::new(view.rule, batch.series.len()),
@@ -200,7 +197,6 @@ impl<'a> Round<'a> {
             ballot,
             hashes,
             availability,
-            mixes_groups,
             placement,
             batch,
             view,
@@ -218,14 +214,7 @@ impl<'a> Round<'a> {
                     return;
                 };
                 hashes[series as usize] = entry.hash;
-                let owners = everyone.unwrap_or_else(|| {
-                    let Targets {
-                        nodes,
-                        mixes_groups: mixes,
-                    } = availability.targets(placement, entry.hash);
-                    *mixes_groups |= mixes;
-                    nodes
-                });
+                let owners = everyone.unwrap_or_else(|| availability.targets(placement, entry.hash));
                 has_stand_in |= !availability.is_all_prompt && *owners != *placement.owners(entry.hash);
                 let contacted = |owner: NodeIndex| availability.contacts(placement, entry.hash, owner);
                 let has_labels = labels_of(batch, series).is_some();
@@ -257,7 +246,13 @@ impl<'a> Round<'a> {
         }
         if has_stand_in {
             let replaced = nodes().filter_map(|(index, node)| (!self.availability.is_prompt(index)).then_some(node));
-            self.shared.missed.lock().note_owners(replaced);
+            let mut missed = self.shared.missed.lock();
+            missed.note_owners(replaced);
+            // Another group keeps the series until its next cut, which the repair brings forward.
+            if self.view.placement.partners(0).is_some() {
+                missed.note(&self.batch.tenant, []);
+                missed.has_stand_ins = true;
+            }
         }
         parts
     }
@@ -272,13 +267,8 @@ impl<'a> Round<'a> {
     }
 
     fn launch(&mut self, mut part: Part) {
-        if !self.mixes_groups {
-            part.token = self
-                .view
-                .placement
-                .partners(part.node)
-                .map_or(0, |partners| partners.token);
-        }
+        let partners = self.view.placement.partners(part.node);
+        part.token = partners.map_or(0, |partners| partners.token);
         let part = Arc::new(part);
         self.in_flight.entry(part.node).or_default().push(Arc::clone(&part));
         self.shared.metrics.pushes.inc();

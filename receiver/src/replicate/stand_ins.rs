@@ -38,13 +38,6 @@ pub(super) enum Attempt {
     Substitute,
 }
 
-/// The nodes for a series. An owner that is down and has no stand-in stays in the list.
-pub(super) struct Targets {
-    pub(super) nodes: Owners,
-    /// Whether they are not a replica group, although the series has one.
-    pub(super) mixes_groups: bool,
-}
-
 /// The state of each node when a batch arrived.
 pub(super) struct Availability {
     nodes: Vec<Health>,
@@ -137,22 +130,16 @@ impl Availability {
             .count()
     }
 
+    /// Returns the nodes for a series. An owner that is down and has no stand-in stays in the list.
     #[inline]
-    pub(super) fn targets(&self, placement: &TenantPlacement<'_>, hash: u64) -> Targets {
+    pub(super) fn targets(&self, placement: &TenantPlacement<'_>, hash: u64) -> Owners {
         let owners = placement.owners(hash);
-        let (nodes, mixes_groups) = if self.is_all_prompt {
-            (owners, false)
-        } else if let Some(others) = placement.other_groups(hash) {
-            match self.group(owners, others) {
-                Some(group) => (group, false),
-                None if self.attempt == Attempt::Hedge => (owners, false),
-                // Readers then tolerate fewer failures, which is better than to refuse the write.
-                None => (self.with_stand_ins(placement, hash, owners), true),
-            }
-        } else {
-            (self.with_stand_ins(placement, hash, owners), false)
-        };
-        Targets { nodes, mixes_groups }
+        if self.is_all_prompt {
+            return owners;
+        }
+        let group = (placement.other_groups(hash))
+            .and_then(|(others, is_binding)| self.group(owners, others).or(is_binding.then_some(owners)));
+        group.unwrap_or_else(|| self.with_stand_ins(placement, hash, owners))
     }
 
     /// Chooses a group with a write quorum. While a member is gone, another group gives the series all its copies.

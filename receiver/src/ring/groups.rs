@@ -42,8 +42,9 @@ fn group_size(document: &Document) -> usize {
 /// Returns a hash of which tenants have a shard. Those are not placed by groups.
 pub fn sharding_of(document: &Document) -> u64 {
     let overrides = document.tenants.iter();
-    let overrides = overrides.filter_map(|(tenant, limits)| Some((tenant, limits.shard_size? > 0)));
-    hash_of(&(document.limits.shard_size > Some(0), Vec::from_iter(overrides)))
+    let by_default = document.limits.shard_size > Some(0);
+    let exceptions = overrides.filter(|(_, limits)| limits.shard_size.is_some_and(|size| (size > 0) != by_default));
+    hash_of(&(by_default, Vec::from_iter(exceptions.map(|(tenant, _)| tenant))))
 }
 
 impl GroupTable {
@@ -132,7 +133,7 @@ pub(super) struct Groups {
     /// The end of each arc, with its group.
     circle: Circle,
     members: Vec<Owners>,
-    /// By node. Empty while some series are not placed by groups.
+    /// By node. Empty if any members may form a write quorum where no group has one.
     pub(super) partners: BTreeMap<NodeIndex, Partners>,
 }
 
@@ -147,7 +148,13 @@ impl Groups {
             (end.wrapping_sub(1), *group as NodeIndex)
         });
         let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
-        for group in table.groups.iter().filter(|_| step >= GROUPING_STEPS) {
+        // If a group can have a quorum in one zone, the loss of that zone and one more member could leave no group with one.
+        let (copies, zones) = (
+            document.replication_factor as usize,
+            BTreeSet::from_iter(nodes.iter().map(|node| &node.zone)),
+        );
+        let is_binding = step >= GROUPING_STEPS && copies >= 3 && (zones.len() == 1 || zones.len() >= copies);
+        for group in if is_binding { &table.groups[..] } else { &[] } {
             group
                 .iter()
                 .for_each(|id| sets.entry(index(id)).or_default().extend(group));
@@ -169,6 +176,11 @@ impl Groups {
             table,
             step,
         }
+    }
+
+    /// Whether every write quorum must lie within one group.
+    pub(super) fn is_binding(&self) -> bool {
+        !self.partners.is_empty()
     }
 
     /// Returns a hash that changes with the placement.

@@ -34,9 +34,14 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
     recover(cluster, &failed).await;
 
     let acknowledging = if world::percent(50) {
-        // No group has a quorum.
-        write_to(cluster, tenant, &failed).await?;
-        failed
+        // Either no group has a quorum, or only one. The others learn nothing before those members fail.
+        let up = world::pick(&[failed, even[0][..2].to_vec()]);
+        let others = all_except(cluster, &up);
+        fail(cluster, &others).await;
+        tenant.write().await?;
+        up.iter().for_each(|machine| cluster.crash(machine, Crash::Kill));
+        recover(cluster, &others).await;
+        up
     } else {
         let (member, weigh) = (&failed[0], async |member: &Machine, weight: u32| {
             let body = json!({"member": grpc_address(member.ip), "weight": weight});
@@ -45,9 +50,10 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
         });
         // The heavier member joins the groups of the others in its zone, for a while.
         weigh(member, 1000).await;
-        let foreign =
-            (even.iter().filter(|group| !has(group, member)).flatten()).find(|other| other.zone != member.zone);
-        let pair = vec![member.clone(), foreign.context("the ring has one group")?.clone()];
+        let heavy = groups(operator).await;
+        let mut partners = heavy.iter().filter(|group| has(group, member)).flatten();
+        let foreign = partners.find(|other| !even.iter().any(|group| has(group, member) && has(group, other)));
+        let pair = vec![member.clone(), foreign.context("it has joined no other group")?.clone()];
         write_to(cluster, tenant, &pair).await?;
         weigh(member, 100).await;
         pair
@@ -62,6 +68,16 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
 
 fn has(machines: &[Rc<Machine>], machine: &Machine) -> bool {
     machines.iter().any(|other| other.ip == machine.ip)
+}
+
+fn all_except(cluster: &Cluster, machines: &[Rc<Machine>]) -> Vec<Rc<Machine>> {
+    Vec::from_iter(
+        cluster
+            .receivers
+            .iter()
+            .filter(|machine| !has(machines, machine))
+            .cloned(),
+    )
 }
 
 async fn groups(operator: &Operator<'_>) -> Groups {
@@ -115,7 +131,7 @@ async fn recover(cluster: &Cluster, machines: &[Rc<Machine>]) {
 
 /// Has writes acknowledged while only the members `up` run.
 async fn write_to(cluster: &Cluster, tenant: &Tenant<'_>, up: &[Rc<Machine>]) -> Result<()> {
-    let others = Vec::from_iter(cluster.receivers.iter().filter(|machine| !has(up, machine)).cloned());
+    let others = all_except(cluster, up);
     fail(cluster, &others).await;
     let acknowledged = world::count("write_acknowledged");
     for _ in 0..5 {

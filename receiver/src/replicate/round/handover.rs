@@ -50,8 +50,8 @@ impl Round<'_> {
         let availability = self.availability.without(&self.excluded, attempt);
         series.retain(|index| {
             let hash = self.hashes[*index as usize];
-            let tried = self.availability.targets(&self.placement, hash).nodes;
-            let targets = availability.targets(&self.placement, hash).nodes;
+            let tried = self.availability.targets(&self.placement, hash);
+            let targets = availability.targets(&self.placement, hash);
             let contacted = targets
                 .iter()
                 .filter(|node| availability.contacts(&self.placement, hash, **node));

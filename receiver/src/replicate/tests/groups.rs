@@ -57,16 +57,15 @@ async fn quorum_is_within_one_group_whichever_two_members_fail_and_however() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_of_different_groups_form_a_quorum_only_if_no_group_has_one_and_are_told_so() {
-    let cluster = cluster(6, 3);
-    let groups = follow_groups(&cluster, "aaaaaa");
-    for group in &groups {
-        group[1..]
-            .iter()
-            .for_each(|node| cluster.node(*node).up.store(false, Ordering::Relaxed));
+async fn members_of_different_groups_form_a_quorum_only_in_a_ring_that_names_no_partners() {
+    for (zones, is_accepted) in [("aaaaaa", false), ("aaabbb", true)] {
+        let cluster = cluster(6, 3);
+        for group in follow_groups(&cluster, zones) {
+            (group[1..].iter()).for_each(|node| cluster.node(*node).up.store(false, Ordering::Relaxed));
+        }
+        assert_eq!(cluster.push(&new_series(20, NOW)).await.is_ok(), is_accepted);
+        assert_eq!(cluster.has_mixed_groups(), is_accepted);
     }
-    cluster.register(20).await;
-    assert!(cluster.copies() == 40 && cluster.has_mixed_groups());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,5 +79,6 @@ async fn another_group_gives_all_copies_once_a_member_is_gone() {
     cluster.world.seconds.store(600, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(before + 120);
+    assert!(cluster.replicator.take_missed_writes().has_stand_ins);
     assert!(!cluster.has_mixed_groups());
 }

@@ -24,7 +24,7 @@ enum State {
 
 pub(crate) struct GroupFence {
     state: watch::Sender<State>,
-    /// The fencing token under this member's placement. It changes only while the fence is open.
+    /// The fencing token under this member's placement. It does not change while readers may rely on a promise.
     expected: AtomicU64,
     /// Whether a write has had another token.
     has_mismatch: AtomicBool,
@@ -76,7 +76,9 @@ impl GroupFence {
     }
 
     pub(super) fn expect(&self, token: u64) {
-        self.expected.store(token, Ordering::Release);
+        if self.expected.swap(token, Ordering::AcqRel) != token {
+            self.take_mismatch();
+        }
     }
 
     /// Closes the fence, and returns what the writes in progress hold.

@@ -1,13 +1,20 @@
 //! Makes and withdraws this member's [`GroupPromise`].
 //!
-//! The fence closes, and that is saved, before the promise is published. It opens only after the partners know of the
-//! withdrawal. A read that does without this member needs a response from one of them, and so learns of it.
+//! The fence closes, and that is saved, before the promise is published. It opens only after enough partners have saved
+//! the withdrawal that a read which does without this member needs a response from one of them.
 
 use super::fence::{Admitted, GroupFence};
 use crate::member::{Membership, records::disks::GroupPromise};
-use model::{backoff::Backoff, time::Timestamp};
-use receiver::{replicate::quorum::Rule, ring::groups::Partners};
-use std::{mem, sync::Arc, time::Duration};
+use cluster::member::Member;
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use model::{backoff::Backoff, env::within, time::Timestamp};
+use receiver::ring::groups::Partners;
+use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The least time between two reviews, which every waiting write asks for.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// How long all writes must have had the right token before a withdrawn promise is renewed. A sender with an outdated
 /// ring catches up within seconds, but a router of an earlier release never does.
@@ -22,15 +29,18 @@ enum State {
     Withdrawing(Partners),
 }
 
-pub(crate) struct Keeper {
+pub(crate) struct Keeper<'a> {
+    node: &'a Membership,
     state: State,
     /// This member's partners under its placement.
     partners: Option<Partners>,
     /// How often a write has ended a promise for them, and when one last had another token.
     withdrawals: u32,
     mismatch_at: Option<Duration>,
-    /// When the samples from before the promise were first found in the bucket.
+    /// When the promise was made, and when the samples from before it were first found in the bucket.
+    promised_at: Duration,
     uploaded_at: Option<Duration>,
+    has_bucket: bool,
     /// How long readers take to list a new block.
     sync_interval: Duration,
 }
@@ -43,59 +53,89 @@ impl GroupFence {
     }
 }
 
-impl Keeper {
-    pub(crate) fn new(node: &Membership, sync_interval: Duration) -> Self {
+impl<'a> Keeper<'a> {
+    pub(crate) fn new(node: &'a Membership, has_bucket: bool, sync_interval: Duration) -> Self {
         let saved = node.heartbeats.state.lock().saved.group_promise.clone();
+        node.gossip.group_promise.lock().clone_from(&saved);
         Self {
+            node,
             partners: saved.as_ref().map(|promise| promise.partners.clone()),
             state: saved.map_or(State::Open, State::Promised),
             withdrawals: 0,
             mismatch_at: None,
+            promised_at: node.monotonic(),
             uploaded_at: None,
+            has_bucket,
             sync_interval,
         }
     }
 
-    /// Returns the promise to publish now. All samples before `uploaded_until` are in the ring's bucket.
-    pub(crate) async fn review(
-        &mut self,
-        node: &Membership,
-        uploaded_until: Option<Timestamp>,
-    ) -> Option<GroupPromise> {
-        let (fence, now) = (&node.gate.groups, node.monotonic());
-        let (partners, has_mismatch) = (node.partners(), fence.take_mismatch());
+    /// Keeps the promise in step with the placement and the writes. The WAL must be replayed.
+    pub(crate) async fn run(mut self) {
+        let (node, mut changes) = (self.node, self.node.changes());
+        loop {
+            changes.mark_unchanged();
+            if node.storing_as().is_some() {
+                self.review();
+                self.withdraw().await;
+                self.promise().await;
+                self.publish();
+            }
+            node.env.clock.sleep(PAUSE).await;
+            let woken = async {
+                tokio::select! { _ = changes.changed() => {}, () = node.gate.groups.challenged.notified() => {} }
+            };
+            within(&*node.env.clock, INTERVAL, woken).await;
+        }
+    }
+
+    /// Ends a promise that no longer fits the placement or the writes.
+    fn review(&mut self) {
+        let fence = &self.node.gate.groups;
+        let (partners, has_mismatch) = (self.node.partners(), fence.take_mismatch());
         let has_changed = partners != self.partners;
         if has_changed {
             (self.partners, self.withdrawals, self.mismatch_at) = (partners, 0, None);
         } else if has_mismatch {
-            self.mismatch_at = Some(now);
+            self.mismatch_at = Some(self.node.monotonic());
+        } else {
+            return;
         }
         self.state = match mem::replace(&mut self.state, State::Open) {
-            State::Promised(promise) if has_changed || has_mismatch => {
+            State::Promised(promise) => {
                 self.withdrawals += u32::from(!has_changed);
                 State::Withdrawing(promise.partners)
             }
-            State::Closing(admitted) if has_changed || has_mismatch => {
+            State::Closing(admitted) => {
                 fence.open(admitted);
                 State::Open
             }
             state => state,
         };
-        self.advance(node).await;
-        let State::Promised(promise) = &mut self.state else {
-            return None;
+    }
+
+    /// Tries to complete a withdrawal.
+    async fn withdraw(&mut self) {
+        let State::Withdrawing(partners) = &self.state else {
+            return;
         };
-        if uploaded_until >= Some(promise.since) {
-            promise.is_uploaded |= now >= *self.uploaded_at.get_or_insert(now) + self.sync_interval;
+        self.node.gossip.publish_promise(None);
+        if self.node.tell_partners(partners).await && self.save(None).await {
+            self.expect_token();
+            self.node.gate.groups.open(Admitted::default());
+            self.state = State::Open;
         }
-        Some(promise.clone())
+    }
+
+    fn expect_token(&self) {
+        (self.node.gate.groups).expect(self.partners.as_ref().map_or(0, |partners| partners.token));
     }
 
     /// Moves towards a promise, if one is due.
-    async fn advance(&mut self, node: &Membership) {
-        let fence = &node.gate.groups;
+    async fn promise(&mut self) {
+        let (node, fence) = (self.node, &self.node.gate.groups);
         if let State::Open = self.state {
-            fence.expect(self.partners.as_ref().map_or(0, |partners| partners.token));
+            self.expect_token();
             let quiet = QUIET.delay(self.withdrawals.saturating_sub(1));
             if self.partners.is_some() && self.mismatch_at.is_none_or(|at| node.monotonic() >= at + quiet) {
                 self.state = State::Closing(fence.close());
@@ -109,9 +149,9 @@ impl Keeper {
                 since: (node.ingester.newest()).map_or(Timestamp::MIN, |newest| newest.saturating_add(1)),
                 is_uploaded: false,
             };
-            self.uploaded_at = None;
+            (self.promised_at, self.uploaded_at) = (node.monotonic(), None);
             // A save that has failed may still have reached the disk.
-            self.state = if save(node, Some(promise.clone())).await {
+            self.state = if self.save(Some(promise.clone())).await {
                 State::Promised(promise)
             } else {
                 State::Withdrawing(promise.partners)
@@ -119,46 +159,71 @@ impl Keeper {
         }
     }
 
-    /// Completes a withdrawal, once the record without the promise is published. Returns whether it has done so.
-    pub(crate) async fn withdraw(&mut self, node: &Membership) -> bool {
-        let State::Withdrawing(partners) = &self.state else {
-            return false;
+    /// Publishes the promise, and whether the samples from before it are in the bucket.
+    fn publish(&mut self) {
+        let (node, now) = (self.node, self.node.monotonic());
+        let State::Promised(promise) = &mut self.state else {
+            return;
         };
-        if node.gossip.own().is_some_and(|disk| disk.group_promise().is_some()) {
-            return false;
+        if !promise.is_uploaded && self.has_bucket && node.serves_whole_bucket() {
+            let is_old = node.ingester.uploaded_until() >= Some(promise.since);
+            promise.is_uploaded = *node.repair.head_uploaded_at.lock() > Some(self.promised_at)
+                || (is_old && now >= *self.uploaded_at.get_or_insert(now) + self.sync_interval);
         }
-        let document = node.document().unwrap_or_default();
-        let others = (document.present()).filter(|one| partners.members.contains(&one.id) && Some(one.id) != node.id());
-        let addresses = others.map(|member| member.address.clone()).collect();
-        node.gossip.exchange(addresses, node.founder(), false).await;
-        let is_saved = save(node, None).await;
-        if is_saved {
-            node.gate.groups.open(Admitted::default());
-            self.state = State::Open;
-        }
-        is_saved
+        node.gossip.publish_promise(Some(promise.clone()));
     }
-}
 
-async fn save(node: &Membership, promise: Option<GroupPromise>) -> bool {
-    {
-        let mut state = node.heartbeats.state.lock();
-        (state.saved.group_promise, state.is_dirty) = (promise, true);
+    async fn save(&self, promise: Option<GroupPromise>) -> bool {
+        {
+            let mut state = self.node.heartbeats.state.lock();
+            (state.saved.group_promise, state.is_dirty) = (promise, true);
+        }
+        self.node.heartbeats.save().await.is_ok()
     }
-    node.heartbeats.save().await.is_ok()
 }
 
 impl Membership {
     /// Returns this member's partners, if knowing them lets readers tolerate more failures.
     fn partners(&self) -> Option<Partners> {
         let (placement, own) = self.replicator.own_placement()?;
-        let is_redundant = Rule::new(placement.replication_factor()).accept_at() > 1;
         let partners = placement.partners(own)?;
-        (is_redundant && partners.members.len() < placement.nodes().len()).then(|| partners.clone())
+        (partners.members.len() < placement.nodes().len()).then(|| partners.clone())
     }
 
-    /// Waits until a write needs the promise to be withdrawn.
-    pub(crate) async fn promise_challenged(&self) {
-        self.gate.groups.challenged.notified().await;
+    /// Sends this member's record to its former `partners`. Returns true as soon as no read can do without this member
+    /// and all those that have saved it. Partners that have left the ring are not needed.
+    async fn tell_partners(&self, partners: &Partners) -> bool {
+        let Some(document) = self.document() else { return false };
+        let is_zoned = self
+            .replicator
+            .placement()
+            .is_some_and(|placement| placement.is_zoned());
+        let domain = |member: &Member| {
+            if is_zoned {
+                member.zone.clone()
+            } else {
+                member.address.clone()
+            }
+        };
+        let others = (document.present()).filter(|one| partners.members.contains(&one.id) && Some(one.id) != self.id());
+        let others = Vec::from_iter(others);
+        let domains = BTreeSet::from_iter(others.iter().map(|member| domain(member))).len();
+        let needed = domains.min(document.tolerated_failures_since(i64::MAX) as usize);
+        let (mut calls, mut told) = (FuturesUnordered::new(), BTreeSet::new());
+        for member in others {
+            let (domain, founder) = (domain(member), self.founder());
+            calls.push(async move {
+                self.gossip
+                    .tell(member.id, &member.address, founder)
+                    .await
+                    .then_some(domain)
+            });
+        }
+        while told.len() < needed
+            && let Some(domain) = calls.next().await
+        {
+            told.extend(domain);
+        }
+        told.len() >= needed
     }
 }

@@ -6,7 +6,7 @@
 use crate::member::{
     Membership,
     peers::heartbeat::Capability,
-    records::disks::{GroupPromise, GroupRecord, Records},
+    records::disks::{GroupRecord, Records},
     tenants::grouping::step_at,
 };
 use cluster::document::Document;
@@ -49,8 +49,8 @@ impl Membership {
         })
     }
 
-    /// Returns what this member's disk record says about replica groups.
-    pub(crate) fn groups_to_publish(&self, promise: Option<GroupPromise>) -> Option<GroupRecord> {
+    /// Returns what this member's disk record says about replica groups, except for its promise.
+    pub(crate) fn groups_to_publish(&self) -> Option<GroupRecord> {
         let since = self
             .groups_since()
             .or_else(|| self.changeover_start(Capability::ReplicaGroups))?;
@@ -66,6 +66,10 @@ impl Membership {
             is_new.then(|| (epoch, table.clone()))
         });
         let table = made.or(if own == newest { own } else { None });
-        Some(GroupRecord { since, table, promise })
+        Some(GroupRecord {
+            since,
+            table,
+            promise: None,
+        })
     }
 }

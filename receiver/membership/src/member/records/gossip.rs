@@ -4,7 +4,7 @@
 //! and have no record. Nodes compare digests first, so only the records that differ travel.
 
 use super::{
-    disks::{Disk, Disks, Records, is_under_replication_repaired},
+    disks::{Disk, Disks, GroupPromise, Records, is_under_replication_repaired},
     file_identity::{FileIdentity, is_foreign},
     history::{lost_zone, restored_until, zones_of_document},
 };
@@ -25,7 +25,7 @@ use std::{
     },
     time::Duration,
 };
-use tracing_mutex::parkinglot::RwLock;
+use tracing_mutex::parkinglot::{Mutex, RwLock};
 
 /// Name of the file in the data directory that stores this disk's id and all disk records.
 const FILE: &str = "ring-disks.json";
@@ -48,6 +48,9 @@ pub(crate) struct Report {
     /// The [digest](Disk::digest) of each of the sender's records, so that it is sent only the others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     known: Option<BTreeSet<u64>>,
+    /// Whether the request must fail unless the responder has saved its records.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_durable: bool,
 }
 
 /// What a [`Report`] says about the records.
@@ -77,6 +80,8 @@ pub(crate) struct Gossip {
     /// This node's advertised address if it uses a ring file; otherwise `None`.
     file_address: Option<String>,
     pub(crate) disks: RwLock<Disks>,
+    /// The promise that this node's record gets when it is published.
+    pub(crate) group_promise: Mutex<Option<GroupPromise>>,
     /// The disk records as last saved, without their frequently changing fields; `None` while they have not been saved
     /// to a file.
     saved: tokio::sync::Mutex<Option<Records>>,
@@ -114,6 +119,7 @@ impl Gossip {
             file_address,
             saved: records.as_ref().map(essentials).into(),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
+            group_promise: Mutex::default(),
             path,
             client,
             env: env.clone(),
@@ -175,11 +181,41 @@ impl Gossip {
     pub(crate) async fn publish(&self, disk: Disk) {
         let is_durable = self.saved.lock().await.is_some();
         if is_durable || self.save().await.is_ok() {
-            let mut disks = self.disks.write();
-            if self.needs_version.swap(false, Ordering::Relaxed) || !disks.is_published(self.id(), &disk) {
-                disks.publish(self.id(), disk, self.env.clock.now());
-            }
+            let is_due = self.needs_version.swap(false, Ordering::Relaxed);
+            self.store(&mut self.disks.write(), disk, is_due);
         }
+    }
+
+    fn store(&self, disks: &mut Disks, mut disk: Disk, needs_version: bool) {
+        if let Some(groups) = &mut disk.groups {
+            groups.promise.clone_from(&self.group_promise.lock());
+        }
+        if needs_version || !disks.is_published(self.id(), &disk) {
+            disks.publish(self.id(), disk, self.env.clock.now());
+        }
+    }
+
+    /// Changes the promise in this node's record.
+    pub(crate) fn publish_promise(&self, promise: Option<GroupPromise>) {
+        *self.group_promise.lock() = promise;
+        let mut disks = self.disks.write();
+        if let Some(own) = disks.records.get(&self.id()).cloned() {
+            self.store(&mut disks, own, false);
+        }
+    }
+
+    /// Sends this node's record to `member` at `address`, and returns whether that has saved it.
+    pub(crate) async fn tell(&self, member: MemberId, address: &str, founder: Option<MemberId>) -> bool {
+        let request = Report {
+            is_durable: true,
+            ..self.report(founder, Detail::List)
+        };
+        let Ok(report) = self.client.call(address, &request).await else {
+            return false;
+        };
+        let (disk, is_same_ring) = (report.disk, report.founder == founder);
+        self.merge(report, founder);
+        is_same_ring && self.disks.read().disk_of(&member.to_string()) == Some(disk)
     }
 
     pub(crate) fn respond(&self, mut report: Report, founder: Option<MemberId>) -> Report {
@@ -265,6 +301,7 @@ impl Gossip {
                 .collect(),
             digest: Some(disks.digest()),
             known: matches!(detail, Detail::List | Detail::Except(_)).then(list),
+            is_durable: false,
         }
     }
 

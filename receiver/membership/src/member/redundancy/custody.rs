@@ -38,7 +38,8 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
             let at_start = node.newest_sample().await;
             tokio::join!(
                 node.confine_tenants(),
-                node.report(has_bucket, at_start, Keeper::new(&node, sync_interval)),
+                Keeper::new(&node, has_bucket, sync_interval).run(),
+                node.report(has_bucket, at_start),
                 node.hand_over_when_out(sync_interval)
             )
         };
@@ -59,7 +60,7 @@ impl Membership {
     /// Publishes this disk's record and gossips with a few peers every [`INTERVAL`], or with all peers when this node's
     /// membership or ring file changes. `at_start` is the time of the newest sample that the disk held when the process
     /// started.
-    async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>, mut keeper: Keeper) {
+    async fn report(&self, has_bucket: bool, at_start: Option<Timestamp>) {
         let brought = at_start.filter(|_| self.standing.is_new);
         let mut changes = self.changes();
         let (mut announced, mut last_state, mut save_failed) = (None, (0, false), false);
@@ -74,7 +75,6 @@ impl Membership {
                     .ingester
                     .uploaded_until()
                     .filter(|_| has_bucket && self.shares_bucket());
-                let group_promise = keeper.review(self, oldest).await;
                 let repair = self.repair.progress.lock().clone();
                 let uploaded_thin = *self.repair.uploaded_thin.lock();
                 let disk = Disk {
@@ -92,13 +92,10 @@ impl Membership {
                     uploaded_thin,
                     grouping: self.grouping_to_publish(),
                     promise: self.promise().filter(|_| has_bucket),
-                    groups: self.groups_to_publish(group_promise),
+                    groups: self.groups_to_publish(),
                     ..Disk::default()
                 };
                 self.gossip.publish(disk).await;
-                if keeper.withdraw(self).await {
-                    continue;
-                }
             }
             let part = Some((member, self.file.hash()));
             let limit = if announced == part { PEERS_PER_ROUND } else { usize::MAX };
@@ -121,11 +118,7 @@ impl Membership {
                 }
                 self.notify_change();
             }
-            tokio::select! {
-                () = self.env.clock.sleep(INTERVAL) => {}
-                _ = changes.changed() => {}
-                () = self.promise_challenged() => {}
-            }
+            tokio::select! { () = self.env.clock.sleep(INTERVAL) => {}, _ = changes.changed() => {} }
         }
     }
 
@@ -151,7 +144,7 @@ impl Membership {
 
     /// Returns this node's name in the ring (member id or ring file address), or `None` if it is not storing samples
     /// for the ring.
-    fn storing_as(&self) -> Option<String> {
+    pub(crate) fn storing_as(&self) -> Option<String> {
         if !self.is_storing() {
             return None;
         }

@@ -21,6 +21,7 @@ use cluster::{document::UnderReplication, member::MemberId};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use model::{env::within, tenant::Tenant, time::Timestamp};
 use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
+use receiver::replicate::MissedWrites;
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
@@ -40,6 +41,8 @@ pub(crate) struct Repair {
     pub(super) progress: Mutex<Progress>,
     /// See [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
     pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
+    /// The monotonic time at which the last upload of the whole head began, once readers have listed its blocks.
+    pub(crate) head_uploaded_at: Mutex<Option<Duration>>,
     /// The reports that the last upload covered.
     handled: Mutex<Handled>,
     pub(super) notices: Notices,
@@ -57,6 +60,7 @@ impl Repair {
         Self {
             progress: Mutex::default(),
             uploaded_thin: Mutex::default(),
+            head_uploaded_at: Mutex::default(),
             handled: Mutex::default(),
             notices: Notices::default(),
             settled: Settled::default(),
@@ -121,7 +125,7 @@ impl Membership {
     /// Passes on the copies that this node could not deliver, and returns what the machine must know.
     fn observe(&self, signs: &mut Signs) -> Vec<Event> {
         let missed = self.replicator.take_missed_writes();
-        let members = self.members_at(&missed.owners);
+        let members = self.members_of(&missed);
         self.repair.notices.add(missed.owners);
         if !missed.tenants.is_empty() && self.copies_and_nodes().0 > 1 {
             self.report_missed(missed.tenants, members);
@@ -163,13 +167,11 @@ impl Membership {
             && (self.gossip.disks.read().records.values()).any(|disk| disk.oldest > Timestamp::MIN)
     }
 
-    /// Returns the members at the `addresses`, unless one is unknown.
-    fn members_at(&self, addresses: &BTreeSet<String>) -> Option<BTreeSet<MemberId>> {
+    /// Returns the members whose groups hold the `missed` writes, if those are known.
+    fn members_of(&self, missed: &MissedWrites) -> Option<BTreeSet<MemberId>> {
         let document = self.document()?;
-        addresses
-            .iter()
-            .map(|address| Some(document.find(address)?.id))
-            .collect()
+        let members = missed.owners.iter().map(|address| Some(document.find(address)?.id));
+        if missed.has_stand_ins { None } else { members.collect() }
     }
 
     /// Reports that writes of `tenants` lack a copy on `members`. A router has no disk record, so it reports through a member.
@@ -209,7 +211,7 @@ impl Membership {
             // A ring file has no epoch by which the next start could tell whether it has changed.
             let scope = self.open_scope().filter(|_| self.group.is_some());
             let missed = self.replicator.take_missed_writes();
-            let mut scope = scope.and_then(|scope| scope.with(&missed.tenants, self.members_at(&missed.owners)));
+            let mut scope = scope.and_then(|scope| scope.with(&missed.tenants, self.members_of(&missed)));
             if let Some(scope) = &mut scope {
                 scope.stopped_at_epoch.get_or_insert(epoch);
             }
@@ -252,9 +254,11 @@ impl Membership {
             Shared::No(_) => return Err("no other member reads this node's bucket".to_owned()),
             Shared::Unknown(reason) => return Err(reason),
         }
+        let began = self.monotonic();
         let blocks = self.ingester.cut_now().await.map_err(|error| error.to_string())?;
         tracing::info!(blocks = blocks.len(), "uploaded blocks early to restore redundancy");
         self.env.clock.sleep(sync_interval).await;
+        *self.repair.head_uploaded_at.lock() = Some(began);
         Ok(())
     }
 }

@@ -121,7 +121,17 @@ impl Membership {
         let own = self.gate.confinement.as_ref()?;
         let mut promise = own.promise.lock().clone()?;
         promise.known_epoch = self.replicator.placement()?.epoch();
-        (own.serves_whole_bucket.get()?() && self.shares_bucket()).then_some(promise)
+        self.serves_whole_bucket().then_some(promise)
+    }
+
+    /// Whether this member can serve every block of the ring's bucket now.
+    pub(crate) fn serves_whole_bucket(&self) -> bool {
+        let check = self
+            .gate
+            .confinement
+            .as_ref()
+            .and_then(|own| own.serves_whole_bucket.get());
+        check.is_some_and(|check| check()) && self.shares_bucket()
     }
 
     /// Keeps the fence and the promise in step with the ring. The WAL must be replayed.
