@@ -249,7 +249,7 @@ impl<'a> Round<'a> {
             let mut missed = self.shared.missed.lock();
             missed.note_owners(replaced);
             // Another group keeps the series until its next cut, which the repair brings forward.
-            if self.view.placement.partners(0).is_some() {
+            if everyone.is_none() && self.view.placement.partners(0).is_some() {
                 missed.note(&self.batch.tenant, []);
                 missed.has_stand_ins = true;
             }

@@ -82,3 +82,18 @@ async fn another_group_gives_all_copies_once_a_member_is_gone() {
     assert!(cluster.replicator.take_missed_writes().has_stand_ins);
     assert!(!cluster.has_mixed_groups());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_member_whose_group_keeps_its_series_causes_no_repair() {
+    for zones in ["abc", "abcabc"] {
+        let cluster = cluster(zones.len(), 3);
+        follow_groups(&cluster, zones);
+        cluster.node(1).slow.store(true, Ordering::Relaxed);
+        for seconds in [1, 5] {
+            cluster.world.seconds.store(seconds, Ordering::Relaxed);
+            cluster.push(&new_series(40, NOW + seconds as i64)).await.unwrap();
+        }
+        cluster.idle();
+        assert!(cluster.replicator.take_missed_writes().tenants.is_empty(), "{zones}");
+    }
+}
