@@ -257,10 +257,16 @@ fn one_member_of_each_replica_group_may_fail_but_not_two_of_one() -> Result<()> 
         Ok(())
     })?;
     let shown = cluster.nodes[0].tools_ring(&["show"])?;
-    let groups = ["  1", "  2"].map(|group| {
+    let groups = [1, 2].map(|group| {
+        let start = format!("replica group {group} (50.0% of the series): ");
+        let ids = shown
+            .lines()
+            .find_map(|line| line.strip_prefix(&start))
+            .unwrap_or("none");
         let is_member = |node: &usize| {
             let address = format!(" {} ", cluster.nodes[*node].grpc);
-            shown.lines().any(|row| row.contains(&address) && row.ends_with(group))
+            let mut rows = shown.lines().filter(|row| row.contains(&address));
+            rows.any(|row| ids.split(' ').any(|id| row.starts_with(id)))
         };
         Vec::from_iter((0..6).filter(is_member))
     });

@@ -176,22 +176,9 @@ pub fn text(shown: &Value) -> String {
         plain(&shown["leader"]),
         plain(&shown["source"])
     );
-    let mut rows = vec![
-        [
-            "MEMBER",
-            "ADDRESS",
-            "ZONE",
-            "STATE",
-            "WEIGHT",
-            "VOTES",
-            "REACHABLE",
-            "GROUPS",
-        ]
-        .map(str::to_owned),
-    ];
+    let mut rows = vec![["MEMBER", "ADDRESS", "ZONE", "STATE", "WEIGHT", "VOTES", "REACHABLE"].map(str::to_owned)];
     for member in shown["members"].as_array().into_iter().flatten() {
         let this = if member["id"] == shown["this"] { " (this)" } else { "" };
-        let groups = Vec::from_iter(member["groups"].as_array().into_iter().flatten().map(plain));
         rows.push([
             format!("{}{this}", plain(&member["id"])),
             plain(&member["address"]),
@@ -200,11 +187,6 @@ pub fn text(shown: &Value) -> String {
             plain(&member["weight"]),
             plain(&member["voter"]),
             plain(&member["reachable"]),
-            if groups.is_empty() {
-                "-".to_owned()
-            } else {
-                groups.join(",")
-            },
         ]);
     }
     if let (Some(until), Some(spare)) = (shown["thin"]["until_ms"].as_i64(), shown["thin"]["spare"].as_u64()) {
@@ -229,15 +211,9 @@ pub fn text(shown: &Value) -> String {
     {
         let _ = writeln!(text, "warning: {warning}\n");
     }
-    if let Some(moved) = shown["groups_changeover"].as_f64().filter(|moved| *moved < 1.0) {
-        let _ = writeln!(
-            text,
-            "{:.0}% of the series have moved to their replica groups\n",
-            100.0 * moved
-        );
-    }
+    text += &replica_groups(shown);
     text += &missing_disks(shown);
-    let widths: [usize; 8] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
+    let widths: [usize; 7] = std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
     for row in rows {
         for (cell, width) in row.iter().zip(widths) {
             // Writing to a string cannot fail.
@@ -247,6 +223,33 @@ pub fn text(shown: &Value) -> String {
         text.push('\n');
     }
     text
+}
+
+/// Formats the status page's paragraph about replica groups, if there are several.
+fn replica_groups(shown: &Value) -> String {
+    let Some(shares) = shown["group_shares"].as_array().filter(|shares| shares.len() > 1) else {
+        return String::new();
+    };
+    let (percent, mut text) = (|part: &Value| 100.0 * part.as_f64().unwrap_or(0.0), String::new());
+    for (number, share) in (1..).zip(shares) {
+        let is_member = |member: &&Value| {
+            member["groups"]
+                .as_array()
+                .is_some_and(|own| own.contains(&json!(number)))
+        };
+        let members = shown["members"].as_array().into_iter().flatten().filter(is_member);
+        let ids = Vec::from_iter(members.map(|member| member["id"].to_string())).join(" ");
+        let _ = writeln!(
+            text,
+            "replica group {number} ({:.1}% of the series): {ids}",
+            percent(share)
+        );
+    }
+    let moved = percent(&shown["groups_changeover"]);
+    if moved < 100.0 {
+        let _ = writeln!(text, "{moved:.0}% of the series have moved to their groups");
+    }
+    text + "\n"
 }
 
 /// Formats the status page's paragraphs about missing disks, under-replication and possible data loss.
