@@ -194,9 +194,10 @@ rules: build ## CPU and memory of 1,000 rules over 100,000 series beside Prometh
 repair: build ## CPU and memory of restoring a lost disk's redundancy, relative to ingestion at three copies (two minutes)
 	$(CARGO) run --release -p loadtest --example repair
 
-ring: build ## what each member costs in a ring of 24, relative to a ring of six (needs namespaces; a quarter of an hour)
+ring: build ## what writes and idle members cost in rings of up to 24; writes also on NARTHEX_RELEASED_BIN and the thanos in NARTHEX_PEERS (needs namespaces; half an hour)
 	$(CARGO) build --release -p loadtest --example ring
-	./loadtest/isolated $(TARGET)/release/examples/ring
+	./loadtest/isolated $(TARGET)/release/examples/ring writes
+	./loadtest/isolated $(TARGET)/release/examples/ring overhead
 
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate

@@ -415,7 +415,10 @@ impl Ingester {
             )));
         }
         self.count(batch, &committed);
-        if let Some(requests) = &mut *self.requests.lock() {
+        // A merged batch, or a part of one that is sent again, may have the series of both replicas of an HA pair.
+        if origin == Origin::New
+            && let Some(requests) = &mut *self.requests.lock()
+        {
             requests.add(batch, &committed.outcome, received);
         }
         Ok(committed.outcome)

@@ -13,7 +13,7 @@ use loadtest::{
         write::{Observer, Plan, Snappy, write},
     },
     harness::{
-        clock::now_ms,
+        clock::{ShiftedClock, now_ms},
         meter::anonymous_memory,
         process::{Launch, Server},
     },
@@ -27,7 +27,7 @@ use serde_json::json;
 use std::{
     fs,
     os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::Path,
     sync::atomic::AtomicBool,
     thread,
     time::{Duration, Instant},
@@ -58,38 +58,6 @@ const RESOURCES: [(&str, f64, f64); 3] = [
     ("descriptors", 0.0, 2.0),
     ("disk MiB", 0.1, 0.5),
 ];
-
-/// The wall clock of all servers: a file with their offset from the real time.
-struct Clock(PathBuf);
-
-impl Clock {
-    fn set(&self, time: i64) -> Result<()> {
-        let temporary = self.0.with_extension("new");
-        fs::write(&temporary, format!("{:+}\n", (time - now_ms()) / 1000))?;
-        Ok(fs::rename(temporary, &self.0)?)
-    }
-
-    fn environment(&self) -> Result<Vec<(String, String)>> {
-        let library = format!(
-            "/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1",
-            std::env::consts::ARCH
-        );
-        ensure!(
-            Path::new(&library).exists(),
-            "{library} is missing: install Debian's libfaketime"
-        );
-        let variables = [
-            ("LD_PRELOAD", &*library),
-            ("FAKETIME_TIMESTAMP_FILE", &self.0.to_string_lossy()),
-            ("FAKETIME_CACHE_DURATION", "1"),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-            ("NO_FAKE_STAT", "1"),
-        ];
-        Ok(variables
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .into())
-    }
-}
 
 /// A fleet whose scrape numbers are offset by the second field, so that it continues an earlier run.
 struct Continued<'a>(&'a Fleet, u64);
@@ -123,7 +91,7 @@ fn rules() -> String {
 }
 
 /// Starts three receivers, a store gateway, a compactor, a ruler and a querier, and returns them in this order.
-fn start(dir: &Path, clock: &Clock) -> Result<Vec<Server>> {
+fn start(dir: &Path, clock: &ShiftedClock) -> Result<Vec<Server>> {
     let launch = |name: &str| {
         fs::create_dir(dir.join(name))?;
         let mut launch = Launch::narthex(&dir.join(name))?;
@@ -243,7 +211,7 @@ fn query(querier: &Server, start: i64) -> Result<()> {
 }
 
 /// Runs one cycle, and returns the mean resources of each process.
-fn cycle(servers: &[Server], clock: &Clock, fleet: &Continued<'_>, ledger: &Ledger) -> Result<Vec<[f64; 3]>> {
+fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger: &Ledger) -> Result<Vec<[f64; 3]>> {
     let (start, number) = (ledger.run().start, (fleet.1 / SCRAPES) as usize);
     thread::scope(|scope| {
         let workers = [
@@ -324,7 +292,7 @@ fn soak(dir: &Path, cycles: usize) -> Result<()> {
     // boundary, so that the second and the last third of the run, which are compared, each include one round of
     // downsampling.
     let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
-    let clock = Clock(dir.join("clock"));
+    let clock = ShiftedClock::new(dir.join("clock"));
     clock.set(first)?;
     let servers = start(dir, &clock)?;
     // Each host is replaced every four hours.

@@ -189,9 +189,9 @@ const REASONS_FROM: u64 = 1;
 
 /// Origins in wire order. New ones must be appended.
 #[cfg(feature = "grpc")]
-const ORIGINS: [model::push::Origin; 3] = {
+const ORIGINS: [model::push::Origin; 4] = {
     use model::push::Origin::*;
-    [New, Admitted, Moved]
+    [New, Admitted, Moved, Merged]
 };
 
 /// Rejection reasons in wire order. New ones must be appended.

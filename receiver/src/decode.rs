@@ -45,7 +45,7 @@ const SLICE_WEIGHT: usize = 65_536;
 /// Maximum weight and number of new series per slice for a throttled tenant. A typical Prometheus request of cached
 /// series still fits in one slice.
 const THROTTLED_WEIGHT: usize = 4_096;
-const THROTTLED_NEW_SERIES: usize = 256;
+pub(crate) const THROTTLED_NEW_SERIES: usize = 256;
 
 /// The slice weight of a series with one float sample: 1 for the series and 1 for the sample.
 const KNOWN_WEIGHT: usize = 2;
@@ -81,6 +81,8 @@ pub(crate) struct Request<'a> {
     pub(crate) work: &'a Work,
     /// Whether the request is pushed in small slices because one of its tenant's writes was refused recently.
     pub(crate) is_throttled: bool,
+    /// The most series of one slice whose labels are decoded.
+    pub(crate) slice_misses_max: usize,
     /// The version of remote write. The other protocols follow the rules of 1.0.
     pub(crate) version: Version,
     /// The request's decoder if its protocol is not remote write.
@@ -501,7 +503,7 @@ impl Slice {
     }
 
     /// Decodes and validates the labels of the series that missed the cache, and removes those that are rejected,
-    /// dropped or moved to another tenant. After [`SLICE_LABEL_BYTES`] or [`THROTTLED_NEW_SERIES`], the remaining
+    /// dropped or moved to another tenant. After [`SLICE_LABEL_BYTES`] or [`Request::slice_misses_max`], the remaining
     /// series are split off and returned.
     pub(crate) fn admit_missing(
         &mut self,
@@ -514,12 +516,7 @@ impl Slice {
         let mut others = Rerouted::default();
         let (mut bytes, mut decoded) = (0, 0);
         let room = request.work.room();
-        let series_max = if request.is_throttled {
-            THROTTLED_NEW_SERIES
-        } else {
-            usize::MAX
-        };
-        for series in &missing[..missing.len().min(series_max)] {
+        for series in &missing[..missing.len().min(request.slice_misses_max)] {
             if bytes > SLICE_LABEL_BYTES {
                 break;
             }

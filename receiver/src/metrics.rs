@@ -108,6 +108,12 @@ model::metrics! {
         pub(crate) hedges: Counter as "hedges",
         /// Sub-batches sent to another node because an owner failed
         pub(crate) substitutes: Counter as "substitutes",
+        /// Sub-batches relayed to a member of their replica group
+        pub(crate) relays: Counter as "relays",
+        /// Relayed sub-batches that this node also replicated itself, because that member was slow or failed
+        pub(crate) bypasses: Counter as "relays_bypassed",
+        /// Sub-batches that were merged into an earlier one of the same tenant
+        pub(crate) merges: Counter as "merges",
         /// Batches rejected with 503 because the write quorum was not reached
         pub(crate) quorums_missed: Counter as "quorums_missed",
         /// Series whose references on other nodes are cached

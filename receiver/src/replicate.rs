@@ -2,7 +2,8 @@
 //!
 //! [`Replicator`] implements [`Push`], like the ingester behind it, so callers cannot tell them apart. In a single-node
 //! ring it forwards batches unchanged. Otherwise it splits them by owner (`round`), counts the votes (`ballot`, by the
-//! rule in [`quorum`]) and caches each node's series references (`catalog`).
+//! rule in [`quorum`]) and caches each node's series references (`catalog`). A [`Relay`] in front of it leaves the series of
+//! other replica groups to a member of those.
 
 mod ballot;
 mod catalog;
@@ -11,6 +12,8 @@ mod missed;
 mod part;
 pub mod quorum;
 mod reachability;
+mod merger;
+mod relay;
 mod stand_ins;
 mod round;
 mod share;
@@ -22,6 +25,7 @@ pub use catalog::series_max;
 pub use missed::MissedWrites;
 pub use part::Part;
 pub use reachability::Link;
+pub use relay::Relay;
 pub use view::{Connect, Peer, Pushed};
 
 use crate::{
@@ -32,7 +36,7 @@ use catalog::Catalog;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
-    push::{Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -120,11 +124,7 @@ impl Replicator {
     /// Returns the current placement and this node's index in it, if it owns series.
     pub fn own_placement(&self) -> Option<(Arc<Placement>, NodeIndex)> {
         let view = self.view.read().clone()?;
-        let own = view
-            .replicas
-            .iter()
-            .position(|replica| matches!(replica, view::Replica::Local))?;
-        Some((Arc::clone(&view.placement), own as NodeIndex))
+        Some((Arc::clone(&view.placement), view.own()?))
     }
 
     /// Returns this process's random id, which lets peers detect that two addresses lead to the same process.
@@ -181,15 +181,11 @@ impl Replicator {
     pub fn partition_version(&self) -> Option<u64> {
         let view = self.view.read();
         let view = view.as_ref()?;
-        let is_member = view
-            .replicas
-            .iter()
-            .any(|replica| matches!(replica, view::Replica::Local));
         let owns_all = match &*view.placement {
             Placement::Document(_) => view.replicas.len() <= view.placement.replication_factor(),
             Placement::File(_) => view.replicas.len() == 1,
         };
-        (!is_member || !owns_all).then_some(view.version)
+        (view.own().is_none() || !owns_all).then_some(view.version)
     }
 
     /// Returns how many of the nodes that own series are unreachable.
@@ -200,7 +196,13 @@ impl Replicator {
         away.count()
     }
 
-    async fn replicate(&self, view: &View, batch: &WriteBatch, received: Timestamp) -> Result<WriteOutcome, PushError> {
+    async fn replicate(
+        &self,
+        view: &View,
+        origin: Origin,
+        batch: &WriteBatch,
+        received: Timestamp,
+    ) -> Result<WriteOutcome, PushError> {
         if batch.series.is_empty() {
             // A metadata-only batch is sent to just one node, and errors are ignored.
             let taken = match view.stand_in() {
@@ -215,7 +217,7 @@ impl Replicator {
             .map_err(|error| retryable_error(error.to_string()))?;
         self.shared.catalog.expire(self.shared.env.clock.now());
         let availability = Availability::new(&self.shared, view);
-        let result = Round::new(&self.shared, view, (placement, availability), batch, received)
+        let result = Round::new(&self.shared, view, (placement, availability), (origin, batch), received)
             .run()
             .await;
         self.shared.metrics.series.set(self.shared.catalog.len() as i64);
@@ -251,10 +253,21 @@ impl Push for Replicator {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        self.push_from(Origin::New, batch, received)
+    }
+
+    fn push_from<'a>(
+        &'a self,
+        origin: Origin,
+        batch: &'a WriteBatch,
+        received: Timestamp,
+    ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        // Only the replicator decides which series are admitted or have moved.
+        let origin = if origin == Origin::Merged { origin } else { Origin::New };
         let view = self.view.read().clone();
         match view {
             Some(view) if view.alone => Box::pin(self.push_local(batch, received)),
-            Some(view) => Box::pin(async move { self.replicate(&view, batch, received).await }),
+            Some(view) => Box::pin(async move { self.replicate(&view, origin, batch, received).await }),
             None => Box::pin(async { Err(retryable_error("this node has not joined a ring yet".to_owned())) }),
         }
     }

@@ -130,9 +130,17 @@ impl Placement {
         let Placement::Document(ring) = self else {
             return Vec::new();
         };
-        let shard = ring.tenant(tenant);
-        let outside = (0..).zip(ring.nodes()).filter(|(index, _)| !shard.contains(*index));
+        let Some(shard) = ring.shard(tenant) else {
+            return Vec::new();
+        };
+        let outside = (0..).zip(ring.nodes()).filter(|(index, _)| !shard.contains(index));
         outside.map(|(_, node)| node).collect()
+    }
+
+    /// Returns the replica groups within a tenant's shard, or `None` if it has no shard.
+    pub fn shard_groups(&self, tenant: &Tenant) -> Option<GroupTable> {
+        let Placement::Document(ring) = self else { return None };
+        Some(GroupTable::of_shard(&ring.shard(tenant)?, ring.document()))
     }
 
     /// Returns the placement of one tenant's series.
@@ -169,7 +177,7 @@ impl TenantPlacement<'_> {
         match self {
             TenantPlacement::Document(view) => view
                 .groups_for(hash)
-                .map(|groups| (groups.others(hash), groups.is_binding())),
+                .map(|groups| (groups.others(hash), groups.is_binding)),
             TenantPlacement::File(_) => None,
         }
     }

@@ -14,7 +14,7 @@ mod otlp;
 
 use crate::{
     decode::{
-        MalformedRequest, Request, Slice, Work, foreign,
+        MalformedRequest, Request, Slice, THROTTLED_NEW_SERIES, Work, foreign,
         headers::{self, Refusal, Version},
         v1, v2,
     },
@@ -439,9 +439,16 @@ impl Receiver {
             document.as_ref()
         };
         let work = Work::new(body.len());
+        let is_throttled = self.throttle.applies(&tenant, received);
         let request = Request {
             work: &work,
-            is_throttled: self.throttle.applies(&tenant, received),
+            is_throttled,
+            // Relayed series miss the cache without being new, and each member gets only a part of the slice.
+            slice_misses_max: if is_throttled && !self.push.is_relaying() {
+                THROTTLED_NEW_SERIES
+            } else {
+                usize::MAX
+            },
             version,
             document,
             body,
@@ -660,6 +667,14 @@ impl Receiver {
             }
             tally.settle(&again, &outcome, request);
             self.learn(&again, &outcome, cache);
+            // A series that was relayed or refused has no new reference, and would be sent twice in every request.
+            if outcome.refs.len() < again.origins.len() {
+                let mut stale = Vec::from_iter(again.origins.iter().map(|origin| Some(origin.key)));
+                for (series, _) in &outcome.refs {
+                    stale.get_mut(*series as usize).map(Option::take);
+                }
+                cache.remove(stale.into_iter().flatten());
+            }
         }
         Ok(())
     }

@@ -181,7 +181,7 @@ impl Build<'_> {
 
     /// Builds the receiver.
     pub(super) fn receiver(&mut self, local: &Local, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
-        let sink = membership.replicator.clone();
+        let sink = membership.relay.clone();
         let settings = translate::receiver(self.settings, &self.env);
         let mut parts = ReceiverParts::default();
         parts.otlp = self.settings.otlp.options(&self.settings.enable_feature)?;

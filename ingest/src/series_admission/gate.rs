@@ -147,7 +147,7 @@ impl<'a> Gate<'a> {
         batch: NewBatch<'a>,
     ) -> Self {
         let headroom = match batch.origin {
-            Origin::New => 1.0,
+            Origin::New | Origin::Merged => 1.0,
             _ => settings.ownership().map_or(HEADROOM, Ownership::headroom),
         };
         let scaled = |max: u64| max.max((max as f64 * headroom) as u64);

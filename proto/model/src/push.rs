@@ -161,17 +161,19 @@ pub enum PushError {
     },
 }
 
-/// What the ring knows about the series of a batch that its recipient does not have. It affects only series limits.
+/// What the ring knows about a batch that its recipient cannot see in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Origin {
-    /// Nothing is known.
+    /// The batch is part of one request. Nothing is known about the series that the recipient lacks.
     #[default]
     New,
     /// Another member has admitted them.
     Admitted,
     /// Other members owned them before the ring changed.
     Moved,
+    /// Like [`Self::New`], but the batch combines several requests.
+    Merged,
 }
 
 /// A sink for samples. Implemented by the ingester, the replicator and the client of a remote node.
@@ -207,5 +209,10 @@ pub trait Push: Send + Sync {
     /// fastest-growing metric and label.
     fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<str>> {
         None
+    }
+
+    /// Whether the sink relays series to other members. It returns no refs for those, so they have labels in every push.
+    fn is_relaying(&self) -> bool {
+        false
     }
 }

@@ -12,7 +12,7 @@ mod latency;
 mod queue;
 mod session;
 
-use super::{identity::Verifier, security::Security};
+use super::{identity::Verifier, push_server::Purpose, security::Security};
 use crate::push::{Name, PushWriter, Sent, Written, write_origin, write_token};
 use bytes::Bytes;
 use futures::{
@@ -32,7 +32,7 @@ use queue::{Queue, Waiting};
 use session::keep_open;
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
@@ -126,9 +126,12 @@ pub const BY_LABELS: SeriesRef = SeriesRef(u64::MAX);
 /// A client that pushes to one peer. Dropping it ends the session.
 pub struct PushClient {
     shared: Arc<Shared>,
+    env: Env,
+    relay: OnceLock<Arc<PushClient>>,
 }
 
 struct Shared {
+    purpose: Purpose,
     address: String,
     clock: Arc<dyn Clock>,
     settings: PushClientSettings,
@@ -147,7 +150,7 @@ struct Shared {
     next_id: AtomicU64,
     latency: Mutex<Latency>,
     writers: Mutex<Vec<PushWriter>>,
-    counts: PushClientCounts,
+    counts: Arc<PushClientCounts>,
 }
 
 impl Drop for Shared {
@@ -193,8 +196,32 @@ impl PushClient {
         settings: PushClientSettings,
         verifier: Option<Arc<dyn Verifier>>,
     ) -> Self {
+        Self::open(
+            (Purpose::Store, Arc::default()),
+            address,
+            epochs,
+            env,
+            settings,
+            verifier,
+        )
+    }
+
+    fn open(
+        (purpose, counts): (Purpose, Arc<PushClientCounts>),
+        address: String,
+        epochs: Arc<SessionEpochs>,
+        env: &Env,
+        settings: PushClientSettings,
+        verifier: Option<Arc<dyn Verifier>>,
+    ) -> Self {
+        // Either is tens of thousands of samples or more: a relayed one has labels, and others take about five bytes.
+        let window_bytes = match purpose {
+            Purpose::Store => 1 << 20,
+            Purpose::Relay => 8 << 20,
+        };
         let shared = Arc::new(Shared {
-            queue: Mutex::new(Queue::new(settings.queue_bytes_max, env.memory())),
+            purpose,
+            queue: Mutex::new(Queue::new(settings.queue_bytes_max, window_bytes, env.memory())),
             wake: Arc::default(),
             notes: RefusalNotes::default(),
             address,
@@ -208,11 +235,31 @@ impl PushClient {
             next_id: AtomicU64::new(1),
             latency: Mutex::default(),
             writers: Mutex::default(),
-            counts: PushClientCounts::default(),
+            counts,
         });
         let keep = keep_open(Arc::downgrade(&shared), Arc::clone(&env.clock));
         env.spawn.service("push-client", Box::pin(keep));
-        Self { shared }
+        Self {
+            shared,
+            env: env.clone(),
+            relay: OnceLock::new(),
+        }
+    }
+
+    /// Returns the client for batches that the peer must replicate itself. It connects on first use, and adds to the
+    /// counters of this client.
+    pub fn relay(&self) -> &Arc<PushClient> {
+        let shared = &self.shared;
+        self.relay.get_or_init(|| {
+            Arc::new(Self::open(
+                (Purpose::Relay, Arc::clone(&shared.counts)),
+                shared.address.clone(),
+                Arc::clone(&shared.epochs),
+                &self.env,
+                shared.settings.clone(),
+                shared.verifier.clone(),
+            ))
+        })
     }
 
     /// Returns the peer's address.
@@ -303,13 +350,13 @@ impl PushClient {
         numbers: &[SeriesRef],
         received: Timestamp,
     ) -> Option<BoxFuture<'static, Result<WriteOutcome, PushError>>> {
-        self.push_part_fenced(0, batch, series, numbers, received)
+        self.push_part_fenced((0, Origin::New), batch, series, numbers, received)
     }
 
-    /// Like [`Self::push_part`], with a [fencing token](Push::push_fenced).
+    /// Like [`Self::push_part`], with a [fencing token](Push::push_fenced) and an origin.
     pub fn push_part_fenced(
         &self,
-        token: u64,
+        sender: (u64, Origin),
         batch: &WriteBatch,
         series: &[u32],
         numbers: &[SeriesRef],
@@ -325,7 +372,7 @@ impl PushClient {
             numbers,
             epoch: session.epoch,
         };
-        let sent = self.shared.send_whole(&session, token, batch, received, &part)?;
+        let sent = self.shared.send_whole(&session, sender, batch, received, &part)?;
         let shared = Arc::clone(&self.shared);
         Some(Box::pin(async move {
             let result = match sent {
@@ -557,7 +604,7 @@ impl Shared {
     fn send_whole(
         &self,
         session: &Session,
-        token: u64,
+        (token, origin): (u64, Origin),
         batch: &WriteBatch,
         received: Timestamp,
         part: &BatchPart<'_>,
@@ -566,6 +613,7 @@ impl Shared {
         writer.compresses_labels = session.compresses_labels;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut written = writer.write(id, batch, received, 0, part);
+        write_origin(origin, &mut written.message);
         write_token(token, &mut written.message);
         let label_bytes = writer.compressed_input();
         self.writers.lock().push(writer);

@@ -1,6 +1,6 @@
 //! The server side of push sessions: decodes batches, pushes them to the local sink and returns the outcomes.
 //!
-//! The sink is the ingester itself, so a forwarded batch is never forwarded again.
+//! That sink is the ingester, or the replicator for a relayed batch. Neither relays, so a batch cannot travel in a loop.
 
 mod intake;
 mod numbers;
@@ -43,8 +43,23 @@ use tonic::{
     server::{Grpc, NamedService, StreamingService},
 };
 
-/// The path of the service's only method.
-pub(super) const PATH: &str = "/narthex.v1.Push/Session";
+/// What the server of a session does with its batches. A relayed batch waits for batches that are stored, so the two
+/// would deadlock if they shared the flow control of one session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Store,
+    Relay,
+}
+
+impl Purpose {
+    /// Returns the path of the method that opens such a session.
+    pub(super) const fn path(self) -> &'static str {
+        match self {
+            Purpose::Store => "/narthex.v1.Push/Session",
+            Purpose::Relay => "/narthex.v1.Push/Relay",
+        }
+    }
+}
 
 /// The metadata key that carries the client's ring id.
 pub(super) const RING: &str = "narthex-ring";
@@ -61,6 +76,7 @@ pub struct PushService {
     ring_check: RingCheck,
     numbers: Arc<SharedNumbers>,
     intake: Arc<Intake>,
+    relay: Option<Arc<PushService>>,
 }
 
 /// A function that checks the ring id that a client sent, if any. Its error is the reason for rejecting the client.
@@ -76,7 +92,18 @@ impl PushService {
             ring_check: Arc::new(|_| Ok(())),
             numbers: Arc::default(),
             intake: Intake::new(&Budget::new(usize::MAX), MESSAGES_MAX / 2),
+            relay: None,
         }
+    }
+
+    /// Also accepts relayed batches, and pushes them to `sink`. Call it last, because it copies the other settings.
+    pub fn with_relay(self, sink: Arc<dyn Push>) -> Self {
+        let relay = Self {
+            ring_check: Arc::clone(&self.ring_check),
+            ..Self::new(sink, self.process).with_memory(self.intake.budget())
+        };
+        let relay = Some(Arc::new(relay));
+        Self { relay, ..self }
     }
 
     /// Charges pushes in progress and the sessions' series numbers to `memory`.
@@ -112,10 +139,11 @@ impl Service<http::Request<Body>> for PushService {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if request.uri().path() != PATH {
-            return Box::pin(unimplemented());
-        }
-        let open = Open(self.clone());
+        let open = match (request.uri().path(), &self.relay) {
+            (path, _) if path == Purpose::Store.path() => Open(self.clone()),
+            (path, Some(relay)) if path == Purpose::Relay.path() => Open(Self::clone(relay)),
+            _ => return Box::pin(unimplemented()),
+        };
         Box::pin(async move {
             let mut grpc = Grpc::new(Raw).max_decoding_message_size(MESSAGE_BYTES_MAX);
             Ok(grpc.streaming(open, request).await)

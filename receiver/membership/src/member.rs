@@ -57,8 +57,8 @@ use prometheus_client::registry::Registry;
 use proto::grpc::{Routes, push_server::PushService, security::Security};
 use proto::peer::{Client, Handlers};
 use receiver::{
-    replicate::Replicator,
     replicate::transport::{GrpcConnect, GrpcPeers},
+    replicate::{Relay, Replicator},
     ring::{NodeIndex, Placement, placement::Ring},
 };
 use records::gossip::{Gossip, Report};
@@ -98,6 +98,8 @@ const UNCHECKED: &str = "this process is checking with its ring that its data di
 pub struct Membership {
     /// The sink that replicates writes to the ring.
     pub replicator: Arc<Replicator>,
+    /// The sink for the writes of senders, which passes them to the replicator or to other members.
+    pub relay: Arc<Relay>,
     /// The Raft group. `None` with a ring file or when standalone.
     pub group: Option<Group>,
     /// This node's advertised gRPC address.
@@ -197,6 +199,7 @@ impl Membership {
         let members = Arc::new(peers.verified_by(verifier.clone()));
         let client = client(members, env.clock.clone());
         let membership = Arc::new(Self {
+            relay: Arc::new(Relay::new(replicator.clone())),
             replicator,
             bucket: OwnBucket::new(group.as_ref(), &ingester, client.clone(), settings, env).into(),
             current: current.transpose()?.map(Arc::new),
@@ -262,6 +265,7 @@ impl Membership {
             (None, Some(_)) => Err(standalone.to_owned()),
             (None, None) => Ok(()),
         });
+        let push = push.with_relay(self.counting_sink(Some(self.relay.clone())));
         let routes = Routes::default().add_service(push).into_axum_router();
         routes.merge(self.handlers.clone().routes()).into()
     }
@@ -395,7 +399,12 @@ impl Membership {
 
     /// Returns the sink for writes replicated by other nodes. It stores them locally and never forwards them.
     pub fn replica_sink(&self) -> Arc<dyn Push> {
+        self.counting_sink(None)
+    }
+
+    fn counting_sink(&self, relay: Option<Arc<Relay>>) -> Arc<dyn Push> {
         Arc::new(CountingSink {
+            relay,
             gate: self.gate.clone(),
             usage: self.usage.clone(),
             clock: self.env.clock.clone(),
@@ -512,8 +521,10 @@ impl Membership {
         tokio::select! { _ = changes.wait_for(is_reached) => {}, () = self.env.clock.sleep(timeout) => {} }
     }
 
-    /// Tells some peers the current state of this data directory, then stops Raft. Writes and reads are not affected.
+    /// Tells some peers the current state of this data directory, then stops Raft. Relayed writes are refused from
+    /// now on; other writes and reads are not affected.
     pub async fn shutdown(&self) {
+        self.relay.stop();
         self.record_shutdown().await;
         self.report_lineage().await;
         if let Some(group) = &self.group {

@@ -67,10 +67,12 @@ pub fn follow(
     fanout.set_uninvolved(move |tenant| checked.uninvolved(known.read().as_ref()?, &*members.upgrade()?, tenant));
     let promises = Arc::new(RwLock::new(None::<Promises>));
     let (checked, members, known) = (ring.clone(), Arc::downgrade(&set), promises.clone());
+    let sharded = shards.clone();
     fanout.set_partners(move |tenant, responded| {
+        let placement = sharded.read().as_ref().map(|shards: &Shards| shards.placement.clone());
         let known = known.read();
         let (known, members) = (known.as_ref()?, members.upgrade()?);
-        let partners = known.partners(tenant, checked.document()?.epoch)?;
+        let partners = known.partners(tenant, checked.document()?.epoch, placement.as_deref())?;
         checked.confirms(known, &members, responded).then_some(partners)
     });
     let fetched = Arc::new(RwLock::new(Fetched::default()));

@@ -315,14 +315,17 @@ impl Catalog {
         Some(forgotten)
     }
 
-    /// Returns the catalog's reference for each key, or [`UNREGISTERED`].
-    pub(crate) fn find(&self, tenant: &Tenant, keys: impl Iterator<Item = u128>) -> Vec<SeriesRef> {
+    /// Returns the catalog's reference and the ring hash for each key that is in the young generation.
+    pub(crate) fn find(&self, tenant: &Tenant, keys: impl Iterator<Item = u128>) -> Vec<Option<(SeriesRef, u64)>> {
         let own = self.of(tenant);
         let own = own.as_ref().map(|own| own.read());
         let young = own.as_ref().map(|own| &own.young);
         let young = young.filter(|young| young.stride >= self.stride.load(Ordering::Relaxed));
-        let number = |key| young.and_then(|young| Some(young.reference_of(young.find(key)?)));
-        keys.map(|key| number(key).unwrap_or(UNREGISTERED)).collect()
+        let entry = |key| {
+            let (young, index) = (young?, young?.find(key)?);
+            Some((young.reference_of(index), young.entries[index as usize].hash))
+        };
+        keys.map(entry).collect()
     }
 
     /// Inserts each `(key, ring hash)` that is not present yet, and returns the catalog's reference for each.

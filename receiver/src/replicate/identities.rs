@@ -36,20 +36,25 @@ impl Identities {
         };
         let mut numbers: Vec<_> = batch.series.iter().map(|series| number(&series.id)).collect();
         let grouping = catalog.grouping.read().clone();
-        let mut hasher = SeriesHasher::grouped(batch.tenant.as_str(), grouping.clone());
         let (mut scratch, mut labelled) = (Vec::new(), Vec::new());
         for (index, series) in batch.series.iter().enumerate() {
             if let SeriesId::New(labels) = &series.id {
-                labelled.push(Labelled {
-                    index: index as u32,
-                    key: catalog.key(&batch.tenant, labels, &mut scratch),
-                    hash: hasher.place(labels),
-                });
+                let (index, key) = (index as u32, catalog.key(&batch.tenant, labels, &mut scratch));
+                labelled.push(Labelled { index, key, hash: 0 });
             }
         }
         let tenant = batch.tenant.clone();
-        for (index, number) in registered(catalog, &tenant, &labelled) {
-            numbers[index as usize] = number;
+        if !labelled.is_empty() {
+            let mut hasher = SeriesHasher::grouped(tenant.as_str(), grouping.clone());
+            let found = catalog.find(&tenant, labelled.iter().map(|series| series.key));
+            for (series, found) in labelled.iter_mut().zip(found) {
+                let index = series.index as usize;
+                match (found, &batch.series[index].id) {
+                    (Some(entry), _) => (numbers[index], series.hash) = entry,
+                    (None, SeriesId::New(labels)) => series.hash = hasher.place(labels),
+                    (None, SeriesId::Known(_)) => {}
+                }
+            }
         }
         Self {
             tenant,
@@ -75,7 +80,15 @@ impl Identities {
 
     /// Returns the batch positions and references of the series that came with labels and are now in the catalog.
     pub(super) fn refs(&self, catalog: &Catalog) -> Vec<(u32, SeriesRef)> {
-        registered(catalog, &self.tenant, &self.labelled)
+        if self.labelled.is_empty() {
+            return Vec::new();
+        }
+        let number = |series: &Labelled| self.numbers[series.index as usize];
+        let (new, known): (Vec<_>, Vec<_>) = self.labelled.iter().partition(|series| number(series) == UNREGISTERED);
+        let found = catalog.find(&self.tenant, new.iter().map(|series| series.key));
+        let new = (new.iter().zip(found)).filter_map(|(series, found)| Some((series.index, found?.0)));
+        new.chain(known.iter().map(|series| (series.index, number(series))))
+            .collect()
     }
 
     /// Returns the ascending positions of the series that came with labels and whose entry `is_wanted`.
@@ -109,13 +122,4 @@ impl Identities {
             catalog.forget(&self.tenant, forgotten);
         }
     }
-}
-
-fn registered(catalog: &Catalog, tenant: &Tenant, labelled: &[Labelled]) -> Vec<(u32, SeriesRef)> {
-    if labelled.is_empty() {
-        return Vec::new();
-    }
-    let numbers = catalog.find(tenant, labelled.iter().map(|series| series.key));
-    let indexed = labelled.iter().map(|series| series.index).zip(numbers);
-    indexed.filter(|(_, number)| *number != UNREGISTERED).collect()
 }

@@ -19,10 +19,10 @@ pub struct Part {
 
 impl Part {
     /// Creates an empty part with capacity for `series` series.
-    pub(super) fn new(node: NodeIndex, series: usize) -> Self {
+    pub(super) fn new(node: NodeIndex, origin: Origin, series: usize) -> Self {
         Self {
             node,
-            origin: Origin::New,
+            origin,
             token: 0,
             series: Vec::with_capacity(series),
             numbers: Vec::with_capacity(series),

@@ -70,6 +70,7 @@ pub(super) struct Round<'a> {
     shared: &'a Arc<Shared>,
     view: &'a View,
     placement: TenantPlacement<'a>,
+    origin: Origin,
     batch: &'a WriteBatch,
     received: Timestamp,
     ballot: Ballot,
@@ -103,7 +104,7 @@ impl<'a> Round<'a> {
         shared: &'a Arc<Shared>,
         view: &'a View,
         (placement, availability): (TenantPlacement<'a>, Availability),
-        batch: &'a WriteBatch,
+        (origin, batch): (Origin, &'a WriteBatch),
         received: Timestamp,
     ) -> Self {
         let session_epochs = view.replicas.iter().map(|replica| match replica {
@@ -127,6 +128,7 @@ impl<'a> Round<'a> {
             shared,
             view,
             placement,
+            origin,
             batch,
             received,
             responses: FuturesUnordered::new(),
@@ -198,6 +200,7 @@ impl<'a> Round<'a> {
             hashes,
             availability,
             placement,
+            origin,
             batch,
             view,
             session_epochs,
@@ -232,7 +235,7 @@ impl<'a> Round<'a> {
                     let position = &mut part_of_node[*owner as usize];
                     if *position == usize::MAX {
                         *position = parts.len();
-                        parts.push(Part::new(*owner, capacity));
+                        parts.push(Part::new(*owner, *origin, capacity));
                     }
                     parts[*position].add(series, number);
                     ballot.add_pending(series);
@@ -331,7 +334,7 @@ impl<'a> Round<'a> {
                 })
             }
             Replica::Remote(peer) => {
-                let send = || (origin == Origin::New).then(|| peer.send(self.batch, part, received))?;
+                let send = || (origin == self.origin).then(|| peer.send(self.batch, part, received))?;
                 let sent = catch_unwind(AssertUnwindSafe(send));
                 sent.unwrap_or_else(|_| Some(Box::pin(ready(Err(panic_error())))))
                     .unwrap_or_else(|| {
@@ -423,7 +426,7 @@ impl<'a> Round<'a> {
     /// Resends with labels the series whose references `node` does not know. If the batch lacks the labels, the caller
     /// must resend them. That includes series that already have a quorum, so that every owner gets its copy.
     fn resend_unknown(&mut self, node: NodeIndex, unknown: &[u32]) {
-        let mut part = Part::new(node, unknown.len());
+        let mut part = Part::new(node, self.origin, unknown.len());
         for index in unknown.iter().copied() {
             match labels_of(self.batch, index) {
                 None => self.ballot.set_unknown(index),

@@ -2,7 +2,7 @@
 //!
 //! Shards, weights and zones interact, so the fraction is found by placing evenly spread hashes.
 
-use super::view::{Replica, View};
+use super::view::View;
 use crate::ring::{NodeIndex, TenantPlacement};
 use model::tenant::Tenant;
 
@@ -18,11 +18,7 @@ const HASHES_WITHOUT_HIT: u32 = 1 << 13;
 const TENANTS_MAX: usize = 20_000;
 
 pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
-    let own = view
-        .replicas
-        .iter()
-        .position(|replica| matches!(replica, Replica::Local));
-    let (Some(own), Ok(placement)) = (own, view.placement.tenant(tenant)) else {
+    let (Some(own), Ok(placement)) = (view.own(), view.placement.tenant(tenant)) else {
         return 0.0;
     };
     if placement.everyone().is_some() {
@@ -36,9 +32,7 @@ pub(super) fn of(view: &View, tenant: &Tenant) -> f64 {
     if shares.len() >= TENANTS_MAX {
         shares.clear();
     }
-    *shares
-        .entry(key)
-        .or_insert_with(|| measure(&placement, own as NodeIndex))
+    *shares.entry(key).or_insert_with(|| measure(&placement, own))
 }
 
 fn measure(placement: &TenantPlacement<'_>, own: NodeIndex) -> f64 {

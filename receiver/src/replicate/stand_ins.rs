@@ -123,6 +123,12 @@ impl Availability {
         self.nodes[node as usize] == Health::Prompt
     }
 
+    /// Returns whether enough of the `nodes` for a write quorum can be sent samples.
+    #[inline]
+    pub(super) fn has_quorum(&self, nodes: &Owners) -> bool {
+        nodes.iter().filter(|node| self.is_usable(**node)).count() >= self.quorum
+    }
+
     /// Returns the number of nodes that cannot be sent samples.
     pub(super) fn unusable(&self) -> usize {
         (0..self.nodes.len() as NodeIndex)
@@ -145,7 +151,6 @@ impl Availability {
     /// Chooses a group with a write quorum. While a member is gone, another group gives the series all its copies.
     fn group(&self, own: Owners, mut others: impl Iterator<Item = Owners> + Clone) -> Option<Owners> {
         let prompt = |group: &Owners| group.iter().filter(|node| self.is_prompt(**node)).count();
-        let has_quorum = |group: &Owners| group.iter().filter(|node| self.is_usable(**node)).count() >= self.quorum;
         if self.attempt == Attempt::First && prompt(&own) >= self.quorum {
             if own.iter().all(|node| self.nodes[*node as usize] != Health::Gone) {
                 return Some(own);
@@ -153,7 +158,7 @@ impl Availability {
             return Some(others.find(|group| prompt(group) == own.len()).unwrap_or(own));
         }
         let mut all = [own].into_iter().chain(others.clone());
-        (others.find(|group| prompt(group) >= self.quorum)).or_else(|| all.find(has_quorum))
+        (others.find(|group| prompt(group) >= self.quorum)).or_else(|| all.find(|group| self.has_quorum(group)))
     }
 
     fn with_stand_ins(&self, placement: &TenantPlacement<'_>, hash: u64, owners: Owners) -> Owners {

@@ -1,6 +1,7 @@
 //! Tests the replicator over in-memory nodes: `Push` conformance, and behaviour when nodes fail, hang or restart.
 
 mod groups;
+mod relay;
 
 use super::*;
 use crate::ring::placement::Ring;
@@ -93,6 +94,8 @@ struct Node {
     refuses: RwLock<Vec<Origin>>,
     /// The fencing tokens of the pushes so far.
     tokens: RwLock<Vec<u64>>,
+    /// The sink for batches that are relayed to the node.
+    relay: RwLock<Option<Arc<dyn Push>>>,
 }
 
 impl Push for Node {
@@ -158,6 +161,9 @@ impl Peer for TestPeer {
     fn process(&self) -> Option<u64> {
         Some(self.0.process.load(Ordering::Relaxed)).filter(|process| *process != 0)
     }
+    fn relay(&self) -> Option<Arc<dyn Push>> {
+        self.0.relay.read().clone()
+    }
 }
 
 /// A `Peer` that pushes to an in-memory node.
@@ -204,7 +210,7 @@ impl Connect for TestConnect {
             .unwrap()
             .parse()
             .unwrap();
-        Arc::new(TestPeer(Arc::clone(&self.0[number - 2])))
+        Arc::new(TestPeer(Arc::clone(&self.0[number - 1])))
     }
 }
 
@@ -265,11 +271,12 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
             revealed_process: AtomicU64::new(0),
             refuses: RwLock::default(),
             tokens: RwLock::default(),
+            relay: RwLock::default(),
         })
     };
     let local = node(1);
     let remote: Vec<_> = (2..=nodes).map(node).collect();
-    let connect = Arc::new(TestConnect(remote.clone()));
+    let connect = Arc::new(TestConnect([&[local.clone()], &remote[..]].concat()));
     let replicator = Replicator::new(env, local.clone(), connect, 1000, &mut Registry::default());
     replicator.follow(placement(nodes, copies), Some(0));
     Cluster {

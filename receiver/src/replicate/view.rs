@@ -55,6 +55,11 @@ pub trait Peer: Push {
     fn send(&self, _batch: &WriteBatch, _part: &Part, _received: Timestamp) -> Option<Pushed> {
         None
     }
+
+    /// Returns a sink for batches that the node replicates itself, if it has one.
+    fn relay(&self) -> Option<Arc<dyn Push>> {
+        None
+    }
 }
 
 /// The pending outcome of a pushed part.
@@ -86,7 +91,17 @@ impl Peer for PushClient {
     }
 
     fn send(&self, batch: &WriteBatch, part: &Part, received: Timestamp) -> Option<Pushed> {
-        self.push_part_fenced(part.token, batch, part.series(), part.numbers(), received)
+        self.push_part_fenced(
+            (part.token, part.origin),
+            batch,
+            part.series(),
+            part.numbers(),
+            received,
+        )
+    }
+
+    fn relay(&self) -> Option<Arc<dyn Push>> {
+        Some(PushClient::relay(self).clone())
     }
 }
 
@@ -152,6 +167,12 @@ impl View {
             placement,
             since,
         }
+    }
+
+    /// Returns this node's index, if it owns series.
+    pub(super) fn own(&self) -> Option<NodeIndex> {
+        let own = (self.replicas.iter()).position(|replica| matches!(replica, Replica::Local));
+        own.map(|own| own as NodeIndex)
     }
 
     /// Returns a reachable member that can store data on this router's behalf, because queries do not read from a

@@ -39,12 +39,23 @@ fn group_size(document: &Document) -> usize {
     document.active().count().min(document.replication_factor as usize)
 }
 
-/// Returns a hash of which tenants have a shard. Those are not placed by groups.
+/// Returns how many members a shard of `size` has, or `None` if it is the whole ring.
+pub(super) fn shard_members(document: &Document, active: usize, size: Option<u32>) -> Option<usize> {
+    let size = size.filter(|size| *size > 0)?.max(document.replication_factor) as usize;
+    (size < active).then_some(size)
+}
+
+/// Returns a hash that changes when a tenant gains or loses a shard, or when the groups within a shard change.
 pub fn sharding_of(document: &Document) -> u64 {
-    let overrides = document.tenants.iter();
-    let by_default = document.limits.shard_size > Some(0);
-    let exceptions = overrides.filter(|(_, limits)| limits.shard_size.is_some_and(|size| (size > 0) != by_default));
-    hash_of(&(by_default, Vec::from_iter(exceptions.map(|(tenant, _)| tenant))))
+    let active = document.active().count();
+    let members = |size| shard_members(document, active, size);
+    let by_default = members(document.limits.shard_size);
+    let overrides =
+        (document.tenants.iter()).filter_map(|(tenant, limits)| Some((tenant, members(Some(limits.shard_size?)))));
+    let exceptions = Vec::from_iter(overrides.filter(|(_, size)| *size != by_default));
+    let largest = exceptions.iter().map(|(_, size)| *size).fold(by_default, Option::max);
+    let has_groups = largest > Some(document.replication_factor as usize);
+    hash_of(&(by_default, exceptions, has_groups.then(|| layout_of(document))))
 }
 
 impl GroupTable {
@@ -74,6 +85,17 @@ impl GroupTable {
         let mut slices = vec![0; self.groups.len()];
         self.arcs.iter().for_each(|(len, group)| slices[*group] += len);
         (self.groups.iter().zip(slices)).map(|(group, slices)| (&group[..], f64::from(slices) / f64::from(SLICES)))
+    }
+
+    /// Returns the table for a `shard` of the active members. It depends on no earlier table, so that every node and
+    /// reader derives the same from the document.
+    pub(super) fn of_shard(shard: &[NodeIndex], document: &Document) -> Self {
+        let members = (0..).zip(document.active()).filter(|(node, _)| shard.contains(node));
+        Self::default().adapted(&Document {
+            replication_factor: document.replication_factor,
+            members: members.map(|(_, member)| member.clone()).collect(),
+            ..Document::default()
+        })
     }
 
     /// Returns the table for `document` that differs least from this one. The ring must have an active member.
@@ -118,7 +140,7 @@ impl GroupTable {
 pub struct Partners {
     /// Those members, and the one itself.
     pub members: BTreeSet<MemberId>,
-    /// The [tenants](sharding_of) to whose series this does not apply.
+    /// The [shards](sharding_of), whose tenants have other groups.
     pub sharding: u64,
     /// A hash of both, which is the [fencing token](model::push::Push::push_fenced) of pushes to the member. Never 0.
     pub token: u64,
@@ -133,20 +155,20 @@ pub(super) struct Groups {
     /// The end of each arc, with its group.
     circle: Circle,
     members: Vec<Owners>,
-    /// By node. Empty if any members may form a write quorum where no group has one.
+    /// Whether every write quorum must lie within one group.
+    pub(super) is_binding: bool,
+    /// By node. Empty unless the groups are binding.
     pub(super) partners: BTreeMap<NodeIndex, Partners>,
+}
+
+fn index_of(nodes: &[Node], id: MemberId) -> NodeIndex {
+    nodes.partition_point(|node| node.id < Some(id)) as NodeIndex
 }
 
 impl Groups {
     /// Adapts `table` to `document`, whose active members are the `nodes`.
     pub(super) fn new(table: &GroupTable, step: u8, document: &Document, nodes: &[Node]) -> Self {
         let (table, sharding) = (table.adapted(document), sharding_of(document));
-        let index = |id: &MemberId| nodes.partition_point(|node| node.id < Some(*id)) as NodeIndex;
-        let mut end = 0_u64;
-        let tokens = table.arcs.iter().map(|(len, group)| {
-            end = end.wrapping_add(u64::from(*len).wrapping_mul(u64::MAX / u64::from(SLICES) + 1));
-            (end.wrapping_sub(1), *group as NodeIndex)
-        });
         let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
         // If a group can have a quorum in one zone, the loss of that zone and one more member could leave no group with one.
         let (copies, zones) = (
@@ -157,30 +179,44 @@ impl Groups {
         for group in if is_binding { &table.groups[..] } else { &[] } {
             group
                 .iter()
-                .for_each(|id| sets.entry(index(id)).or_default().extend(group));
+                .for_each(|id| sets.entry(index_of(nodes, *id)).or_default().extend(group));
         }
         let partners = |members: BTreeSet<MemberId>| Partners {
             token: hash_of(&(&members, sharding, document.replication_factor)).max(1),
             members,
             sharding,
         };
+        let partners = sets.into_iter().map(|(node, members)| (node, partners(members)));
         Self {
-            circle: Circle::new(tokens),
-            members: Vec::from_iter(
-                (table.groups.iter()).map(|group| Owners::new(&Vec::from_iter(group.iter().map(index)))),
-            ),
-            partners: sets
-                .into_iter()
-                .map(|(node, members)| (node, partners(members)))
-                .collect(),
-            table,
-            step,
+            partners: partners.collect(),
+            ..Self::of_table(table, (step, is_binding), nodes)
         }
     }
 
-    /// Whether every write quorum must lie within one group.
-    pub(super) fn is_binding(&self) -> bool {
-        !self.partners.is_empty()
+    /// Returns the groups within the `shard` of a ring that has these groups.
+    pub(super) fn within(&self, shard: &[NodeIndex], document: &Document, nodes: &[Node]) -> Self {
+        Self::of_table(
+            GroupTable::of_shard(shard, document),
+            (self.step, self.is_binding),
+            nodes,
+        )
+    }
+
+    fn of_table(table: GroupTable, (step, is_binding): (u8, bool), nodes: &[Node]) -> Self {
+        let mut end = 0_u64;
+        let tokens = table.arcs.iter().map(|(len, group)| {
+            end = end.wrapping_add(u64::from(*len).wrapping_mul(u64::MAX / u64::from(SLICES) + 1));
+            (end.wrapping_sub(1), *group as NodeIndex)
+        });
+        let owners = |group: &Vec<MemberId>| Owners::new(&Vec::from_iter(group.iter().map(|id| index_of(nodes, *id))));
+        Self {
+            circle: Circle::new(tokens),
+            members: table.groups.iter().map(owners).collect(),
+            partners: BTreeMap::new(),
+            table,
+            step,
+            is_binding,
+        }
     }
 
     /// Returns a hash that changes with the placement.

@@ -7,11 +7,11 @@
 //! the walk from the tenant's own hash.
 //!
 //! This placement is a pure function of the document and identical on every machine. The test vectors must never change.
-//! [Replica groups](super::groups) replace it for the tenants without a shard, once all members have them.
+//! [Replica groups](super::groups) replace it once all members have them, except for the choice of shards.
 
 use super::{
     circle::Circle,
-    groups::{GroupTable, Groups},
+    groups::{GroupTable, Groups, shard_members},
     owners::{Node, NodeIndex, OWNERS_MAX, Owners},
     series_hash::{Grouping, SeriesHasher},
     spread::{Subset, Zones, Zoning},
@@ -24,9 +24,11 @@ use hashring::HashRing;
 use model::tenant::Tenant;
 use smallvec::SmallVec;
 use std::{
+    collections::HashMap,
     hash::{BuildHasher, Hash, Hasher},
     sync::Arc,
 };
+use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh64::Xxh64;
 
 /// Tokens of a member with the default weight. A member's load deviates from its share by about 1/sqrt(tokens), or 2 %,
@@ -35,6 +37,9 @@ pub const TOKENS_NORMAL: u32 = 2048;
 
 /// Seed of the token hash, which makes tokens independent of series hashes. Changing it moves every series.
 const TOKEN_KEY: u64 = 0x6e61_7274_6865_7831;
+
+/// Maximum number of shards whose groups are cached.
+const SHARDS_MAX: usize = 4096;
 
 /// The immutable placement table for one ring document.
 #[derive(Debug, Clone)]
@@ -50,6 +55,8 @@ pub struct Ring {
     stride: usize,
     pub(super) grouping: Grouping,
     pub(super) groups: Option<Arc<Groups>>,
+    /// The groups within the shards that are in use.
+    shard_groups: Arc<Mutex<HashMap<Vec<NodeIndex>, Arc<Groups>>>>,
 }
 
 impl Ring {
@@ -93,6 +100,7 @@ impl Ring {
             stride,
             grouping: Grouping::default(),
             groups: None,
+            shard_groups: Arc::default(),
         }
     }
 
@@ -112,6 +120,7 @@ impl Ring {
     pub fn with_groups(mut self, table: &GroupTable, step: u8) -> Self {
         if !self.nodes.is_empty() {
             self.groups = Some(Arc::new(Groups::new(table, step, &self.document, &self.nodes)));
+            self.shard_groups = Arc::default();
         }
         self
     }
@@ -133,26 +142,43 @@ impl Ring {
 
     /// Returns the placement of one tenant's series.
     pub fn tenant(&self, tenant: &Tenant) -> TenantRing<'_> {
-        let size = self.document.limits_of(tenant).shard_size.unwrap_or(0) as usize;
-        if size == 0 || size.max(self.stride) >= self.nodes.len() {
-            return TenantRing {
-                ring: self,
-                shard: None,
-                groups: if size == 0 { self.groups.as_deref() } else { None },
-            };
-        }
-        let no_labels: [(&str, &str); 0] = [];
-        let start = self.circle.find(SeriesHasher::new(tenant.as_str()).hash(no_labels));
-        let shard = self.zones.spread(
-            self.circle.walk(start),
-            size.max(self.stride),
-            &self.zones.subset(|_| true),
-        );
+        let shard = self.shard(tenant);
         TenantRing {
             ring: self,
-            shard: Some(self.zones.subset(|node| shard.contains(&node))),
-            groups: None,
+            groups: match &shard {
+                Some(shard) => self.groups_within(shard),
+                None => self.groups.clone(),
+            },
+            shard: shard.map(|shard| self.zones.subset(|node| shard.contains(&node))),
         }
+    }
+
+    /// Returns the members of a tenant's shard, or `None` if it uses all.
+    pub(super) fn shard(&self, tenant: &Tenant) -> Option<Vec<NodeIndex>> {
+        let size = self.document.limits_of(tenant).shard_size;
+        let size = shard_members(&self.document, self.nodes.len(), size)?;
+        let no_labels: [(&str, &str); 0] = [];
+        let start = self.circle.find(SeriesHasher::new(tenant.as_str()).hash(no_labels));
+        let walk = self.circle.walk(start);
+        Some(self.zones.spread(walk, size, &self.zones.subset(|_| true)).to_vec())
+    }
+
+    /// Returns the groups within a shard, unless the ring has none or the shard is a single group.
+    fn groups_within(&self, shard: &[NodeIndex]) -> Option<Arc<Groups>> {
+        let groups = self.groups.as_ref()?;
+        if shard.len() <= self.stride {
+            return None;
+        }
+        if let Some(known) = self.shard_groups.lock().get(shard) {
+            return Some(Arc::clone(known));
+        }
+        let within = Arc::new(groups.within(shard, &self.document, &self.nodes));
+        let mut known = self.shard_groups.lock();
+        if known.len() >= SHARDS_MAX {
+            known.clear();
+        }
+        known.insert(shard.to_vec(), Arc::clone(&within));
+        Some(within)
     }
 }
 
@@ -162,14 +188,14 @@ pub struct TenantRing<'a> {
     ring: &'a Ring,
     /// The tenant's shard, or `None` if it uses all members.
     shard: Option<Subset>,
-    groups: Option<&'a Groups>,
+    groups: Option<Arc<Groups>>,
 }
 
 impl TenantRing<'_> {
     /// Returns the replica groups, if they place the series with this hash.
     #[inline]
     pub(super) fn groups_for(&self, hash: u64) -> Option<&Groups> {
-        self.groups.filter(|groups| groups.places(hash))
+        self.groups.as_deref().filter(|groups| groups.places(hash))
     }
 
     /// Returns the owners of the series with this hash: one per replica, or all members if there are fewer.
@@ -229,7 +255,7 @@ impl TenantRing<'_> {
 
     /// Whether the tenant's series are placed differently from those of tenants without a shard size.
     pub(crate) fn has_shard(&self) -> bool {
-        self.shard.is_some() || self.groups.is_some() != self.ring.groups.is_some()
+        self.shard.is_some()
     }
 
     pub(super) fn contains(&self, node: NodeIndex) -> bool {

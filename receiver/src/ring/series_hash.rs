@@ -52,12 +52,12 @@ impl SeriesHasher {
 
     /// Returns the hash by which a series is placed: that of its group if the ring groups it, and otherwise its own.
     pub fn place(&mut self, labels: &Labels) -> u64 {
-        let step = self.grouping.step;
-        if step > 0 {
-            let ignored = Arc::clone(&self.grouping.ignored);
+        let Grouping { step, ignored } = &self.grouping;
+        if *step > 0 {
             let is_ignored = |name: &str| ignored.iter().any(|label| label == name);
-            let group = self.hash(labels.iter().filter(|(name, _)| !is_ignored(name)));
-            if group % u64::from(GROUPING_STEPS) < u64::from(step) {
+            let shared = labels.iter().filter(|(name, _)| !is_ignored(name));
+            let group = hash_after(&mut self.input, self.tenant_end, shared);
+            if group % u64::from(GROUPING_STEPS) < u64::from(*step) {
                 return group;
             }
         }
@@ -67,15 +67,25 @@ impl SeriesHasher {
     /// Returns the hash of the series with these labels.
     #[inline]
     pub fn hash<N: AsRef<[u8]>, V: AsRef<[u8]>>(&mut self, labels: impl IntoIterator<Item = (N, V)>) -> u64 {
-        self.input.truncate(self.tenant_end);
-        for (name, value) in labels {
-            self.input.extend_from_slice(name.as_ref());
-            self.input.push(SEPARATOR);
-            self.input.extend_from_slice(value.as_ref());
-            self.input.push(SEPARATOR);
-        }
-        xxh64(&self.input, 0)
+        hash_after(&mut self.input, self.tenant_end, labels)
     }
+}
+
+/// Returns the hash of the first `prefix` bytes of `input`, followed by the `labels`.
+#[inline]
+fn hash_after<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+    input: &mut Vec<u8>,
+    prefix: usize,
+    labels: impl IntoIterator<Item = (N, V)>,
+) -> u64 {
+    input.truncate(prefix);
+    for (name, value) in labels {
+        input.extend_from_slice(name.as_ref());
+        input.push(SEPARATOR);
+        input.extend_from_slice(value.as_ref());
+        input.push(SEPARATOR);
+    }
+    xxh64(input, 0)
 }
 
 /// Returns the placement hash of one series.

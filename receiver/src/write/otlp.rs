@@ -11,7 +11,7 @@ use formats::{Document, otlp};
 use futures::future::BoxFuture;
 use http::StatusCode;
 use model::{
-    push::{PushError, WriteOutcome},
+    push::{PushError, SeriesId, WriteOutcome},
     time::Timestamp,
 };
 use std::sync::Arc;
@@ -78,6 +78,30 @@ impl Receiver {
                 let describe = || request.describe(origin);
                 self.resources
                     .note(&slice.batch.tenant, (series, resource), now, describe);
+            }
+        }
+        if self.push.is_relaying() {
+            self.note_relayed_resources(slice, document, request, now);
+        }
+    }
+
+    /// Records one series of each resource by its labels. A relayed series has no reference, and recording all of them
+    /// in every request would displace the other records.
+    fn note_relayed_resources(
+        &self,
+        slice: &Slice,
+        document: &otlp::Document<'_>,
+        request: &Request<'_>,
+        now: Timestamp,
+    ) {
+        let mut last = None;
+        for (series, origin) in slice.batch.series.iter().zip(&slice.origins) {
+            if let SeriesId::New(labels) = &series.id
+                && let Some((resource, _)) = document.resource_of(origin.locator())
+                && last.replace(resource) != Some(resource)
+            {
+                let (key, describe) = ((labels.stable_hash(), resource), || request.describe(origin));
+                self.resources.note(&slice.batch.tenant, key, now, describe);
             }
         }
     }

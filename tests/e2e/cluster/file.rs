@@ -51,6 +51,7 @@ fn start() -> anyhow::Result<(Cluster, Vec<String>)> {
     }
     let cluster = Cluster {
         flags: &[],
+        environment: Vec::new(),
         dir,
         nodes,
         balancer,

@@ -103,6 +103,7 @@ pub(super) fn file_ring(size: usize, copies: usize) -> Result<Cluster> {
     }
     let mut cluster = Cluster {
         flags: &[],
+        environment: Vec::new(),
         dir,
         nodes,
         balancer: Balancer::start(Vec::new())?,

@@ -86,6 +86,8 @@ pub(crate) struct Cluster {
     pub(crate) wires: Option<Wires>,
     /// More flags for every node.
     pub(crate) flags: &'static [&'static str],
+    /// Environment variables of the nodes that are started from now on.
+    pub(crate) environment: Vec<(String, String)>,
 }
 
 impl Cluster {
@@ -113,6 +115,7 @@ impl Cluster {
         let dir = tempfile::tempdir()?;
         let mut cluster = Self {
             flags,
+            environment: Vec::new(),
             wires,
             dir,
             nodes: Vec::new(),
@@ -164,6 +167,7 @@ impl Cluster {
             .with("--web.enable-admin-api");
         launch = self.flags.iter().fold(launch, |launch, flag| launch.with(flag));
         launch.binary = binary;
+        launch.environment.extend(self.environment.iter().cloned());
         let mut grpc = grpc_of(&launch)?;
         if let Some(wires) = &self.wires {
             grpc = wires.before(number, grpc.parse()?)?.to_string();

@@ -5,7 +5,7 @@ use crate::cluster::{
     ring::{Cluster, Node, TIMEOUT},
 };
 use anyhow::{Result, ensure};
-use loadtest::harness::{http::Client, process::Launch, wait::eventually};
+use loadtest::harness::{clock::now_ms, http::Client, process::Launch, wait::eventually};
 use serde_json::json;
 
 fn post(node: &Node, path: &str, content_type: &str, body: &str) -> Result<()> {
@@ -221,7 +221,7 @@ fn query_makes_one_call_to_each_member_for_all_selectors_and_versions() -> Resul
             .map(|line| Ok(line.rsplit(' ').next().unwrap().parse::<f64>()?))
             .sum()
     };
-    let (now, mut round) = (loadtest::harness::clock::now_ms() / 1000 + 1, 0);
+    let (now, mut round) = (now_ms() / 1000 + 1, 0);
     for times in [
         format!("?time={now}"),
         format!("_range?start={}&end={now}&step=60", now - 6 * 3600),
@@ -285,5 +285,42 @@ fn one_member_of_each_replica_group_may_fail_but_not_two_of_one() -> Result<()> 
     write(&cluster.nodes[reader], "third", "")?;
     let refusal = count(&cluster, "first").unwrap_err().to_string();
     assert!(refusal.contains("incomplete"), "{refusal}");
+    Ok(())
+}
+
+#[test]
+fn members_cache_only_what_they_store_and_merged_requests_keep_their_own_responses() -> Result<()> {
+    let cluster = Cluster::start_with(6, 3, &["--query.replica-label=replica"])?;
+    let (entry, now) = (&cluster.nodes[..1], now_ms());
+    let send = |replica: usize, at: i64, value: u32| {
+        let lines = (0..50).map(|pod| format!("m{{pod=\"{pod}\",replica=\"{replica}\"}} {value} {at}\n"));
+        post(
+            &entry[0],
+            "/api/v1/import/prometheus",
+            "text/plain",
+            &String::from_iter(lines),
+        )
+    };
+    let mut scrapes = 0;
+    eventually(|| {
+        scrapes += 1;
+        let at = now + scrapes;
+        std::thread::scope(|scope| {
+            for replica in 0..8 {
+                scope.spawn(move || {
+                    send(replica, at, 1).unwrap();
+                    let conflict = send(replica, at, 1 + replica as u32 % 2);
+                    assert_eq!(conflict.is_err(), replica % 2 == 1, "{conflict:?}");
+                });
+            }
+        });
+        ensure!(total(&cluster.nodes, "narthex_receiver_replication_merges_total")? > 10.0);
+        Ok(())
+    })?;
+    let stored = total(entry, "narthex_ingest_series_created_total")?;
+    assert!(stored > 0.0 && stored < 400.0, "{stored}");
+    assert_eq!(total(entry, "narthex_receiver_route_spellings")?, stored);
+    let query = "sum(count_over_time(m[1h] offset -1m))";
+    assert_eq!(value(&entry[0].launch, "a", query)?, 50.0 * scrapes as f64);
     Ok(())
 }

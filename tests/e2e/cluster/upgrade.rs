@@ -1,14 +1,18 @@
 //! Upgrades from the released version, and the refusal to open data of a newer one.
 
-use crate::cluster::ring::{Cluster, Load, TIMEOUT, tools_ring, under_load};
+use crate::cluster::{
+    holes::total,
+    ring::{Cluster, Load, TIMEOUT, tools_ring, under_load},
+};
 use anyhow::{Context, Result, ensure};
 use loadtest::{
     harness::{
         api::Api,
-        clock::now_ms,
-        http::Url,
+        clock::{ShiftedClock, now_ms},
+        http::{Client, Url},
         probe::Probe,
         process::{Launch, narthex_binary},
+        wait::eventually,
     },
     workload::wire::AnySeries,
 };
@@ -100,6 +104,99 @@ fn rolling_upgrade_under_load_loses_no_write_and_gives_no_wrong_result() -> Resu
     })?;
     println!("{complete} complete results, {warned} with a warning");
     assert!(complete > 10 * warned);
+    Ok(())
+}
+
+/// Scrapes of a tenant at three quarters of its limit, on a clock that advances by minutes between them.
+struct Scrapes {
+    clock: ShiftedClock,
+    start: i64,
+    count: usize,
+    /// How many results had a warning.
+    warned: usize,
+}
+
+impl Scrapes {
+    const SERIES: usize = 9000;
+    const INTERVAL_MS: i64 = 4 * 60_000;
+
+    /// Writes the next scrape through all running members at once, and checks the sum of all so far.
+    fn next(&mut self, cluster: &Cluster) -> Result<()> {
+        self.count += 1;
+        let at = self.start + self.count as i64 * Self::INTERVAL_MS;
+        self.clock.set(at)?;
+        thread::sleep(Duration::from_millis(1100));
+        let running = cluster.nodes.iter().filter(|node| node.server.is_some());
+        let members = Vec::from_iter(running.map(|node| &node.launch.url));
+        let series = |number: usize| {
+            let (pod, le) = ((number / 4).to_string(), (number % 4).to_string());
+            AnySeries::new(&[("__name__", "m"), ("le", &le), ("pod", &pod)], &[(at, 1.0)])
+        };
+        let all = Vec::from_iter((0..Self::SERIES).map(series));
+        thread::scope(|scope| {
+            for (request, member) in all.chunks(1000).zip(members.iter().cycle().skip(self.count)) {
+                scope.spawn(move || {
+                    let response = Probe::new(&member.join("/api/v1/write")).push(request).unwrap();
+                    assert_eq!(response.status, 204, "{}", response.text());
+                });
+            }
+        });
+        let mut reader = Api::new(members[self.count % members.len()], &[], TIMEOUT);
+        let result = reader.instant("sum(count_over_time(m[1d]))", at)?;
+        let sum = result.series.first().map(|series| series.samples[0].1);
+        self.warned += usize::from(!result.warnings.is_empty());
+        ensure!(
+            !result.warnings.is_empty() || sum == Some((self.count * Self::SERIES) as f64),
+            "the sum is {sum:?} after {} scrapes",
+            self.count
+        );
+        Ok(())
+    }
+}
+
+#[test]
+#[ignore = "needs the released binary: make upgrade"]
+fn upgraded_ring_near_its_limit_changes_over_to_replica_groups_without_refusing_a_write() -> Result<()> {
+    let released = std::env::var_os("NARTHEX_RELEASED_BIN").context("run `make upgrade`")?;
+    let (mut cluster, members) = (Cluster::start(0, 3)?, 9);
+    let mut scrapes = Scrapes {
+        clock: ShiftedClock::new(cluster.dir.path().join("clock")),
+        start: now_ms(),
+        count: 0,
+        warned: 0,
+    };
+    scrapes.clock.set(scrapes.start)?;
+    cluster.environment = scrapes.clock.environment()?;
+    let zones: [&[&str]; 3] = [&["--cluster.zone=a"], &["--cluster.zone=b"], &["--cluster.zone=c"]];
+    for zone in zones.into_iter().cycle().take(members) {
+        cluster.flags = zone;
+        cluster.join_with((&released).into(), 3)?;
+    }
+    cluster.wait_active(members)?;
+    let limits = serde_json::json!({"limits": {"active_series_max": Scrapes::SERIES * 4 / 3}}).to_string();
+    eventually(|| {
+        let mut client = Client::new(&cluster.nodes[0].launch.url, &[], TIMEOUT);
+        let json = "Content-Type: application/json\r\n";
+        let response = client.post("/api/v1/cluster/ring/limits", json, limits.as_bytes())?;
+        ensure!(response.status == 200, "{}", response.text());
+        Ok(())
+    })?;
+    for number in 0..members {
+        scrapes.next(&cluster)?;
+        let node = &mut cluster.nodes[number];
+        node.server.take().context("the node runs")?.terminate(TIMEOUT)?;
+        node.launch.binary = narthex_binary()?;
+        scrapes.next(&cluster)?;
+        cluster.restart(number)?;
+    }
+    let relays = |cluster: &Cluster| total(&cluster.nodes, "narthex_receiver_replication_relays_total");
+    while relays(&cluster)? == 0.0 {
+        ensure!(scrapes.count < 120, "the changeover has not ended after six hours");
+        scrapes.next(&cluster)?;
+    }
+    (0..10).try_for_each(|_| scrapes.next(&cluster))?;
+    println!("{} scrapes, {} results with a warning", scrapes.count, scrapes.warned);
+    assert!(scrapes.count > 10 * scrapes.warned);
     Ok(())
 }
 

@@ -1,8 +1,8 @@
 //! Drills for replica groups. One member of every group may fail, and a query is never short after exactly those members
-//! have failed that acknowledged a write outside today's groups.
+//! have failed that acknowledged a write outside today's groups. Writes go on while a middle member fails.
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, TENANTS},
     drill::{NOTICE, check_availability},
     machine::{Crash, Machine, grpc_address},
     operator::Operator,
@@ -17,14 +17,23 @@ use std::{rc::Rc, time::Duration};
 /// Time after which a query of recent data reads nothing from before the members' promises.
 const SETTLED: Duration = Duration::from_secs(18);
 
+/// Time within which a write must succeed although its middle member has failed: the bypass, and the round trips.
+const BYPASSED: Duration = Duration::from_secs(2);
+
 /// The ring's groups.
 type Groups = Vec<Vec<Rc<Machine>>>;
 
 pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<()> {
     let cluster = operator.cluster;
     operator.wait_for_members().await;
+    if world::percent(50) {
+        // The other tenant's clients check its queries throughout.
+        let limits = json!({"tenant": TENANTS[1], "limits": {"shard_size": cluster.receivers.len() - 2}});
+        operator.until("limits", limits, |_| true).await;
+    }
     tokio::time::sleep(SETTLED).await;
     let even = groups(operator).await;
+    fail_middle(cluster, tenant, &even).await?;
     let mut choices = cluster.receivers.iter().map(|first| one_of_each(&even, first));
     let failed = choices.find(|failed| failed.iter().any(|one| one.zone != failed[0].zone));
     let failed = failed.context("all members of different zones share a group")?;
@@ -33,7 +42,8 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
     (check_availability(tenant, &survivors).await).context("one member of each group is down")?;
     recover(cluster, &failed).await;
 
-    let acknowledging = if world::percent(50) {
+    let variant = world::between(0..3);
+    let acknowledging = if variant == 0 {
         // Either no group has a quorum, or only one. The others learn nothing before those members fail.
         let up = world::pick(&[failed, even[0][..2].to_vec()]);
         let others = all_except(cluster, &up);
@@ -42,6 +52,13 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
         up.iter().for_each(|machine| cluster.crash(machine, Crash::Kill));
         recover(cluster, &others).await;
         up
+    } else if variant == 1 {
+        // The third member of the group leaves and joins again, which may put the other two into different groups.
+        let pair = even[0][..2].to_vec();
+        write_to(cluster, tenant, &pair).await?;
+        operator.drain(&even[0][2]).await;
+        operator.join(&even[0][2]).await;
+        pair
     } else {
         let (member, weigh) = (&failed[0], async |member: &Machine, weight: u32| {
             let body = json!({"member": grpc_address(member.ip), "weight": weight});
@@ -63,6 +80,39 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
         tenant.query(&machine, Query::Samples).await?;
     }
     recover(cluster, &acknowledging).await;
+    Ok(())
+}
+
+/// Writes through a member while another one of its zone, to which it relays, fails in different ways.
+async fn fail_middle(cluster: &Cluster, tenant: &Tenant<'_>, groups: &Groups) -> Result<()> {
+    let zone = cluster.zone("a");
+    let (entry, middle) = (&zone[0], &zone[1]);
+    let others = all_except(cluster, std::slice::from_ref(middle));
+    let is_partner = |other: &&Rc<Machine>| groups.iter().any(|group| has(group, middle) && has(group, other));
+    // It hangs, it cannot reach its group, or it loses power in the middle of the write.
+    let (fault, held) = match world::between(0..3) {
+        0 => ("frozen", others),
+        1 => ("isolated", Vec::from_iter(others.iter().filter(is_partner).cloned())),
+        _ => ("crashed", Vec::new()),
+    };
+    world::trace("middle_failed", fault);
+    held.iter().for_each(|other| turmoil::hold(middle.ip, other.ip));
+    let crash = async {
+        world::sleep_ms(0..200).await;
+        if held.is_empty() {
+            cluster.crash(middle, Crash::PowerLoss);
+        }
+    };
+    let (latency, ()) = tokio::join!(tenant.write_through(|| entry.clone()), crash);
+    let latency = latency?;
+    ensure!(
+        latency.is_some_and(|latency| latency < BYPASSED),
+        "a write takes {latency:?} while its middle member is {fault}"
+    );
+    cluster.crash(middle, Crash::PowerLoss);
+    held.iter().for_each(|other| turmoil::release(middle.ip, other.ip));
+    tenant.query(entry, Query::Samples).await?;
+    recover(cluster, std::slice::from_ref(middle)).await;
     Ok(())
 }
 

@@ -46,7 +46,7 @@ impl Operator<'_> {
 
     /// Gives the first tenant a shard, and then switches it off and on. Never returns.
     pub(crate) async fn change_shards(&self) {
-        for size in [3, 0].into_iter().cycle() {
+        for size in [3, 0, 5, 0].into_iter().cycle() {
             let limits = json!({"tenant": TENANTS[0], "limits": {"shard_size": size}});
             self.until("limits", limits, |_| true).await;
             world::trace("shard_changed", size);
@@ -138,7 +138,7 @@ impl Operator<'_> {
     }
 
     /// Starts a machine with an empty disk, and waits until it is a member.
-    async fn join(&self, machine: &Rc<Machine>) {
+    pub(crate) async fn join(&self, machine: &Rc<Machine>) {
         machine.is_parked.set(false);
         self.cluster.start(machine);
         self.until("", json!({}), |ring| is_listed(ring, machine, &["ACTIVE"]))
@@ -146,7 +146,7 @@ impl Operator<'_> {
         self.cluster.members.borrow_mut().push(machine.clone());
     }
 
-    async fn drain(&self, member: &Rc<Machine>) {
+    pub(crate) async fn drain(&self, member: &Rc<Machine>) {
         world::trace("member_drained", member.ip);
         self.cluster.members.borrow_mut().retain(|other| other.ip != member.ip);
         if self.cluster.has_ring_file {

@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use node::Role;
 use serde_json::Value;
-use std::{cell::RefCell, time::Duration};
+use std::{cell::RefCell, rc::Rc, time::Duration};
 
 /// The number of series that are being written at any time. One of them is replaced every [`CHURN`].
 const ACTIVE_SERIES: u64 = 6;
@@ -106,7 +106,13 @@ impl<'a> Tenant<'a> {
 
     /// Sends one scrape. Retries arrive out of order, and some repeat an acknowledged request.
     pub(crate) async fn write(&self) -> Result<()> {
-        let (at, deadline) = (world::now(), world::elapsed() + RETRY_TIME);
+        let any = || world::pick(&self.cluster.with_role(&[Role::Receive]));
+        self.write_through(any).await.map(drop)
+    }
+
+    /// Like [`Self::write`], to the machine that `entry` returns. Returns the time until the first acknowledgement.
+    pub(crate) async fn write_through(&self, entry: impl Fn() -> Rc<Machine>) -> Result<Option<Duration>> {
+        let (at, began, mut latency) = (world::now(), world::elapsed(), None);
         let samples: Vec<Sample> = active_series(at).map(|series| (series, at)).collect();
         let series = samples.iter().map(|&sample| {
             let mut ledger = self.ledger.borrow_mut();
@@ -119,11 +125,12 @@ impl<'a> Tenant<'a> {
             }
         });
         let series = Vec::from_iter(series);
-        while world::elapsed() < deadline {
-            let machine = world::pick(&self.cluster.with_role(&[Role::Receive]));
+        while world::elapsed() < began + RETRY_TIME {
+            let machine = entry();
             match machine.call(write_request(self.name, &series)).await {
                 Some((StatusCode::NO_CONTENT, _)) => {
                     world::trace("write_acknowledged", format_args!("{} {} {at}", machine.ip, self.name));
+                    latency.get_or_insert(world::elapsed() - began);
                     let mut ledger = self.ledger.borrow_mut();
                     for &sample in &samples {
                         ledger.acknowledge(sample, world::elapsed());
@@ -140,7 +147,7 @@ impl<'a> Tenant<'a> {
             }
             world::sleep_ms(200..3000).await;
         }
-        Ok(())
+        Ok(latency)
     }
 
     /// Deletes the old samples of one series, and repeats the request until it is confirmed.

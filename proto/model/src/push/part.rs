@@ -50,6 +50,15 @@ impl WriteBatch {
         part
     }
 
+    /// Appends the given `series` of `whole` and their samples.
+    pub fn append(&mut self, whole: &WriteBatch, series: impl ExactSizeIterator<Item = u32>) {
+        self.series.reserve(series.len());
+        self.floats.reserve(series.len());
+        for index in series.map(|index| index as usize) {
+            self.add_series(whole, index, whole.series[index].id.clone());
+        }
+    }
+
     /// Appends series `index` of `whole` and its samples, identified by `id`.
     #[inline]
     fn add_series(&mut self, whole: &WriteBatch, index: usize, id: SeriesId) {

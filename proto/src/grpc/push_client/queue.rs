@@ -17,10 +17,6 @@ use std::{
     time::Duration,
 };
 
-/// Limit on a tenant's bytes in flight: its next message is sent only while it has fewer. This is about 200,000 samples
-/// of known series.
-const WINDOW_BYTES: usize = 1 << 20;
-
 /// A push that is awaiting its response. It stays queued after its caller gives up, because its message still uses
 /// memory and its age shows how slow the peer is.
 pub(super) struct Waiting {
@@ -45,19 +41,22 @@ pub(super) struct Queue {
     tenants: HashMap<Tenant, TenantQueue>,
     charge: Charge,
     bytes_max: usize,
+    /// Limit on a tenant's bytes in flight: its next message is sent only while it has fewer.
+    window_bytes: usize,
 }
 
 impl Queue {
-    pub(super) fn new(bytes_max: usize, memory: &Arc<Budget>) -> Self {
+    pub(super) fn new(bytes_max: usize, window_bytes: usize, memory: &Arc<Budget>) -> Self {
         Self {
             waiting: BTreeMap::new(),
             tenants: HashMap::new(),
             charge: memory.charge(Consumer::Writes),
             bytes_max,
+            window_bytes,
         }
     }
 
-    /// Queues a message, and sends it on `stream` once the tenant has fewer than `WINDOW_BYTES` in flight. Fails if the
+    /// Queues a message, and sends it on `stream` once the tenant has fewer than `window_bytes` in flight. Fails if the
     /// session has ended or the queue is full.
     pub(super) fn push(
         &mut self,
@@ -95,12 +94,12 @@ impl Queue {
         Ok(())
     }
 
-    /// Sends the tenant's held-back messages until its bytes in flight reach `WINDOW_BYTES`.
+    /// Sends the tenant's held-back messages until its bytes in flight reach `window_bytes`.
     fn release(&mut self, tenant: &Tenant, now: Duration) {
         let Some(queue) = self.tenants.get_mut(tenant) else {
             return;
         };
-        while queue.sent_bytes < WINDOW_BYTES
+        while queue.sent_bytes < self.window_bytes
             && let Some((id, message, stream)) = queue.held.pop_front()
         {
             let Some(push) = self.waiting.get_mut(&id) else {
@@ -117,7 +116,7 @@ impl Queue {
     }
 
     /// Removes the push `id` after its response has arrived, and sends the tenant's held-back messages while it has
-    /// fewer than `WINDOW_BYTES` in flight.
+    /// fewer than `window_bytes` in flight.
     pub(super) fn finish(&mut self, id: u64, now: Duration) -> Option<Waiting> {
         let push = self.waiting.remove(&id)?;
         self.charge.shrink(push.bytes);
@@ -149,7 +148,7 @@ mod tests {
     #[test]
     fn one_tenants_backlog_neither_delays_nor_rejects_another_tenant() {
         let memory = Budget::new(512 << 20);
-        let (mut queue, (stream, mut sent)) = (Queue::new(64 << 20, &memory), unbounded());
+        let (mut queue, (stream, mut sent)) = (Queue::new(64 << 20, 1 << 20, &memory), unbounded());
         let push = |queue: &mut Queue, id: u8, tenant: &str, bytes: usize| {
             let (tenant, since, respond) = (Tenant::new(tenant).unwrap(), Duration::ZERO, oneshot::channel().0);
             let push = Waiting {

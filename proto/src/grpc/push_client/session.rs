@@ -5,7 +5,7 @@ use crate::{
     grpc::{
         causes, describe_status, endpoint,
         identity::{Check, IDENTITY_KEY},
-        push_server::{PATH, RING},
+        push_server::{Purpose, RING},
         raw::Raw,
         standing::Standing,
     },
@@ -48,7 +48,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
                 retry = 0;
                 let settings = shared.settings.clone();
                 drop(shared);
-                listen(&weak, &*clock, &settings, messages, send, &standing).await
+                listen(&weak, &*clock, &settings, messages, send, standing.as_deref()).await
             }
             Err(reason) => {
                 drop(shared);
@@ -74,7 +74,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
 }
 
 /// Connects to the peer, opens a push session and waits for the server's hello message.
-async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Arc<Standing>), String> {
+async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Option<Arc<Standing>>), String> {
     let opening = async {
         let connector = shared.settings.security.connector();
         // The session has pings of its own.
@@ -84,7 +84,7 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Arc<Standin
         let (send, outgoing) = unbounded();
         let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         grpc.ready().await.map_err(|error| causes(&error))?;
-        let path = PathAndQuery::from_static(PATH);
+        let path = PathAndQuery::from_static(shared.purpose.path());
         let mut request = Request::new(outgoing);
         if let Some(ring) = shared.settings.ring {
             request.metadata_mut().insert(RING, ring.into());
@@ -92,7 +92,7 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Arc<Standin
         let response = grpc.streaming(request, path, Raw).await;
         // `Unimplemented` arrives in the response headers, or at the end of the stream if there is a proxy.
         let refused = |status: Status| {
-            let is_foreign = status.code() == Code::Unimplemented;
+            let is_foreign = status.code() == Code::Unimplemented && shared.purpose == Purpose::Store;
             shared.foreign.store(is_foreign, Ordering::Relaxed);
             describe_status(&status)
         };
@@ -131,7 +131,8 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Arc<Standin
                 send,
             },
             messages,
-            shared.settings.security.standing().share(&shared.address, channel),
+            (shared.purpose == Purpose::Store)
+                .then(|| shared.settings.security.standing().share(&shared.address, channel)),
         ))
     };
     let limit = shared.settings.open_time_max;
@@ -156,7 +157,7 @@ async fn listen(
     settings: &super::PushClientSettings,
     mut messages: Streaming<Bytes>,
     send: UnboundedSender<Bytes>,
-    standing: &Standing,
+    standing: Option<&Standing>,
 ) -> String {
     let mut last_received = clock.monotonic();
     let mut last_check = last_received;
@@ -195,9 +196,9 @@ async fn listen(
             return format!("did not respond to a push for {time:?}");
         }
         let waited = pending.max(ping_sent.map(|sent| now.saturating_sub(sent)));
-        standing
-            .is_congested
-            .store(waited > Some(PING_AFTER), Ordering::Relaxed);
+        if let Some(standing) = standing {
+            (standing.is_congested).store(waited > Some(PING_AFTER), Ordering::Relaxed);
+        }
         let ping_at = last_received + pending.map_or_else(|| shared.idle_ping_interval(), |_| PING_AFTER);
         tick = clock.sleep(TICK);
         match ping_sent {

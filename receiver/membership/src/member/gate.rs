@@ -13,6 +13,7 @@ use model::{
     tenant::Tenant,
     time::Timestamp,
 };
+use receiver::replicate::Relay;
 use std::{
     sync::{
         Arc,
@@ -81,6 +82,13 @@ impl Gate {
     }
 }
 
+fn refused(reason: &str) -> Result<WriteOutcome, PushError> {
+    Err(PushError::Unavailable {
+        reason: reason.to_owned(),
+        retry_after: Duration::from_secs(1),
+    })
+}
+
 impl Push for Gate {
     fn push<'a>(
         &'a self,
@@ -106,12 +114,6 @@ impl Push for Gate {
         batch: &'a WriteBatch,
         received: Timestamp,
     ) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
-        let refused = |reason: &str| {
-            Err(PushError::Unavailable {
-                reason: reason.to_owned(),
-                retry_after: Duration::from_secs(1),
-            })
-        };
         if let Some(reason) = self.refusal() {
             return Box::pin(async move { refused(reason) });
         }
@@ -149,6 +151,8 @@ impl Push for Gate {
 /// The sink for writes from other nodes: counts their samples per tenant and forwards them through `Gate` to the
 /// ingester.
 pub(super) struct CountingSink {
+    /// Takes the writes instead, if they are relayed.
+    pub(super) relay: Option<Arc<Relay>>,
     pub(super) gate: Arc<Gate>,
     pub(super) usage: Arc<Usage>,
     pub(super) clock: Arc<dyn Clock>,
@@ -184,10 +188,17 @@ impl Push for CountingSink {
             .replicated
             .count(&batch.tenant, samples, self.clock.monotonic());
         self.gate.has_remote_writes.store(true, Ordering::Relaxed);
-        self.gate.push_fenced(token, origin, batch, received)
+        match &self.relay {
+            Some(relay) if self.gate.is_open() => Box::pin(relay.accept(origin, batch, received)),
+            Some(_) => Box::pin(async { refused("this node does not act as a member of the ring") }),
+            None => self.gate.push_fenced(token, origin, batch, received),
+        }
     }
 
     fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
-        self.gate.explain_refusal(tenant)
+        match &self.relay {
+            Some(relay) => relay.explain_refusal(tenant),
+            None => self.gate.explain_refusal(tenant),
+        }
     }
 }

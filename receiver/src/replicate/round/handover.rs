@@ -64,7 +64,7 @@ impl Round<'_> {
             return;
         }
         let (shared, view, whole, received) = (self.shared, self.view, self.batch, self.received);
-        let metrics = &shared.metrics;
+        let (origin, metrics) = (self.origin, &shared.metrics);
         if attempt == Attempt::Hedge {
             &metrics.hedges
         } else {
@@ -78,7 +78,7 @@ impl Round<'_> {
         charge.grow(proto::push::batch_bytes(&batch));
         self.handovers.running.push(Box::pin(async move {
             let _charge = charge;
-            let result = Round::new(shared, view, (placement, availability), &batch, received)
+            let result = Round::new(shared, view, (placement, availability), (origin, &batch), received)
                 .decide()
                 .await;
             let translate = |outcome: WriteOutcome| outcome.of_whole(whole, &series).ok_or_else(String::new);

@@ -73,7 +73,7 @@ impl Round<'_> {
         self.ballot.add_verdicts(&judged, outcome);
         refused.iter().for_each(|index| self.ballot.add_refusal(*index));
         self.refusals.all.extend(&refused);
-        if part.origin == Origin::New {
+        if part.origin == self.origin {
             self.refusals.first.push((part.node, refused));
         }
         let note = match &self.view.replicas[usize::from(part.node)] {

@@ -4,7 +4,7 @@ use super::*;
 use crate::ring::{groups::GroupTable, series_hash::GROUPING_STEPS};
 
 /// Makes the cluster a ring with groups whose members are in `zones`, and returns the nodes of each group.
-fn follow_groups(cluster: &Cluster, zones: &str) -> Vec<Vec<usize>> {
+pub(super) fn follow_groups(cluster: &Cluster, zones: &str) -> Vec<Vec<usize>> {
     let member =
         |(id, zone)| serde_json::json!({"id": id, "address": format!("n{id}:1"), "state": "ACTIVE", "zone": zone});
     let members = Vec::from_iter((1..).zip(zones.chars()).map(member));
@@ -19,7 +19,7 @@ fn follow_groups(cluster: &Cluster, zones: &str) -> Vec<Vec<usize>> {
 }
 
 impl Cluster {
-    fn node(&self, index: usize) -> &Node {
+    pub(super) fn node(&self, index: usize) -> &Arc<Node> {
         index.checked_sub(1).map_or(&self.local, |index| &self.remote[index])
     }
 

@@ -119,6 +119,50 @@ fn weights_decide_the_load_within_a_zone() {
 }
 
 #[test]
+fn shard_keeps_its_members_and_has_groups_that_any_reader_can_derive() {
+    use crate::ring::{Placement, placement::Ring};
+    for (zones, size, expected) in [(3, 3, 1), (3, 4, 2), (3, 6, 2), (1, 9, 3)] {
+        let mut document = equal(12, zones, 3);
+        document.limits.shard_size = Some(size);
+        let earlier = GroupTable::default().adapted(&equal(7, zones, 3));
+        let plain = Placement::Document(Ring::new(document.clone()));
+        let grouped = Placement::Document(Ring::new(document).with_groups(&earlier, GROUPING_STEPS));
+        for tenant in ["a", "b", "c"].map(|id| model::tenant::Tenant::new(id).unwrap()) {
+            assert_eq!(grouped.outside_shard(&tenant), plain.outside_shard(&tenant));
+            let placement = grouped.tenant(&tenant).unwrap();
+            let ids = |owners: Owners| {
+                BTreeSet::from_iter(owners.iter().filter_map(|node| grouped.nodes()[*node as usize].id))
+            };
+            let used = (0..1000).map(|number| Vec::from_iter(ids(placement.owners(hash_of(&number)))));
+            let table = plain.shard_groups(&tenant).unwrap();
+            assert_eq!(BTreeSet::from_iter(used), BTreeSet::from_iter(table.groups.clone()));
+            assert_eq!(
+                (table.groups.len(), shares_by_member(&table).len()),
+                (expected, size as usize)
+            );
+        }
+    }
+}
+
+#[test]
+fn promises_end_with_a_change_of_members_only_if_a_shard_has_several_groups() {
+    let sharding = |members, size| {
+        let mut document = equal(members, 3, 3);
+        document.limits.shard_size = Some(size);
+        sharding_of(&document)
+    };
+    assert_eq!(
+        [0, 3, 6, 20].map(|size| sharding(9, size) == sharding(10, size)),
+        [true, true, false, true]
+    );
+    assert_eq!(
+        [0, 3, 6, 9].map(|size| sharding(9, size) == sharding(9, 0)),
+        [true, false, false, true]
+    );
+    assert_ne!(sharding(12, 6), sharding(12, 9));
+}
+
+#[test]
 fn damaged_table_is_replaced() {
     let document = equal(6, 3, 3);
     let damages: [fn(&mut GroupTable); 3] = [

@@ -221,6 +221,14 @@ impl Mixer<'_> {
 }
 
 impl Key {
+    /// Returns a key that is as unlikely to belong to a series as a random one.
+    pub(super) fn inverted(self) -> Self {
+        Self {
+            low: !self.low,
+            high: !self.high,
+        }
+    }
+
     /// Returns a key that represents a small number in a [`Mixer`].
     pub(crate) fn from_number(number: u64) -> Self {
         Key {

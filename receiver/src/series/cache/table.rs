@@ -128,6 +128,19 @@ impl TenantCache {
         added
     }
 
+    /// Makes the entries of `keys` unreachable. Their slots are freed with their generation.
+    #[cold]
+    pub(crate) fn remove(&self, keys: impl Iterator<Item = Key>) {
+        let Generations { young, old, .. } = &mut *self.generations.write();
+        for key in keys {
+            for generation in [&mut *young, &mut *old] {
+                if let Some(number) = generation.find(key) {
+                    generation.slots[number as usize].key = key.inverted();
+                }
+            }
+        }
+    }
+
     /// Makes the young generation the old one. Returns the evicted generation, so that the caller can drop it outside
     /// any lock.
     pub(super) fn rotate(&self) -> Generation {

@@ -2,52 +2,83 @@
 
 use crate::member::{
     Membership,
-    records::disks::{Records, promises, promises_digest},
+    records::disks::{GroupPromise, Records, promises, promises_digest},
     tenants::shards::has_shards,
 };
 use cluster::{document::Document, member::MemberId};
 use model::tenant::Tenant;
 use querier::fanout::Partners;
-use receiver::ring::groups::sharding_of;
-use std::{collections::BTreeMap, sync::Arc};
+use receiver::ring::{
+    Placement,
+    groups::{GroupTable, sharding_of},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+use tracing_mutex::parkinglot::Mutex;
 
 pub(crate) struct Promises {
     document: Arc<Document>,
     /// The digest that a member reports if it knows the same promises.
     pub(crate) digest: u64,
-    by_address: Arc<BTreeMap<String, Partners>>,
+    by_member: BTreeMap<MemberId, GroupPromise>,
+    /// The partners for the tenants that have been read. The key `None` stands for all without a shard.
+    by_tenant: Mutex<BTreeMap<Option<Tenant>, Option<ByAddress>>>,
 }
+
+type ByAddress = Arc<BTreeMap<String, Partners>>;
 
 impl Promises {
     /// Returns `None` if no member has made a promise that applies under `document`.
     pub(crate) fn new(document: Arc<Document>, records: &Records) -> Option<Self> {
         let sharding = sharding_of(&document);
-        let addresses = BTreeMap::from_iter(document.present().map(|member| (member.id, &member.address)));
         let applying = promises(records).filter(|(_, promise)| promise.partners.sharding == sharding);
-        let by_address = BTreeMap::from_iter(applying.filter_map(|(member, promise)| {
-            let address = *addresses.get(&member.parse::<MemberId>().ok()?)?;
-            let names = promise.partners.members.iter().filter_map(|id| addresses.get(id));
-            let names = names.map(|address| String::clone(address)).collect();
-            Some((
-                address.clone(),
-                Partners::new(names, promise.since, promise.is_uploaded),
-            ))
-        }));
-        (!by_address.is_empty()).then(|| Self {
+        let by_member = applying.filter_map(|(member, promise)| Some((member.parse().ok()?, promise.clone())));
+        let by_member = BTreeMap::from_iter(by_member);
+        (!by_member.is_empty()).then(|| Self {
             document,
             digest: promises_digest(records),
-            by_address: Arc::new(by_address),
+            by_member,
+            by_tenant: Mutex::default(),
         })
     }
 
-    /// Returns the members' partners, unless the ring has left `epoch` or the read includes a tenant with a shard.
-    pub(crate) fn partners(&self, tenant: &Tenant, epoch: u64) -> Option<Arc<BTreeMap<String, Partners>>> {
-        let has_shard = if tenant.is_all() {
-            has_shards(&self.document)
-        } else {
-            self.document.limits_of(tenant).shard_size > Some(0)
+    /// Returns the members' partners for a tenant, by address, unless the ring has left `epoch`. `shards` is a placement of
+    /// the ring, if it has shards.
+    pub(crate) fn partners(&self, tenant: &Tenant, epoch: u64, shards: Option<&Placement>) -> Option<ByAddress> {
+        if epoch != self.document.epoch || (tenant.is_all() && has_shards(&self.document)) {
+            return None;
+        }
+        let (key, shards) = match self.document.limits_of(tenant).shard_size {
+            Some(1..) => (Some(tenant.clone()), Some(shards.filter(|of| of.epoch() == epoch)?)),
+            _ => (None, None),
         };
-        (!has_shard && epoch == self.document.epoch).then(|| Arc::clone(&self.by_address))
+        let derive = || self.by_address(shards.and_then(|of| of.shard_groups(tenant)));
+        self.by_tenant.lock().entry(key).or_insert_with(derive).clone()
+    }
+
+    /// Returns the partners under the groups of a `shard`, or else those that the members have named.
+    fn by_address(&self, shard: Option<GroupTable>) -> Option<ByAddress> {
+        // Promises outlast a change of members unless a shard has several groups, so they say nothing about other shards.
+        if shard.as_ref().is_some_and(|table| table.groups().count() == 1) {
+            return None;
+        }
+        let addresses = BTreeMap::from_iter(self.document.present().map(|member| (member.id, &member.address)));
+        let by_address = self.by_member.iter().filter_map(|(id, promise)| {
+            let members = match &shard {
+                Some(table) => {
+                    let own = table.groups().map(|(group, _)| group).filter(|of| of.contains(id));
+                    BTreeSet::from_iter(own.flatten().chain([id]))
+                }
+                None => BTreeSet::from_iter(&promise.partners.members),
+            };
+            let names = members.into_iter().filter_map(|id| addresses.get(id));
+            let names = names.map(|address| String::clone(address)).collect();
+            let partners = Partners::new(names, promise.since, promise.is_uploaded);
+            Some((String::clone(addresses.get(id)?), partners))
+        });
+        Some(Arc::new(by_address.collect()))
     }
 }
 

@@ -1,0 +1,244 @@
+//! Decides which member replicates each series of a batch: this one, or a middle member.
+
+use crate::{
+    replicate::{
+        catalog::UNREGISTERED,
+        merger::Merger,
+        shared::Shared,
+        stand_ins::Availability,
+        view::{Replica, View},
+    },
+    ring::{NodeIndex, OWNERS_MAX, Owners, Placement, TenantPlacement, series_hash::GROUPING_STEPS},
+};
+use model::push::{Push, SeriesId, WriteBatch};
+use smallvec::SmallVec;
+use std::{sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
+
+/// The longest that a batch waits for others before it is relayed.
+const MERGE_DELAY: Duration = Duration::from_millis(20);
+
+/// How long the result of a bypass applies to its middle member.
+const STANDING_LASTS: Duration = Duration::from_secs(10);
+
+/// How long after a change of the ring moved series go through a former owner. It is the time for which a series counts
+/// as active without a sample.
+const MOVING: Duration = Duration::from_secs(5 * 60);
+
+/// What the last bypass has shown about a middle member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Trusted,
+    /// It was slow, but bypassing it was slower. Further bypasses would only add to the load of its group.
+    Busy,
+    /// It was slower than the bypass, or failed. It is used only if its group has no other member.
+    Avoided,
+}
+
+/// The state of relaying to one member.
+pub(super) struct Link {
+    pub(super) merger: Arc<Merger>,
+    /// The standing, and the monotonic time until which it applies.
+    standing: Mutex<(Standing, Duration)>,
+}
+
+impl Link {
+    pub(super) fn set(&self, standing: Standing, now: Duration) {
+        *self.standing.lock() = (standing, now + STANDING_LASTS);
+    }
+
+    fn standing(&self, now: Duration) -> Standing {
+        let (standing, until) = *self.standing.lock();
+        if now < until { standing } else { Standing::Trusted }
+    }
+}
+
+/// A member that is sent part of a batch.
+pub(super) struct Middle<'a> {
+    pub(super) link: &'a Link,
+    pub(super) sink: Arc<dyn Push>,
+    pub(super) standing: Standing,
+}
+
+/// The positions of a batch's series, by what happens to them.
+#[derive(Default)]
+pub(super) struct Division<'a> {
+    pub(super) own: Vec<u32>,
+    pub(super) relayed: Vec<(Middle<'a>, Vec<u32>)>,
+    /// Those that would be relayed if they had labels.
+    pub(super) unknown: Vec<u32>,
+}
+
+/// A placement, and this member's index in it if it relays series.
+#[derive(Clone)]
+struct Layout {
+    placement: Arc<Placement>,
+    entry: Option<NodeIndex>,
+}
+
+/// What relaying needs to know under one [`View`].
+pub(super) struct Routes {
+    pub(super) version: u64,
+    layout: Layout,
+    /// By node.
+    links: Vec<Link>,
+    /// The layout before the latest changes, and the monotonic time until which it is used.
+    former: Option<(Layout, Duration)>,
+    /// The present index of each node of that layout.
+    former_nodes: Vec<Option<NodeIndex>>,
+}
+
+impl Routes {
+    pub(super) fn new(shared: &Arc<Shared>, view: &View, before: Option<&Routes>) -> Self {
+        let (placement, nodes) = (Arc::clone(&view.placement), view.placement.nodes());
+        // The changeover to groups begins only when all members can relay.
+        let has_groups = nodes.len() > placement.replication_factor()
+            && (placement.group_table()).is_some_and(|(_, step)| step >= GROUPING_STEPS);
+        let entry = if has_groups { view.own() } else { None };
+        let former = before.map(|before| before.former_at(view.since).unwrap_or(&before.layout).clone());
+        let index = |id| nodes.iter().position(|node| node.id == id).map(|at| at as NodeIndex);
+        let former_nodes = former.iter().flat_map(|former| former.placement.nodes());
+        let link = |_| Link {
+            merger: Merger::new(shared, MERGE_DELAY),
+            standing: Mutex::new((Standing::Trusted, Duration::ZERO)),
+        };
+        Self {
+            version: view.version,
+            links: nodes.iter().map(link).collect(),
+            former_nodes: former_nodes.map(|node| index(node.id)).collect(),
+            former: former.map(|former| (former, view.since + MOVING)),
+            layout: Layout { placement, entry },
+        }
+    }
+
+    pub(super) fn is_relaying(&self) -> bool {
+        self.layout.entry.is_some()
+    }
+
+    fn former_at(&self, now: Duration) -> Option<&Layout> {
+        let (former, until) = self.former.as_ref()?;
+        (now < *until).then_some(former)
+    }
+
+    /// Divides a batch. Whatever cannot be relayed is left to this member's replicator, which knows the right error.
+    pub(super) fn divide(&self, shared: &Shared, view: &View, batch: &WriteBatch) -> Division<'_> {
+        let mut division = Division::default();
+        let Some((entry, placement)) = self.layout.entry.zip(view.placement.tenant(&batch.tenant).ok()) else {
+            division.own.extend(0..batch.series.len() as u32);
+            return division;
+        };
+        let now = shared.env.clock.monotonic();
+        let former = self.former_at(now);
+        let chooser = Chooser {
+            routes: self,
+            entry,
+            placement,
+            former: former.and_then(|of| Some((of.placement.tenant(&batch.tenant).ok()?, of.entry))),
+            availability: Availability::new(shared, view),
+            standings: self.links.iter().map(|link| link.standing(now)).collect(),
+            is_near: (view.placement.nodes().iter())
+                .map(|node| node.zone == view.placement.nodes()[usize::from(entry)].zone)
+                .collect(),
+        };
+        let mut by_node = vec![Vec::new(); self.links.len()];
+        for ((index, series), hash) in (0..).zip(&batch.series).zip(hashes(shared, view, batch)) {
+            match (hash.and_then(|hash| chooser.middle(hash)), &series.id) {
+                (None, _) => division.own.push(index),
+                (Some(_), SeriesId::Known(_)) => division.unknown.push(index),
+                (Some(node), SeriesId::New(_)) => by_node[usize::from(node)].push(index),
+            }
+        }
+        for (node, series) in by_node.into_iter().enumerate().filter(|(_, of)| !of.is_empty()) {
+            let sink = match &view.replicas[node] {
+                Replica::Local => None,
+                Replica::Remote(peer) => peer.relay(),
+            };
+            let (link, standing) = (&self.links[node], chooser.standings[node]);
+            match sink {
+                Some(sink) => division.relayed.push((Middle { link, sink, standing }, series)),
+                None => division.own.extend(series),
+            }
+        }
+        division
+    }
+}
+
+/// Returns the ring hash of each series, or `None` for a reference that the catalog does not know.
+fn hashes(shared: &Shared, view: &View, batch: &WriteBatch) -> Vec<Option<u64>> {
+    let mut hashes = Vec::with_capacity(batch.series.len());
+    let references = batch.series.iter().map(|series| match series.id {
+        SeriesId::Known(reference) => reference,
+        SeriesId::New(_) => UNREGISTERED,
+    });
+    (shared.catalog).visit(&batch.tenant, references, |entry| {
+        hashes.push(entry.map(|entry| entry.hash))
+    });
+    let mut hasher = view.placement.hasher(&batch.tenant);
+    for (hash, series) in hashes.iter_mut().zip(&batch.series) {
+        if let SeriesId::New(labels) = &series.id {
+            *hash = Some(hasher.place(labels));
+        }
+    }
+    hashes
+}
+
+/// Chooses the middle members for one batch.
+struct Chooser<'a> {
+    routes: &'a Routes,
+    entry: NodeIndex,
+    placement: TenantPlacement<'a>,
+    former: Option<(TenantPlacement<'a>, Option<NodeIndex>)>,
+    availability: Availability,
+    /// By node.
+    standings: Vec<Standing>,
+    /// By node, whether it is in the entry's zone.
+    is_near: Vec<bool>,
+}
+
+impl Chooser<'_> {
+    /// Returns the middle member for a series, or `None` if the entry replicates it.
+    #[inline]
+    fn middle(&self, hash: u64) -> Option<NodeIndex> {
+        let targets = self.availability.targets(&self.placement, hash);
+        if targets.contains(&self.entry) || !self.availability.has_quorum(&targets) {
+            return None;
+        }
+        match self.former_owners(hash) {
+            Some(owners) if owners.contains(&self.entry) => None,
+            Some(owners) => (self.best(&owners).filter(|node| self.is_trusted(*node))).or_else(|| self.best(&targets)),
+            None => self.best(&targets),
+        }
+    }
+
+    /// Returns the nodes that replicated a series whose owners have all changed. Only their catalogs show that it is
+    /// not new, which a series limit must be told.
+    fn former_owners(&self, hash: u64) -> Option<Owners> {
+        let (former, entry) = self.former.as_ref()?;
+        let present = |node: &NodeIndex| self.routes.former_nodes[usize::from(*node)];
+        let remaining = Nodes::from_iter(former.owners(hash).iter().filter_map(present));
+        if self.placement.owners(hash).iter().any(|node| remaining.contains(node)) {
+            return None;
+        }
+        Some(entry.map_or_else(|| Owners::new(&[self.entry]), |_| Owners::new(&remaining)))
+    }
+
+    fn is_trusted(&self, node: NodeIndex) -> bool {
+        self.availability.is_prompt(node) && self.standings[usize::from(node)] != Standing::Avoided
+    }
+
+    /// Returns the best of the `nodes`. Entries choose differently among equal ones, but each always the same.
+    #[inline]
+    fn best(&self, nodes: &Owners) -> Option<NodeIndex> {
+        let rank = |node: NodeIndex| (!self.is_trusted(node), !self.is_near[usize::from(node)]);
+        let usable = (nodes.iter().copied()).filter(|node| self.availability.is_usable(*node));
+        let least = usable.clone().map(rank).min()?;
+        let mut equal = Nodes::from_iter(usable.filter(|node| rank(*node) == least));
+        if let [only] = equal[..] {
+            return Some(only);
+        }
+        equal.sort_unstable();
+        Some(equal[usize::from(self.entry) % equal.len()])
+    }
+}
+
+type Nodes = SmallVec<[NodeIndex; OWNERS_MAX]>;
