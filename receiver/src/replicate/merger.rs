@@ -19,6 +19,10 @@ use tracing_mutex::parkinglot::Mutex;
 /// A merged batch is sent once it has this many samples. A batch of half as many is sent by itself.
 const SAMPLES_MAX: usize = 2048;
 
+/// Batches that were received in one of this many milliseconds are not merged, by any member. Owners need some requests
+/// as they were sent, to notice series that differ only in a replica label but come from one sender.
+const UNMERGED_ONE_IN: Timestamp = 61;
+
 /// How long a tenant without batches is remembered.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
@@ -97,7 +101,7 @@ impl Merger {
         (origin, batch): (Origin, &WriteBatch),
         received: Timestamp,
     ) -> Sent {
-        if samples(batch) >= SAMPLES_MAX / 2 {
+        if samples(batch) >= SAMPLES_MAX / 2 || received % UNMERGED_ONE_IN == 0 {
             return Sent::Alone(sink.push_from(origin, batch, received).await);
         }
         let _in_progress = InProgress(self, &batch.tenant);

@@ -166,16 +166,21 @@ impl Relay {
         let mut relayed = pin!(async {
             let sent = (middle.link.merger).push(Arc::clone(&middle.sink), (Origin::New, batch), received);
             let outcome = sent.await.into_outcome().ok().filter(|of| of.unknown.is_empty())?;
+            *middle.link.delivered_at.lock() = clock.monotonic();
             if outcome.has_refused_series() {
                 let note = middle.sink.explain_refusal(&batch.tenant);
                 shared.notes.set(&batch.tenant, note.as_deref());
             }
             Some(outcome)
         });
-        let response = match middle.standing {
-            Standing::Trusted => within(clock, BYPASS_DELAY, &mut relayed).await,
-            Standing::Busy | Standing::Avoided => Some((&mut relayed).await),
-        };
+        let mut response = within(clock, BYPASS_DELAY, &mut relayed).await;
+        while response.is_none() && middle.link.standing(clock.monotonic()) == Standing::Busy {
+            let deadline = *middle.link.delivered_at.lock() + BYPASS_DELAY;
+            match deadline.saturating_sub(clock.monotonic()) {
+                Duration::ZERO => break,
+                delay => response = within(clock, delay, &mut relayed).await,
+            }
+        }
         if let Some(Some(outcome)) = response {
             return Ok(outcome);
         }

@@ -29,7 +29,7 @@ const MOVING: Duration = Duration::from_secs(5 * 60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     Trusted,
-    /// It was slow, but bypassing it was slower. Further bypasses would only add to the load of its group.
+    /// It was slow, but bypassing it was slower. While it keeps responding, bypasses would only add to its group's load.
     Busy,
     /// It was slower than the bypass, or failed. It is used only if its group has no other member.
     Avoided,
@@ -40,6 +40,8 @@ pub(super) struct Link {
     pub(super) merger: Arc<Merger>,
     /// The standing, and the monotonic time until which it applies.
     standing: Mutex<(Standing, Duration)>,
+    /// The monotonic time at which it last delivered a batch.
+    pub(super) delivered_at: Mutex<Duration>,
 }
 
 impl Link {
@@ -47,7 +49,7 @@ impl Link {
         *self.standing.lock() = (standing, now + STANDING_LASTS);
     }
 
-    fn standing(&self, now: Duration) -> Standing {
+    pub(super) fn standing(&self, now: Duration) -> Standing {
         let (standing, until) = *self.standing.lock();
         if now < until { standing } else { Standing::Trusted }
     }
@@ -57,7 +59,6 @@ impl Link {
 pub(super) struct Middle<'a> {
     pub(super) link: &'a Link,
     pub(super) sink: Arc<dyn Push>,
-    pub(super) standing: Standing,
 }
 
 /// The positions of a batch's series, by what happens to them.
@@ -101,6 +102,7 @@ impl Routes {
         let link = |_| Link {
             merger: Merger::new(shared, MERGE_DELAY),
             standing: Mutex::new((Standing::Trusted, Duration::ZERO)),
+            delivered_at: Mutex::default(),
         };
         Self {
             version: view.version,
@@ -153,9 +155,9 @@ impl Routes {
                 Replica::Local => None,
                 Replica::Remote(peer) => peer.relay(),
             };
-            let (link, standing) = (&self.links[node], chooser.standings[node]);
+            let link = &self.links[node];
             match sink {
-                Some(sink) => division.relayed.push((Middle { link, sink, standing }, series)),
+                Some(sink) => division.relayed.push((Middle { link, sink }, series)),
                 None => division.own.extend(series),
             }
         }

@@ -1,7 +1,7 @@
 //! Tests the relaying of other groups' series, and the merging of concurrent batches.
 
 use super::{groups::follow_groups, *};
-use crate::replicate::merger::Merger;
+use crate::replicate::merger::{Merger, Sent};
 use futures::{FutureExt as _, future::join_all};
 use model::metadata::{Metadata, MetricType};
 use tokio::sync::Semaphore;
@@ -144,6 +144,32 @@ async fn slow_or_stopped_middle_member_is_bypassed_and_then_avoided_for_a_while(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn middle_member_that_outran_a_bypass_is_bypassed_again_once_it_is_silent() {
+    let ring = Relaying::new("abcabc");
+    let (world, middle) = (&ring.cluster.world, ring.cluster.node(3));
+    let set_hanging = |hangs| {
+        let group = ring.groups.iter().find(|group| group.contains(&3)).unwrap();
+        (group.iter()).for_each(|node| ring.cluster.node(*node).hangs.store(hangs, Ordering::Relaxed));
+    };
+    let (sink, permits, pushes) = (MemorySink::new(), Semaphore::new(0), RwLock::default());
+    let paced = Arc::new(Paced { sink, permits, pushes });
+    *middle.relay.write() = Some(paced.clone());
+    world.instant_sleep_ms.store(999, Ordering::Relaxed);
+    set_hanging(true);
+    let batch = new_series(40, NOW);
+    let mut first = Box::pin(ring.push(&batch));
+    assert_eq!((&mut first).now_or_never(), None);
+    paced.permits.add_permits(1);
+    first.await;
+
+    set_hanging(false);
+    world.seconds.store(1, Ordering::Relaxed);
+    ring.push(&new_series(40, NOW + 1)).await;
+    let bypasses = ring.cluster.replicator.shared.metrics.bypasses.get();
+    assert_eq!((paced.pushes.read().len(), bypasses), (2, 2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn series_of_a_group_without_a_quorum_are_relayed_to_another() {
     let ring = Relaying::new("abcabcabc");
     let lost = ring.groups.iter().find(|group| group.contains(&3)).unwrap();
@@ -253,6 +279,12 @@ async fn batches_wait_only_for_as_many_as_were_concurrent_and_of_the_same_tenant
     assert_eq!(futures::join!(second, push("a", 3..6)), (2, 3));
     assert_eq!(join_all([push("a", 0..1), push("a", 1..3)]).await, [1, 2]);
     assert_eq!(take_pushes(), [(Origin::Merged, 5), (Origin::Merged, 3)]);
+
+    // Owners get some requests as they were sent, however busy the link is.
+    let small = new_series(2, NOW);
+    let sampled = merger.push(sink.clone(), (Origin::New, &small), NOW - NOW % 61);
+    assert!(matches!(sampled.now_or_never(), Some(Sent::Alone(Ok(_)))));
+    assert_eq!(take_pushes(), [(Origin::New, 2)]);
 
     // The second sender has stopped. After one timeout the first waits no more.
     for delay in [20, 0, 0] {
