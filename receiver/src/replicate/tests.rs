@@ -276,7 +276,7 @@ fn cluster(nodes: usize, copies: usize) -> Cluster {
     };
     let local = node(1);
     let remote: Vec<_> = (2..=nodes).map(node).collect();
-    let connect = Arc::new(TestConnect([&[local.clone()], &remote[..]].concat()));
+    let connect = Arc::new(TestConnect([std::slice::from_ref(&local), &remote].concat()));
     let replicator = Replicator::new(env, local.clone(), connect, 1000, &mut Registry::default());
     replicator.follow(placement(nodes, copies), Some(0));
     Cluster {
