@@ -243,19 +243,55 @@ fn query_makes_one_call_to_each_member_for_all_selectors_and_versions() -> Resul
     Ok(())
 }
 
+/// Returns the promise about its replica groups that a member has saved.
+fn group_promise(node: &Node) -> Result<serde_json::Value> {
+    let saved = std::fs::read_to_string(node.launch.data.join("ring-lineage.json"))?;
+    Ok(serde_json::from_str::<serde_json::Value>(&saved)?["group_promise"].take())
+}
+
+fn wait_for_groups(nodes: &[Node]) -> Result<()> {
+    nodes.iter().try_for_each(|node| {
+        eventually(|| {
+            ensure!(group_promise(node)?["partners"]["members"].as_array().map(Vec::len) == Some(3));
+            Ok(())
+        })
+    })
+}
+
+#[test]
+fn groups_count_for_older_samples_only_after_the_partners_have_listed_their_blocks() -> Result<()> {
+    let mut cluster = Cluster::start(1, 3)?;
+    cluster.flags = &["--store.sync-interval=1h"];
+    (1..3).try_for_each(|_| cluster.join(3))?;
+    cluster.wait_active(3)?;
+    write(&cluster.nodes[0], "older", "")?;
+    (3..6).try_for_each(|_| cluster.join(3))?;
+    cluster.wait_active(6)?;
+    wait_for_groups(&cluster.nodes)?;
+    assert_eq!(group_promise(&cluster.nodes[0])?["is_uploaded"], false);
+    // A crash makes the members upload their heads.
+    cluster.kill(0)?;
+    cluster.restart(0)?;
+    eventually(|| {
+        post(
+            &cluster.nodes[0],
+            "/api/v1/cluster/ring/repair",
+            "application/json",
+            "{}",
+        )?;
+        ensure!(group_promise(&cluster.nodes[0])?["is_uploaded"] == true);
+        Ok(())
+    })?;
+    let has_listed = |node: &&[Node]| total(node, "narthex_storage_gateway_blocks ").unwrap() > 0.0;
+    assert_eq!(cluster.nodes[1..].chunks(1).filter(has_listed).count(), 2);
+    Ok(())
+}
+
 #[test]
 fn one_member_of_each_replica_group_may_fail_but_not_two_of_one() -> Result<()> {
     let mut cluster = Cluster::start(6, 3)?;
     // Samples from before all members have agreed on the groups do not count.
-    eventually(|| {
-        let file = |node: &Node| std::fs::read_to_string(node.launch.data.join("ring-lineage.json"));
-        let partners = |node: &usize| {
-            let saved: serde_json::Value = serde_json::from_str(&file(&cluster.nodes[*node])?)?;
-            anyhow::Ok(saved["group_promise"]["partners"]["members"].as_array().map(Vec::len))
-        };
-        ensure!((0..6).all(|node| partners(&node).is_ok_and(|count| count == Some(3))));
-        Ok(())
-    })?;
+    wait_for_groups(&cluster.nodes)?;
     let shown = cluster.nodes[0].tools_ring(&["show"])?;
     let groups = [1, 2].map(|group| {
         let start = format!("replica group {group} (50.0% of the series): ");

@@ -4,9 +4,13 @@
 //! the withdrawal that a read which does without this member needs a response from one of them.
 
 use super::fence::{Admitted, GroupFence};
-use crate::member::{Membership, records::disks::GroupPromise};
+use crate::member::{Membership, records::disks::GroupPromise, tenants::shards::has_shards};
 use cluster::member::Member;
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, OptionFuture},
+    stream::FuturesUnordered,
+};
 use model::{backoff::Backoff, env::within, time::Timestamp};
 use receiver::ring::groups::Partners;
 use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
@@ -37,9 +41,9 @@ pub(crate) struct Keeper<'a> {
     /// How often a write has ended a promise for them, and when one last had another token.
     withdrawals: u32,
     mismatch_at: Option<Duration>,
-    /// When the promise was made, and when the samples from before it were first found in the bucket.
     promised_at: Duration,
-    uploaded_at: Option<Duration>,
+    /// Ends when readers find the uploaded samples from before the promise.
+    listing: Option<BoxFuture<'a, ()>>,
     has_bucket: bool,
     /// How long readers take to list a new block.
     sync_interval: Duration,
@@ -64,7 +68,7 @@ impl<'a> Keeper<'a> {
             withdrawals: 0,
             mismatch_at: None,
             promised_at: node.monotonic(),
-            uploaded_at: None,
+            listing: None,
             has_bucket,
             sync_interval,
         }
@@ -85,7 +89,11 @@ impl<'a> Keeper<'a> {
             let woken = async {
                 tokio::select! { _ = changes.changed() => {}, () = node.gate.groups.challenged.notified() => {} }
             };
-            within(&*node.env.clock, INTERVAL, woken).await;
+            tokio::select! {
+                biased;
+                Some(()) = OptionFuture::from(self.listing.as_mut()) => self.record_upload().await,
+                _ = within(&*node.env.clock, INTERVAL, woken) => {}
+            }
         }
     }
 
@@ -149,7 +157,7 @@ impl<'a> Keeper<'a> {
                 since: (node.ingester.newest()).map_or(Timestamp::MIN, |newest| newest.saturating_add(1)),
                 is_uploaded: false,
             };
-            (self.promised_at, self.uploaded_at) = (node.monotonic(), None);
+            (self.promised_at, self.listing) = (node.monotonic(), None);
             // A save that has failed may still have reached the disk.
             self.state = if self.save(Some(promise.clone())).await {
                 State::Promised(promise)
@@ -159,21 +167,35 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Publishes the promise, and whether the samples from before it are in the bucket.
+    /// Publishes the promise. Once the samples from before it are in the bucket, has the partners list them.
     fn publish(&mut self) {
-        let (node, now) = (self.node, self.node.monotonic());
-        let State::Promised(promise) = &mut self.state else {
+        let (node, State::Promised(promise)) = (self.node, &self.state) else {
             return;
         };
-        if !promise.is_uploaded && self.has_bucket && node.serves_whole_bucket() {
-            let is_old = node.ingester.uploaded_until() >= Some(promise.since);
-            promise.is_uploaded = *node.repair.head_uploaded_at.lock() > Some(self.promised_at)
-                || (is_old && now >= *self.uploaded_at.get_or_insert(now) + self.sync_interval);
-        }
         node.gossip.publish_promise(Some(promise.clone()));
+        let is_settled = promise.is_uploaded || promise.since == Timestamp::MIN || self.listing.is_some();
+        if is_settled || !self.has_bucket || !node.serves_whole_bucket() {
+            return;
+        }
+        if node.ingester.uploaded_until() >= Some(promise.since)
+            || *node.repair.head_uploaded_at.lock() > Some(self.promised_at)
+        {
+            let listed = node.wait_until_listed(node.witnesses(&promise.partners), self.sync_interval);
+            self.listing = Some(Box::pin(listed));
+        }
     }
 
-    async fn save(&self, promise: Option<GroupPromise>) -> bool {
+    /// Saves that readers find the samples from before the promise in the bucket, so that a restart needs no listings.
+    async fn record_upload(&mut self) {
+        self.listing = None;
+        if let State::Promised(promise) = &mut self.state {
+            promise.is_uploaded = true;
+            let promise = promise.clone();
+            self.save(Some(promise)).await;
+        }
+    }
+
+    async fn save(&mut self, promise: Option<GroupPromise>) -> bool {
         {
             let mut state = self.node.heartbeats.state.lock();
             (state.saved.group_promise, state.is_dirty) = (promise, true);
@@ -188,6 +210,17 @@ impl Membership {
         let (placement, own) = self.replicator.own_placement()?;
         let partners = placement.partners(own)?;
         (partners.members.len() < placement.nodes().len()).then(|| partners.clone())
+    }
+
+    /// Returns the addresses of members of which one responds to every complete read that does without this member.
+    /// Those are its `partners`, but shards have other groups.
+    fn witnesses(&self, partners: &Partners) -> Vec<String> {
+        let Some(document) = self.document() else {
+            return Vec::new();
+        };
+        let is_witness = |one: &&Member| has_shards(&document) || partners.members.contains(&one.id);
+        let others = document.present().filter(|one| Some(one.id) != self.id());
+        others.filter(is_witness).map(|one| one.address.clone()).collect()
     }
 
     /// Sends this member's record to its former `partners`. Returns true as soon as no read can do without this member

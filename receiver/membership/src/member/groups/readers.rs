@@ -18,6 +18,9 @@ use std::{
 };
 use tracing_mutex::parkinglot::Mutex;
 
+/// The most tenants whose partners are cached. Requests can name any number of tenants.
+const TENANTS_MAX: usize = 64;
+
 pub(crate) struct Promises {
     document: Arc<Document>,
     /// The digest that a member reports if it knows the same promises.
@@ -55,7 +58,11 @@ impl Promises {
             _ => (None, None),
         };
         let derive = || self.by_address(shards.and_then(|of| of.shard_groups(tenant)));
-        self.by_tenant.lock().entry(key).or_insert_with(derive).clone()
+        let mut known = self.by_tenant.lock();
+        if known.len() >= TENANTS_MAX && !known.contains_key(&key) {
+            known.clear();
+        }
+        known.entry(key).or_insert_with(derive).clone()
     }
 
     /// Returns the partners under the groups of a `shard`, or else those that the members have named.

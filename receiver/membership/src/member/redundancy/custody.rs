@@ -267,7 +267,8 @@ impl Membership {
                 self.env.clock.sleep(INTERVAL).await;
             }
         };
-        tokio::select! { biased; () = cancelled => return Ok(false), () = self.wait_until_listed(sync_interval) => {} }
+        let listed = self.wait_until_listed(self.peer_addresses(), sync_interval);
+        tokio::select! { biased; () = cancelled => return Ok(false), () = listed => {} }
         if self.gate.shut.load(Ordering::Acquire) {
             self.ingester.hand_over().await.map_err(|error| error.to_string())?;
         }
