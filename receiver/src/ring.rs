@@ -171,6 +171,15 @@ impl TenantPlacement<'_> {
         }
     }
 
+    /// Returns the index of a series' replica group, if it has one.
+    #[inline]
+    pub(crate) fn group(&self, hash: u64) -> Option<usize> {
+        match self {
+            TenantPlacement::Document(view) => view.groups_for(hash).map(|groups| groups.group_of(hash)),
+            TenantPlacement::File(_) => None,
+        }
+    }
+
     /// Returns the replica groups that may take a series in place of its own, and whether only those may. `None` if
     /// the series has no group.
     pub(crate) fn other_groups(&self, hash: u64) -> Option<(impl Iterator<Item = Owners> + Clone, bool)> {

@@ -121,7 +121,7 @@ impl Relay {
             Vec::from_iter(relayed.iter().map(|(_, series)| part(series))),
         );
         // Readers ask all members for metadata, so one part takes it.
-        let recent = self.metadata.get_or_init(RecentMetadata::default);
+        let recent = self.metadata.get_or_init(|| RecentMetadata::new(shared.env.memory()));
         let (metadata, keys) = recent.select_new(batch, shared.env.clock.monotonic());
         match parts.first_mut() {
             Some(first) if own.is_empty() => first.metadata = metadata,

@@ -232,7 +232,7 @@ impl Groups {
     }
 
     #[inline]
-    fn group_of(&self, hash: u64) -> usize {
+    pub(super) fn group_of(&self, hash: u64) -> usize {
         self.circle.node(self.circle.find(hash)).into()
     }
 

@@ -54,9 +54,7 @@ impl SeriesHasher {
     pub fn place(&mut self, labels: &Labels) -> u64 {
         let Grouping { step, ignored } = &self.grouping;
         if *step > 0 {
-            let is_ignored = |name: &str| ignored.iter().any(|label| label == name);
-            let shared = labels.iter().filter(|(name, _)| !is_ignored(name));
-            let group = hash_after(&mut self.input, self.tenant_end, shared);
+            let group = hash_without(&mut self.input, self.tenant_end, labels, ignored);
             if group % u64::from(GROUPING_STEPS) < u64::from(*step) {
                 return group;
             }
@@ -88,6 +86,37 @@ fn hash_after<N: AsRef<[u8]>, V: AsRef<[u8]>>(
     xxh64(input, 0)
 }
 
+/// Like [`hash_after`], without the `ignored` labels. Every relayed sample passes through here.
+fn hash_without(input: &mut Vec<u8>, prefix: usize, labels: &Labels, ignored: &[String]) -> u64 {
+    /// Most names and values are no longer, and a copy of a fixed size needs no call.
+    const SHORT: usize = 32;
+    let (text, ends) = labels.raw();
+    // The text is copied behind the hashed input, where it can be followed by padding.
+    let hashed_max = prefix + text.len() + ends.len() + SHORT;
+    if input.len() < hashed_max + text.len() + SHORT {
+        input.resize(hashed_max + text.len() + SHORT, 0);
+    }
+    let (hashed, padded) = input.split_at_mut(hashed_max);
+    padded[..text.len()].copy_from_slice(text.as_bytes());
+    let (mut start, mut len) = (0, prefix);
+    for [middle, end] in ends.as_chunks().0 {
+        let (middle, end) = (*middle as usize, *end as usize);
+        if !ignored.iter().any(|label| *label.as_bytes() == padded[start..middle]) {
+            for (from, bytes) in [(start, middle - start), (middle, end - middle)] {
+                if bytes <= SHORT {
+                    hashed[len..][..SHORT].copy_from_slice(&padded[from..][..SHORT]);
+                } else {
+                    hashed[len..][..bytes].copy_from_slice(&padded[from..][..bytes]);
+                }
+                hashed[len + bytes] = SEPARATOR;
+                len += bytes + 1;
+            }
+        }
+        start = end;
+    }
+    xxh64(&hashed[..len], 0)
+}
+
 /// Returns the placement hash of one series.
 pub fn series_hash(tenant: &str, labels: &Labels) -> u64 {
     SeriesHasher::new(tenant).hash(labels.iter())
@@ -96,6 +125,10 @@ pub fn series_hash(tenant: &str, labels: &Labels) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::{
+        collection::{btree_map, vec},
+        prelude::*,
+    };
 
     #[test]
     fn hashes_match_the_golden_vectors() {
@@ -124,6 +157,22 @@ mod tests {
         }
         assert_eq!(moved.iter().sum::<usize>(), 1600);
         assert!(moved.iter().all(|count| (60..140).contains(count)), "{moved:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn a_group_has_the_hash_of_its_shared_labels(
+            series in vec(btree_map("le|replica|[a-zé]{1,40}", "[a-zé]{1,40}", 0..8), 1..4),
+        ) {
+            let ignored = ["le", "replica"].map(str::to_owned).into();
+            let mut hasher = SeriesHasher::grouped("a", Grouping { step: GROUPING_STEPS, ignored });
+            for pairs in series {
+                let labels = Labels::new(pairs).unwrap();
+                let expected = series_hash("a", &labels.without(|name| ["le", "replica"].contains(&name)));
+                prop_assert_eq!(hasher.place(&labels), expected);
+                prop_assert_eq!(hasher.hash(labels.iter()), series_hash("a", &labels));
+            }
+        }
     }
 
     #[test]

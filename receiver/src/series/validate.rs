@@ -122,7 +122,7 @@ where
         checked.push((name, value));
     }
     // Nearly all senders sort their labels. Then one strict comparison per name checks both order and uniqueness.
-    if !checked.is_sorted_by(|(one, _), (other, _)| one < other) {
+    if !checked.is_sorted_by(|(one, _), (other, _)| one[0] < other[0] || one < other) {
         checked.sort_unstable();
         if let Some(twice) = checked.windows(2).find(|pair| pair[0].0 == pair[1].0) {
             let text = format!(

@@ -1,10 +1,17 @@
 //! Remembers the metadata that a member has passed on. Most protocols attach it to each series with labels, which for
 //! a relayed series is every time.
 
-use model::{metadata::Metadata, push::WriteBatch};
+use model::{
+    memory::{Budget, Charge, Consumer},
+    metadata::Metadata,
+    push::WriteBatch,
+};
 use std::{
     hash::BuildHasher as _,
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -17,21 +24,23 @@ const INTERVAL: Duration = Duration::from_secs(10 * 60);
 pub(super) struct RecentMetadata {
     hasher: foldhash::quality::RandomState,
     slots: Box<[AtomicU32]>,
+    _charge: Charge,
 }
 
 /// A slot, and its content once the metadata is stored.
 type Key = (usize, u32);
 
-impl Default for RecentMetadata {
-    fn default() -> Self {
+impl RecentMetadata {
+    pub(super) fn new(memory: &Arc<Budget>) -> Self {
+        let charge = memory.charge(Consumer::Series);
+        charge.grow(SLOTS * size_of::<AtomicU32>());
         Self {
             hasher: Default::default(),
             slots: (0..SLOTS).map(|_| AtomicU32::new(0)).collect(),
+            _charge: charge,
         }
     }
-}
 
-impl RecentMetadata {
     /// Returns the metadata of `batch` that was not passed on recently, and the keys by which to remember it.
     pub(super) fn select_new(&self, batch: &WriteBatch, now: Duration) -> (Vec<Metadata>, Vec<Key>) {
         let interval = now.as_secs() / INTERVAL.as_secs();

@@ -131,7 +131,7 @@ impl Routes {
         };
         let now = shared.env.clock.monotonic();
         let former = self.former_at(now);
-        let chooser = Chooser {
+        let mut chooser = Chooser {
             routes: self,
             entry,
             placement,
@@ -141,6 +141,7 @@ impl Routes {
             is_near: (view.placement.nodes().iter())
                 .map(|node| node.zone == view.placement.nodes()[usize::from(entry)].zone)
                 .collect(),
+            chosen: Vec::new(),
         };
         let mut by_node = vec![Vec::new(); self.links.len()];
         for ((index, series), hash) in (0..).zip(&batch.series).zip(hashes(shared, view, batch)) {
@@ -195,12 +196,34 @@ struct Chooser<'a> {
     standings: Vec<Standing>,
     /// By node, whether it is in the entry's zone.
     is_near: Vec<bool>,
+    /// By group, the latest choice and the former group that it was made for.
+    chosen: Vec<Option<(usize, Option<NodeIndex>)>>,
 }
 
 impl Chooser<'_> {
     /// Returns the middle member for a series, or `None` if the entry replicates it.
     #[inline]
-    fn middle(&self, hash: u64) -> Option<NodeIndex> {
+    fn middle(&mut self, hash: u64) -> Option<NodeIndex> {
+        let former = self.former.as_ref().map_or(Some(0), |(former, _)| former.group(hash));
+        // Stand-ins are chosen by series. Without them, only the groups decide.
+        let (true, Some(group), Some(former)) = (self.availability.is_all_prompt, self.placement.group(hash), former)
+        else {
+            return self.choose(hash);
+        };
+        if group >= self.chosen.len() {
+            self.chosen.resize(group + 1, None);
+        }
+        match self.chosen[group] {
+            Some((known, middle)) if known == former => middle,
+            _ => {
+                let middle = self.choose(hash);
+                self.chosen[group] = Some((former, middle));
+                middle
+            }
+        }
+    }
+
+    fn choose(&self, hash: u64) -> Option<NodeIndex> {
         let targets = self.availability.targets(&self.placement, hash);
         if targets.contains(&self.entry) || !self.availability.has_quorum(&targets) {
             return None;
@@ -229,7 +252,6 @@ impl Chooser<'_> {
     }
 
     /// Returns the best of the `nodes`. Entries choose differently among equal ones, but each always the same.
-    #[inline]
     fn best(&self, nodes: &Owners) -> Option<NodeIndex> {
         let rank = |node: NodeIndex| (!self.is_trusted(node), !self.is_near[usize::from(node)]);
         let usable = (nodes.iter().copied()).filter(|node| self.availability.is_usable(*node));

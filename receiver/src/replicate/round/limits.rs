@@ -43,6 +43,9 @@ impl Round<'_> {
         if self.view.version == 0 || self.shared.env.clock.monotonic() >= self.view.since + MOVING {
             return;
         }
+        if !parts.iter().any(|part| part.numbers.contains(&BY_LABELS)) {
+            return;
+        }
         let has_moved = |entry: EntryRef<'_>| {
             let holds = |node: NodeIndex| reference_for(self.view, &self.session_epochs, node, &entry).is_some();
             !self.placement.owners(entry.hash).iter().any(|owner| holds(*owner))
