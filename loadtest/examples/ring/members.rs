@@ -91,7 +91,7 @@ fn start_thanos(binary: &Path, dir: &Path, homes: &[PathBuf]) -> Result<Vec<Serv
             ),
             format!("--receive.hashrings-file={}", file.display()),
             format!("--receive.replication-factor={}", COPIES.min(homes.len())),
-            "--receive.forward-timeout=2m".to_owned(),
+            "--receive-forward-timeout=2m".to_owned(),
         ]);
         launch.start()
     };
