@@ -79,7 +79,7 @@ const CUT_GROUP_MIN: usize = 8;
 /// The pause before the bucket is listed again after a failed listing.
 const BUCKET_PAUSE: Duration = Duration::from_secs(5 * 60);
 
-/// How often the bucket is listed while a compactor may change blocks that have local copies.
+/// How often the bucket is checked while a compactor may change blocks that have local copies.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why not everything was cut and uploaded.

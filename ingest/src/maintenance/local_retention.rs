@@ -8,9 +8,14 @@ use crate::state::{
     local_blocks::{LocalBlock, Remote, Upload},
     millis,
 };
+use futures::future::try_join_all;
 use model::time::{BLOCK_RANGE_MS, Timestamp};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use storage::bucket::{BucketError, ObjectStore, list_blocks, missing_blocks, removed_blocks};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use storage::bucket::{BlockListing, BucketError, ObjectStore, list_block, list_blocks, missing_blocks, removed_among};
 use ulid::Ulid;
 
 /// The time within which readers of the bucket discover a newly uploaded block.
@@ -24,6 +29,9 @@ const NOTICE_MS: i64 = 60_000;
 
 /// Maximum number of expired local blocks that one maintenance round deletes, so that cuts are not delayed for long.
 const EXPIRED_MAX: usize = 4096;
+
+/// The most blocks that are listed one by one. Listing a whole bucket takes one request per thousand objects.
+const LISTED_SINGLY_MAX: usize = 16;
 
 /// Returns the local blocks that are believed to have been in the bucket long enough for its readers to have found
 /// them.
@@ -89,7 +97,7 @@ pub(crate) async fn follow_bucket(
     bucket: &dyn ObjectStore,
     mut blocks: Vec<Arc<LocalBlock>>,
 ) -> Result<Vec<Arc<LocalBlock>>, BucketError> {
-    let listed = list_blocks(bucket).await?;
+    let listed = list(bucket, &blocks).await?;
     let find = |local: &LocalBlock| listed.get(&local.bucket_id()).filter(|block| block.is_complete());
     let vanished = blocks
         .iter()
@@ -113,11 +121,21 @@ pub(crate) async fn follow_bucket(
         tracing::warn!(%error, "cannot record which local blocks are superseded in the bucket");
     }
     blocks.retain(|local| local.state().is_superseded() && local.state().is_absorbed());
-    if !blocks.is_empty() {
-        let removed = removed_blocks(bucket).await?;
-        blocks.retain(|local| removed.contains(&local.bucket_id()));
-    }
+    let removed = removed_among(bucket, &ids(&blocks)).await?;
+    blocks.retain(|local| removed.contains(&local.bucket_id()));
     Ok(blocks)
+}
+
+/// Returns a listing of the bucket that covers at least `blocks`.
+async fn list(
+    bucket: &dyn ObjectStore,
+    blocks: &[Arc<LocalBlock>],
+) -> Result<BTreeMap<Ulid, BlockListing>, BucketError> {
+    if blocks.len() > LISTED_SINGLY_MAX {
+        return list_blocks(bucket).await;
+    }
+    let listed = try_join_all(ids(blocks).into_iter().map(|id| list_block(bucket, id))).await?;
+    Ok(listed.into_iter().map(|block| (block.ulid, block)).collect())
 }
 
 /// Marks blocks as uploaded if their upload completed without being recorded, for example before a crash, and a
@@ -128,7 +146,7 @@ pub(crate) async fn skip_superseded(core: &Core, bucket: &dyn ObjectStore) -> Re
     if blocks.is_empty() {
         return Ok(());
     }
-    let listed = list_blocks(bucket).await?;
+    let listed = list(bucket, &blocks).await?;
     // A block that is still in the bucket is left to the normal upload, which verifies it.
     let is_absent = |local: &&Arc<LocalBlock>| !listed.get(&local.bucket_id()).is_some_and(|block| block.is_complete());
     let absent = ids(blocks.iter().filter(is_absent));

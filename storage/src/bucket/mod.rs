@@ -74,7 +74,7 @@ pub use multipart::{LargeUpload, PartBytesMin};
 pub(crate) use object::delete_object;
 pub use presence::missing_blocks;
 pub(crate) use removed::{forget_removal, prune_removals, record_removal, record_retirement, retired_sources};
-pub use removed::{forget_retirement, removed_blocks};
+pub use removed::{forget_retirement, removed_among, removed_blocks};
 pub use selector::{Selector, SelectorAction, SelectorRule};
 pub use upload::{
     UploadError, Uploaded, upload_block, upload_block_as, upload_block_described, upload_block_with_labels,

@@ -8,7 +8,7 @@
 
 use super::{BucketError, object};
 use futures::{StreamExt as _, TryStreamExt as _};
-use model::time::Timestamp;
+use model::time::{BLOCK_RANGE_MS, Timestamp};
 use object_store::{ObjectMeta, ObjectStore, path::Path};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -40,9 +40,26 @@ pub(crate) async fn forget_removal(store: &dyn ObjectStore, ulid: Ulid) -> Resul
 
 /// Returns the IDs of the level-1 blocks whose raw samples were recently deleted on purpose, such as by retention.
 pub async fn removed_blocks(store: &dyn ObjectStore) -> Result<BTreeSet<Ulid>, BucketError> {
-    let mut records = Removals::default();
-    records.read_dir(store, REMOVED_DIR).await?;
-    Ok(records.sources.into_iter().map(|(_, source)| source).collect())
+    removed_since(store, 0).await
+}
+
+/// Returns those of the level-1 `blocks` that [`removed_blocks`] would, without reading the records of older blocks.
+pub async fn removed_among(store: &dyn ObjectStore, blocks: &BTreeSet<Ulid>) -> Result<BTreeSet<Ulid>, BucketError> {
+    let Some(oldest) = blocks.first() else {
+        return Ok(BTreeSet::new());
+    };
+    // A block is newer than its sources, unless the compactor's clock is behind.
+    let since = oldest.timestamp_ms().saturating_sub(BLOCK_RANGE_MS as u64);
+    Ok(&removed_since(store, since).await? & blocks)
+}
+
+/// Returns the sources of the removed blocks that were created at `since` or later.
+async fn removed_since(store: &dyn ObjectStore, since: u64) -> Result<BTreeSet<Ulid>, BucketError> {
+    let first = Path::from(format!("{REMOVED_DIR}/{}", Ulid::from_parts(since, 0)));
+    let (mut records, mut removals) = (list(store, REMOVED_DIR).await?, Removals::default());
+    records.retain(|record| record.location >= first);
+    removals.read(store, records).await?;
+    Ok(removals.sources.into_iter().map(|(_, source)| source).collect())
 }
 
 fn retirement_path(ulid: Ulid) -> Path {
@@ -67,7 +84,7 @@ pub async fn forget_retirement(store: &dyn ObjectStore, ulid: Ulid) -> Result<()
 /// The resolutions and sources of the blocks whose samples were recently given up.
 pub(crate) async fn retired_sources(store: &dyn ObjectStore) -> Result<BTreeSet<(i64, Ulid)>, BucketError> {
     let mut records = Removals::default();
-    records.read_dir(store, RETIRED_DIR).await?;
+    records.read(store, list(store, RETIRED_DIR).await?).await?;
     Ok(records.sources)
 }
 
@@ -82,22 +99,21 @@ pub(crate) struct Removals {
 impl Removals {
     /// Reads the records that are new.
     pub(crate) async fn refresh(&mut self, store: &dyn ObjectStore) -> Result<(), BucketError> {
-        self.read_dir(store, RETIRED_DIR).await?;
-        self.read_dir(store, REMOVED_DIR).await
+        self.read(store, list(store, RETIRED_DIR).await?).await?;
+        self.read(store, list(store, REMOVED_DIR).await?).await
     }
 
     pub(crate) fn is_retired(&self, block: Ulid) -> bool {
         self.paths.contains(&retirement_path(block))
     }
 
-    async fn read_dir(&mut self, store: &dyn ObjectStore, dir: &str) -> Result<(), BucketError> {
+    async fn read(&mut self, store: &dyn ObjectStore, mut records: Vec<ObjectMeta>) -> Result<(), BucketError> {
         #[derive(Deserialize)]
         #[serde(untagged)]
         enum Record {
             Removed(Vec<Ulid>),
             Retired(i64, Vec<Ulid>),
         }
-        let mut records = list(store, dir).await?;
         records.retain(|record| !self.paths.contains(&record.location));
         let read = |record: ObjectMeta| async move {
             (
@@ -134,4 +150,27 @@ pub(crate) async fn prune_removals(store: &dyn ObjectStore, now: Timestamp) -> R
 async fn list(store: &dyn ObjectStore, dir: &str) -> Result<Vec<ObjectMeta>, BucketError> {
     let records = store.list(Some(&Path::from(dir))).try_collect().await;
     records.map_err(BucketError::store("list the records of removed blocks"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::executor::block_on;
+    use object_store::memory::InMemory;
+
+    #[test]
+    fn records_that_are_older_than_the_blocks_are_not_read() {
+        let (store, hour) = (InMemory::new(), 3_600_000);
+        let [old, behind, first, second, third, kept, newer] =
+            [1, 9, 10, 11, 12, 13, 14].map(|hours| Ulid::from_parts(hours * hour, 1));
+        // Only reading it could show that the old record names a block.
+        for (record, sources) in [(old, vec![old, kept]), (behind, vec![second]), (first, vec![first])] {
+            block_on(record_removal(&store, record, &sources)).unwrap();
+        }
+        block_on(record_removal(&store, newer, &[old, third])).unwrap();
+        let removed = block_on(removed_among(&store, &[first, second, third, kept].into())).unwrap();
+        assert_eq!(removed, [first, second, third].into());
+        let all = block_on(removed_blocks(&store)).unwrap();
+        assert_eq!(all, [old, first, second, third, kept].into());
+    }
 }
