@@ -37,7 +37,7 @@ impl<'s> Step<'s> {
         committed: &mut Committed,
     ) {
         gate.begin(missing.len() as u64, self.ending(creation.committer, creation.resolved));
-        let (units, entries) = self.units(missing, gate);
+        let (units, entries) = self.units(missing, creation.resolved, gate);
         let mut admitted: Vec<(Missing<'s>, &Unit<'s>)> = Vec::new();
         for (unit, entries) in units.iter().zip(entries) {
             let mut decision = Decision::Admit;
@@ -95,7 +95,7 @@ impl<'s> Step<'s> {
 
     /// Groups series into units, in the order of their first entries, and returns each unit's entries. The batch may
     /// list a series several times.
-    fn units(&self, missing: Vec<Missing<'s>>, gate: &Gate<'_>) -> (Vec<Unit<'s>>, Vec<Entries<'s>>) {
+    fn units(&self, missing: Vec<Missing<'s>>, resolved: &[u32], gate: &Gate<'_>) -> (Vec<Unit<'s>>, Vec<Entries<'s>>) {
         let labels: Vec<_> = missing.iter().map(|series| series.labels.clone()).collect();
         let owned = gate.census.owns(&self.batch.tenant, &labels);
         let (mut units, mut entries) = (Vec::<Unit<'s>>::new(), Vec::<Entries<'s>>::new());
@@ -109,6 +109,7 @@ impl<'s> Step<'s> {
                 entries.push(Vec::new());
                 units.push(Unit {
                     series: Default::default(),
+                    created: 0,
                     activity: Activity::OnlyStale,
                     is_owned,
                     bytes: 0,
@@ -120,6 +121,7 @@ impl<'s> Step<'s> {
             let unit = &mut units[position];
             if series.is_wanted && seen.insert(series.hash) {
                 unit.series.push(series.labels);
+                unit.created += u64::from(resolved[series.position] != TOO_MANY);
                 unit.bytes += self.bytes_max(&series);
             }
             for (at, is_stale) in self

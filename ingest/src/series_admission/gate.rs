@@ -71,6 +71,8 @@ pub(crate) enum Activity {
 /// New or closed series that are admitted or refused together: one series, or those of a histogram or summary.
 pub(crate) struct Unit<'a> {
     pub(crate) series: SmallVec<[&'a Labels; 1]>,
+    /// How many of them are new. Reopening a closed series is not churn.
+    pub(crate) created: u64,
     /// Whether this node owns them. Otherwise it stands in for their owners.
     pub(crate) is_owned: bool,
     pub(crate) activity: Activity,
@@ -290,7 +292,7 @@ impl<'a> Gate<'a> {
 
     fn exceeds_churn(&mut self, unit: &Unit<'_>, multiple: u64) -> bool {
         let max = self.churn_max().saturating_mul(multiple);
-        unit.is_owned && self.own().churn(window_of(unit.span.1)) + unit.len() > max
+        unit.is_owned && self.own().churn(window_of(unit.span.1)) + unit.created > max
     }
 
     /// Refuses a unit beyond the bound on churn. All but the largest pair get a second allowance.
@@ -379,7 +381,7 @@ impl<'a> Gate<'a> {
             count.active += matched * u64::from(is_active);
         }
         if unit.is_owned {
-            own.add_churn(window_of(unit.span.1), unit.len());
+            own.add_churn(window_of(unit.span.1), unit.created);
         } else if unit.activity == Activity::Active {
             self.pending_stand_ins += unit.len();
         }

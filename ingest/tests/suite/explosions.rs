@@ -254,6 +254,24 @@ async fn series_that_other_members_admitted_may_double_the_limit_and_stay_if_the
 }
 
 #[tokio::test(start_paused = true)]
+async fn series_that_are_closed_and_reopened_at_every_scrape_are_not_churn() {
+    let node = Node::with_limit(100).await;
+    for _ in 0..60 {
+        let sample = [(node.now(), 1.0)];
+        let batch = batch_of(
+            "a",
+            &Vec::from_iter((0..200).map(|number| (users(number), &sample[..]))),
+        );
+        let outcome = node.ingester.push_from(Origin::Admitted, &batch, node.now()).await;
+        assert_eq!(outcome.unwrap().refs.len(), 200);
+        node.wait(Duration::from_secs(15));
+        assert_eq!(node.send("a", 0..300, users).await, 100);
+        node.wait(Duration::from_secs(15));
+    }
+    assert_eq!(node.send("a", 0..10, pods).await, 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn explosion_stays_contained_after_a_power_loss() {
     let mut node = Node::with_limit(2000).await;
     node.send("a", 0..1500, pods).await;
