@@ -141,6 +141,11 @@ impl Ballot {
         refused > 0 && judged + refused >= self.rule.accept_at()
     }
 
+    /// Returns how many replicas have refused the series.
+    pub(crate) fn refusals(&self, series: u32) -> usize {
+        self.series[series as usize].refused.into()
+    }
+
     /// Returns whether a replica that was sent the series has not responded yet.
     pub(crate) fn is_pending(&self, series: u32) -> bool {
         self.series[series as usize].pending > 0

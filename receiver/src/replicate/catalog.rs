@@ -103,6 +103,11 @@ impl EntryRef<'_> {
             .map(SeriesRef)
     }
 
+    /// Returns whether a replica has stored the series, in any session, and has not reported it as unknown since.
+    pub(crate) fn has_reference(&self) -> bool {
+        (self.remote.iter().chain([self.local])).any(|number| number.load(Ordering::Relaxed) != NONE)
+    }
+
     fn learn_remote(&self, number: SeriesRef) {
         let epoch = number.0 >> 32;
         let same = |slot: &&AtomicU64| slot.load(Ordering::Relaxed) >> 32 == epoch;

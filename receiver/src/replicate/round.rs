@@ -447,12 +447,14 @@ impl<'a> Round<'a> {
     /// Hands over the series that a remote node has not responded about yet.
     fn hedge(&mut self) {
         self.is_hedged = true;
+        // Parts that are resent now are not late.
+        let late = self.in_flight.clone();
         self.settle_refusals();
         if self.availability.attempt != Attempt::First {
             return;
         }
         let mut series = BTreeSet::new();
-        for (node, parts) in &self.in_flight {
+        for (node, parts) in &late {
             if matches!(self.view.replicas[*node as usize], Replica::Remote(_)) {
                 self.excluded[*node as usize] = true;
                 series.extend(parts.iter().flat_map(|part| part.series.iter().copied()));

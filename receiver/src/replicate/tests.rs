@@ -782,6 +782,30 @@ async fn owners_at_a_limit_store_a_series_on_a_quorum_or_refuse_it_in_every_comb
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_series_continues_at_a_limit_while_the_only_owner_that_knows_its_age_is_down() {
+    let (at_limit, full) = (vec![Origin::New], vec![Origin::New, Origin::Admitted]);
+    for (refuses, minutes, first_refused) in [(&at_limit, 59, 4), (&at_limit, 60, 0), (&full, 0, 0)] {
+        let cluster = cluster(3, 3);
+        cluster.replicator.follow(placement(2, 3), Some(0));
+        cluster.register(4).await;
+        cluster.idle();
+        cluster.replicator.follow(placement(3, 3), Some(0));
+        cluster.world.seconds.fetch_add(minutes * 60, Ordering::Relaxed);
+        cluster.local.up.store(false, Ordering::Relaxed);
+        for node in &cluster.remote {
+            node.epoch.fetch_add(100, Ordering::Relaxed);
+            node.refuses.write().clone_from(refuses);
+        }
+        let outcome = cluster.push(&new_series(8, NOW + 1)).await.unwrap();
+        assert_eq!(
+            outcome.exceptions,
+            refusal(8).exceptions[first_refused..],
+            "{refuses:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn series_that_moves_to_an_owner_at_its_limit_continues() {
     let cluster = cluster(4, 1);
     cluster.replicator.follow(placement(2, 1), Some(0));

@@ -3,6 +3,9 @@
 //! Owners count different series, so one may admit what another refuses. The admission prevails: an owner that refused
 //! is sent the series once more, as [`Origin::Admitted`]. A series is refused for good if a write quorum has refused it
 //! and no replica has admitted it, or if it lacks a quorum even after the second attempt.
+//!
+//! After a change of the ring, only one owner may know that a series is old. If an owner then does not respond, an
+//! earlier admission stands for its vote.
 
 use super::{Round, reference_for};
 use crate::{
@@ -21,6 +24,9 @@ const REFUSED: Verdict = Verdict::Rejected(Reason::SeriesLimit);
 /// How long after a change of the ring new owners are told which series have moved to them.
 const MOVING: Duration = Duration::from_secs(10 * 60);
 
+/// How long a new owner takes every series for young, and so may close it.
+const AGES_UNKNOWN: Duration = Duration::from_secs(60 * 60);
+
 /// The refusals of one batch's series.
 #[derive(Default)]
 pub(super) struct Refusals {
@@ -38,9 +44,13 @@ impl Refusals {
 }
 
 impl Round<'_> {
+    fn has_ring_changed_within(&self, time: Duration) -> bool {
+        self.view.version > 0 && self.shared.env.clock.monotonic() < self.view.since + time
+    }
+
     /// Puts the series whose owners have all changed into parts of their own. No owner could vouch for them otherwise.
     pub(super) fn separate_moved(&self, parts: &mut Vec<Part>) {
-        if self.view.version == 0 || self.shared.env.clock.monotonic() >= self.view.since + MOVING {
+        if !self.has_ring_changed_within(MOVING) {
             return;
         }
         if !parts.iter().any(|part| part.numbers.contains(&BY_LABELS)) {
@@ -92,21 +102,41 @@ impl Round<'_> {
 
     /// Resends the refused series that another replica has admitted, and refuses those for good that none will.
     pub(super) fn settle_refusals(&mut self) {
+        let earlier = self.admitted_earlier();
         for (node, mut series) in mem::take(&mut self.refusals.first) {
-            let admitted = Vec::from_iter(series.extract_if(.., |index| self.ballot.is_admitted(*index)));
+            let is_admitted = |index: &mut u32| self.ballot.is_admitted(*index) || earlier.binary_search(index).is_ok();
+            let admitted = Vec::from_iter(series.extract_if(.., is_admitted));
             self.refusals.first.push((node, series));
             if !admitted.is_empty() {
                 admitted.iter().for_each(|index| self.ballot.withdraw_refusal(*index));
                 self.launch(Part::labelled(node, Origin::Admitted, admitted));
             }
         }
-        let waits = !self.is_hedged && self.in_flight.keys().any(|node| self.availability.is_prompt(*node));
-        for &index in &self.refusals.all {
-            let may_be_admitted = self.ballot.is_admitted(index) || (waits && self.ballot.is_pending(index));
-            if !may_be_admitted && self.ballot.may_refuse(index) {
-                self.ballot.set_refused(index);
-            }
+        for index in self.unadmitted() {
+            self.ballot.set_refused(index);
         }
+    }
+
+    /// Returns the undecided series that a write quorum has refused, and that no replica is still expected to admit.
+    fn unadmitted(&self) -> Vec<u32> {
+        let waits = !self.is_hedged && self.in_flight.keys().any(|node| self.availability.is_prompt(*node));
+        let is_unadmitted = |index: &u32| {
+            let may_be_admitted = self.ballot.is_admitted(*index) || (waits && self.ballot.is_pending(*index));
+            !may_be_admitted && self.ballot.may_refuse(*index) && !self.ballot.is_series_settled(*index)
+        };
+        self.refusals.all.iter().copied().filter(is_unadmitted).collect()
+    }
+
+    /// Returns the ascending positions of the unadmitted series that lack an owner's vote, and were stored before.
+    fn admitted_earlier(&self) -> Vec<u32> {
+        let (mut series, owners) = (self.unadmitted(), self.view.rule.copies().min(self.view.replicas.len()));
+        series.retain(|index| self.ballot.refusals(*index) < owners);
+        if series.is_empty() || !self.has_ring_changed_within(AGES_UNKNOWN) {
+            return Vec::new();
+        }
+        let stored = (self.identities).select(&self.shared.catalog, |entry| entry.has_reference());
+        series.retain(|index| stored.binary_search(index).is_ok());
+        series
     }
 
     /// Adds a rejection for each sample of the series that are refused for good.
