@@ -61,6 +61,27 @@ impl Gateway {
         self.shared.refresh().await
     }
 
+    /// Returns once this gateway has itself listed the bucket, beginning after the monotonic time `since`.
+    pub async fn list_since(&self, since: Duration) -> Result<(), BucketError> {
+        self.shared
+            .list_since(&mut *self.shared.syncing.lock().await, since)
+            .await
+    }
+
+    /// Like [`Self::list_since`], but the index of another gateway's listing suffices. The time of that is by the other's
+    /// clock, so a listing can seem later than it was.
+    pub async fn refresh_since(&self, since: Duration) -> Result<(), BucketError> {
+        let (shared, mut ledger) = (&self.shared, self.shared.syncing.lock().await);
+        if ledger.own_listing > Some(since) {
+            return Ok(());
+        }
+        shared.refresh_with(&mut ledger).await?;
+        if shared.followed.lock().await.is_some() && shared.freshness.began() > Some(since.saturating_sub(SLACK)) {
+            return Ok(());
+        }
+        shared.list_since(&mut ledger, since).await
+    }
+
     /// Loads the blocks of `tenant`, which may be [`Tenant::all`]. Queries do so themselves, but after [`Self::refresh`]
     /// the methods that return blocks know only the loaded ones.
     pub async fn load(&self, tenant: &Tenant) {
@@ -70,10 +91,13 @@ impl Gateway {
 
 impl Shared {
     pub(super) async fn refresh(&self) -> Result<SyncReport, BucketError> {
-        let mut ledger = self.syncing.lock().await;
-        let is_first = self.begin(&mut ledger);
+        self.refresh_with(&mut *self.syncing.lock().await).await
+    }
+
+    async fn refresh_with(&self, ledger: &mut Ledger) -> Result<SyncReport, BucketError> {
+        let is_first = self.begin(ledger);
         if ledger.may_follow && !self.headers.is_bucket_local() {
-            match Box::pin(self.follow(&mut ledger, is_first)).await {
+            match Box::pin(self.follow(ledger, is_first)).await {
                 Ok(Some(report)) => return Ok(report),
                 Err(error) if !error.is_not_found() => {
                     tracing::warn!(%error, "cannot follow the bucket's index; listing the bucket");
@@ -82,7 +106,7 @@ impl Shared {
             }
             ledger.may_follow = !is_first;
         }
-        Box::pin(self.list(&mut ledger, is_first)).await
+        Box::pin(self.list(ledger, is_first)).await
     }
 
     /// Returns the age of another gateway's listing, if it is recent enough to follow.

@@ -83,6 +83,8 @@ pub(super) struct Ledger {
     begun: bool,
     /// The result of the last successful sync, and the earliest start of a listing that is not older than it.
     pub(super) listed: Option<(Timestamp, SyncReport)>,
+    /// When this process began its last successful listing, on the monotonic clock.
+    pub(super) own_listing: Option<Duration>,
     /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
     /// It has no blocks while this process follows the index.
@@ -118,6 +120,17 @@ impl Shared {
         let mut ledger = self.syncing.lock().await;
         let is_first = self.begin(&mut ledger);
         Box::pin(self.list(&mut ledger, is_first)).await
+    }
+
+    /// Lists the bucket, unless this process has begun a listing after `since`.
+    pub(super) async fn list_since(&self, ledger: &mut Ledger, since: Duration) -> Result<(), BucketError> {
+        while ledger.own_listing <= Some(since) {
+            let is_first = self.begin(ledger);
+            if !Box::pin(self.list(ledger, is_first)).await?.from_manifest {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Starts a sync. The first one recalls what the cache directory has; returns whether this is it.
@@ -235,6 +248,7 @@ impl Shared {
         let report = self.install(state, report, &before);
         drop(followed);
         (ledger.listed, ledger.may_follow) = (Some((started_at + SLACK.as_millis() as i64, report)), is_large);
+        ledger.own_listing = Some(started);
         self.freshness.listed(started, self.env.clock.monotonic());
         if is_emptied {
             return Ok(report);

@@ -283,7 +283,11 @@ fn groups_count_for_older_samples_only_after_the_partners_have_listed_their_bloc
         Ok(())
     })?;
     let has_listed = |node: &&[Node]| total(node, "narthex_storage_gateway_blocks ").unwrap() > 0.0;
-    assert_eq!(cluster.nodes[1..].chunks(1).filter(has_listed).count(), 2);
+    let listers = Vec::from_iter(cluster.nodes[1..].chunks(1).filter(has_listed));
+    let partners = |node: &Node| group_promise(node).unwrap()["partners"].take();
+    let is_partner = |node: &&&[Node]| partners(&node[0])["members"] == partners(&cluster.nodes[0])["members"];
+    assert_eq!(listers.iter().filter(is_partner).count(), 2);
+    assert!(listers.len() <= 3, "only one other member lists, to renew the index");
     Ok(())
 }
 

@@ -304,6 +304,30 @@ fn a_gateway_with_filters_applies_them_to_the_index() {
 }
 
 #[test]
+fn a_request_for_a_new_listing_is_served_from_the_index_if_that_is_new_enough() {
+    let ring = Ring::new();
+    let [lister, first, second] = ["lister", "first", "second"].map(|name| ring.start(name));
+    ring.round([&lister, &first, &second]);
+    let has_listed = |member: &Member| {
+        let requests = std::mem::take(&mut *member.log.requests.lock());
+        requests.iter().any(|request| request == "ListDirectory")
+    };
+    ring.pass(MINUTE / 2);
+    ring.upload(3, "a");
+    let since = ring.clock.monotonic();
+    ring.pass(Duration::from_millis(1));
+    for (member, lists) in [(&first, true), (&second, false), (&lister, false), (&first, false)] {
+        block_on(member.world.gateway.refresh_since(since)).unwrap();
+        assert_eq!((has_listed(member), member.read("a")), (lists, (2, 0)));
+        has_listed(member);
+    }
+    for lists in [true, false] {
+        block_on(second.world.gateway.list_since(since)).unwrap();
+        assert_eq!(has_listed(&second), lists);
+    }
+}
+
+#[test]
 fn a_follower_never_returns_to_an_earlier_listing() {
     let ring = Ring::new();
     let (lister, follower) = (ring.start("lister"), ring.start("follower"));
