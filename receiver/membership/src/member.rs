@@ -73,7 +73,7 @@ use std::{
     time::Duration,
 };
 use tenants::{shards::Confinement, usage::Usage};
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The Raft database's directory, within the data directory.
@@ -538,10 +538,16 @@ fn may_be_outdated(document: &Document, member: Option<MemberId>) -> bool {
     document.epoch == 0 || member.is_some_and(|id| document.member(id).is_none())
 }
 
-/// Replaces a file atomically, in a blocking task called `name`.
-async fn replace_file(name: &'static str, path: &Path, bytes: Vec<u8>, env: &Env) -> io::Result<()> {
+/// Replaces a file atomically, in a blocking task called `name`, and returns the `guard` of the file's lock. The task holds
+/// the guard, because it continues if the caller is cancelled.
+async fn replace_file<T: Send + 'static>(
+    name: &'static str,
+    (path, guard): (&Path, OwnedMutexGuard<T>),
+    bytes: Vec<u8>,
+    env: &Env,
+) -> io::Result<OwnedMutexGuard<T>> {
     let (fs, path) = (env.fs.clone(), path.to_owned());
-    let write = move || storage::file::replace(&*fs, &path, &bytes);
+    let write = move || storage::file::replace(&*fs, &path, &bytes).map(|()| guard);
     let result = env.spawn.run_blocking(name, write).await;
     result.ok_or(io::ErrorKind::Interrupted)?
 }

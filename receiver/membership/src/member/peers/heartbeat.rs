@@ -16,6 +16,7 @@ use std::{
     collections::BTreeMap,
     io::ErrorKind,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::watch;
@@ -155,8 +156,8 @@ pub(crate) struct State {
 pub(crate) struct Heartbeats {
     pub(crate) state: Mutex<State>,
     pub(crate) admission: watch::Sender<Admission>,
-    /// Held while the file is written.
-    saving: tokio::sync::Mutex<()>,
+    /// Held while the file is written. It is true from the start of a write until its success is known.
+    saving: Arc<tokio::sync::Mutex<bool>>,
     clock_offset: ClockOffset,
     path: PathBuf,
     env: Env,
@@ -178,7 +179,7 @@ impl Heartbeats {
                 ..State::default()
             }),
             admission: watch::Sender::new(admission),
-            saving: tokio::sync::Mutex::default(),
+            saving: Arc::default(),
             clock_offset: ClockOffset::new(registry),
             path,
             env: env.clone(),
@@ -193,21 +194,19 @@ impl Heartbeats {
 
     /// Writes the file if the state is marked as changed.
     pub(crate) async fn save(&self) -> std::io::Result<()> {
-        let _saving = self.saving.lock().await;
+        let mut is_unconfirmed = Arc::clone(&self.saving).lock_owned().await;
         let (bytes, run) = {
             let mut state = self.state.lock();
-            if !std::mem::take(&mut state.is_dirty) {
+            *is_unconfirmed |= std::mem::take(&mut state.is_dirty);
+            if !*is_unconfirmed {
                 return Ok(());
             }
             (serde_json::to_vec(&state.saved)?, state.saved.own.last_run())
         };
-        let result = crate::member::replace_file("ring-lineage", &self.path, bytes, &self.env).await;
-        let mut state = self.state.lock();
-        match result {
-            Ok(()) => state.saved_run = Some(run),
-            Err(_) => state.is_dirty = true,
-        }
-        result
+        let result = crate::member::replace_file("ring-lineage", (&self.path, is_unconfirmed), bytes, &self.env).await;
+        let mut is_unconfirmed = result.inspect_err(|_| self.state.lock().is_dirty = true)?;
+        (*is_unconfirmed, self.state.lock().saved_run) = (false, Some(run));
+        Ok(())
     }
 }
 

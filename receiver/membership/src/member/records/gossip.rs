@@ -84,7 +84,7 @@ pub(crate) struct Gossip {
     pub(crate) group_promise: Mutex<Option<GroupPromise>>,
     /// The disk records as last saved, without their frequently changing fields; `None` while they have not been saved
     /// to a file.
-    saved: tokio::sync::Mutex<Option<Records>>,
+    saved: Arc<tokio::sync::Mutex<Option<Records>>>,
     path: PathBuf,
     client: Client,
     env: Env,
@@ -117,7 +117,7 @@ impl Gossip {
             needs_version: true.into(),
             has_exchanged: false.into(),
             file_address,
-            saved: records.as_ref().map(essentials).into(),
+            saved: Arc::new(records.as_ref().map(essentials).into()),
             disks: RwLock::new(Disks::new(records.unwrap_or_default())),
             group_promise: Mutex::default(),
             path,
@@ -307,13 +307,15 @@ impl Gossip {
 
     /// Writes the file if the records changed in a way that matters after a restart.
     pub(crate) async fn save(&self) -> anyhow::Result<()> {
-        let mut saved = self.saved.lock().await;
+        let mut saved = Arc::clone(&self.saved).lock_owned().await;
         let current = Some(essentials(&self.disks.read().records));
         if *saved == current || self.is_detached.load(Ordering::Acquire) {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&self.report(None, Detail::All))?;
-        crate::member::replace_file("ring-disks", &self.path, bytes, &self.env)
+        // If this call is cancelled, the file may have either content.
+        saved.iter_mut().for_each(Records::clear);
+        let mut saved = crate::member::replace_file("ring-disks", (&self.path, saved), bytes, &self.env)
             .await
             .with_context(|| format!("write {}", self.path.display()))?;
         *saved = current;
