@@ -2,7 +2,7 @@
 //!
 //! The harness's client has no TLS, so the proxy also has plain listeners: one for the ring, and one for each member.
 
-use crate::cluster::rehearsal::observe::until;
+use crate::cluster::rehearsal::{observe::until, plan::ring_size};
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{
     http::Url,
@@ -13,8 +13,8 @@ use std::{fs, path::Path};
 pub(super) const HAPROXY: &str = "/usr/sbin/haproxy";
 
 /// A request is sent to another member only if it got no response at all, so every error of Narthex reaches the client.
-/// A stopped member leaves the rotation within 3 s, but a slow one only after 20 s. Each Prometheus that lags keeps
-/// up to 200 connections, and queries need some beyond those.
+/// A stopped member leaves the rotation a second after its next check, but a slow one only after ten checks. Each
+/// Prometheus that lags keeps up to 200 connections, and queries need some beyond those.
 const DEFAULTS: &str = "\
 global
   nbthread 1
@@ -32,8 +32,11 @@ backend ring
   retry-on conn-failure empty-response
   option redispatch 1
   option httpchk GET /-/ready
-  default-server check inter 2s fastinter 100ms downinter 500ms fall 10 rise 1
+  default-server check fastinter 100ms downinter 500ms fall 10 rise 1 pool-purge-delay 1m
 ";
+
+/// The health checks of all members together. Each is a TLS handshake, on cores that the proxy shares with the ring.
+const CHECKS_PER_SECOND: usize = 3;
 
 pub(super) struct Proxy {
     /// The ring's address for Prometheus and the tools.
@@ -54,6 +57,7 @@ impl Proxy {
         let identity = [fs::read(dir.join("node.pem"))?, fs::read(dir.join("node.key"))?];
         fs::write(dir.join("proxy.pem"), identity.concat())?;
         let (mut text, mut listeners, shown) = (DEFAULTS.to_owned(), String::new(), dir.display());
+        text += &format!("  default-server inter {}ms\n", 1000 * ring_size() / CHECKS_PER_SECOND);
         for member in members {
             let (name, address) = (&member.name, &member.url.authority);
             let server = format!("  server {name} {address} ssl verify required ca-file {shown}/ca.pem\n");
