@@ -15,8 +15,8 @@ pub struct MissedWrites {
     pub tenants: BTreeSet<Tenant>,
     /// The addresses of the nodes that may lack them, or whose copy went to a stand-in.
     pub owners: BTreeSet<String>,
-    /// Whether another replica group has taken some of them.
-    pub has_stand_ins: bool,
+    /// The addresses of the members of the other replica groups that have taken some of them.
+    pub stand_ins: BTreeSet<String>,
 }
 
 impl MissedWrites {

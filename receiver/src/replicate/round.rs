@@ -191,7 +191,7 @@ impl<'a> Round<'a> {
         let mut part_of_node = vec![usize::MAX; self.view.replicas.len()];
         let mut index = 0;
         let everyone = self.placement.everyone();
-        let (mut copies_min, mut has_stand_in) = (usize::MAX, false);
+        let (mut copies_min, mut stand_ins) = (usize::MAX, BTreeSet::<NodeIndex>::new());
         // Room for twice an even share. Room for the whole batch in each part would grow with the ring.
         let share = self.batch.series.len() * self.view.rule.copies() / self.view.replicas.len().max(1);
         let capacity = self.batch.series.len().min(2 * share);
@@ -218,7 +218,9 @@ impl<'a> Round<'a> {
                 };
                 hashes[series as usize] = entry.hash;
                 let owners = everyone.unwrap_or_else(|| availability.targets(placement, entry.hash));
-                has_stand_in |= !availability.is_all_prompt && *owners != *placement.owners(entry.hash);
+                if !availability.is_all_prompt && *owners != *placement.owners(entry.hash) {
+                    stand_ins.extend(owners.iter());
+                }
                 let contacted = |owner: NodeIndex| availability.contacts(placement, entry.hash, owner);
                 let has_labels = labels_of(batch, series).is_some();
                 let mut numbers = [BY_LABELS; OWNERS_MAX];
@@ -247,14 +249,15 @@ impl<'a> Round<'a> {
             let down = nodes().filter_map(|(index, node)| (!self.availability.is_usable(index)).then_some(node));
             self.shared.missed.lock().note(&self.batch.tenant, down);
         }
-        if has_stand_in {
+        if !stand_ins.is_empty() {
             let replaced = nodes().filter_map(|(index, node)| (!self.availability.is_prompt(index)).then_some(node));
             let mut missed = self.shared.missed.lock();
             missed.note_owners(replaced);
             // Another group keeps the series until its next cut, which the repair brings forward.
             if everyone.is_none() && self.view.placement.partners(0).is_some() {
                 missed.note(&self.batch.tenant, []);
-                missed.has_stand_ins = true;
+                let stand_ins = nodes().filter(|(index, _)| stand_ins.contains(index));
+                (missed.stand_ins).extend(stand_ins.map(|(_, node)| node.address.clone()));
             }
         }
         parts

@@ -71,7 +71,7 @@ async fn members_of_different_groups_form_a_quorum_only_in_a_ring_that_names_no_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_group_gives_all_copies_once_a_member_is_gone() {
     let cluster = cluster(6, 3);
-    follow_groups(&cluster, "abcabc");
+    let groups = follow_groups(&cluster, "abcabc");
     cluster.node(1).up.store(false, Ordering::Relaxed);
     cluster.register(40).await;
     let before = cluster.copies();
@@ -79,7 +79,9 @@ async fn another_group_gives_all_copies_once_a_member_is_gone() {
     cluster.world.seconds.store(600, Ordering::Relaxed);
     cluster.push(&new_series(40, NOW + 1)).await.unwrap();
     cluster.settled(before + 120);
-    assert!(cluster.replicator.take_missed_writes().has_stand_ins);
+    let other = groups.iter().find(|group| !group.contains(&1)).unwrap();
+    let addresses = other.iter().map(|node| format!("n{}:1", node + 1));
+    assert_eq!(cluster.replicator.take_missed_writes().stand_ins, addresses.collect());
     assert!(!cluster.has_mixed_groups());
 }
 

@@ -192,7 +192,7 @@ pub(crate) struct Progress {
 pub(crate) struct MissedScope {
     /// The [keys](Self::key) of the tenants whose writes it could not deliver to every owner.
     pub(crate) tenants: BTreeSet<u32>,
-    /// The members that those writes did not reach; `None` if they may be any.
+    /// The members that those writes did not reach, and those that stood in; `None` if they may be any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) members: Option<BTreeSet<MemberId>>,
     /// The ring's epoch when it shut down. It then missed the writes of its shards, which routers do not report.

@@ -170,8 +170,8 @@ impl Membership {
     /// Returns the members whose groups hold the `missed` writes, if those are known.
     fn members_of(&self, missed: &MissedWrites) -> Option<BTreeSet<MemberId>> {
         let document = self.document()?;
-        let members = missed.owners.iter().map(|address| Some(document.find(address)?.id));
-        if missed.has_stand_ins { None } else { members.collect() }
+        let addresses = missed.owners.union(&missed.stand_ins);
+        addresses.map(|address| Some(document.find(address)?.id)).collect()
     }
 
     /// Reports that writes of `tenants` lack a copy on `members`. A router has no disk record, so it reports through a member.
