@@ -265,7 +265,8 @@ async fn series_that_are_closed_and_reopened_at_every_scrape_are_not_churn() {
         let outcome = node.ingester.push_from(Origin::Admitted, &batch, node.now()).await;
         assert_eq!(outcome.unwrap().refs.len(), 200);
         node.wait(Duration::from_secs(15));
-        assert_eq!(node.send("a", 0..300, users).await, 100);
+        assert_eq!(node.send("a", 200..300, users).await, 0, "this closes the excess");
+        assert_eq!(node.send("a", 0..200, users).await, 100);
         node.wait(Duration::from_secs(15));
     }
     assert_eq!(node.send("a", 0..10, pods).await, 10);
