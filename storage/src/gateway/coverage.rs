@@ -162,6 +162,12 @@ impl Shared {
         self.is_current(state) && state.unloaded_of(tenant, range).next().is_none()
     }
 
+    /// Whether `block` is an upload that its receiver probably still has, so that this process's queries read it there.
+    pub(super) fn is_read_from_receiver(&self, state: &State, block: &RemoteBlock) -> bool {
+        let is_young = block.meta().max_time > self.env.clock.now().saturating_sub(BEFORE_LISTING_MS);
+        self.local.get().is_some() && is_young && state.writers.contains_key(&block.ulid())
+    }
+
     /// Removes the `blocks` that local data makes unnecessary.
     pub(super) fn narrow(&self, state: &State, read: &Read<'_>, blocks: &mut Vec<Arc<RemoteBlock>>) -> Narrowed {
         let (tenant, range) = (read.tenant, read.range);

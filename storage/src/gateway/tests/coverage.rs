@@ -59,6 +59,19 @@ fn read_from(world: &World, hour: f64) -> (usize, bool) {
 }
 
 #[test]
+fn header_of_an_upload_is_not_preloaded_while_receivers_keep_the_block() {
+    let (world, clock) = (World::new(), TestClock::with(3 * HOUR, Sleep::Skip));
+    world.upload(1, 0, &[OWN[0], ("replica", "peer")], &[up("of a member", &[HOUR])]);
+    world.upload(2, 0, &OWN, &[up("imported", &[HOUR])]);
+    let member = start(&world, world.bucket.clone(), &clock, 0, &[]);
+    for (hour, headers) in [(3, 1), (6, 2)] {
+        clock.set(hour * HOUR);
+        member.sync();
+        assert_eq!(world.cached_blocks(), headers);
+    }
+}
+
+#[test]
 fn overdue_bucket_sync_warns_only_queries_that_start_before_the_local_data() {
     let (world, clock) = (World::new(), TestClock::with(0, Sleep::Skip));
     world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
