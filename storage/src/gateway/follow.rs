@@ -5,7 +5,7 @@
 
 use super::{
     Gateway, Shared, SyncReport,
-    root::{Current, LARGE_OBJECTS, Root, SLACK},
+    root::{Current, LARGE_OBJECTS, ListingId, Root, SLACK},
     state::State,
     sync::{Inventory, Ledger, served},
 };
@@ -61,22 +61,22 @@ impl Gateway {
         self.shared.refresh().await
     }
 
-    /// Returns once this gateway has itself listed the bucket, beginning after the monotonic time `since`.
-    pub async fn list_since(&self, since: Duration) -> Result<(), BucketError> {
-        self.shared
-            .list_since(&mut *self.shared.syncing.lock().await, since)
-            .await
+    /// Returns once this gateway has itself listed the bucket, beginning after the monotonic time `since`. If it has
+    /// published that listing, the result identifies it for [`Self::refresh_since`] on other gateways.
+    pub async fn list_since(&self, since: Duration) -> Result<Option<ListingId>, BucketError> {
+        let mut ledger = self.shared.syncing.lock().await;
+        self.shared.list_since(&mut ledger, since).await?;
+        Ok(ledger.served.filter(|served| ledger.id == Some(served.lister)))
     }
 
-    /// Like [`Self::list_since`], but the index of another gateway's listing suffices. The time of that is by the other's
-    /// clock, so a listing can seem later than it was.
-    pub async fn refresh_since(&self, since: Duration) -> Result<(), BucketError> {
+    /// Like [`Self::list_since`], but the index suffices if it has `listing`, which began after `since`.
+    pub async fn refresh_since(&self, since: Duration, listing: ListingId) -> Result<(), BucketError> {
         let (shared, mut ledger) = (&self.shared, self.shared.syncing.lock().await);
-        if ledger.own_listing > Some(since) {
-            return Ok(());
+        let has_listing = |ledger: &Ledger| ledger.served.is_some_and(|served| served.includes(listing));
+        if !has_listing(&ledger) && ledger.own_listing <= Some(since) {
+            shared.refresh_with(&mut ledger).await?;
         }
-        shared.refresh_with(&mut ledger).await?;
-        if shared.followed.lock().await.is_some() && shared.freshness.began() > Some(since.saturating_sub(SLACK)) {
+        if has_listing(&ledger) {
             return Ok(());
         }
         shared.list_since(&mut ledger, since).await
@@ -201,7 +201,7 @@ impl Shared {
         let unloaded = self.state().unloaded_headers();
         let report = self.install_followed(followed, read);
         self.freshness.listed(started, started + current.took);
-        ledger.listed = Some((current.listed, report));
+        (ledger.listed, ledger.served) = (Some((current.listed, report)), Some(current.id()));
         self.is_load_overdue.store(false, Ordering::Relaxed);
         let known = followed.inventory.known.clone();
         drop(guard);

@@ -49,11 +49,6 @@ impl Freshness {
         self.has_failed.store(false, Ordering::Relaxed);
     }
 
-    /// Returns when the last successful listing began.
-    pub(super) fn began(&self) -> Option<Duration> {
-        self.listing.lock().map(|(ended, took)| ended.saturating_sub(took))
-    }
-
     /// Records a failed listing.
     pub(super) fn failed(&self) {
         self.has_failed.store(true, Ordering::Relaxed);

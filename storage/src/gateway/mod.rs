@@ -55,6 +55,7 @@ pub use deletions::part_for_copies;
 pub(crate) use owners::owners;
 pub use remote::BLOCK_VANISHED;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
+pub use root::ListingId;
 pub use settings::{GatewaySettings, TimeBound};
 #[doc(hidden)]
 pub use state::UnreadableBlock as AsideBlock;

@@ -81,10 +81,13 @@ impl Shared {
         let current = Current {
             lister: *ledger.id.get_or_insert_with(|| self.env.rng.next_u64()),
             listed,
+            began: started,
             took: self.env.clock.monotonic().saturating_sub(started),
             root: version,
             stored_root: self.stored_root().await?,
         };
-        write_record(&*self.bucket, CURRENT, &current).await.map(drop)
+        write_record(&*self.bucket, CURRENT, &current).await?;
+        ledger.served = Some(current.id());
+        Ok(())
     }
 }

@@ -15,6 +15,23 @@ pub(super) const LARGE_OBJECTS: usize = 1000;
 /// The allowance for timers and clocks in the age of a listing.
 pub(super) const SLACK: Duration = Duration::from_secs(2);
 
+/// Identifies a listing whose result is in the bucket's index. Comparing two of them involves only the lister's clock.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ListingId {
+    /// See `Current::lister`.
+    pub(super) lister: u64,
+    /// See `Current::began`.
+    began: Duration,
+}
+
+impl ListingId {
+    /// Whether this is `other`, or a later listing of the same process.
+    pub(super) fn includes(self, other: Self) -> bool {
+        self.lister == other.lister && self.began >= other.began
+    }
+}
+
 /// The proof that the root is current. It is written after every listing.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Current {
@@ -22,12 +39,24 @@ pub(super) struct Current {
     pub(super) lister: u64,
     /// When the listing began.
     pub(super) listed: Timestamp,
+    /// The same on the lister's monotonic clock. Earlier releases leave it out.
+    #[serde(default)]
+    pub(super) began: Duration,
     /// How long it took until this was written.
     pub(super) took: Duration,
     /// The [`Root::version`].
     pub(super) root: u64,
     /// The `Shared::stored_root`. It tells the index from a copy in another bucket, which has other blocks.
     pub(super) stored_root: u64,
+}
+
+impl Current {
+    pub(super) fn id(&self) -> ListingId {
+        ListingId {
+            lister: self.lister,
+            began: self.began,
+        }
+    }
 }
 
 /// The result of a listing, without the blocks. It is written when it changes.

@@ -10,7 +10,7 @@ use super::{
     failure::Failure,
     header::{header_id, shards_of},
     remote::RemoteBlock,
-    root::{Current, LARGE_OBJECTS, Root, SLACK},
+    root::{Current, LARGE_OBJECTS, ListingId, Root, SLACK},
     state::{Hidden, State},
 };
 use crate::{
@@ -85,6 +85,8 @@ pub(super) struct Ledger {
     pub(super) listed: Option<(Timestamp, SyncReport)>,
     /// When this process began its last successful listing, on the monotonic clock.
     pub(super) own_listing: Option<Duration>,
+    /// The listing whose blocks are served, if it was published.
+    pub(super) served: Option<ListingId>,
     /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
     /// It has no blocks while this process follows the index.
@@ -248,7 +250,7 @@ impl Shared {
         let report = self.install(state, report, &before);
         drop(followed);
         (ledger.listed, ledger.may_follow) = (Some((started_at + SLACK.as_millis() as i64, report)), is_large);
-        ledger.own_listing = Some(started);
+        (ledger.own_listing, ledger.served) = (Some(started), None);
         self.freshness.listed(started, self.env.clock.monotonic());
         if is_emptied {
             return Ok(report);

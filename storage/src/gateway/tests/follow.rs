@@ -304,27 +304,41 @@ fn a_gateway_with_filters_applies_them_to_the_index() {
 }
 
 #[test]
-fn a_request_for_a_new_listing_is_served_from_the_index_if_that_is_new_enough() {
+fn a_request_for_a_new_listing_is_served_from_the_index_only_if_that_has_the_listing() {
+    for is_overwritten in [false, true] {
+        let ring = Ring::new();
+        let [lister, first, second] = ["lister", "first", "second"].map(|name| ring.start(name));
+        ring.round([&lister, &first, &second]);
+        ring.round([&lister, &first, &second]);
+        let earlier = ring.index();
+        ring.upload(3, "a");
+        let since = ring.clock.monotonic();
+        ring.pass(Duration::from_millis(1));
+        let listing = block_on(first.world.gateway.list_since(since)).unwrap().unwrap();
+        // The earlier listing began only a millisecond before, which no comparison of two clocks could tell.
+        if is_overwritten {
+            ring.restore(&earlier);
+        }
+        for (member, lists) in [(&second, is_overwritten), (&second, false), (&first, false)] {
+            member.log.requests.lock().clear();
+            block_on(member.world.gateway.refresh_since(since, listing)).unwrap();
+            let has_listed = member.log.requests.lock().contains(&"ListDirectory".to_owned());
+            assert_eq!((has_listed, member.read("a")), (lists, (2, 0)));
+        }
+    }
+}
+
+#[test]
+fn a_listing_that_is_not_published_has_no_id() {
     let ring = Ring::new();
-    let [lister, first, second] = ["lister", "first", "second"].map(|name| ring.start(name));
-    ring.round([&lister, &first, &second]);
-    let has_listed = |member: &Member| {
-        let requests = std::mem::take(&mut *member.log.requests.lock());
-        requests.iter().any(|request| request == "ListDirectory")
-    };
-    ring.pass(MINUTE / 2);
-    ring.upload(3, "a");
+    let lister = ring.start("lister");
+    let reader = ring.member_with("reader", |settings| settings.writes_manifest = false);
+    ring.round([&lister, &reader]);
     let since = ring.clock.monotonic();
     ring.pass(Duration::from_millis(1));
-    for (member, lists) in [(&first, true), (&second, false), (&lister, false), (&first, false)] {
-        block_on(member.world.gateway.refresh_since(since)).unwrap();
-        assert_eq!((has_listed(member), member.read("a")), (lists, (2, 0)));
-        has_listed(member);
-    }
-    for lists in [true, false] {
-        block_on(second.world.gateway.list_since(since)).unwrap();
-        assert_eq!(has_listed(&second), lists);
-    }
+    assert!(block_on(reader.world.gateway.list_since(since)).unwrap().is_none());
+    ring.round([&lister, &reader]);
+    assert!(block_on(reader.world.gateway.list_since(since)).unwrap().is_none());
 }
 
 #[test]

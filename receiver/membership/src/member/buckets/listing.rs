@@ -6,8 +6,8 @@ use model::{backoff::Backoff, env::within};
 use proto::peer::{Error, TIMEOUT, Topic};
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
-use storage::gateway::Gateway;
-use tokio::sync::oneshot;
+use storage::gateway::{Gateway, ListingId};
+use tokio::sync::{Mutex, oneshot};
 
 const RETRY_DELAY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
@@ -34,34 +34,42 @@ struct ListBucket {
 enum Lister {
     #[default]
     Itself,
-    /// A member has just listed the bucket, so the others can read its index.
-    Any,
+    /// Its own, and it replies with the ID of the listing. A sender of an earlier release could not read that reply.
+    ItselfForAll,
+    /// Its own, or this one from the bucket's index.
+    Any(ListingId),
 }
 
 impl Topic for ListBucket {
     const NAME: &'static str = "bucket-list";
-    type Reply = Result<(), String>;
+    type Reply = Result<Option<ListingId>, String>;
 }
 
 impl Membership {
     /// Lists the bucket through `gateway` when another member requests it.
     pub fn serve_listings(&self, gateway: &Arc<Gateway>) {
-        let env = self.env.clone();
+        let (env, turns) = (self.env.clone(), Arc::new(Mutex::new(())));
         self.handlers
             .serve(gateway, move |gateway, ListBucket { timeout, age, lister }| {
+                let (env, turns) = (env.clone(), Arc::clone(&turns));
                 let (clock, since) = (Arc::clone(&env.clock), env.clock.monotonic().saturating_sub(age));
-                let (sender, receiver) = oneshot::channel();
-                // The listing outlives a timeout, so that the next request finds it done.
-                let listing = async move {
-                    let listed = match lister {
-                        Lister::Itself => gateway.list_since(since).await,
-                        Lister::Any => gateway.refresh_since(since).await,
+                // A request that times out gives up its turn. One listing outlives it, so that the next finds it done.
+                let listed = async move {
+                    let (turn, (sender, receiver)) = (turns.lock_owned().await, oneshot::channel());
+                    let listing = async move {
+                        let listed = match lister {
+                            Lister::Itself => gateway.list_since(since).await.map(|_| None),
+                            Lister::ItselfForAll => gateway.list_since(since).await,
+                            Lister::Any(listing) => gateway.refresh_since(since, listing).await.map(|()| None),
+                        };
+                        _ = sender.send(listed.map_err(|error| error.to_string()));
+                        drop(turn);
                     };
-                    _ = sender.send(listed.map_err(|error| error.to_string()));
+                    env.spawn.task("bucket-list", Box::pin(listing));
+                    receiver.await
                 };
-                env.spawn.task("bucket-list", Box::pin(listing));
                 async move {
-                    let listed = within(&*clock, timeout, receiver).await.and_then(Result::ok);
+                    let listed = within(&*clock, timeout, listed).await.and_then(Result::ok);
                     Ok(listed.unwrap_or_else(|| Err(format!("the listing takes more than {timeout:?}"))))
                 }
             });
@@ -71,11 +79,11 @@ impl Membership {
     /// have had time to sync.
     pub(crate) async fn wait_until_listed(&self, members: Vec<String>, sync_interval: Duration) {
         let (since, silence_max) = (self.monotonic(), sync_interval.saturating_mul(SILENT_INTERVALS));
-        let lister = within(&*self.env.clock, silence_max, self.renew_index(since)).await;
-        let wanted = (since, lister.unwrap_or_default());
+        let listing = within(&*self.env.clock, silence_max, self.renew_index(since)).await;
+        let wanted = (since, listing.flatten().map_or(Lister::Itself, Lister::Any));
         let listings = members.into_iter().map(|member| async move {
             match self.wait_for_listing(&member, wanted, silence_max).await {
-                Ok(()) | Err(Error::Unsupported) => {}
+                Ok(_) | Err(Error::Unsupported) => {}
                 Err(error) => {
                     tracing::warn!(%error, member, "a member does not confirm that it has listed the bucket; continuing");
                 }
@@ -87,17 +95,18 @@ impl Membership {
         self.env.clock.sleep(sync_interval).await;
     }
 
-    /// Has one member list the bucket. All members ask the same one first, so concurrent uploads share its listings.
-    async fn renew_index(&self, since: Duration) -> Lister {
+    /// Has one member list the bucket, and returns the listing if others can read it from the index. All members ask
+    /// the same one first, so concurrent uploads share its listings.
+    async fn renew_index(&self, since: Duration) -> Option<ListingId> {
         let mut peers = self.peer_addresses();
         peers.sort_unstable();
         for peer in peers {
-            let listed = self.wait_for_listing(&peer, (since, Lister::Itself), Duration::ZERO);
-            if listed.await.is_ok() {
-                return Lister::Any;
+            let listed = self.wait_for_listing(&peer, (since, Lister::ItselfForAll), Duration::ZERO);
+            if let Ok(listing) = listed.await {
+                return listing;
             }
         }
-        Lister::Itself
+        None
     }
 
     /// Waits until `member` has the listing or has left the ring. Fails if it does not respond for `silence_max`.
@@ -106,13 +115,13 @@ impl Membership {
         member: &str,
         (since, lister): (Duration, Lister),
         silence_max: Duration,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<ListingId>, Error> {
         let (mut responded, mut retry) = (self.monotonic(), 0);
         while self.peer_addresses().iter().any(|peer| peer == member) {
             let (timeout, age) = (LISTING_TIMEOUT.delay(retry), self.monotonic() - since);
             let request = ListBucket { timeout, age, lister };
             let reason = match self.client.call_within(member, &request, timeout + TIMEOUT).await {
-                Ok(Ok(())) => break,
+                Ok(Ok(listing)) => return Ok(listing),
                 Ok(Err(reason)) => {
                     responded = self.monotonic();
                     reason
@@ -125,6 +134,6 @@ impl Membership {
             self.env.clock.sleep(RETRY_DELAY.delay(retry)).await;
             retry += 1;
         }
-        Ok(())
+        Ok(None)
     }
 }
