@@ -806,6 +806,23 @@ async fn stored_series_continues_at_a_limit_while_the_only_owner_that_knows_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn earlier_admission_does_not_overrule_all_owners() {
+    for nodes in [2, 3] {
+        let cluster = cluster(nodes, 3);
+        cluster.replicator.follow(placement(nodes - 1, 3), Some(0));
+        cluster.register(4).await;
+        cluster.idle();
+        cluster.replicator.follow(placement(nodes, 3), Some(0));
+        for node in [&cluster.local].into_iter().chain(&cluster.remote) {
+            node.epoch.fetch_add(100, Ordering::Relaxed);
+            *node.refuses.write() = vec![Origin::New];
+        }
+        let outcome = cluster.push(&new_series(8, NOW + 1)).await.unwrap();
+        assert_eq!(outcome.exceptions, refusal(8).exceptions, "{nodes}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn series_that_moves_to_an_owner_at_its_limit_continues() {
     let cluster = cluster(4, 1);
     cluster.replicator.follow(placement(2, 1), Some(0));

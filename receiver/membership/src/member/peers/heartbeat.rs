@@ -328,3 +328,57 @@ impl Membership {
         Ok(reply)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::{FutureExt as _, future::BoxFuture};
+    use model::env::{Rng, Spawn, memory::MemoryFs, testing::TestClock};
+
+    /// Keeps blocking work until the test runs it.
+    #[derive(Default)]
+    struct Queue(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
+
+    impl Rng for Queue {
+        fn next_u64(&self) -> u64 {
+            1
+        }
+    }
+
+    impl Spawn for Queue {
+        fn task(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+        fn blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+            self.0.lock().push(work);
+            Box::pin(async {})
+        }
+
+        fn thread(&self, _: &str, _: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
+            Err(ErrorKind::Unsupported.into())
+        }
+    }
+
+    #[test]
+    fn a_save_waits_for_the_write_of_a_cancelled_one_and_repeats_it() {
+        let queue = Arc::new(Queue::default());
+        let env = Env {
+            clock: TestClock::new(0),
+            rng: queue.clone(),
+            fs: Arc::new(MemoryFs::new()),
+            spawn: queue.clone(),
+        };
+        let dir = Path::new("/data");
+        env.fs.create_dir(dir).unwrap();
+        let heartbeats = Heartbeats::open(dir, Admission::Admitted, &env, &mut Registry::default());
+        heartbeats.state.lock().is_dirty = true;
+        assert!(heartbeats.save().now_or_never().is_none());
+        let mut save = Box::pin(heartbeats.save());
+        for _ in 0..2 {
+            assert!(save.as_mut().now_or_never().is_none());
+            let [write] = <[_; 1]>::try_from(std::mem::take(&mut *queue.0.lock())).ok().unwrap();
+            write();
+        }
+        save.now_or_never().unwrap().unwrap();
+        assert!(heartbeats.save().now_or_never().is_some());
+    }
+}
