@@ -4,12 +4,9 @@
 //! keeps the times at which series numbers were reached, and the series that were established sooner.
 
 use crate::head::{Head, chunk::FLAG_FREE, shard::Shard};
-use model::time::Timestamp;
+use model::{push::ESTABLISHED_MS, time::Timestamp};
 use roaring::RoaringTreemap;
 use serde::{Deserialize, Serialize};
-
-/// The age at which a series is established, and can no longer be closed.
-pub(super) const ESTABLISHED_MS: i64 = 60 * 60_000;
 
 /// The least time between two milestones.
 const MILESTONE_MS: i64 = 10 * 60_000;

@@ -161,6 +161,9 @@ pub enum PushError {
     },
 }
 
+/// The age at which a series is established, and an ingester at a limit no longer closes it in favour of others.
+pub const ESTABLISHED_MS: i64 = 60 * 60_000;
+
 /// What the ring knows about a batch that its recipient cannot see in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]

@@ -11,12 +11,11 @@ use crate::{
     },
     series_admission::{
         Limit,
-        ages::ESTABLISHED_MS,
         ledger::{Ledger, Listed},
         ranking::{Pair, Ranking, Standing, list},
     },
 };
-use model::time::Timestamp;
+use model::{push::ESTABLISHED_MS, time::Timestamp};
 use roaring::RoaringBitmap;
 use std::{mem, sync::atomic::Ordering, time::Duration};
 

@@ -13,7 +13,7 @@ use crate::{
     ring::NodeIndex,
 };
 use model::{
-    push::{Exception, Origin, SampleKind, WriteOutcome},
+    push::{ESTABLISHED_MS, Exception, Origin, SampleKind, WriteOutcome},
     verdict::{Reason, Verdict},
 };
 use proto::grpc::push_client::BY_LABELS;
@@ -25,7 +25,7 @@ const REFUSED: Verdict = Verdict::Rejected(Reason::SeriesLimit);
 const MOVING: Duration = Duration::from_secs(10 * 60);
 
 /// How long a new owner takes every series for young, and so may close it.
-const AGES_UNKNOWN: Duration = Duration::from_secs(60 * 60);
+const AGES_UNKNOWN: Duration = Duration::from_millis(ESTABLISHED_MS as u64);
 
 /// The refusals of one batch's series.
 #[derive(Default)]
