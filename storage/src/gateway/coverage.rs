@@ -31,6 +31,9 @@ const HOUR_MS: i64 = 3_600_000;
 /// than this.
 const BEFORE_LISTING_MS: i64 = 4 * HOUR_MS;
 
+/// How long a receiver is expected to keep a block after its upload. It is a few syncs short of the default retention.
+const KEPT_BY_WRITER_MS: i64 = 25 * 60_000;
+
 /// The data that the receiver in this process holds for one tenant.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -162,10 +165,13 @@ impl Shared {
         self.is_current(state) && state.unloaded_of(tenant, range).next().is_none()
     }
 
-    /// Whether `block` is an upload that its receiver probably still has, so that this process's queries read it there.
-    pub(super) fn is_read_from_receiver(&self, state: &State, block: &RemoteBlock) -> bool {
-        let is_young = block.meta().max_time > self.env.clock.now().saturating_sub(BEFORE_LISTING_MS);
-        self.local.get().is_some() && is_young && state.writers.contains_key(&block.ulid())
+    /// Whether `block` is a recent upload of another ring member, so that queries read it from that member's disk.
+    pub(super) fn is_read_from_peer(&self, state: &State, block: &RemoteBlock) -> bool {
+        let (Some(check), Some(writer)) = (self.local.get(), state.writers.get(&block.ulid())) else {
+            return false;
+        };
+        block.known.modified > self.env.clock.now().saturating_sub(KEPT_BY_WRITER_MS)
+            && check(&block.tenant, block.meta().range()).is_some_and(|local| local.peers.contains(writer))
     }
 
     /// Removes the `blocks` that local data makes unnecessary.

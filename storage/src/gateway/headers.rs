@@ -74,14 +74,14 @@ impl Drop for Discard<'_> {
 
 impl Shared {
     /// Returns the blocks whose index headers are loaded before a query needs them. These are the newest blocks, which
-    /// most queries read, except those that they read from a receiver's disk.
+    /// most queries read, except those that they read from another member's disk.
     pub(super) fn preloaded(&self, state: &State) -> HashSet<Ulid> {
         let mut blocks = Vec::from_iter(state.blocks().filter(|block| !state.replaced.contains(&block.ulid())));
         blocks.sort_by_key(|block| Reverse((block.meta().max_time, block.ulid())));
         let newest = blocks.first().map_or(0, |block| block.meta().max_time);
         let since = newest.min(self.env.clock.now()).saturating_sub(PRELOAD_MS);
         let recent = blocks.into_iter().take_while(|block| block.meta().max_time > since);
-        let recent = recent.filter(|block| !self.is_read_from_receiver(state, block));
+        let recent = recent.filter(|block| !self.is_read_from_peer(state, block));
         // Use the index size as an upper bound for the header's, so that the preloaded headers fit within the disk
         // limit together.
         let mut room = self.headers.disk_bytes_max();

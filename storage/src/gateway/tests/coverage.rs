@@ -59,15 +59,26 @@ fn read_from(world: &World, hour: f64) -> (usize, bool) {
 }
 
 #[test]
-fn header_of_an_upload_is_not_preloaded_while_receivers_keep_the_block() {
-    let (world, clock) = (World::new(), TestClock::with(3 * HOUR, Sleep::Skip));
-    world.upload(1, 0, &[OWN[0], ("replica", "peer")], &[up("of a member", &[HOUR])]);
-    world.upload(2, 0, &OWN, &[up("imported", &[HOUR])]);
+fn header_of_an_upload_is_not_preloaded_while_another_member_keeps_the_block() {
+    let world = World::new();
+    world.upload(1, 0, &OWN, &[up("old", &[HOUR])]);
+    // The test bucket dates objects by the real clock.
+    let uploaded = block_on(list_blocks(&*world.bucket))
+        .unwrap()
+        .into_values()
+        .next()
+        .unwrap()
+        .modified;
+    let hour = uploaded / HOUR - 3;
+    let recent = world.upload(3, hour, &[OWN[0], ("replica", "peer")], &[up("recent", &[hour * HOUR])]);
+    world.upload(4, hour, &[OWN[0], ("replica", "itself")], &[up("own", &[hour * HOUR])]);
+    let clock = TestClock::with(0, Sleep::Skip);
     let member = start(&world, world.bucket.clone(), &clock, 0, &[]);
-    for (hour, headers) in [(3, 1), (6, 2)] {
-        clock.set(hour * HOUR);
+    for (minutes, headers) in [(20, 1), (30, 2)] {
+        clock.set(uploaded + minutes * 60_000);
         member.sync();
-        assert_eq!(world.cached_blocks(), headers);
+        let has_recent = world.dir.path().join("cache").join(recent.to_string()).exists();
+        assert_eq!((world.cached_blocks(), has_recent), (headers, headers == 2));
     }
 }
 
