@@ -64,8 +64,16 @@ impl Gateway {
     /// Returns once this gateway has itself listed the bucket, beginning after the monotonic time `since`. If it has
     /// published that listing, the result identifies it for [`Self::refresh_since`] on other gateways.
     pub async fn list_since(&self, since: Duration) -> Result<Option<ListingId>, BucketError> {
-        let mut ledger = self.shared.syncing.lock().await;
-        self.shared.list_since(&mut ledger, since).await?;
+        let (shared, clock) = (&self.shared, &self.shared.env.clock);
+        // Another gateway follows only a listing that began at least `SLACK` after its own.
+        let is_followed = shared.syncing.lock().await.may_follow;
+        let since = if is_followed { since + SLACK } else { since };
+        let pause = since.saturating_sub(clock.monotonic());
+        if !pause.is_zero() {
+            clock.sleep(pause).await;
+        }
+        let mut ledger = shared.syncing.lock().await;
+        shared.list_since(&mut ledger, since).await?;
         Ok(ledger.served.filter(|served| ledger.id == Some(served.lister)))
     }
 

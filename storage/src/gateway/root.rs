@@ -39,8 +39,7 @@ pub(super) struct Current {
     pub(super) lister: u64,
     /// When the listing began.
     pub(super) listed: Timestamp,
-    /// The same on the lister's monotonic clock. Earlier releases leave it out.
-    #[serde(default)]
+    /// The same on the lister's monotonic clock.
     pub(super) began: Duration,
     /// How long it took until this was written.
     pub(super) took: Duration,

@@ -6,7 +6,8 @@ use crate::bucket::{
     faulty::{FaultyBucket, Injector, Outcome, Request, unavailable},
     index::shard_of,
 };
-use futures::TryStreamExt as _;
+use crate::gateway::root::SLACK;
+use futures::{FutureExt as _, TryStreamExt as _};
 use model::{env::Clock as _, memory::Budget, select::SelectTenants as _};
 use object_store::{ObjectMeta, path::Path};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -313,13 +314,14 @@ fn a_request_for_a_new_listing_is_served_from_the_index_only_if_that_has_the_lis
         let earlier = ring.index();
         ring.upload(3, "a");
         let since = ring.clock.monotonic();
-        ring.pass(Duration::from_millis(1));
+        // The lister began at this very time, and would take a listing that began now for an earlier one.
+        assert!(first.world.gateway.list_since(since).now_or_never().is_none());
+        ring.pass(SLACK + Duration::from_millis(1));
         let listing = block_on(first.world.gateway.list_since(since)).unwrap().unwrap();
-        // The earlier listing began only a millisecond before, which no comparison of two clocks could tell.
         if is_overwritten {
             ring.restore(&earlier);
         }
-        for (member, lists) in [(&second, is_overwritten), (&second, false), (&first, false)] {
+        for (member, lists) in [(&lister, is_overwritten), (&lister, false), (&first, false)] {
             member.log.requests.lock().clear();
             block_on(member.world.gateway.refresh_since(since, listing)).unwrap();
             let has_listed = member.log.requests.lock().contains(&"ListDirectory".to_owned());
@@ -335,7 +337,7 @@ fn a_listing_that_is_not_published_has_no_id() {
     let reader = ring.member_with("reader", |settings| settings.writes_manifest = false);
     ring.round([&lister, &reader]);
     let since = ring.clock.monotonic();
-    ring.pass(Duration::from_millis(1));
+    ring.pass(MINUTE / 6);
     assert!(block_on(reader.world.gateway.list_since(since)).unwrap().is_none());
     ring.round([&lister, &reader]);
     assert!(block_on(reader.world.gateway.list_since(since)).unwrap().is_none());

@@ -5,7 +5,7 @@ use futures::future::join_all;
 use model::{backoff::Backoff, env::within};
 use proto::peer::{Error, TIMEOUT, Topic};
 use serde::{Deserialize, Serialize};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use storage::gateway::{Gateway, ListingId};
 use tokio::sync::{Mutex, oneshot};
 
@@ -79,11 +79,11 @@ impl Membership {
     /// have had time to sync.
     pub(crate) async fn wait_until_listed(&self, members: Vec<String>, sync_interval: Duration) {
         let (since, silence_max) = (self.monotonic(), sync_interval.saturating_mul(SILENT_INTERVALS));
-        let listing = within(&*self.env.clock, silence_max, self.renew_index(since)).await;
+        let listing = within(&*self.env.clock, silence_max, self.renew_index(since, silence_max)).await;
         let wanted = (since, listing.flatten().map_or(Lister::Itself, Lister::Any));
         let listings = members.into_iter().map(|member| async move {
             match self.wait_for_listing(&member, wanted, silence_max).await {
-                Ok(_) | Err(Error::Unsupported) => {}
+                Ok(()) | Err(Error::Unsupported) => {}
                 Err(error) => {
                     tracing::warn!(%error, member, "a member does not confirm that it has listed the bucket; continuing");
                 }
@@ -97,12 +97,13 @@ impl Membership {
 
     /// Has one member list the bucket, and returns the listing if others can read it from the index. All members ask
     /// the same one first, so concurrent uploads share its listings.
-    async fn renew_index(&self, since: Duration) -> Option<ListingId> {
-        let mut peers = self.peer_addresses();
-        peers.sort_unstable();
-        for peer in peers {
-            let listed = self.wait_for_listing(&peer, (since, Lister::ItselfForAll), Duration::ZERO);
-            if let Ok(listing) = listed.await {
+    async fn renew_index(&self, since: Duration, timeout: Duration) -> Option<ListingId> {
+        let reachable = self.replicator.peers().into_iter().filter(|(_, is_up)| *is_up);
+        let own = self.replicator.own_placement().map(|_| self.address.clone());
+        for member in BTreeSet::from_iter(reachable.map(|(address, _)| address).chain(own)) {
+            let (age, lister) = (self.monotonic() - since, Lister::ItselfForAll);
+            let request = ListBucket { timeout, age, lister };
+            if let Ok(Ok(listing)) = self.client.call_within(&member, &request, timeout + TIMEOUT).await {
                 return listing;
             }
         }
@@ -115,13 +116,13 @@ impl Membership {
         member: &str,
         (since, lister): (Duration, Lister),
         silence_max: Duration,
-    ) -> Result<Option<ListingId>, Error> {
+    ) -> Result<(), Error> {
         let (mut responded, mut retry) = (self.monotonic(), 0);
         while self.peer_addresses().iter().any(|peer| peer == member) {
             let (timeout, age) = (LISTING_TIMEOUT.delay(retry), self.monotonic() - since);
             let request = ListBucket { timeout, age, lister };
             let reason = match self.client.call_within(member, &request, timeout + TIMEOUT).await {
-                Ok(Ok(listing)) => return Ok(listing),
+                Ok(Ok(_)) => break,
                 Ok(Err(reason)) => {
                     responded = self.monotonic();
                     reason
@@ -134,6 +135,6 @@ impl Membership {
             self.env.clock.sleep(RETRY_DELAY.delay(retry)).await;
             retry += 1;
         }
-        Ok(None)
+        Ok(())
     }
 }
