@@ -808,10 +808,12 @@ async fn stored_series_continues_at_a_limit_while_the_only_owner_that_knows_its_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn earlier_admission_does_not_overrule_all_owners() {
     for nodes in [2, 3] {
-        let cluster = cluster(nodes, 3);
-        cluster.replicator.follow(placement(nodes - 1, 3), Some(0));
+        // No owner may have a reference, or it would not be asked to admit the series.
+        let cluster = cluster(4, 3);
+        cluster.local.up.store(false, Ordering::Relaxed);
         cluster.register(4).await;
         cluster.idle();
+        cluster.local.up.store(true, Ordering::Relaxed);
         cluster.replicator.follow(placement(nodes, 3), Some(0));
         for node in [&cluster.local].into_iter().chain(&cluster.remote) {
             node.epoch.fetch_add(100, Ordering::Relaxed);
