@@ -161,6 +161,12 @@ impl Cluster {
         cluster
     }
 
+    /// The factor on the exploding tenant's limit and growth. A member recognises an explosion only by a lead of 16
+    /// series, so its part of the limit must stay well above that in a large ring.
+    pub(crate) fn explosion_scale(&self) -> u64 {
+        (self.receivers.len() as u64).div_ceil(20)
+    }
+
     /// Writes the current configuration to a machine.
     pub(crate) fn configure(&self, machine: &Machine) {
         let endpoint = |member: &Rc<Machine>| json!({"address": grpc_address(member.ip), "az": member.zone});
@@ -169,7 +175,7 @@ impl Cluster {
         machine.configure(RING_FILE, &ring.to_string());
         let limits = json!({"tenants": {
             LIMITED_TENANT: {"active_series_max": SERIES_MAX},
-            EXPLODING_TENANT: {"active_series_max": EXPLODING_SERIES_MAX},
+            EXPLODING_TENANT: {"active_series_max": EXPLODING_SERIES_MAX * self.explosion_scale()},
         }});
         machine.configure(LIMITS_FILE, &limits.to_string());
         for tenant in TENANTS {

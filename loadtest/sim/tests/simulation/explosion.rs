@@ -103,7 +103,7 @@ impl<'a> Explosion<'a> {
                     .iter()
                     .filter(|born| world::elapsed() < **born + LIFETIME)
                     .count() as u64;
-                let (end, step) = (births.len() as u64, GROWTH / size);
+                let (end, step) = (births.len() as u64, GROWTH * self.cluster.explosion_scale() / size);
                 let users = (end - alive.min(SERIES / GROWTH)) * step..end * step;
                 self.explode(users, now).await?;
                 if self.excesses.get() > 0 || world::percent(20) {
