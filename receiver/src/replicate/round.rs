@@ -9,6 +9,7 @@
 
 mod handover;
 mod limits;
+mod lookup;
 
 use super::{
     LOCAL_TIMEOUT, RETRY_AFTER,
@@ -178,6 +179,9 @@ impl<'a> Round<'a> {
                     break;
                 }
             }
+        }
+        if self.refusals.exist() && self.origin != Origin::Moved && self.ballot.is_settled() {
+            Box::pin(self.admit_stored()).await?;
         }
         let mut outcome = self.ballot.close().ok_or_else(|| self.last_failure.take())?;
         self.add_refused_samples(&mut outcome);

@@ -98,6 +98,19 @@ struct Node {
     relay: RwLock<Option<Arc<dyn Push>>>,
 }
 
+impl Node {
+    /// Responds to series without samples as an ingester does.
+    fn look_up(&self, batch: &WriteBatch) -> WriteOutcome {
+        let stored = self.replica.all_labels(&batch.tenant);
+        let is_stored = |id: &SeriesId| matches!(id, SeriesId::New(labels) if stored.contains(labels));
+        let found = (0..).zip(&batch.series).filter(|(_, series)| is_stored(&series.id));
+        WriteOutcome {
+            refs: found.map(|(index, _)| (index, SeriesRef(0))).collect(),
+            ..WriteOutcome::default()
+        }
+    }
+}
+
 impl Push for Node {
     fn push<'a>(
         &'a self,
@@ -124,6 +137,9 @@ impl Push for Node {
             assert!(!self.panics.load(Ordering::Relaxed), "as the test wants it");
             if !self.up.load(Ordering::Relaxed) {
                 return Err(retryable_error("away".to_owned()));
+            }
+            if batch.floats.is_empty() && batch.histograms.is_empty() && !batch.series.is_empty() {
+                return Ok(self.look_up(batch));
             }
             if self.refuses.read().contains(&origin) {
                 return Ok(refusal(batch.series.len()));

@@ -211,10 +211,15 @@ fn share(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
 
 /// Writes two scrapes of `series` new series as tenant `bounded` through one node.
 fn new_series(cluster: &Cluster, node: usize, series: usize) -> anyhow::Result<Outcome> {
+    write_run(cluster, node, &run_name(), series)
+}
+
+/// Like `new_series`, for the series of the run `name`.
+fn write_run(cluster: &Cluster, node: usize, name: &str, series: usize) -> anyhow::Result<Outcome> {
     let server = cluster.nodes[node].server.as_ref().expect("it runs");
     let (scrapes, step) = (2, 1_000);
     let run = Run {
-        name: run_name(),
+        name: name.to_owned(),
         series,
         start: last_scrapes_start(now_ms(), scrapes, step),
         step,
@@ -251,6 +256,33 @@ fn node_share_of_the_series_limit_is_the_same_during_an_outage_and_doubles_after
     assert_eq!((more.refused, more.unknown), (0, 0), "{:?}", more.errors);
     let after = share(&cluster, 0)?;
     assert!((1.7 * during..2.0 * during).contains(&after), "{after} after {during}");
+    Ok(())
+}
+
+#[test]
+fn old_series_of_an_exploding_job_continue_while_their_group_has_no_quorum() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(6, 3)?;
+    cluster.wait("series go to groups", |ring| ring["groups_changeover"] == 1.0)?;
+    limit(&cluster, "bounded", r#"{"active_series_max":1000}"#)?;
+    assert_eq!(write_run(&cluster, 0, "old", 400)?.refused, 0);
+    let ring = cluster.nodes[0].ring()?;
+    let groups = |node: usize| {
+        let mut members = ring["members"].as_array().into_iter().flatten();
+        let member = members.find(|member| member["address"] == cluster.nodes[node].grpc.as_str());
+        member.map(|member| member["groups"].clone())
+    };
+    let others = Vec::from_iter((1..6).filter(|node| groups(*node) != groups(0)));
+    assert_eq!(others.len(), 3, "{ring}");
+    others[..2].iter().try_for_each(|node| cluster.kill(*node))?;
+
+    let explosion = write_run(&cluster, 0, "explosion", 6_000)?;
+    assert!(
+        explosion.refused > 0 && explosion.unknown == 0,
+        "{:?}",
+        explosion.errors
+    );
+    let old = write_run(&cluster, 0, "old", 400)?;
+    assert_eq!((old.refused, old.unknown), (0, 0), "{:?}", old.errors);
     Ok(())
 }
 

@@ -4,11 +4,11 @@
 //! group. Slow nodes keep their chance: whichever round decides a series first settles it.
 
 use super::{NoQuorum, Round, labels_of};
-use crate::replicate::stand_ins::Attempt;
+use crate::replicate::stand_ins::{Attempt, Availability};
 use futures::future::BoxFuture;
 use model::{
     memory::Consumer,
-    push::{Exception, WriteOutcome},
+    push::{Exception, Origin, WriteOutcome},
 };
 use std::{
     collections::HashSet,
@@ -43,7 +43,7 @@ impl Handovers<'_> {
     }
 }
 
-impl Round<'_> {
+impl<'a> Round<'a> {
     /// Starts a round without the excluded nodes, for those of the undecided `series` that a further node would get.
     #[cold]
     pub(super) fn hand_over(&mut self, mut series: Vec<u32>, attempt: Attempt) {
@@ -63,8 +63,7 @@ impl Round<'_> {
         if series.is_empty() {
             return;
         }
-        let (shared, view, whole, received) = (self.shared, self.view, self.batch, self.received);
-        let (origin, metrics) = (self.origin, &shared.metrics);
+        let metrics = &self.shared.metrics;
         if attempt == Attempt::Hedge {
             &metrics.hedges
         } else {
@@ -72,11 +71,18 @@ impl Round<'_> {
         }
         .inc();
         self.handovers.series.extend(&series);
+        let round = self.repeat(series, availability, self.origin);
+        self.handovers.running.push(round);
+    }
+
+    /// Returns a new round for some of this one's `series`.
+    pub(super) fn repeat(&self, series: Vec<u32>, availability: Availability, origin: Origin) -> BoxFuture<'a, Ended> {
+        let (shared, view, whole, received) = (self.shared, self.view, self.batch, self.received);
         let ids = series.iter().map(|index| whole.series[*index as usize].id.clone());
         let (batch, placement) = (whole.part(&series, ids.collect()), self.placement.clone());
         let charge = shared.env.memory().charge(Consumer::Writes);
         charge.grow(proto::push::batch_bytes(&batch));
-        self.handovers.running.push(Box::pin(async move {
+        Box::pin(async move {
             let _charge = charge;
             let result = Round::new(shared, view, (placement, availability), (origin, &batch), received)
                 .decide()
@@ -84,7 +90,7 @@ impl Round<'_> {
             let translate = |outcome: WriteOutcome| outcome.of_whole(whole, &series).ok_or_else(String::new);
             let result = result.map_err(Option::unwrap_or_default).and_then(translate);
             (series, result)
-        }));
+        })
     }
 
     /// Settles the series that a handover has decided. Fails if one of the others can no longer reach a quorum.

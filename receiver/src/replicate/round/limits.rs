@@ -33,6 +33,8 @@ pub(super) struct Refusals {
     /// The series that each response refused, until their node is asked again.
     first: Vec<(NodeIndex, Vec<u32>)>,
     all: BTreeSet<u32>,
+    /// The nodes that have refused any.
+    pub(super) nodes: BTreeSet<NodeIndex>,
     is_explained: bool,
 }
 
@@ -86,6 +88,7 @@ impl Round<'_> {
         self.ballot.add_verdicts(&judged, outcome);
         refused.iter().for_each(|index| self.ballot.add_refusal(*index));
         self.refusals.all.extend(&refused);
+        self.refusals.nodes.insert(part.node);
         if part.origin == self.origin {
             self.refusals.first.push((part.node, refused));
         }

@@ -86,6 +86,57 @@ async fn another_group_gives_all_copies_once_a_member_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_group_at_a_limit_refuses_only_series_that_an_owner_confirms_as_new() {
+    // Two members that panic fail during the write. One that is down for ten minutes leaves its group a quorum.
+    let faults: [fn(&Node) -> &AtomicBool; 2] = [|node| &node.up, |node| &node.panics];
+    for (failed, fault, seconds) in [(2, faults[0], 0), (2, faults[1], 0), (1, faults[0], 600)] {
+        let cluster = cluster(6, 3);
+        let groups = follow_groups(&cluster, "abcabc");
+        let owners = groups.iter().find(|group| !group.contains(&0)).unwrap();
+        cluster.register(40).await;
+        (0..6).for_each(|node| *cluster.node(node).refuses.write() = vec![Origin::New]);
+        (owners[..failed].iter()).for_each(|node| _ = fault(cluster.node(*node)).fetch_not(Ordering::Relaxed));
+        let stored = cluster.node(owners[2]).replica.all_labels(&Tenant::default());
+        let old = || stored.iter().cloned().map(SeriesId::New);
+        // The member's first failed write starts its outage.
+        cluster.push(&batch([SeriesId::New(labels(99))], NOW)).await.unwrap();
+        cluster.world.seconds.store(seconds, Ordering::Relaxed);
+        let new = (100..120).map(|number| SeriesId::New(labels(number)));
+        let before = cluster.local.replica.sample_count();
+
+        let mut outcome = cluster.push(&batch(new.chain(old()), NOW + 1)).await.unwrap();
+        outcome.exceptions.sort_by_key(|refused| refused.series);
+        assert_eq!(outcome.exceptions, refusal(20).exceptions, "{failed} {seconds}");
+        cluster.idle();
+        assert_eq!(cluster.local.replica.sample_count(), before + stored.len());
+        assert!(!stored.is_empty() && !cluster.has_mixed_groups());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusal_by_another_group_is_retryable_while_no_owner_responds() {
+    let cluster = cluster(6, 3);
+    let groups = follow_groups(&cluster, "abcabc");
+    let (stand_ins, owners): (Vec<_>, Vec<_>) = groups.iter().partition(|group| group.contains(&0));
+    (owners[0].iter()).for_each(|node| cluster.node(*node).up.store(false, Ordering::Relaxed));
+    assert!(cluster.push(&new_series(20, NOW)).await.unwrap().exceptions.is_empty());
+    cluster.idle();
+    (stand_ins[0].iter()).for_each(|node| *cluster.node(*node).refuses.write() = vec![Origin::New]);
+    let new = (20..40).map(|number| SeriesId::New(labels(number)));
+    let error = cluster.push(&batch(new, NOW)).await.unwrap_err().to_string();
+    assert!(error.contains("no owner can confirm"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stand_in_for_the_only_owner_refuses_series_for_good() {
+    let cluster = cluster(2, 1);
+    cluster.node(1).up.store(false, Ordering::Relaxed);
+    *cluster.local.refuses.write() = vec![Origin::New];
+    let outcome = cluster.push(&new_series(20, NOW)).await.unwrap();
+    assert_eq!(outcome.exceptions, refusal(20).exceptions);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_member_whose_group_keeps_its_series_causes_no_repair() {
     for zones in ["abc", "abcabc"] {
         let cluster = cluster(zones.len(), 3);
