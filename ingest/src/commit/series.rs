@@ -146,9 +146,12 @@ impl<'s> Step<'s> {
             let Some(slot) = index.find_hashed(series.hash, self.tenant, series.labels) else {
                 return true;
             };
-            series.is_wanted = has_closed && self.is_closed(slot);
-            resolved[series.position] = if series.is_wanted { TOO_MANY } else { slot };
-            if !series.is_wanted {
+            if has_closed && self.is_closed(slot) {
+                resolved[series.position] = TOO_MANY;
+                // Labels without samples only look a series up, and must not reopen it.
+                series.is_wanted = (self.batch.columns(series.position).iter()).any(|column| !column.is_empty());
+            } else {
+                resolved[series.position] = slot;
                 let series_ref = self.core.series_ref(slot, index.number(slot));
                 committed.outcome.refs.push((series.position as u32, series_ref));
             }

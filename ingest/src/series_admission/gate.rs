@@ -161,9 +161,14 @@ impl<'a> Gate<'a> {
         let census = Census::new(head, settings, clock);
         let ownership = census.ownership.map(|(ownership, _)| ownership);
         let stand_ins_max = ownership.and_then(|ownership| ownership.stand_ins_max(batch.tenant));
+        let stand_ins_max = stand_ins_max.map(|max| match batch.origin {
+            // The series that the owners store can be as many as the limit, whatever this node's own headroom is.
+            Origin::Moved => (max as f64 * HEADROOM) as u64,
+            _ => scaled(max),
+        });
         let mut gate = Self {
             ledger: admission.ledger.lock(),
-            stand_ins_max: stand_ins_max.map_or(u64::MAX, scaled),
+            stand_ins_max: stand_ins_max.unwrap_or(u64::MAX),
             matched: vec![0; selectors.len()],
             series: 0,
             all_series: 0,

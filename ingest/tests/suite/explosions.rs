@@ -321,6 +321,21 @@ async fn closed_series_is_unknown_by_its_reference() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn labels_without_samples_find_open_series_and_neither_create_nor_reopen_any() {
+    let node = Node::with_limit(100).await;
+    assert_eq!(node.send("a", 0..100, users).await, 100);
+    assert_eq!(node.send("a", 0..10, pods).await, 10);
+    node.wait(MINUTE);
+    assert_eq!(node.end("a", 0..10, pods).await, 10);
+    let lookup = Vec::from_iter((0..300).map(|number| (users(number), &[][..])));
+    for (tenant, open) in [("a", 90), ("b", 0), ("a", 90)] {
+        let outcome = push(&node.ingester, &batch_of(tenant, &lookup)).await;
+        assert_eq!((outcome.refs.len(), outcome.exceptions.len()), (open, 0), "{tenant}");
+    }
+    assert_eq!(node.in_head("a"), 110);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lowered_limit_closes_only_young_series() {
     let mut node = Node::with_limit(2000).await;
     for _ in 0..16 {

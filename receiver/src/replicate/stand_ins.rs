@@ -39,6 +39,7 @@ pub(super) enum Attempt {
 }
 
 /// The state of each node when a batch arrived.
+#[derive(Clone)]
 pub(super) struct Availability {
     nodes: Vec<Health>,
     /// Per node, whether it accepts series that it does not own.

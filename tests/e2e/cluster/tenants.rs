@@ -264,7 +264,7 @@ fn old_series_of_an_exploding_job_continue_while_their_group_has_no_quorum() -> 
     let mut cluster = Cluster::start(6, 3)?;
     cluster.wait("series go to groups", |ring| ring["groups_changeover"] == 1.0)?;
     limit(&cluster, "bounded", r#"{"active_series_max":1000}"#)?;
-    assert_eq!(write_run(&cluster, 0, "old", 400)?.refused, 0);
+    assert_eq!(write_run(&cluster, 0, "old", 900)?.refused, 0);
     let ring = cluster.nodes[0].ring()?;
     let groups = |node: usize| {
         let mut members = ring["members"].as_array().into_iter().flatten();
@@ -281,7 +281,7 @@ fn old_series_of_an_exploding_job_continue_while_their_group_has_no_quorum() -> 
         "{:?}",
         explosion.errors
     );
-    let old = write_run(&cluster, 0, "old", 400)?;
+    let old = write_run(&cluster, 0, "old", 900)?;
     assert_eq!((old.refused, old.unknown), (0, 0), "{:?}", old.errors);
     Ok(())
 }

@@ -1,26 +1,24 @@
 //! Keeps stand-ins at a series limit from refusing a series that its owners store.
 //!
 //! To another replica group every series is new. So before its refusal is final, the reachable owners are sent the
-//! labels without samples. That creates no series, and returns a reference for each one that the owner has. Those
+//! labels without samples. That creates no series, and returns a reference for each open one that the owner has. Those
 //! series are sent to the stand-ins again, as [`Origin::Moved`].
 
 use super::{NoQuorum, Round};
-use crate::{replicate::view::Replica, ring::NodeIndex};
+use crate::{
+    replicate::{LOCAL_TIMEOUT, view::Replica},
+    ring::NodeIndex,
+};
 use futures::future::{BoxFuture, join_all};
 use model::{
     env::within,
     memory::Consumer,
     push::{Origin, WriteBatch},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-const TIMEOUT: Duration = Duration::from_secs(1);
+use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Round<'a> {
-    /// Withdraws the refusal of each series that no owner has voted on, and one stores.
+    /// Withdraws the refusal of each series that only stand-ins have refused, and an owner stores.
     #[cold]
     pub(super) async fn admit_stored(&mut self) -> Result<(), NoQuorum> {
         let (mut unconfirmed, mut lookups) = (BTreeSet::new(), BTreeMap::<NodeIndex, Vec<u32>>::new());
@@ -33,7 +31,7 @@ impl<'a> Round<'a> {
             }
             unconfirmed.insert(index);
             for &owner in owners.iter() {
-                if self.availability.is_usable(owner) && !self.excluded[usize::from(owner)] {
+                if self.availability.is_usable(owner) {
                     lookups.entry(owner).or_default().push(index);
                 }
             }
@@ -55,8 +53,7 @@ impl<'a> Round<'a> {
         if stored.is_empty() {
             return Ok(());
         }
-        let availability = self.availability.without(&self.excluded, self.availability.attempt);
-        let round = self.repeat(Vec::from_iter(stored), availability, Origin::Moved);
+        let round = self.repeat(Vec::from_iter(stored), self.availability.clone(), Origin::Moved);
         let (series, result) = round.await;
         let outcome = result?;
         if !outcome.unknown.is_empty() {
@@ -83,7 +80,7 @@ impl<'a> Round<'a> {
                 Replica::Local => Box::pin(shared.push_local((token, Origin::New), &batch, received)),
                 Replica::Remote(peer) => peer.push_fenced(token, Origin::New, &batch, received),
             };
-            let outcome = within(&*shared.env.clock, TIMEOUT, pushed).await?.ok()?;
+            let outcome = within(&*shared.env.clock, LOCAL_TIMEOUT, pushed).await?.ok()?;
             let position = |(position, _): &(u32, _)| series.get(*position as usize).copied();
             outcome.refs.iter().map(position).collect()
         })
