@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 use std::{
     collections::HashMap,
     hash::{BuildHasher, Hash, Hasher},
+    panic::AssertUnwindSafe,
     sync::Arc,
 };
 use tracing_mutex::parkinglot::Mutex;
@@ -55,9 +56,11 @@ pub struct Ring {
     stride: usize,
     pub(super) grouping: Grouping,
     pub(super) groups: Option<Arc<Groups>>,
-    /// The groups within the shards that are in use.
-    shard_groups: Arc<Mutex<HashMap<Vec<NodeIndex>, Arc<Groups>>>>,
+    /// The groups within the shards that are in use. A ring must stay unwind-safe, and no panic can leave a wrong entry.
+    shard_groups: Arc<AssertUnwindSafe<Mutex<ShardGroups>>>,
 }
+
+type ShardGroups = HashMap<Vec<NodeIndex>, Arc<Groups>>;
 
 impl Ring {
     /// Builds the lookup table. This takes about 100 ms for 100 members, so do not call it on a thread that serves
