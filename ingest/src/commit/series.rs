@@ -141,23 +141,28 @@ impl<'s> Step<'s> {
                 SeriesId::Known(_) => None,
             });
         // Prefetch each hash bucket while the following series are hashed.
-        let mut missing: Vec<_> = by_labels.inspect(|series| index.prefetch_hash(series.hash)).collect();
-        missing.retain_mut(|series| {
+        let hashed: Vec<_> = by_labels.inspect(|series| index.prefetch_hash(series.hash)).collect();
+        let missing = hashed.into_iter().filter_map(|mut series| {
             let Some(slot) = index.find_hashed(series.hash, self.tenant, series.labels) else {
-                return true;
+                return Some(series);
             };
             if has_closed && self.is_closed(slot) {
                 resolved[series.position] = TOO_MANY;
                 // Labels without samples only look a series up, and must not reopen it.
-                series.is_wanted = (self.batch.columns(series.position).iter()).any(|column| !column.is_empty());
+                series.is_wanted = !self.has_only_labels(series.position);
             } else {
                 resolved[series.position] = slot;
                 let series_ref = self.core.series_ref(slot, index.number(slot));
                 committed.outcome.refs.push((series.position as u32, series_ref));
             }
-            series.is_wanted
+            series.is_wanted.then_some(series)
         });
-        missing
+        missing.collect()
+    }
+
+    #[cold]
+    fn has_only_labels(&self, position: usize) -> bool {
+        self.batch.columns(position).iter().all(|column| column.is_empty())
     }
 
     /// Returns the last samples of the tenant's ended series if the batch must be checked against them. Returns `None`
