@@ -356,11 +356,17 @@ impl Hot {
     }
 
     fn put_uvarint(&mut self, blocks: &mut Blocks, mut number: u64) {
+        // Write up to eight bytes at once, because `put` costs the same for any bit count.
+        let (mut bytes, mut bits) = (0, 0);
         while number >= 0x80 {
-            self.put(blocks, number & 0x7f | 0x80, 8);
+            (bytes, bits) = (bytes << 8 | number & 0x7f | 0x80, bits + 8);
             number >>= 7;
+            if bits == 64 {
+                self.put(blocks, bytes, bits);
+                (bytes, bits) = (0, 0);
+            }
         }
-        self.put(blocks, number, 8);
+        self.put(blocks, bytes << 8 | number, bits + 8);
     }
 
     /// Appends the low `count` (1 to 64) bits of `value`, whose higher bits must be zero.
@@ -589,7 +595,9 @@ mod tests {
             any::<u64>(),
             (any::<u64>(), 0..64u32).prop_map(|(value, shift)| value << shift),
         ];
-        let window = (-100i64..250_000_000).prop_map(|window| window * BLOCK_RANGE_MS);
+        // The first timestamp takes from one to ten bytes.
+        let any_length = (0..=40u32).prop_map(|shift| 1i64 << shift);
+        let window = prop_oneof![-100i64..250_000_000, any_length].prop_map(|window| window * BLOCK_RANGE_MS);
         (window, proptest::collection::vec((step, value), 1..500)).prop_map(|(start, steps)| {
             let mut at = start - 1;
             let sample = |(step, value): (i64, u64)| {
