@@ -180,6 +180,16 @@ impl TenantPlacement<'_> {
         }
     }
 
+    /// Returns the owners of a series, in the same order for all series of a replica group.
+    #[inline]
+    pub(crate) fn owner_set(&self, hash: u64) -> Owners {
+        let groups = match self {
+            TenantPlacement::Document(view) => view.groups_for(hash),
+            TenantPlacement::File(_) => None,
+        };
+        groups.map_or_else(|| self.owners(hash), |groups| groups.members_of(hash))
+    }
+
     /// Returns the replica groups that may take a series in place of its own, and whether only those may. `None` if
     /// the series has no group.
     pub(crate) fn other_groups(&self, hash: u64) -> Option<(impl Iterator<Item = Owners> + Clone, bool)> {

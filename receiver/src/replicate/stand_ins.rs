@@ -140,10 +140,16 @@ impl Availability {
     /// Returns the nodes for a series. An owner that is down and has no stand-in stays in the list.
     #[inline]
     pub(super) fn targets(&self, placement: &TenantPlacement<'_>, hash: u64) -> Owners {
-        let owners = placement.owners(hash);
         if self.is_all_prompt {
-            return owners;
+            // A constant order makes the caller's branches predictable.
+            placement.owner_set(hash)
+        } else {
+            self.targets_during_failure(placement, hash)
         }
+    }
+
+    fn targets_during_failure(&self, placement: &TenantPlacement<'_>, hash: u64) -> Owners {
+        let owners = placement.owners(hash);
         let group = (placement.other_groups(hash))
             .and_then(|(others, is_binding)| self.group(owners, others).or(is_binding.then_some(owners)));
         group.unwrap_or_else(|| self.with_stand_ins(placement, hash, owners))

@@ -236,10 +236,16 @@ impl Groups {
         self.circle.node(self.circle.find(hash)).into()
     }
 
+    /// Returns the members of a series' group, in the same order for all its series.
+    #[inline]
+    pub(super) fn members_of(&self, hash: u64) -> Owners {
+        self.members[self.group_of(hash)]
+    }
+
     /// Returns the members of a series' group. Each is the first for an equal part of the group's series.
     #[inline]
     pub(super) fn owners(&self, hash: u64) -> Owners {
-        let mut owners = self.members[self.group_of(hash)];
+        let mut owners = self.members_of(hash);
         owners.swap_first((usize::from((hash >> 8) as u8) * owners.len()) >> 8);
         owners
     }
