@@ -326,8 +326,13 @@ impl Catalog {
         let own = own.as_ref().map(|own| own.read());
         let young = own.as_ref().map(|own| &own.young);
         let young = young.filter(|young| young.stride >= self.stride.load(Ordering::Relaxed));
+        let mut next = 0;
         let entry = |key| {
-            let (young, index) = (young?, young?.find(key)?);
+            let young = young?;
+            // Senders repeat their series in the same order, and the next entry costs no cache miss.
+            let is_next = young.keys.get(next as usize) == Some(&key);
+            let index = if is_next { next } else { young.find(key)? };
+            next = index + 1;
             Some((young.reference_of(index), young.entries[index as usize].hash))
         };
         keys.map(entry).collect()
