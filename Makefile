@@ -199,6 +199,9 @@ ring: build ## what writes and idle members cost in rings of up to 24; writes al
 	./loadtest/isolated $(TARGET)/release/examples/ring writes
 	./loadtest/isolated $(TARGET)/release/examples/ring overhead
 
+cores: build ## how one large tenant's replay, cut and compaction use a second core and four compactors; also on NARTHEX_RELEASED_BIN (a quarter of an hour, 12 GiB of memory)
+	$(CARGO) run --release -p loadtest --example ring -- cores
+
 gate: ## instructions per sample in each stage of the hot paths; fails at +2 % over loadtest/gate.txt
 	./loadtest/gate
 

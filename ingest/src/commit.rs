@@ -1,12 +1,13 @@
 //! The commit turns an accepted batch into per-sample verdicts. It is the only code that changes both WAL and head.
 //!
-//! One pass under one short lock resolves each series, checks each sample, and appends it to the head and the WAL
-//! buffer. The order in the WAL therefore equals the order in the head. The buffer is not durable yet, so the caller
+//! Labels are looked up first. One pass under one short lock then creates the new series, checks each sample, and
+//! appends it to the head and the WAL buffer. The order in the WAL therefore equals the order in the head. The buffer is not durable yet, so the caller
 //! waits for it before responding: a client sees a verdict only after everything it depends on is on disk.
 
 mod order;
 mod floats;
 mod others;
+mod lookup;
 mod series;
 mod admission;
 pub(crate) mod out_of_order;
@@ -22,6 +23,7 @@ use crate::{
     state::{Acceptable, Committer, Core, starts::StartUse},
     wal::{format::RecordKind, log::Log},
 };
+use lookup::Lookup;
 use model::{
     push::{Exception, Origin, SampleKind, SeriesId, WriteBatch, WriteOutcome},
     time::{SECONDS, Timestamp},
@@ -70,7 +72,7 @@ pub(crate) fn commit(core: &Core, origin: Origin, batch: &WriteBatch, now: Times
     let mut committed = Committed::default();
     let Some(wal) = core.wal() else { return committed };
     let durable = wal.durable();
-    let starts = core.starts.use_for(batch);
+    let (starts, lookup) = (core.starts.use_for(batch), Lookup::of(&core.head, batch));
     let mut committer = core.committer.lock();
     if !core
         .series_admission
@@ -105,7 +107,7 @@ pub(crate) fn commit(core: &Core, origin: Origin, batch: &WriteBatch, now: Times
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut ooo = OooStep::new(core, &batch.tenant, step.acceptable, None, open_windows);
     // Create series first, so that they precede their samples in the WAL.
-    step.resolve(origin, &mut committer, &mut log, &mut committed);
+    step.resolve(origin, lookup, &mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
     step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
     step.ooo(ooo, &mut committer, &mut log, &mut committed);
@@ -209,6 +211,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
         adds_zeros: false,
         ..core.starts.use_for(batch)
     };
+    let lookup = Lookup::of(&core.head, batch);
     let mut committer = core.committer.lock_fair();
     let mut log = wal.log();
     log.prepare();
@@ -225,7 +228,7 @@ pub(crate) fn append_missed(core: &Core, batch: &WriteBatch) -> u64 {
     };
     let oldest_before = std::mem::replace(&mut state.oldest, i64::MAX);
     let mut ooo = OooStep::refusing(core, &batch.tenant, acceptable);
-    step.resolve(Origin::Admitted, &mut committer, &mut log, &mut committed);
+    step.resolve(Origin::Admitted, lookup, &mut committer, &mut log, &mut committed);
     step.floats(&mut committer, &mut log, &mut committed, &mut ooo);
     step.histograms(&mut committer, &mut log, &mut committed, &mut ooo);
     committer.tenants[tenant as usize].end_commit(oldest_before);

@@ -494,15 +494,15 @@ impl Maintenance {
         workspace: &Arc<Mutex<Workspace>>,
         wal: &Wal,
     ) -> BTreeMap<Tenant, String> {
-        let core = Arc::clone(&self.core);
+        let (core, marker) = (Arc::clone(&self.core), Arc::clone(workspace));
         let tenants: BTreeSet<Tenant> = jobs.iter().map(|job| job.tenant().clone()).collect();
         let interrupted = || {
             let describe = |tenant| (tenant, "the task was interrupted".to_owned());
             tenants.into_iter().map(describe).collect()
         };
-        let mark = |core: &Core, job: Job| (cut::mark(core, &job), job);
         let marked = self.background("cut", move || -> Vec<_> {
-            jobs.into_iter().map(|job| mark(&core, job)).collect()
+            let mark = |job: Job| (cut::mark(&core, &job, &mut marker.lock()), job);
+            jobs.into_iter().map(mark).collect()
         });
         let Some(marked) = marked.await else {
             return interrupted();
@@ -531,8 +531,8 @@ impl Maintenance {
     }
 
     async fn cut_window(&self, job: Job, workspace: &Arc<Mutex<Workspace>>, wal: &Wal) -> Result<(), String> {
-        let core = Arc::clone(&self.core);
-        let marked = self.background("cut", move || (cut::mark(&core, &job), job));
+        let (core, marker) = (Arc::clone(&self.core), Arc::clone(workspace));
+        let marked = self.background("cut", move || (cut::mark(&core, &job, &mut marker.lock()), job));
         let (marking, job) = marked.await.ok_or("the task was interrupted")?;
         let logged = self.sync_wal(wal, marking.logged).await;
         let (core, workspace) = (Arc::clone(&self.core), Arc::clone(workspace));
@@ -750,7 +750,8 @@ fn droppable_blocks(core: &Core) -> Vec<Arc<LocalBlock>> {
         false => core.settings.unshipped_blocks_in_memory_max,
     };
     for mut blocks in waiting.into_values() {
-        blocks.truncate(blocks.len().saturating_sub(max));
+        let cuts = blocks.chunk_by(|one, next| one.range() == next.range());
+        blocks.truncate(cuts.rev().skip(max).map(<[_]>::len).sum());
         for local in blocks.into_iter().filter(|local| !local.state().is_forgotten()) {
             match local.verify() {
                 Ok(Ok(())) => safe.push(local),

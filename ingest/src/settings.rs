@@ -100,6 +100,7 @@ pub struct SeriesLimits {
     of_selectors: Option<Arc<SelectorSeries>>,
     exemplars: Option<Arc<TenantSeries>>,
     ownership: Option<Arc<dyn Ownership>>,
+    partition_series: Option<u64>,
 }
 
 /// Tells which series a ring places on this node. Only those count against its limits.
@@ -117,7 +118,15 @@ pub trait Ownership: Send + Sync {
     fn headroom(&self) -> f64 {
         HEADROOM
     }
+
+    /// Returns the labels that tell HA replicas apart, which placement does not hash.
+    fn replica_labels(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
+
+/// The default of [`SeriesLimits::with_partition_series`].
+const PARTITION_SERIES: u64 = 100_000;
 
 pub(crate) const HEADROOM: f64 = 2.0;
 
@@ -142,6 +151,17 @@ impl SeriesLimits {
             of_selectors: None,
             exemplars: None,
             ownership: None,
+            partition_series: None,
+        }
+    }
+
+    /// Divides the blocks of a tenant that has more than `series` series in the whole ring. 0 divides none, and `None`
+    /// keeps the default.
+    #[must_use]
+    pub fn with_partition_series(self, series: Option<u64>) -> Self {
+        Self {
+            partition_series: series,
+            ..self
         }
     }
 
@@ -268,7 +288,7 @@ pub struct IngestSettings {
     /// How long local blocks stay queryable after upload, so that readers of the bucket have time to find them.
     pub block_retention: Duration,
     /// How many of a tenant's blocks may await upload before the head drops their samples anyway. They are durable and
-    /// queryable locally, and a long bucket outage must not fill the memory.
+    /// queryable locally, and a long bucket outage must not fill the memory. The blocks of one cut count as one.
     pub unshipped_blocks_in_memory_max: usize,
     /// Sealed chunks move from the heap to memory-mapped files once they total this many bytes.
     pub spill_bytes: usize,
@@ -334,6 +354,11 @@ impl IngestSettings {
     /// Returns the limit on the series of all tenants together, if one is set.
     pub(crate) fn series_max(&self) -> Option<u64> {
         self.series_limits.of_process.as_ref()?().map(bound)
+    }
+
+    /// Returns the most series of a tenant whose blocks are not divided.
+    pub(crate) fn partition_series(&self) -> u64 {
+        bound(self.series_limits.partition_series.unwrap_or(PARTITION_SERIES))
     }
 
     pub(crate) fn ownership(&self) -> Option<&dyn Ownership> {

@@ -52,6 +52,10 @@ pub struct CompactSettings {
     #[arg(long = "compact.shard-series", env = "NARTHEX_COMPACT_SHARD_SERIES", value_name = "N", value_parser = clap::value_parser!(u32).range(1000..))]
     pub(super) compact_shard_series: Option<u32>,
 
+    /// Most jobs that the compactor runs at once, as far as disk space and memory allow; default: one per core
+    #[arg(long = "compact.jobs", env = "NARTHEX_COMPACT_JOBS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(super) compact_jobs: Option<u16>,
+
     /// Pause between two passes of the compactor
     #[arg(long = "wait-interval", env = "NARTHEX_WAIT_INTERVAL", value_name = "DURATION", default_value = "5m", value_parser = positive_duration)]
     pub wait_interval: Duration,

@@ -44,6 +44,7 @@ impl ServerSettings {
             "--retention.size applies only to the embedded bucket; use --retention with a configured one"
         );
         settings.selector = super::bucket::selector(&self.store, env)?;
+        settings.jobs_max = flags.compact_jobs.map_or_else(rayon::current_num_threads, usize::from);
         settings.downsample = !flags.downsampling_disable;
         settings.block_format = self.block_format(env);
         warn_of_thanos_readers(flags.compact_block_format.into());

@@ -1,9 +1,6 @@
 //! Admits the new series of a batch one by one, near a limit.
 
-use super::{
-    Committed, Step, TOO_MANY, is_series,
-    series::{Creation, Missing},
-};
+use super::{Committed, Step, TOO_MANY, is_series, lookup::Missing, series::Creation};
 use crate::{
     head::{
         chunk::FLAG_CLOSED,

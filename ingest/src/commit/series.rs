@@ -1,7 +1,9 @@
-//! Resolves the series of a batch that are given by labels: looks them up, and creates new ones that have an acceptable
-//! sample.
+//! Resolves the series of a batch that are given by labels, and creates new ones that have an acceptable sample.
 
-use super::{Committed, NOT_CREATED, Step, TOO_MANY};
+use super::{
+    Committed, NOT_CREATED, Step, TOO_MANY,
+    lookup::{Lookup, Missing},
+};
 use crate::{
     head::{
         chunk::NEVER,
@@ -15,31 +17,15 @@ use crate::{
     },
     wal::{format::RecordKind, log::Log, payload::SymbolsEncoder},
 };
-use model::{
-    label::Labels,
-    push::{BatchSeries, Origin, SeriesId},
-    time::Timestamp,
-};
+use model::{label::Labels, push::Origin, time::Timestamp};
 
-/// Number of series that are looked up and created as one group, so that the data read by the lookup is still cached
-/// for the creation. Queries wait about 0.3 ms for the index lock per group. Larger groups look up shared labels less
-/// often.
+/// Number of series that are created as one group. Queries wait about 0.3 ms for the index lock per group. Larger groups
+/// look up shared labels less often.
 const GROUP_SERIES: usize = 256;
 
 /// Maximum number of labels of new series that may wait to be added to the posting lists. The memory limit does not see
 /// these labels until they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
-
-/// A series given by labels that is not in the head, or is closed.
-#[derive(Clone, Copy)]
-pub(super) struct Missing<'a> {
-    /// The series' position in the batch.
-    pub(super) position: usize,
-    pub(super) hash: u64,
-    pub(super) labels: &'a Labels,
-    /// Whether this entry of the batch is a reason to create or reopen the series.
-    pub(super) is_wanted: bool,
-}
 
 /// What creating series changes.
 pub(super) struct Creation<'a> {
@@ -53,65 +39,70 @@ pub(super) struct Creation<'a> {
 impl<'s> Step<'s> {
     /// Fills `committer.resolved` with the slots of the series given by labels, creating new series that have an
     /// acceptable sample.
-    pub(super) fn resolve(&self, origin: Origin, committer: &mut Committer, log: &mut Log, committed: &mut Committed) {
+    pub(super) fn resolve(
+        &self,
+        origin: Origin,
+        lookup: Option<Lookup<'s>>,
+        committer: &mut Committer,
+        log: &mut Log,
+        committed: &mut Committed,
+    ) {
         let mut resolved = std::mem::take(&mut committer.resolved);
         resolved.clear();
-        let by_labels = |(position, series): (usize, &'_ BatchSeries)| match series.id {
-            SeriesId::New(_) => Some(position),
-            SeriesId::Known(_) => None,
-        };
-        let new: Vec<usize> = self.batch.series.iter().enumerate().filter_map(by_labels).collect();
-        if !new.is_empty() {
+        if let Some(Lookup { found, mut missing, .. }) =
+            lookup.and_then(|lookup| lookup.confirm(&self.core.head, self.batch))
+        {
             resolved.resize(self.batch.series.len(), NOT_CREATED);
-            committed.outcome.refs.reserve(new.len());
+            committed.outcome.refs.reserve(found.len() + missing.len());
+            self.take_found(found, &mut missing, &mut resolved, committed);
             let mut creation = Creation {
                 committer,
                 log,
                 resolved: &mut resolved,
                 created: NewSeries::default(),
             };
-            self.resolve_labelled(origin, &new, &mut creation, committed);
+            self.resolve_missing(origin, &mut missing, &mut creation, committed);
         }
         committer.resolved = resolved;
     }
 
-    /// Resolves the series at `positions`. New ones are created group by group while the whole batch is clear of every
-    /// limit, and one by one from then on.
-    fn resolve_labelled(
+    /// Creates or reopens the series in `all`: group by group while the whole batch is clear of every limit, and one by
+    /// one from then on.
+    fn resolve_missing(
         &self,
         origin: Origin,
-        positions: &[usize],
+        all: &mut [Missing<'s>],
         creation: &mut Creation<'_>,
         committed: &mut Committed,
     ) {
+        if all.is_empty() {
+            return;
+        }
         let ends = self.relevant_ends(creation.committer);
-        let (mut gate, mut later) = (None, positions.len());
+        let (gate, mut later) = (&mut self.open_gate(origin, creation.committer), all.len());
         let (mut undecided, mut returning) = (Vec::new(), Vec::new());
-        for part in positions.chunks(GROUP_SERIES) {
-            let mut missing = self.find(part, creation.resolved, committed);
-            later -= part.len();
-            if missing.is_empty() {
-                continue;
-            }
-            for series in &mut missing {
+        for missing in all.chunks_mut(GROUP_SERIES) {
+            later -= missing.len();
+            for series in &mut *missing {
                 // Recreate a series that ended and left the head even if none of its samples is recent enough to start
                 // a new series. Its samples are checked against its remembered last sample instead.
                 let end = ends.as_ref().and_then(|ends| self.end_of(series.labels, ends));
                 returning.extend(end.map(|end| (series.position, end)));
                 series.is_wanted |= end.is_some() || self.has_acceptable(series.position);
             }
-            let gate = gate.get_or_insert_with(|| self.open_gate(origin, creation.committer));
             let bytes = missing.iter().map(|series| self.bytes_max(series)).sum();
             let has_closed = self.core.series_admission.has_closed()
                 && missing
                     .iter()
                     .any(|series| creation.resolved[series.position] == TOO_MANY);
             match undecided.is_empty() && !has_closed && gate.admit_all(missing.len(), later, bytes) {
-                true => self.create(&missing, gate, creation, committed),
-                false => undecided.append(&mut missing),
+                true => self.create(missing, gate, creation, committed),
+                false => undecided.extend_from_slice(missing),
             }
         }
-        let Some(gate) = &mut gate else { return };
+        if !undecided.is_empty() {
+            self.find_again(&mut undecided, creation.resolved, committed);
+        }
         if !undecided.is_empty() {
             self.admit_each(undecided, gate, creation, committed);
         }
@@ -126,38 +117,43 @@ impl<'s> Step<'s> {
         }
     }
 
-    /// Resolves the open series that are already in the index and returns the others.
-    fn find(&self, positions: &[usize], resolved: &mut [u32], committed: &mut Committed) -> Vec<Missing<'s>> {
-        let (index, has_closed) = (self.core.head.index.read(), self.core.series_admission.has_closed());
-        let by_labels = positions
-            .iter()
-            .filter_map(|&position| match &self.batch.series[position].id {
-                SeriesId::New(labels) => Some(Missing {
-                    position,
-                    hash: index.hash(self.tenant, labels),
-                    labels,
-                    is_wanted: false,
-                }),
-                SeriesId::Known(_) => None,
-            });
-        // Prefetch each hash bucket while the following series are hashed.
-        let hashed: Vec<_> = by_labels.inspect(|series| index.prefetch_hash(series.hash)).collect();
-        let missing = hashed.into_iter().filter_map(|mut series| {
-            let Some(slot) = index.find_hashed(series.hash, self.tenant, series.labels) else {
-                return Some(series);
-            };
+    /// Resolves the `found` series that are open, and adds the closed ones that have samples to `missing`.
+    fn take_found(
+        &self,
+        found: Vec<(Missing<'s>, u32, u64)>,
+        missing: &mut Vec<Missing<'s>>,
+        resolved: &mut [u32],
+        committed: &mut Committed,
+    ) {
+        let (has_closed, before) = (self.core.series_admission.has_closed(), missing.len());
+        for (series, slot, number) in found {
             if has_closed && self.is_closed(slot) {
                 resolved[series.position] = TOO_MANY;
                 // Labels without samples only look a series up, and must not reopen it.
-                series.is_wanted = !self.has_only_labels(series.position);
+                let is_wanted = !self.has_only_labels(series.position);
+                missing.extend(is_wanted.then_some(Missing { is_wanted, ..series }));
             } else {
                 resolved[series.position] = slot;
-                let series_ref = self.core.series_ref(slot, index.number(slot));
+                let series_ref = self.core.series_ref(slot, number);
                 committed.outcome.refs.push((series.position as u32, series_ref));
             }
-            series.is_wanted.then_some(series)
+        }
+        if missing.len() > before {
+            missing.sort_unstable_by_key(|series| series.position);
+        }
+    }
+
+    /// Resolves those of `missing` that were created since the lookup, so that no limit refuses them as new.
+    #[cold]
+    fn find_again(&self, missing: &mut Vec<Missing<'s>>, resolved: &mut [u32], committed: &mut Committed) {
+        let (index, mut found) = (self.core.head.index.read(), Vec::new());
+        missing.retain(|series| {
+            let slot = index.find_hashed(series.hash, self.tenant, series.labels);
+            found.extend(slot.map(|slot| (*series, slot, index.number(slot))));
+            slot.is_none()
         });
-        missing.collect()
+        drop(index);
+        self.take_found(found, missing, resolved, committed);
     }
 
     #[cold]

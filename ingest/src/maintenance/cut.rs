@@ -3,9 +3,11 @@
 //! The window's chunks are closed and marked. Once the WAL has them durably, they are written in label order,
 //! re-encoded only where out-of-order samples fall between them. A failure removes the marks. A crash leaves either a
 //! complete block, whose samples replay skips, or none. Windows of old history share a block, see [`BlockRanges`].
+//! A large tenant's window becomes several blocks, which are written side by side.
 
 mod series;
 mod memory;
+mod partitions;
 
 pub(crate) use memory::Workspace;
 
@@ -22,6 +24,7 @@ use crate::{
         millis, new_ulid,
     },
 };
+use memory::Thread;
 use model::{
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, TimeRange, Timestamp},
@@ -33,7 +36,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::block::{BlockMeta, BlockWriter, extras::exemplar_span, name_blocks};
+use storage::block::{BlockMeta, BlockWriter, Partition, extras::exemplar_span, name_blocks};
 use ulid::Ulid;
 
 /// The longest time that the cut of a two-hour window is postponed because the window still receives samples.
@@ -215,7 +218,10 @@ pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
     windows: Vec<(Timestamp, Window)>,
-    /// Whether the cut was split into several blocks to save memory, and more of them follow this one.
+    /// The mark that the chunks have until the block is written. Another than `mark` if the cut was divided.
+    undivided_mark: u32,
+    partition: Partition,
+    /// Whether the cut was divided into several blocks, and more of them are concluded after this one.
     has_more: bool,
     /// The series with marked chunks, and the time range of those chunks.
     slots: Vec<u32>,
@@ -228,17 +234,20 @@ pub(crate) struct Marking {
 
 /// Tags the chunks of a two-hour window as belonging to this cut, sealing open ones. Must be followed by [`write()`] or
 /// [`give_up`].
-pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
+pub(crate) fn mark(core: &Core, job: &Job, workspace: &mut Workspace) -> Marking {
     let begin = core.env.clock.monotonic();
     let windows = take_windows(core, job);
     let mark = core.blocks.next_mark();
     let span = (job.window, job.end);
     let (mut slots, mut range) = (Vec::new(), TimeRange::new(i64::MAX, i64::MIN));
-    for (number, rows) in rows_by_shard(core, job.tenant_id) {
-        let Some(shard) = core.head.shard((number * SHARD_SLOTS) as u32) else {
-            continue;
-        };
+    let shards = Vec::from_iter(rows_by_shard(core, job.tenant_id));
+    let series = shards.iter().map(|(_, rows)| rows.len()).sum();
+    let marked = workspace.map(series, shards, |_, (number, rows)| {
+        let shard = core.head.shard((number * SHARD_SLOTS) as u32)?;
         let marked = shard.lock().mark_window(job.tenant_id, &rows, span, mark);
+        Some((number, marked))
+    });
+    for (number, marked) in marked.into_iter().flatten() {
         range = TimeRange::new(range.min.min(marked.range.min), range.max.max(marked.range.max));
         slots.extend(marked.rows.iter().map(|row| (number * SHARD_SLOTS + row) as u32));
     }
@@ -246,6 +255,8 @@ pub(crate) fn mark(core: &Core, job: &Job) -> Marking {
         begin,
         mark,
         windows,
+        undivided_mark: mark,
+        partition: Partition::default(),
         has_more: false,
         slots,
         range,
@@ -265,38 +276,58 @@ pub(crate) fn give_up(core: &Core, job: &Job, marking: &Marking, reason: &str) {
     requeue_windows(core, job, &marking.windows);
 }
 
-/// Splits the series selected for a cut into groups, one per block, so that writing each block fits the reserved
-/// memory.
-fn divide(core: &Core, mut marking: Marking, workspace: &Workspace) -> Vec<Marking> {
-    let mut parts = Vec::new();
-    for at in workspace.divisions(&core.head, &marking.slots).into_iter().rev() {
-        let (slots, mark) = (marking.slots.split_off(at), core.blocks.next_mark());
-        for slot in &slots {
-            core.head
-                .with(*slot, |shard, row| shard.remark_series(row, marking.mark, mark));
+/// Divides a cut into one for each block: by partition, and then so that writing each block fits the reserved memory.
+fn divide(core: &Core, job: &Job, mut marking: Marking, workspace: &mut Workspace) -> Vec<Marking> {
+    let (slots, mut parts) = (std::mem::take(&mut marking.slots), Vec::<Marking>::new());
+    for (partition, mut slots) in partitions::divide(core, (job.tenant_id, &job.tenant), slots, workspace) {
+        let starts = workspace.divisions(&core.head, &slots).into_iter().rev();
+        let mut pieces = Vec::from_iter(starts.map(|at| slots.split_off(at)));
+        pieces.push(slots);
+        for slots in pieces.into_iter().rev() {
+            parts.push(Marking {
+                mark: parts.first().map_or(marking.mark, |_| core.blocks.next_mark()),
+                partition: partition.clone(),
+                has_more: true,
+                slots,
+                windows: marking.windows.clone(),
+                exemplars: Vec::new(),
+                ..marking
+            });
         }
-        parts.push(Marking {
-            mark,
-            slots,
-            windows: marking.windows.clone(),
-            exemplars: Vec::new(),
-            ..marking
-        });
-        marking.has_more = true;
     }
-    parts.push(marking);
-    parts.reverse();
+    parts.iter_mut().rev().take(1).for_each(|last| last.has_more = false);
     parts
 }
 
-/// Writes the block of a two-hour window, unless the window turns out to be empty.
+fn series_of<'a>(parts: impl IntoIterator<Item = &'a Marking>) -> usize {
+    parts.into_iter().map(|part| part.slots.len()).sum()
+}
+
+/// Divides a cut and writes its blocks durably to `folder`. Returns each part with the id of its block, if it has one.
+fn write_parts(
+    core: &Core,
+    job: &Job,
+    marking: Marking,
+    workspace: &mut Workspace,
+    folder: &Path,
+) -> Vec<(Marking, Result<Option<Ulid>, String>)> {
+    let parts = divide(core, job, marking, workspace);
+    workspace.map(series_of(&parts), parts, |thread, mut marking| {
+        let ulid = fill(core, job, &mut marking, thread, folder).and_then(finish);
+        (marking, ulid)
+    })
+}
+
+/// Writes the blocks of a two-hour window, unless the window turns out to be empty.
 pub(crate) fn write(core: &Core, job: &Job, marking: Marking, workspace: &mut Workspace) -> Result<(), String> {
-    let (folder, mut result) = (core.blocks.folder(), Ok(()));
-    for mut marking in divide(core, marking, workspace) {
-        let written = result
-            .and_then(|()| fill(core, job, &mut marking, workspace, folder))
-            .and_then(|writer| finish(writer)?.map_or(Ok(None), |ulid| open(core, &marking, ulid)));
-        result = conclude(core, job, &marking, written).map(drop);
+    let mut written = write_parts(core, job, marking, workspace, core.blocks.folder());
+    // The window counts as cut if the last block does, so failures come last.
+    written.sort_by_key(|(_, ulid)| ulid.is_err());
+    let (count, mut result) = (written.len(), Ok(()));
+    for (number, (mut marking, ulid)) in (1..).zip(written) {
+        marking.has_more = number < count || result.is_err();
+        let opened = ulid.and_then(|ulid| ulid.map_or(Ok(None), |ulid| open(core, &marking, ulid)));
+        result = result.and(conclude(core, job, &marking, opened).map(drop));
     }
     result
 }
@@ -311,18 +342,27 @@ pub(crate) fn write_together(
     let folder = core.blocks.folder();
     let mut failed = BTreeMap::<Tenant, String>::new();
     let (mut unnamed, mut waiting) = (Vec::new(), Vec::new());
-    let divided = |(job, marking): (Job, Marking)| std::iter::repeat(job).zip(divide(core, marking, workspace));
-    let marked: Vec<_> = marked.into_iter().flat_map(divided).collect();
-    for (job, mut marking) in marked {
+    let mut parts = Vec::new();
+    for (job, marking) in marked {
+        parts.extend(
+            divide(core, &job, marking, workspace)
+                .into_iter()
+                .map(|part| (job.clone(), part)),
+        );
+    }
+    let series = series_of(parts.iter().map(|(_, part)| part));
+    let written = workspace.map(series, parts, |thread, (job, mut marking)| {
+        let block = fill(core, &job, &mut marking, thread, folder).and_then(|writer| {
+            let finished = writer.map(BlockWriter::finish_unnamed).transpose();
+            finished.map(Option::flatten).map_err(|error| error.to_string())
+        });
+        (job, marking, block)
+    });
+    for (job, marking, unnamed_block) in written {
         if let Some(reason) = failed.get(&job.tenant) {
             give_up(core, &job, &marking, reason);
             continue;
         }
-        let filled = fill(core, &job, &mut marking, workspace, folder);
-        let unnamed_block = filled.and_then(|writer| {
-            let finished = writer.map(BlockWriter::finish_unnamed).transpose();
-            finished.map(Option::flatten).map_err(|error| error.to_string())
-        });
         match unnamed_block {
             Ok(Some(block)) => {
                 unnamed.push(block);
@@ -427,9 +467,10 @@ fn finish(writer: Option<BlockWriter>) -> Result<Option<Ulid>, String> {
 
 /// Copies a two-hour window into a block in `folder`, leaving the window uncut.
 pub(crate) fn copy(core: &Core, job: &Job, workspace: &mut Workspace, folder: &Path) -> Result<(), String> {
+    let marking = mark(core, job, workspace);
     let mut written = Ok(());
-    for mut marking in divide(core, mark(core, job), workspace) {
-        written = written.and_then(|()| finish(fill(core, job, &mut marking, workspace, folder)?).map(drop));
+    for (marking, ulid) in write_parts(core, job, marking, workspace, folder) {
+        written = written.and(ulid.map(drop));
         let shards = core.head.shards();
         shards.iter().for_each(|shard| shard.lock().unmark(marking.mark));
         if !marking.has_more {
@@ -444,14 +485,17 @@ fn fill(
     core: &Core,
     job: &Job,
     marking: &mut Marking,
-    workspace: &mut Workspace,
+    thread: &mut Thread,
     folder: &Path,
 ) -> Result<Option<BlockWriter>, String> {
     let slots = std::mem::take(&mut marking.slots);
     if slots.is_empty() {
         return Ok(None);
     }
-    let filled = workspace.with_ranks(&core.head, &slots, |ranks| {
+    if marking.mark != marking.undivided_mark {
+        remark(core, &slots, marking.undivided_mark, marking.mark);
+    }
+    let filled = thread.with_ranks(&core.head, &slots, |ranks| {
         fill_ranked(core, job, marking, &slots, ranks, folder)
     });
     filled.map(Some)
@@ -471,9 +515,8 @@ fn fill_ranked(
         // Some series were created after this round sorted the symbols. Unmark their chunks and leave them for the next
         // round.
         let kept: HashSet<u32> = chosen.slots().collect();
-        for slot in slots.iter().filter(|slot| !kept.contains(slot)) {
-            core.head.with(*slot, |shard, row| shard.remark_series(row, mark, 0));
-        }
+        let later = Vec::from_iter(slots.iter().copied().filter(|slot| !kept.contains(slot)));
+        remark(core, &later, mark, 0);
         let reset = |(start, _): &(Timestamp, Window)| (*start, Window::default());
         requeue_windows(core, job, &marking.windows.iter().map(reset).collect::<Vec<_>>());
     }
@@ -494,7 +537,8 @@ fn fill_ranked(
         exemplars.retain(|stored| kept.contains(stored.slot) && is_needed(stored));
     }
     let ulid = new_ulid(core);
-    let meta = BlockMeta::new(ulid, span.0, span.1).with_thanos(core.external_labels(&job.tenant), "receive");
+    let mut meta = BlockMeta::new(ulid, span.0, span.1).with_thanos(core.external_labels(&job.tenant), "receive");
+    marking.partition.store(&mut meta);
     let written = write_series(core, folder, meta, ranks, &mut chosen, mark);
     ranks.done(&chosen);
     let mut writer = written.map_err(|error| error.to_string())?;
@@ -504,6 +548,16 @@ fn fill_ranked(
     added.map_err(|error| format!("write the exemplars and metadata of block {ulid}: {error}"))?;
     marking.exemplars = exemplars;
     Ok(writer)
+}
+
+/// Changes the mark of the chunks of the series in the ascending `slots`.
+fn remark(core: &Core, slots: &[u32], from: u32, to: u32) {
+    for run in slots.chunk_by(|a, b| shard_of(*a) == shard_of(*b)) {
+        if let Some(shard) = core.head.shard(run[0]) {
+            let mut shard = shard.lock_fair();
+            run.iter().for_each(|slot| shard.remark_series(row_of(*slot), from, to));
+        }
+    }
 }
 
 /// Returns the rows of a tenant's series, by shard.

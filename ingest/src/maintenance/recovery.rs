@@ -210,7 +210,8 @@ fn cut_all(core: &Core) -> Result<(), String> {
     let jobs = cut::due(core, true, Default::default());
     let mut workspace = Workspace::new(&core.head, core.env.memory());
     for group in jobs.chunks(super::CUT_GROUP_MAX) {
-        let marked = group.iter().map(|job| (job.clone(), cut::mark(core, job))).collect();
+        let mark = |job: &cut::Job| (job.clone(), cut::mark(core, job, &mut workspace));
+        let marked = group.iter().map(mark).collect();
         if let Some((tenant, reason)) = cut::write_together(core, marked, &mut workspace).pop_first() {
             return Err(format!("cut tenant {tenant}: {reason}"));
         }

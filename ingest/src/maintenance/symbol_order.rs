@@ -6,6 +6,7 @@
 use crate::head::Head;
 use model::cpu::prefetch::prefetch;
 use roaring::RoaringBitmap;
+use std::sync::Arc;
 
 /// Symbols copied, or series read, per lock acquisition. The labels of this many series fit the L1 cache and are
 /// prefetched together.
@@ -20,7 +21,7 @@ const GATHERED_MAX: usize = if cfg!(test) { 100 } else { 1 << 16 };
 const NO_RANK: u32 = u32::MAX;
 
 /// A snapshot of the head's symbols, ranked by text.
-pub(crate) struct Ranks {
+struct Symbols {
     texts: String,
     /// The end offset in `texts` of each symbol.
     ends: Vec<usize>,
@@ -28,12 +29,25 @@ pub(crate) struct Ranks {
     order: Vec<u32>,
     /// The rank of each symbol.
     ranks: Vec<u32>,
-    /// For each symbol, its 1-based number within the block being written, or 0 if that block does not use it. All
-    /// entries are 0 between blocks.
-    numbers: Vec<u32>,
     /// The index's count of dropped series when the symbols were ranked. If it has changed since, symbols may have been
     /// reused.
     dropped: u64,
+}
+
+impl Symbols {
+    fn text(&self, symbol: u32) -> &str {
+        let begin = symbol.checked_sub(1).map_or(0, |before| self.ends[before as usize]);
+        &self.texts[begin..self.ends[symbol as usize]]
+    }
+}
+
+/// The ranked symbols, and their numbers in one block at a time. Clones share the ranks.
+#[derive(Clone)]
+pub(crate) struct Ranks {
+    symbols: Arc<Symbols>,
+    /// For each symbol, its 1-based number within the block being written, or 0 if that block does not use it. All
+    /// entries are 0 between blocks.
+    numbers: Vec<u32>,
 }
 
 /// The series selected for a block, to be visited in label order.
@@ -94,12 +108,11 @@ impl Ranks {
                 ends.push(texts.len());
             }
         }
-        let mut ranks = Self {
+        let mut ranks = Symbols {
             texts,
             ends,
             order: Vec::new(),
             ranks: vec![NO_RANK; bound],
-            numbers: Vec::new(),
             dropped,
         };
         // Labels are never empty, so an empty text is a free or unwanted symbol.
@@ -110,14 +123,11 @@ impl Ranks {
         (0u32..)
             .zip(&order)
             .for_each(|(rank, &symbol)| ranks.ranks[symbol as usize] = rank);
-        ranks.numbers = vec![0; bound];
         ranks.order = order;
-        ranks
-    }
-
-    fn text(&self, symbol: u32) -> &str {
-        let begin = symbol.checked_sub(1).map_or(0, |before| self.ends[before as usize]);
-        &self.texts[begin..self.ends[symbol as usize]]
+        Self {
+            symbols: Arc::new(ranks),
+            numbers: vec![0; bound],
+        }
     }
 
     /// Selects the series in `slots` for a block and numbers their symbols. The numbers are valid until [`Self::done`].
@@ -127,7 +137,7 @@ impl Ranks {
         let mut keyed = Vec::with_capacity(slots.len());
         for step in slots.chunks(STEP) {
             let index = head.index.read();
-            if index.dropped() != self.dropped {
+            if index.dropped() != self.symbols.dropped {
                 keyed.clear();
                 break;
             }
@@ -141,26 +151,26 @@ impl Ranks {
                 }
                 for symbol in symbols() {
                     if std::mem::replace(&mut self.numbers[symbol as usize], 1) == 0 {
-                        used.push(self.ranks[symbol as usize]);
+                        used.push(self.symbols.ranks[symbol as usize]);
                     }
                 }
                 labels += pairs.len();
                 // The symbols are not numbered yet, but their ranks sort the same way.
-                let rank = |symbol: u32| self.ranks[symbol as usize];
+                let rank = |symbol: u32| self.symbols.ranks[symbol as usize];
                 let first = pairs.first().map(|&(name, value)| (rank(name), rank(value)));
                 keyed.push((first.map_or(0, key), slot));
             }
         }
         used.sort_unstable();
         for (number, &rank) in (1u32..).zip(&used) {
-            self.numbers[self.order[rank as usize] as usize] = number;
+            self.numbers[self.symbols.order[rank as usize] as usize] = number;
         }
         Chosen { keyed, labels, used }
     }
 
     /// Resets the numbering of a block's symbols.
     pub(crate) fn done(&mut self, chosen: &Chosen) {
-        let Self { numbers, order, .. } = self;
+        let (numbers, order) = (&mut self.numbers, &self.symbols.order);
         chosen
             .used
             .iter()
@@ -172,14 +182,17 @@ impl Ranks {
         // Check `numbers` before `ranks`, since it is more likely to be in the CPU cache. A symbol with a non-zero
         // number always has a rank.
         match self.numbers.get(symbol as usize) {
-            Some(0) => self.ranks[symbol as usize] != NO_RANK,
+            Some(0) => self.symbols.ranks[symbol as usize] != NO_RANK,
             number => number.is_some(),
         }
     }
 
     /// Returns the texts of the symbols that the chosen series use, ascending.
     pub(crate) fn texts<'a>(&'a self, chosen: &'a Chosen) -> impl Iterator<Item = &'a str> {
-        chosen.used.iter().map(|&rank| self.text(self.order[rank as usize]))
+        chosen
+            .used
+            .iter()
+            .map(|&rank| self.symbols.text(self.symbols.order[rank as usize]))
     }
 
     /// Returns a symbol's 0-based index in [`Self::texts`].

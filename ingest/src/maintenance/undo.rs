@@ -36,7 +36,7 @@ use std::{
 };
 use storage::{
     block::{
-        Block, BlockError, BlockMeta, BlockWriter, add_interval,
+        Block, BlockError, BlockMeta, BlockWriter, Partition, add_interval,
         extras::{content_span, remove_exemplars},
     },
     bucket::{DeletionState, remove_intervals},
@@ -125,7 +125,7 @@ impl<'a> Copier<'a> {
     fn write(
         &self,
         target: Target,
-        span: TimeRange,
+        (span, partition): (TimeRange, Partition),
         (labels, mut exemplars): (&[&Labels], Vec<ExemplarSeries>),
         mut chunks_of: impl FnMut(usize) -> Result<Vec<Chunk>, String>,
     ) -> Result<Option<Ulid>, String> {
@@ -142,6 +142,7 @@ impl<'a> Copier<'a> {
         let core = self.core;
         let meta = BlockMeta::new(new_ulid(core), span.min, span.max.saturating_add(1));
         let mut meta = meta.with_thanos(core.external_labels(self.tenant), "receive");
+        partition.store(&mut meta);
         meta.compaction.hints.push(RESTORED_HINT.to_owned());
         if let Target::Undo(_, Some(upload)) = target {
             meta.compaction.hints.push(format!("{UPLOADED_AS_HINT}{upload}"));
@@ -175,27 +176,32 @@ impl<'a> Copier<'a> {
         let exemplars = futures::executor::block_on(block.find_exemplars(&[Vec::new()], range));
         let mut exemplars = exemplars.map_err(text)?.items;
         remove_exemplars(&mut exemplars, |labels| omitted(labels, &SampleBuffer::default()));
-        self.write(target, span, (&labels, exemplars), |position| {
-            let (series, mut samples) = (&found[position], SampleBuffer::default());
-            for reference in series.chunks.iter().filter(|chunk| chunk.range().overlaps(span)) {
-                let chunk = block.chunk(reference).map_err(text);
-                let read =
-                    chunk.and_then(|chunk| decode(chunk.encoding, &chunk.data, span, &mut samples).map_err(text));
-                if let Err(error) = read {
-                    // Skip the damaged chunk. Queries cannot read it either, so the copy loses nothing.
-                    block.mark_damaged(&error);
+        self.write(
+            target,
+            (span, Partition::of(block.meta())),
+            (&labels, exemplars),
+            |position| {
+                let (series, mut samples) = (&found[position], SampleBuffer::default());
+                for reference in series.chunks.iter().filter(|chunk| chunk.range().overlaps(span)) {
+                    let chunk = block.chunk(reference).map_err(text);
+                    let read =
+                        chunk.and_then(|chunk| decode(chunk.encoding, &chunk.data, span, &mut samples).map_err(text));
+                    if let Err(error) = read {
+                        // Skip the damaged chunk. Queries cannot read it either, so the copy loses nothing.
+                        block.mark_damaged(&error);
+                    }
                 }
-            }
-            let mut intervals = tombstones.of(series.id).to_vec();
-            for interval in omitted(&series.labels, &samples) {
-                add_interval(&mut intervals, interval);
-            }
-            let mut chunks = Vec::new();
-            for chunk in encode_samples(&samples) {
-                remove_intervals(chunk, &intervals, &mut chunks).map_err(text)?;
-            }
-            Ok(chunks)
-        })
+                let mut intervals = tombstones.of(series.id).to_vec();
+                for interval in omitted(&series.labels, &samples) {
+                    add_interval(&mut intervals, interval);
+                }
+                let mut chunks = Vec::new();
+                for chunk in encode_samples(&samples) {
+                    remove_intervals(chunk, &intervals, &mut chunks).map_err(text)?;
+                }
+                Ok(chunks)
+            },
+        )
     }
 }
 
@@ -266,7 +272,7 @@ pub(super) fn copy_head(core: &Core, deletion: &Deletion, id: Ulid) -> Result<Ve
         let chunks_of = |position: usize| Ok(encode_samples(&read(series[position].1, span)?));
         written.extend(copier.write(
             Target::Undo(id, None),
-            span,
+            (span, Partition::default()),
             (&labels, core.with_labels(&exemplars)),
             chunks_of,
         )?);

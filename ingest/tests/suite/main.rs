@@ -20,6 +20,7 @@ mod many_tenants;
 mod memory;
 mod out_of_order;
 mod overload;
+mod partitions;
 mod refusals;
 mod retention;
 mod scattered;

@@ -34,19 +34,30 @@ impl Product {
         }
     }
 
+    pub(crate) fn binary(&self) -> Result<PathBuf> {
+        match self {
+            Product::Current => narthex_binary(),
+            Product::Released(binary) | Product::Thanos(binary) => Ok(binary.clone()),
+        }
+    }
+
     /// Starts a ring in which member `n` is in zone `n % COPIES`.
     pub(crate) fn start(&self, dir: &Path, size: usize) -> Result<Vec<Server>> {
+        self.start_with_memory(dir, size, MEMORY_MIB)
+    }
+
+    /// Like [`Self::start`], with this memory limit for each member of Narthex.
+    pub(crate) fn start_with_memory(&self, dir: &Path, size: usize, mib: usize) -> Result<Vec<Server>> {
         let homes = Vec::from_iter((0..size).map(|number| dir.join(format!("member{number}"))));
         homes.iter().try_for_each(fs::create_dir)?;
         match self {
-            Product::Current => start_narthex(&narthex_binary()?, dir, &homes),
-            Product::Released(binary) => start_narthex(binary, dir, &homes),
+            Product::Current | Product::Released(_) => start_narthex(&self.binary()?, dir, &homes, mib),
             Product::Thanos(binary) => start_thanos(binary, dir, &homes),
         }
     }
 }
 
-fn start_narthex(binary: &Path, dir: &Path, homes: &[PathBuf]) -> Result<Vec<Server>> {
+fn start_narthex(binary: &Path, dir: &Path, homes: &[PathBuf], mib: usize) -> Result<Vec<Server>> {
     let bucket = json!({"type": "FILESYSTEM", "config": {"directory": dir.join("bucket")}});
     let mut ring: Vec<Server> = Vec::new();
     for (number, home) in homes.iter().enumerate() {
@@ -55,7 +66,8 @@ fn start_narthex(binary: &Path, dir: &Path, homes: &[PathBuf]) -> Result<Vec<Ser
         launch.arguments.insert(0, "receive".to_owned());
         launch.arguments.extend([
             format!("--objstore.config={bucket}"),
-            format!("--memory.limit={MEMORY_MIB}MiB"),
+            format!("--memory.limit={mib}MiB"),
+            "--web.enable-admin-api".to_owned(),
             format!("--cluster.zone=zone{}", number % COPIES),
             match ring.first() {
                 Some(founder) => format!("--cluster.join={}", founder.launch().grpc_address()),

@@ -15,6 +15,7 @@
 mod checksum;
 mod meta;
 mod loss;
+mod partition;
 pub(crate) mod revision;
 mod segment;
 mod format;
@@ -33,6 +34,7 @@ pub use meta::{
     BlockFile, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,
 };
 pub use open::{Block, BlockError};
+pub use partition::Partition;
 pub use segment::{
     ChunkFrame, FrameError, SEGMENT_BYTES_MAX, SEGMENT_HEADER_BYTES, is_segment_name, read_frame, segment_name,
 };

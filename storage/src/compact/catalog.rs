@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     block::{
-        BlockMeta, INDEX_FILE,
+        BlockMeta, INDEX_FILE, Partition,
         extras::{EXEMPLARS_FILE, listed_size},
         is_samples_file,
     },
@@ -417,8 +417,13 @@ impl Catalog {
         if Provenance::lacks_revision(meta) {
             add_revision(&mut sources, meta.resolution(), true, &[]);
         }
+        // HA replicas can be merged within a partition only if it has all replicas of its series.
+        let partition = Partition::of(meta);
+        let has_replicas =
+            !settings.deduplicates_series_labels || settings.replica_labels().iter().all(|name| partition.omits(name));
         Candidate {
             ulid: meta.ulid,
+            partition: if has_replicas { partition } else { Partition::default() },
             resolution: meta.resolution(),
             min_time: meta.min_time,
             max_time: meta.max_time,

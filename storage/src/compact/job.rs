@@ -24,7 +24,7 @@ use super::{
     sharing::{Portions, portion_count},
 };
 use crate::{
-    block::{BlockFormat, BlockMeta, BlockParent, META_FILE, extras::EXEMPLARS_FILE, is_index_file},
+    block::{BlockFormat, BlockMeta, BlockParent, META_FILE, Partition, extras::EXEMPLARS_FILE, is_index_file},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
         NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, compare_with_file, delete_block,
@@ -53,6 +53,10 @@ use ulid::Ulid;
 /// Maximum number of blocks downloaded concurrently. Each download holds one byte range in memory.
 const DOWNLOADS_IN_FLIGHT: usize = 4;
 const REQUESTS_IN_FLIGHT: usize = 16;
+
+/// The memory that every job takes, and that each series of its result adds.
+const BUFFER_BYTES: u64 = 64 << 20;
+const INDEX_BYTES_PER_SERIES: u64 = 150;
 
 /// A job with everything it needs.
 pub(super) struct JobRun<'a> {
@@ -182,7 +186,7 @@ impl JobRun<'_> {
     }
 
     /// Returns the job's portions if it can be shared. A merge of HA replicas cannot, because it reorders the series and
-    /// decides for whole metrics.
+    /// decides for whole metrics. A partition is not shared, because other compactors have other partitions to work on.
     fn portions(&self) -> Option<Portions<'_>> {
         let (job, inputs) = (self.job, self.inputs());
         let count = portion_count(
@@ -192,7 +196,7 @@ impl JobRun<'_> {
         let deduplicates = job.kind == Kind::Merge && self.settings.deduplication.is_some();
         let leases = self
             .leases
-            .filter(|_| job.format == BlockFormat::Columnar && count > 1 && !deduplicates)?;
+            .filter(|_| job.format == BlockFormat::Columnar && count > 1 && !deduplicates && job.partition.is_all())?;
         let filters = inputs.iter().map(|block| {
             let requests = self
                 .deletions
@@ -232,8 +236,8 @@ impl JobRun<'_> {
             .unwrap_or(self.settings.shard_series)
     }
 
-    /// Downloads the first inputs, one for each of `listings`.
-    pub(super) async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
+    /// The space that the inputs and the result take in the work directory.
+    pub(super) fn disk_bytes(&self) -> u64 {
         let expanded = |block: &LiveBlock<'_>| {
             block
                 .meta
@@ -241,7 +245,23 @@ impl JobRun<'_> {
                 .filter(|_| self.job.format == BlockFormat::Thanos)
         };
         let growth = self.inputs().into_iter().filter_map(expanded).map(|(_, bytes)| bytes);
-        let needed = growth.fold(self.job.bytes.saturating_mul(2), u64::saturating_add);
+        growth.fold(self.job.bytes.saturating_mul(2), u64::saturating_add)
+    }
+
+    /// An estimate of the job's memory: buffers, the index of the result, and the series IDs of each input.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let series = Vec::from_iter(self.inputs().iter().map(|block| block.meta.stats.num_series));
+        let ids = series.iter().map(|count| count.saturating_mul(size_of::<u32>() as u64));
+        let index = series
+            .iter()
+            .max()
+            .map_or(0, |count| count.saturating_mul(INDEX_BYTES_PER_SERIES));
+        ids.chain([index]).fold(BUFFER_BYTES, u64::saturating_add)
+    }
+
+    /// Downloads the first inputs, one for each of `listings`.
+    pub(super) async fn prepare(&self, scratch: &Scratch, listings: &[BlockListing]) -> Result<Build, CompactError> {
+        let needed = self.disk_bytes();
         self.env.fs.create_dir(&self.settings.work_dir)?;
         let free = self.env.fs.free_space(&self.settings.work_dir)?;
         let mut changed = self
@@ -302,6 +322,7 @@ impl JobRun<'_> {
         let is_other = |block: &&LiveBlock<'_>| {
             block.meta.resolution() == 0
                 && !self.job.inputs.contains(&block.meta.ulid)
+                && block.candidate.partition.overlaps(&self.job.partition)
                 && block.stream(labels) == stream
         };
         let others = Vec::from_iter(self.live.values().filter(is_other).map(|block| block.meta));
@@ -421,7 +442,13 @@ impl JobRun<'_> {
         if is_manual && self.catalog.described().any(|(_, meta)| is_of_thanos(meta)) {
             stream = stream.with_copy_labels(inputs[0].meta, replica_labels);
         }
-        let mut meta = stream.label(meta);
+        // Relabelling changes the hashes of the series.
+        let partition = match self.relabel {
+            Some(_) => Partition::default(),
+            None => result.partition,
+        };
+        let mut meta = stream.with_partition(&partition, inputs[0].meta).label(meta);
+        partition.store(&mut meta);
         if !replica_labels.is_empty() && !self.settings.deduplicates_series_labels {
             keep_series_labels(&mut meta, replica_labels);
         }
@@ -639,18 +666,20 @@ pub(super) async fn quarantine(
     Ok(())
 }
 
-/// The `reason` of the mark that [`keep_apart`] writes.
+/// The reasons for [`keep_apart`]. Thanos uses the second too.
 pub(super) const FALSE_STEP_REASON: &str = "ha-counter-bases-differ";
+pub(super) const INDEX_SIZE_REASON: &str = "index-size-exceeding-64gb";
 
-/// Excludes a block from merges, so that it keeps its replica label and queries deduplicate it.
+/// Excludes a block from merges. It keeps its labels, and queries deduplicate it.
 pub(super) async fn keep_apart(
     store: &dyn ObjectStore,
     id: Ulid,
-    details: String,
+    reason: &str,
+    details: &str,
     now: Timestamp,
 ) -> Result<(), BucketError> {
-    tracing::warn!("{details}");
-    let mark = NoCompactMark::new(id, FALSE_STEP_REASON, &details, now / 1000);
+    tracing::warn!(block = %id, "{details}");
+    let mark = NoCompactMark::new(id, reason, details, now / 1000);
     write_mark(store, id, &mark).await
 }
 

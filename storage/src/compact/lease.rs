@@ -4,13 +4,16 @@
 //! and the next pass removes one of them.
 
 use crate::bucket::{BucketError, delete_object};
+use futures::TryStreamExt as _;
 use model::{
     env::{Clock, unless},
     time::Timestamp,
 };
-use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
 use serde::{Deserialize, Serialize};
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+use tracing_mutex::parkinglot::Mutex;
+use ulid::Ulid;
 
 const LEASES_DIR: &str = "narthex-compactor/leases";
 
@@ -25,11 +28,36 @@ const CLOCK_SKEW_MAX_MS: i64 = 15 * 60_000;
 /// Size limit of a lease object. A larger object counts as an expired lease.
 const LEASE_BYTES_MAX: u64 = 4096;
 
+/// How long a released lease keeps its result. That must outlast the round of any other compactor.
+const RESULT_KEPT_MS: i64 = 24 * 3_600_000;
+
 /// The content of a lease object. An unreadable one counts as expired.
 #[derive(Default, Serialize, Deserialize)]
 struct Lease {
     owner: String,
     expires: Timestamp,
+    /// See [`Leases::last_result`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    result: Option<Ulid>,
+}
+
+/// A lease that jobs of this compactor hold or ask for.
+#[derive(Default)]
+struct Shared {
+    jobs: usize,
+    result: Option<Ulid>,
+}
+
+/// Counts a job in [`Shared::jobs`] until it is dropped.
+struct Share<'a>(&'a Leases, &'a str);
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.0.shared.lock().retain(|name, shared| {
+            shared.jobs -= usize::from(name == self.1);
+            shared.jobs > 0
+        });
+    }
 }
 
 /// One compactor's access to the leases of a bucket.
@@ -43,6 +71,7 @@ pub(super) struct Leases {
     can_update: bool,
     /// Whether the disk was too full to probe the store.
     pub(super) is_unprobed: bool,
+    shared: Mutex<HashMap<String, Shared>>,
 }
 
 impl Leases {
@@ -60,6 +89,7 @@ impl Leases {
             can_create: false,
             can_update: false,
             is_unprobed: false,
+            shared: Mutex::default(),
         };
         delete_object(&*store, &path).await?;
         let put = async |text: &'static str, mode: PutMode| store.put_opts(&path, text.into(), mode.into()).await;
@@ -92,19 +122,20 @@ impl Leases {
     /// Takes or renews the lease `name`. Returns `false` if another compactor holds it.
     pub(super) async fn acquire(&self, name: &str) -> Result<bool, BucketError> {
         let path = path_of(name);
-        let mode = match self.read(&path).await? {
+        let found = self.read(&path).await?;
+        let stored = found.as_ref().and_then(|(lease, _)| lease.result);
+        let mode = match found {
             Some((lease, _)) if self.is_taken(&lease) => return Ok(false),
             Some((_, version)) if self.can_update => PutMode::Update(version),
             None if self.can_create => PutMode::Create,
             _ => PutMode::Overwrite,
         };
-        let lease = Lease {
-            owner: self.owner.clone(),
-            expires: self.clock.now().saturating_add(LEASE_TTL_MS),
-        };
-        let json = serde_json::to_vec(&lease).map_err(|error| BucketError::invalid(&path, error.to_string()))?;
-        match self.store.put_opts(&path, json.into(), mode.into()).await {
-            Ok(_) => Ok(true),
+        if let Some(shared) = self.shared.lock().get_mut(name) {
+            shared.result = shared.result.or(stored);
+        }
+        let expires = self.clock.now().saturating_add(LEASE_TTL_MS);
+        match self.write(&path, expires, self.last_result(name), mode).await {
+            Ok(()) => Ok(true),
             Err(error) if is_conflict(&error) => match self.read(&path).await? {
                 // A retried request can conflict with its own first attempt.
                 Some((found, _)) if found.owner == self.owner => Ok(true),
@@ -120,18 +151,44 @@ impl Leases {
         }
     }
 
-    /// Runs `work` under the lease `name`. Returns `None` if another compactor holds the lease or takes it meanwhile.
+    async fn write(&self, path: &Path, expires: Timestamp, result: Option<Ulid>, mode: PutMode) -> Result<(), Error> {
+        let owner = self.owner.clone();
+        let json = serde_json::json!(Lease { owner, expires, result }).to_string();
+        self.store.put_opts(path, json.into(), mode.into()).await.map(drop)
+    }
+
+    /// Runs `work` under the lease `name`, which this compactor's jobs share. Returns `None` if another compactor holds
+    /// the lease or takes it meanwhile.
     pub(super) async fn holding<T, E: From<BucketError>>(
         &self,
         name: &str,
         work: impl Future<Output = Result<T, E>> + Unpin,
     ) -> Result<Option<T>, E> {
+        self.shared.lock().entry(name.to_owned()).or_default().jobs += 1;
+        let share = Share(self, name);
         if !self.acquire(name).await? {
             return Ok(None);
         }
         let outcome = unless(work, Box::pin(self.keep(name))).await.transpose();
-        self.release(name).await;
+        let result = self.last_result(name);
+        drop(share);
+        if !self.shared.lock().contains_key(name) {
+            self.release(name, result).await;
+        }
         outcome
+    }
+
+    /// The block that was last noted for a lease that this compactor holds. If a plan does not know that block, another
+    /// compactor may already have done its jobs.
+    pub(super) fn last_result(&self, name: &str) -> Option<Ulid> {
+        self.shared.lock().get(name)?.result
+    }
+
+    /// Notes the result of a job under a lease that this compactor holds. The note outlasts the lease.
+    pub(super) fn note_result(&self, name: &str, block: Ulid) {
+        if let Some(shared) = self.shared.lock().get_mut(name) {
+            shared.result = Some(block);
+        }
     }
 
     /// Whether another compactor holds a lease.
@@ -153,18 +210,29 @@ impl Leases {
     }
 
     /// Releases the lease `name` if this compactor holds it. If that fails, the lease expires by itself.
-    pub(super) async fn release(&self, name: &str) {
+    pub(super) async fn release(&self, name: &str, result: Option<Ulid>) {
         let path = path_of(name);
-        if let Ok(true) = self.is_held(&path).await {
-            let _ = delete_object(&*self.store, &path).await;
+        let Ok(Some((lease, _))) = self.read(&path).await else {
+            return;
+        };
+        if lease.owner != self.owner {
+            return;
+        }
+        match result {
+            Some(_) => drop(self.write(&path, 0, result, PutMode::Overwrite).await),
+            None => drop(delete_object(&*self.store, &path).await),
         }
     }
 
-    async fn is_held(&self, path: &Path) -> Result<bool, BucketError> {
-        Ok(self
-            .read(path)
-            .await?
-            .is_some_and(|(lease, _)| lease.owner == self.owner))
+    /// Deletes the leases that nobody has taken for a long time.
+    pub(super) async fn prune(&self, now: Timestamp) -> Result<(), BucketError> {
+        let listed: Result<Vec<ObjectMeta>, _> = self.store.list(Some(&LEASES_DIR.into())).try_collect().await;
+        for object in listed.map_err(BucketError::store("list the leases"))? {
+            if now.saturating_sub(object.last_modified.timestamp_millis()) > RESULT_KEPT_MS {
+                delete_object(&*self.store, &object.location).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn read(&self, path: &Path) -> Result<Option<(Lease, UpdateVersion)>, BucketError> {

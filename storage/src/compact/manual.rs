@@ -219,7 +219,7 @@ impl BlockEditor {
         let is_copy = |other: &&LiveBlock<'_>| {
             other.meta.ulid != ulid
                 && other.meta.resolution() <= block.meta.resolution()
-                && other.meta.range().overlaps(block.meta.range())
+                && other.candidate.meets(&block.candidate)
                 && other.stream(&[]) == stream
         };
         Ok(live.values().filter(is_copy).map(|other| other.meta.ulid).collect())

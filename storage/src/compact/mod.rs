@@ -1,7 +1,7 @@
 //! The compactor: merges, downsamples, rewrites and expires the blocks of a bucket.
 //!
-//! All state is in the bucket. A pass scans it (`catalog`), plans each stream (`plan`), and runs the jobs (`job`,
-//! `build`) until nothing is left. A failure affects only its own job.
+//! All state is in the bucket. A pass scans it (`catalog`), plans each stream (`plan`), and runs the jobs (`schedule`,
+//! `job`, `build`) until nothing is left. A failure affects only its own job.
 //!
 //! A stream, or compaction group, is the set of blocks with the same tenant and external labels. A block's successor is
 //! the block that replaced it.
@@ -30,6 +30,7 @@ mod build;
 mod impact;
 mod sharing;
 mod job;
+mod schedule;
 mod integrity;
 mod recovery;
 mod cleanup;

@@ -6,22 +6,25 @@ use super::{
     clock,
     error::CompactError,
     input::Filter,
-    job::{FALSE_STEP_REASON, JobRun, Outcome, keep_apart, quarantine},
+    job::{FALSE_STEP_REASON, INDEX_SIZE_REASON, JobRun, Outcome, keep_apart, quarantine},
     lease::Leases,
     metrics::CompactorMetrics,
-    plan::{Job, Kind, Obstacle, RANGES, forecast, plan, range_start},
+    plan::{Job, Kind, Obstacle, forecast, plan},
     preview::{by_stream, describe, explain, policy, unreadable},
     provenance::Provenance,
     reason::{EXPIRED, SUPERSEDED, details},
     recovery::{Ground, restorations},
-    retention::digest,
+    schedule::{Attempt, Ended, Schedule},
     settings::{CompactorSettings, Scope},
     sharing,
-    stream::Stream,
 };
-use crate::bucket::{
-    DELETION_MARK_FILE, ObjectStore, RESTORED_MARK_FILE, block_object, list_block, mark_for_deletion, object,
-    prune_removals, record_removal,
+use crate::{
+    block::BlockWriteError,
+    bucket::{
+        BucketError, DELETION_MARK_FILE, ObjectStore, RESTORED_MARK_FILE, block_object, list_block, mark_for_deletion,
+        object, prune_removals, record_removal,
+    },
+    index::IndexWriteError,
 };
 use model::env::Env;
 use std::{
@@ -115,6 +118,8 @@ pub(super) struct Pass<'a> {
 pub(super) struct State {
     /// Jobs already attempted. Nothing is tried twice, so the pass ends even if something keeps failing.
     tried_jobs: HashSet<Job>,
+    /// The jobs that were put off until the next scan, each with the block that the last one lacked.
+    outdated: HashSet<(Job, Ulid)>,
     /// The abridged blocks on which there is work. The next scan reads all their sources.
     needed: BTreeSet<Ulid>,
     /// The inputs of the jobs that have succeeded.
@@ -134,7 +139,7 @@ pub(super) struct State {
 
 impl State {
     fn attempts(&self) -> usize {
-        self.tried_jobs.len() + self.tried_marks.len() + self.needed.len()
+        self.tried_jobs.len() + self.outdated.len() + self.tried_marks.len() + self.needed.len()
     }
 }
 
@@ -179,6 +184,11 @@ impl Pass<'_> {
         keep_reserve(self.env, catalog, self.settings, loan).await;
         if let Err(error) = prune_removals(self.store, catalog.trusted_now()).await {
             self.fail("prune the records of removed blocks", &error);
+        }
+        if self.report.downsampled > 0
+            && let Err(error) = self.leases.prune(catalog.trusted_now()).await
+        {
+            self.fail("delete old leases", &error);
         }
         let is_gone = |ulid: Ulid| match catalog.blocks.get(&ulid) {
             Some(block) => {
@@ -313,6 +323,24 @@ impl Pass<'_> {
             .map(|block| block.ulid)
             .collect();
         garbage.retain(|block| !wanted.contains(&block.stored.listing.ulid));
+        let is_verified = |successor: &Successor<'_>| self.state.verified.contains_key(&successor.meta.ulid);
+        if Successor::find(catalog, &garbage).iter().all(is_verified) {
+            return self.delete(catalog, garbage).await;
+        }
+        // Verification reads whole blocks, so one compactor does it for all.
+        let leases = self.leases;
+        let work = async { Ok::<_, BucketError>(self.delete(catalog, garbage).await) };
+        match leases.holding("cleanup", Box::pin(work)).await {
+            Ok(has_damage) => has_damage == Some(true),
+            Err(error) => {
+                self.fail("take the lease for deleting blocks", &error);
+                false
+            }
+        }
+    }
+
+    /// Deletes `garbage`, unless a replacement block is damaged. Returns whether one is.
+    async fn delete(&mut self, catalog: &Catalog, mut garbage: Vec<Garbage<'_>>) -> bool {
         if self.verify_successors(catalog, &mut garbage).await {
             return true;
         }
@@ -378,10 +406,32 @@ impl Pass<'_> {
         // Run rewrites and rebuilds first, so that a backlog of merges does not delay deletions.
         jobs.sort_by_key(|(_, job)| job.kind != Kind::Rewrite && !job.is_rebuild);
         self.metrics.pending_jobs.set(pending as i64);
-        for (stream, job) in jobs {
-            if catalog.deletions.is_some() && self.state.tried_jobs.insert(job.clone()) {
-                self.execute(catalog, &live, &stream, &job).await;
-            }
+        let Some(deletions) = &catalog.deletions else {
+            return Ok(self.state.attempts() > attempts);
+        };
+        jobs.retain(|(_, job)| self.state.tried_jobs.insert(job.clone()));
+        let (env, store, settings, leases) = (self.env, self.store, self.settings, self.leases);
+        let runs = jobs.iter().map(|(stream, job)| {
+            let run = JobRun {
+                env,
+                store,
+                settings,
+                compactor: &leases.owner,
+                leases: Some(leases),
+                job,
+                catalog,
+                live: &live,
+                deletions,
+                relabel: None,
+                after_relabel: Filter::default(),
+                salvage: false,
+                dry_run: false,
+            };
+            (stream, run)
+        });
+        let mut schedule = Schedule::new(leases, runs.collect());
+        while let Some(ended) = schedule.next().await {
+            self.record(ended).await;
         }
         Ok(self.state.attempts() > attempts)
     }
@@ -444,35 +494,35 @@ impl Pass<'_> {
         }
     }
 
-    async fn execute(&mut self, catalog: &Catalog, live: &BTreeMap<Ulid, LiveBlock<'_>>, stream: &Stream, job: &Job) {
-        let run = JobRun {
-            env: self.env,
-            store: self.store,
-            settings: self.settings,
-            compactor: &self.leases.owner,
-            leases: Some(self.leases),
-            job,
-            catalog,
-            live,
-            deletions: catalog.deletions.as_deref().unwrap_or_default(),
-            relabel: None,
-            after_relabel: Filter::default(),
-            salvage: false,
-            dry_run: false,
-        };
-        let (started, description) = (self.env.clock.monotonic(), describe(stream, job));
-        let result = match self.with_lease(stream, run).await {
-            Ok(Some(outcome)) => {
+    async fn keep_apart(&mut self, ulid: Ulid, reason: &'static str, error: &CompactError) {
+        if self.state.tried_marks.insert((ulid, reason))
+            && let Err(error) = keep_apart(self.store, ulid, reason, &error.to_string(), self.env.clock.now()).await
+        {
+            self.fail("exclude a block from compaction", &error);
+        }
+    }
+
+    /// Counts a job that has ended, and marks the inputs that would fail it again.
+    async fn record(&mut self, ended: Ended<'_>) {
+        let (job, seconds) = (ended.run.job, ended.elapsed.as_secs_f64());
+        let description = describe(ended.stream, job);
+        let result = match ended.result {
+            Ok(Attempt::Done(outcome)) => {
                 self.count(job, &outcome);
-                let seconds = self.env.clock.monotonic().saturating_sub(started).as_secs_f64();
                 let report = &self.report;
                 let done = report.compacted + report.downsampled + report.rewritten + report.converted;
                 let total = done as i64 + self.metrics.pending_jobs.get().max(0);
                 (self.progress)(&format!("[{done}/{total}] {description} in {seconds:.1}s"));
                 "success"
             }
-            Ok(None) => {
+            Ok(Attempt::Leased) => {
                 self.report.leased += 1;
+                "skipped"
+            }
+            Ok(Attempt::Outdated(block)) => {
+                if self.state.outdated.insert((job.clone(), block)) {
+                    self.state.tried_jobs.remove(job);
+                }
                 "skipped"
             }
             Err(CompactError::Obsolete) => "skipped",
@@ -482,10 +532,17 @@ impl Pass<'_> {
                 "quarantined"
             }
             Err(error @ CompactError::FalseStep { ulid, .. }) => {
-                if self.state.tried_marks.insert((ulid, FALSE_STEP_REASON))
-                    && let Err(error) = keep_apart(self.store, ulid, error.to_string(), self.env.clock.now()).await
-                {
-                    self.fail("exclude a block from compaction", &error);
+                self.keep_apart(ulid, FALSE_STEP_REASON, &error).await;
+                "skipped"
+            }
+            Err(
+                error @ CompactError::Write(BlockWriteError::Index {
+                    error: IndexWriteError::TooLarge(_),
+                    ..
+                }),
+            ) if job.kind == Kind::Merge => {
+                for ulid in &job.inputs {
+                    self.keep_apart(*ulid, INDEX_SIZE_REASON, &error).await;
                 }
                 "skipped"
             }
@@ -507,18 +564,6 @@ impl Pass<'_> {
             }
         }
         false
-    }
-
-    /// Runs a job while holding the lease for its compaction group and 14-day range. Returns `None` if another
-    /// compactor holds the lease, after helping it with a large job.
-    async fn with_lease(&self, stream: &Stream, run: JobRun<'_>) -> Result<Option<Outcome>, CompactError> {
-        let range = range_start(run.job.min_time, RANGES[RANGES.len() - 1]);
-        let name = format!("{}-{range}", digest(&stream.to_string()));
-        let outcome = self.leases.holding(&name, Box::pin(run.run())).await?;
-        if outcome.is_none() {
-            Box::pin(run.help()).await?;
-        }
-        Ok(outcome)
     }
 
     fn count(&mut self, job: &Job, outcome: &Outcome) {

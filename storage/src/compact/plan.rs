@@ -8,6 +8,7 @@ mod candidate;
 mod job;
 mod obstacle;
 mod lineage;
+mod partitions;
 mod merge;
 
 pub(super) use candidate::{Candidate, Section};
@@ -20,7 +21,7 @@ use super::{
     revision::is_manual_revision,
 };
 use crate::{
-    block::BlockFormat,
+    block::{BlockFormat, Partition},
     chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
 };
 use lineage::Need;
@@ -280,7 +281,7 @@ impl<'a> Planner<'a> {
         {
             if block.quarantined
                 || block.needs_rewrite
-                || self.is_changing(block.min_time, block.max_time, &plan.jobs[..others])
+                || self.is_changing(block.min_time, block.max_time, &block.partition, &plan.jobs[..others])
             {
                 continue;
             }
@@ -296,13 +297,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether a time range may still change, because it overlaps a block that is still within the consistency delay,
-    /// or one of `jobs`.
-    fn is_changing(&self, min_time: Timestamp, max_time: Timestamp, jobs: &[Job]) -> bool {
-        self.fresh.iter().any(|block| block.overlaps(min_time, max_time))
-            || jobs
-                .iter()
-                .any(|job| job.min_time < max_time && min_time < job.max_time)
+    /// Whether a time range of a partition may still change, because it overlaps one of `jobs`, or a block of any
+    /// partition that is still within the consistency delay.
+    fn is_changing(&self, min_time: Timestamp, max_time: Timestamp, partition: &Partition, jobs: &[Job]) -> bool {
+        let overlaps =
+            |job: &Job| job.min_time < max_time && min_time < job.max_time && job.partition.overlaps(partition);
+        self.fresh.iter().any(|block| block.overlaps(min_time, max_time)) || jobs.iter().any(overlaps)
     }
 
     fn obstacle(&self, block: &Candidate, why: Why) -> Obstacle {
@@ -375,7 +375,7 @@ impl<'a> Planner<'a> {
             Ok(Some(job))
         } else if !self.policy.merge && !job.is_rebuild {
             Err(Why::NotDownsampled)
-        } else if self.is_changing(block.min_time, block.max_time, finer) {
+        } else if self.is_changing(block.min_time, block.max_time, &block.partition, finer) {
             Err(Why::Fresh)
         } else if let Some(other) = self.awaited_partner(block, blocks) {
             Err(Why::AwaitsMerge(other.ulid))
@@ -388,9 +388,15 @@ impl<'a> Planner<'a> {
     /// separately would lose samples that only one of them has in a shared window, so they are downsampled separately
     /// only if they can never be merged.
     fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
-        let group = Vec::from_iter(partners(block, blocks).chain([block]));
-        let partner = partners(block, blocks).find(|other| self.may_join(&[block, other]));
-        partner.filter(|_| !self.exceeds_index_limit(&group))
+        let partner = partners(block, blocks).find(|other| self.may_join(&[block, other]))?;
+        // A partner of a wider partition brings the blocks of its other partitions into the merge.
+        let widest = if block.partition.union(&partner.partition) == block.partition {
+            block
+        } else {
+            partner
+        };
+        let group = Vec::from_iter(partners(widest, blocks).chain([widest]));
+        (!self.exceeds_index_limit(&group)).then_some(partner)
     }
 }
 
@@ -401,9 +407,7 @@ fn partners<'b>(block: &'b Candidate, blocks: &'b [&'b Candidate]) -> impl Itera
     } else {
         &[]
     };
-    let is_partner = |other: &&Candidate| {
-        other.ulid != block.ulid && other.is_mergeable() && other.overlaps(block.min_time, block.max_time)
-    };
+    let is_partner = |other: &&Candidate| other.ulid != block.ulid && other.is_mergeable() && other.meets(block);
     blocks.iter().copied().filter(is_partner)
 }
 

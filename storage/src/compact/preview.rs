@@ -55,7 +55,9 @@ pub(super) fn describe(stream: &Stream, job: &Job) -> String {
         Kind::Rewrite => "apply deletions to a block".to_owned(),
     };
     let (from, to, megabytes) = (shown(job.min_time), shown(job.max_time), job.bytes as f64 / 1e6);
-    format!("{action} of {stream} ({from} to {to}, {megabytes:.1} MB)")
+    let partition = (!job.partition.is_all()).then(|| format!("partition {}, ", job.partition));
+    let partition = partition.unwrap_or_default();
+    format!("{action} of {stream} ({partition}{from} to {to}, {megabytes:.1} MB)")
 }
 
 pub(super) fn resolution_name(resolution: i64) -> String {

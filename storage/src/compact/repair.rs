@@ -258,7 +258,7 @@ impl BlockEditor {
         let labels = |meta: &BlockMeta| meta.thanos.as_ref().map(|thanos| thanos.labels.clone());
         let near = live
             .values()
-            .filter(|other| other.meta.resolution() == 0 && other.meta.range().overlaps(block.meta.range()));
+            .filter(|other| other.meta.resolution() == 0 && other.candidate.meets(own));
         let peers = near.filter(|other| {
             are_comparable(block, other)
                 && labels(other.meta) != labels(block.meta)

@@ -288,9 +288,7 @@ impl BlockEditor {
         }
         // A value that was written since an undone deletion must take precedence, also if it is not compacted yet.
         if let Some(request) = self.undone(live, copy, wanted).filter(|_| copy.meta.resolution() == 0) {
-            let near = live
-                .values()
-                .filter(|block| block.meta.range().overlaps(copy.meta.range()));
+            let near = live.values().filter(|block| block.candidate.meets(&copy.candidate));
             all.extend(near.filter(|block| {
                 block.candidate.is_mergeable() && !is_older(block, request) && block.stream(&[]) == copy.stream(&[])
             }));

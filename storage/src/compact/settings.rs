@@ -36,7 +36,7 @@ pub enum Scope {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct CompactorSettings {
-    /// Local directory for the blocks of the current job and the compactor's id.
+    /// Local directory for the blocks of the running jobs and the compactor's id.
     pub work_dir: PathBuf,
     /// The tenant of blocks without a tenant label.
     pub default_tenant: Tenant,
@@ -65,6 +65,8 @@ pub struct CompactorSettings {
     pub block_format: BlockFormat,
     /// Maximum number of series in a shard of a columnar block.
     pub shard_series: usize,
+    /// The most jobs that run at once. Fewer do if the disk or the memory is short.
+    pub jobs_max: usize,
     /// A shorter [`Self::delete_delay`] for a block whose successor has every one of its samples.
     pub redundant_delay: Option<Duration>,
     /// The bytes per day that scrubbing may read; 0 turns it off.
@@ -96,6 +98,7 @@ impl CompactorSettings {
             scope: Scope::All,
             block_format: BlockFormat::Thanos,
             shard_series: SHARD_SERIES,
+            jobs_max: 1,
             redundant_delay: None,
             scrub_bytes: 4 << 30,
             scrub_interval: Duration::from_secs(7 * 86_400),

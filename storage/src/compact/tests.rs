@@ -10,6 +10,7 @@ mod columnar;
 mod healing;
 mod space;
 mod abridged;
+mod partitions;
 
 use super::*;
 use crate::{
@@ -352,6 +353,6 @@ fn compactor_skips_a_job_leased_by_another_compactor_and_a_dry_run_changes_nothi
     assert!(block_on(other.acquire(&name)).unwrap());
     assert_eq!(world.compact().leased, 1);
     assert_eq!(block_on(list_blocks(&*world.bucket)).unwrap(), listing);
-    block_on(other.release(&name));
+    block_on(other.release(&name, None));
     assert_eq!(world.compact().compacted, 1);
 }

@@ -2,8 +2,10 @@
 
 use crate::{
     compaction::history,
+    equivalence::deployment::cut,
     history::History,
     interop::fleet::{Node, TIMEOUT, bucket},
+    long_term::site::{Site, write},
 };
 use anyhow::{Result, ensure};
 use loadtest::harness::api::Api;
@@ -145,4 +147,65 @@ fn thanos_reads_columnar_blocks_through_narthex_refuses_them_itself_and_reads_th
     narthex_compact(&flag, &[])?;
     thanos_tool(&["bucket", "verify", &flag])?;
     check_all(Reader::new(&flag)?)
+}
+
+#[test]
+#[ignore = "needs Thanos: make interop"]
+fn thanos_serves_and_compacts_partitions_and_keeps_every_sample_once() -> Result<()> {
+    const SERIES: usize = 40;
+    let (dir, history) = (tempfile::tempdir()?, data(1));
+    let times = (history.start..history.end()).step_by(HOUR_MS as usize / 4);
+    let samples = Vec::from_iter(times.map(|at| (at, 1.0)));
+    let site = Site::new(dir.path(), "site")?;
+    let flag = site.flag("objstore");
+    for copy in ["a", "b"] {
+        let launch = Node::narthex(None)?;
+        let node = launch
+            .launch
+            .clone()
+            .with(&flag)
+            .with(&format!("--label=replica={copy}"));
+        let node = node.with("--block.partition-series=4").start()?;
+        for day in samples.chunks(96) {
+            (0..SERIES).try_for_each(|number| write(&node, "main", &format!("m{number}"), day))?;
+            cut(&node)?;
+        }
+    }
+    narthex_compact(&flag, &[])?;
+    assert_eq!(site.live_blocks()?.len(), 4 * 3);
+    let check = |resolution: &'static str| {
+        let store = Node::thanos("store")?.start(&[&flag])?;
+        let querier = Node::thanos("query")?.start(&[&store.endpoint(), "--query.replica-label=replica"])?;
+        let mut api = Api::new(&querier.launch.url, &[], TIMEOUT).with("max_source_resolution", resolution);
+        let query = r#"sum_over_time({__name__="mN"}[12d])"#;
+        eventually(|| {
+            (0..SERIES).try_for_each(|number| {
+                let found = api
+                    .instant(&query.replace('N', &number.to_string()), history.end())?
+                    .series;
+                let is_whole = found.len() == 1 && found[0].samples[0].1 == samples.len() as f64;
+                ensure!(is_whole, "m{number} at {resolution}: {found:?}");
+                Ok(())
+            })
+        })
+    };
+    check("0s")?;
+    // One partition is not downsampled yet.
+    let blocks = site.live_blocks()?.into_iter();
+    for (block, _) in blocks.filter(|(_, meta)| {
+        meta["thanos"]["labels"]["replica"] == "2-of-4" && meta["thanos"]["downsample"]["resolution"] != 0
+    }) {
+        std::fs::remove_dir_all(block)?;
+    }
+    check("1h")?;
+    let merge_all = [
+        "--compact.enable-vertical-compaction",
+        "--deduplication.replica-label=replica",
+    ];
+    for flags in [&[][..], &merge_all] {
+        Node::thanos("compact")?.run(&[&[&flag, "--consistency-delay=0s", "--delete-delay=0s"], flags].concat())?;
+        check("0s")?;
+        check("1h")?;
+    }
+    Ok(())
 }

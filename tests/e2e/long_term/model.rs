@@ -1,13 +1,15 @@
 //! Random writes, backfill, deletions, cancellations, compactions, retention changes, repairs, backups and restores.
+//! With odd seeds the blocks are divided into partitions and the ring grows. Compactors are killed at random times.
 //! After each step, every resolution must agree with a map of the samples. `NARTHEX_SEEDS` is a count or `FROM..TO`.
 //! With `NARTHEX_BUCKET=seaweedfs` the buckets are on SeaweedFS.
 
 mod faults;
+mod ring;
 mod storage;
 
-use self::storage::Storage;
+use self::{ring::Ring, storage::Storage};
 use super::site::{Site, get, output_of, post, server_flag, write};
-use crate::{differential::chance::Rng, equivalence::deployment::cut};
+use crate::differential::chance::Rng;
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server, wait::eventually_within};
 use serde_json::Value;
@@ -24,7 +26,7 @@ const DAY: i64 = 24 * HOUR;
 const STEPS: usize = 40;
 const DAYS: i64 = 6;
 const TENANTS: [&str; 2] = ["main", "acme"];
-const METRICS: [&str; 3] = ["a", "b", "counter"];
+const METRICS: [&str; 6] = ["a", "b", "c", "d", "e", "counter"];
 
 /// The length of the time periods whose aggregates are compared with the model.
 const PERIOD: i64 = 12 * HOUR;
@@ -56,6 +58,7 @@ struct World {
     /// Chooses the faults, so that they do not change which other steps a seed has.
     fault_rng: Rng,
     index_rng: Rng,
+    kill_rng: Rng,
     /// The shards of the bucket's index as they were at its last fault.
     old_index: BTreeMap<String, Vec<u8>>,
     /// The block formats that successive runs of the compactor write.
@@ -68,6 +71,7 @@ struct World {
     /// The timestamp of the newest sample that was written in order.
     newest: i64,
     node: Server,
+    ring: Ring,
     site: Site,
     backups: Site,
     storage: Storage,
@@ -81,8 +85,10 @@ impl World {
         let storage = Storage::start(dir.path())?;
         let site = storage.site("site")?;
         let start = (now_ms() / (14 * DAY) - 3) * 14 * DAY + rng.of(&[0, 10]) * DAY;
+        let ring = Ring::new(seed);
         Ok(Self {
             rng,
+            kill_rng: Rng::new(seed + (2 << 32)),
             fault_rng: Rng::new(!seed),
             index_rng: Rng::new(seed + (1 << 32)),
             old_index: BTreeMap::new(),
@@ -91,7 +97,8 @@ impl World {
             model: Model::default(),
             backed_up: None,
             newest: start,
-            node: site.launch()?.start()?,
+            node: ring.launch(&site)?.start()?,
+            ring,
             site,
             backups: storage.site("backups")?,
             storage,
@@ -116,7 +123,7 @@ impl World {
             }
             2 => {
                 self.log.push("cut".to_owned());
-                cut(&self.node)
+                self.cut()
             }
             3 => self.delete(),
             4 => self.cancel(),
@@ -136,7 +143,7 @@ impl World {
     fn append(&mut self) -> Result<()> {
         let span = (self.start + DAYS * DAY - self.newest).min(DAY);
         self.newest += span;
-        (0..4).try_for_each(|_| self.write(self.newest - span, span))
+        (0..8).try_for_each(|_| self.write(self.newest - span, span))
     }
 
     /// Writes random samples in a time span. Each timestamp is written only once, because downsampled data cannot tell
@@ -262,6 +269,14 @@ impl World {
             self.site
                 .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
         };
+        if self.kill_rng.percent(40) {
+            // The next compactor has the same directory, so it takes over the leases.
+            let (mut child, millis) = (start(0)?, self.kill_rng.below(80));
+            self.log.push(format!("first one is killed after {millis} ms"));
+            std::thread::sleep(Duration::from_millis(millis as u64));
+            child.kill()?;
+            child.wait()?;
+        }
         if count == 2 {
             // Concurrent compactors may skip each other's work or find an input block deleted, so a final single run
             // follows.
@@ -368,8 +383,8 @@ impl World {
         self.old_index.clear();
         self.site
             .run("tools restore", &[&self.backups.flag("objstore-backup")])?;
-        (self.node, self.model) = (self.site.launch()?.start()?, model);
-        Ok(())
+        self.model = model;
+        self.found_ring()
     }
 
     /// Runs a query and returns the points of each series, keyed by its label `q` or else its metric name.
@@ -490,7 +505,8 @@ fn run(seed: u64) -> Result<()> {
         outcome = outcome
             .and_then(|()| world.step())
             .and_then(|()| world.check())
-            .and_then(|()| world.maybe_fault());
+            .and_then(|()| world.maybe_fault())
+            .and_then(|()| world.maybe_grow());
     }
     if let Err(error) = outcome {
         let kept = world.dir.keep();

@@ -60,6 +60,10 @@ impl Ownership for LimitBook {
         self.limits(tenant).active_series_max.filter(|max| *max > 0)
     }
 
+    fn replica_labels(&self) -> Vec<String> {
+        self.ring.get().map_or_else(Vec::new, |ring| ring.unhashed_labels())
+    }
+
     fn headroom(&self) -> f64 {
         ALLOWANCE_MAX / self.ring.get().map_or(1.0, |ring| allowance(ring))
     }

@@ -1,7 +1,7 @@
 //! The planner's view of a block.
 
 use crate::{
-    block::BlockFormat,
+    block::{BlockFormat, Partition},
     compact::{deletions::Coverage, revision::is_revision},
 };
 use model::time::Timestamp;
@@ -17,6 +17,7 @@ pub(in crate::compact) struct Candidate {
     pub(in crate::compact) min_time: Timestamp,
     /// End of the block's time range, exclusive.
     pub(in crate::compact) max_time: Timestamp,
+    pub(in crate::compact) partition: Partition,
     pub(in crate::compact) level: u32,
     /// The IDs of the level-1 blocks whose samples this block holds, and the IDs that record later changes to it (see
     /// `revision`). Sorted, distinct and not empty.
@@ -76,6 +77,11 @@ impl Candidate {
 
     pub(super) fn overlaps(&self, min_time: Timestamp, max_time: Timestamp) -> bool {
         self.min_time < max_time && min_time < self.max_time
+    }
+
+    /// Whether both blocks may have samples of the same series in the same time.
+    pub(in crate::compact) fn meets(&self, other: &Self) -> bool {
+        self.overlaps(other.min_time, other.max_time) && self.partition.overlaps(&other.partition)
     }
 
     /// Returns the IDs of the level-1 blocks whose samples this block holds: its sources without the revisions.

@@ -2,7 +2,7 @@
 
 use super::candidate::{Candidate, Section};
 use crate::{
-    block::BlockFormat,
+    block::{BlockFormat, Partition},
     compact::{deletions::Coverage, revision::add_revision},
 };
 use model::time::Timestamp;
@@ -40,6 +40,8 @@ pub(in crate::compact) struct Job {
     pub(in crate::compact) inputs: Vec<Ulid>,
     pub(in crate::compact) min_time: Timestamp,
     pub(in crate::compact) max_time: Timestamp,
+    /// The smallest partition that contains those of the inputs.
+    pub(in crate::compact) partition: Partition,
     /// Total size of the inputs.
     pub(in crate::compact) bytes: u64,
     /// Whether the job updates existing downsampled data.
@@ -57,7 +59,9 @@ pub(in crate::compact) struct Job {
 
 impl Job {
     pub(in crate::compact) fn new(kind: Kind, inputs: &[&Candidate]) -> Self {
+        let partitions = inputs.iter().map(|block| block.partition.clone());
         Self {
+            partition: partitions.reduce(|all, next| all.union(&next)).unwrap_or_default(),
             kind,
             format: inputs.first().map(|block| block.format).unwrap_or_default(),
             inputs: inputs.iter().map(|block| block.ulid).collect(),
@@ -124,6 +128,7 @@ impl Job {
             resolution,
             min_time: self.min_time,
             max_time: self.max_time,
+            partition: self.partition.clone(),
             level,
             sources,
             nominal,

@@ -5,6 +5,7 @@ use super::{
     candidate::Candidate,
     job::{Job, Kind},
     obstacle::Why,
+    partitions::{divide, is_aligned},
     range_start,
 };
 use crate::{
@@ -19,8 +20,11 @@ use ulid::Ulid;
 /// ranges.
 const INPUTS_MAX: usize = 96;
 
-/// Limit on the total index size of a merge's inputs, below the format's maximum of 64 GiB.
+/// Limit on the estimated index size of a merge, below the format's maximum of 64 GiB.
 const INDEX_BYTES_MAX: u64 = 48 << 30;
+
+/// How many uploads are assumed to have each series, when the index of their merge is estimated.
+const COPIES: u64 = 3;
 
 /// Maximum time span of a merge of overlapping blocks that crosses the aligned compaction ranges: twice Prometheus's
 /// longest block. Without a limit, an import that overlaps a year of live data would be merged with it into one block.
@@ -89,20 +93,32 @@ impl<'a> Planner<'a> {
                     .or_default()
                     .push(block);
             }
-            for (start, mut group) in groups.into_iter().filter(|(_, group)| group.len() > 1) {
+            let mut merges = Vec::new();
+            for (start, blocks) in groups {
+                let mut division = divide(blocks, length, |group| self.infeasibility(group).is_none());
+                left.append(&mut division.rest);
+                merges.extend(division.merges.into_iter().map(|group| (start, group)));
+            }
+            for (start, mut group) in merges {
+                if group.len() == 1 {
+                    left.append(&mut group);
+                    continue;
+                }
                 let end = start.saturating_add(length);
                 left.append(&mut self.keep_backfill_apart(&mut group));
                 if group.is_empty() {
                     continue;
                 }
-                if is_smallest {
+                // No shorter range can reduce such a group.
+                if is_smallest || group.iter().is_sorted_by(|a, b| a.partition != b.partition) {
                     group.truncate(INPUTS_MAX);
                 }
+                let job = Job::new(Kind::Merge, &group);
                 let is_due = (is_smallest || self.is_complete(end))
-                    && !self.is_changing(start, end, &plan.jobs)
+                    && !self.is_changing(start, end, &job.partition, &plan.jobs)
                     && self.keeps_origins_apart(&group);
                 match is_due && group.len() <= INPUTS_MAX && self.is_feasible(&group, plan) {
-                    true => jobs.push(Job::new(Kind::Merge, &group)),
+                    true => jobs.push(job),
                     false => left.append(&mut group),
                 }
             }
@@ -168,10 +184,7 @@ impl<'a> Planner<'a> {
         let is_long = |block: &&Candidate| !is_aligned(block, self.longest_range(block.resolution));
         for long in blocks.iter().copied().filter(is_long) {
             let mut group = vec![long];
-            for other in blocks
-                .iter()
-                .filter(|other| other.overlaps(long.min_time, long.max_time))
-            {
+            for other in blocks.iter().filter(|other| other.meets(long)) {
                 if other.ulid != long.ulid && !taken.contains(&other.ulid) && group.len() < INPUTS_MAX {
                     group.push(other);
                     if !self.may_join(&group) || !self.keeps_origins_apart(&group) {
@@ -181,8 +194,8 @@ impl<'a> Planner<'a> {
             }
             let job = Job::new(Kind::Merge, &group);
             let is_due = self.is_final(job.max_time)
-                && !self.is_changing(job.min_time, job.max_time, &plan.jobs)
-                && !self.is_changing(long.min_time, long.max_time, planned);
+                && !self.is_changing(job.min_time, job.max_time, &job.partition, &plan.jobs)
+                && !self.is_changing(long.min_time, long.max_time, &long.partition, planned);
             if group.len() > 1 && !taken.contains(&long.ulid) && is_due && self.is_feasible(&group, plan) {
                 taken.extend(job.inputs.iter().copied());
                 jobs.push(job);
@@ -229,29 +242,32 @@ impl<'a> Planner<'a> {
 
     /// Whether merging `group` would need too large an index. A columnar block has no such limit.
     pub(super) fn exceeds_index_limit(&self, group: &[&Candidate]) -> bool {
-        group.iter().map(|block| u128::from(block.index_bytes)).sum::<u128>() > INDEX_BYTES_MAX.into()
+        let share = |block: &&Candidate| block.index_bytes / if block.level <= 1 { COPIES } else { 1 };
+        let largest = group.iter().map(|block| block.index_bytes).max().unwrap_or(0);
+        group.iter().map(share).fold(0, u64::saturating_add).max(largest) > INDEX_BYTES_MAX
             && group
                 .iter()
                 .any(|block| self.format_until(block.max_time) == BlockFormat::Thanos)
     }
 
+    /// Returns why `group` cannot be merged now, if it cannot.
+    fn infeasibility(&self, group: &[&Candidate]) -> Option<Why> {
+        let bytes = group.iter().map(|block| block.bytes).sum();
+        if self.exceeds_index_limit(group) {
+            Some(Why::IndexSize)
+        } else if bytes > self.policy.bytes_max {
+            Some(Why::DiskSpace(bytes))
+        } else {
+            (!Coverage::allows_merge(group.iter().map(|block| &block.coverage))).then_some(Why::MergeAfterDeletion)
+        }
+    }
+
     /// Whether a merge that is due can run now. If not, adds the reason to the plan's obstacles.
     fn is_feasible(&self, group: &[&Candidate], plan: &mut Plan) -> bool {
-        let bytes = group.iter().map(|block| block.bytes).sum();
-        let why = if self.exceeds_index_limit(group) {
-            Why::IndexSize
-        } else if bytes > self.policy.bytes_max {
-            Why::DiskSpace(bytes)
-        } else if !Coverage::allows_merge(group.iter().map(|block| &block.coverage)) {
-            Why::MergeAfterDeletion
-        } else {
+        let Some(why) = self.infeasibility(group) else {
             return true;
         };
         plan.obstacles.push(self.obstacle(group[0], why));
         false
     }
-}
-
-fn is_aligned(block: &Candidate, length: i64) -> bool {
-    block.max_time <= range_start(block.min_time, length).saturating_add(length)
 }

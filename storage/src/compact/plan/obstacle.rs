@@ -67,7 +67,7 @@ impl fmt::Display for Obstacle {
                 "is not converted: that needs {} bytes of free disk space",
                 bytes.saturating_mul(5).div_ceil(2)
             ),
-            Why::IndexSize => f.write_str("is not merged with its neighbours: their indexes exceed 48 GiB"),
+            Why::IndexSize => f.write_str("is not merged with its neighbours: the index would exceed 48 GiB"),
             Why::AwaitsMerge(other) => write!(
                 f,
                 "is not downsampled until it is merged with {}, which it overlaps",

@@ -1,3 +1,5 @@
+mod partitions;
+
 use super::*;
 use proptest::prelude::*;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Test fixture: an in-memory bucket, compactors for it, and a store gateway to check query results.
 
 use crate::{
-    block::{BlockMeta, BlockWriter},
+    block::{BlockMeta, BlockWriter, Partition},
     bucket::{DeletionRequest, block_object, list_blocks, read_meta, upload_block, write_deletion},
     chunk::encode_samples,
     compact::{Compactor, CompactorSettings, Report},
@@ -55,6 +55,8 @@ pub(super) struct World {
     pub(super) clock: Arc<TestClock>,
     rng: Arc<Sequence>,
     pub(super) settings: CompactorSettings,
+    /// The partition that uploads claim.
+    pub(super) partition: Partition,
 }
 
 impl World {
@@ -68,6 +70,7 @@ impl World {
             clock: TestClock::with(20 * DAY, Sleep::Forever),
             rng: Arc::new(Sequence(AtomicU64::new(1))),
             settings,
+            partition: Partition::default(),
         }
     }
 
@@ -78,6 +81,7 @@ impl World {
             clock: TestClock::with(model::env::Clock::now(&*self.clock), Sleep::Forever),
             rng: Arc::clone(&self.rng),
             settings: self.settings.clone(),
+            partition: self.partition.clone(),
         }
     }
 
@@ -106,7 +110,9 @@ impl World {
         }
         let ulid = Ulid::from_parts(1, self.rng.next_u64().into());
         let source = external.split(' ').next().unwrap();
-        let meta = BlockMeta::new(ulid, hour * HOUR, (hour + 2) * HOUR).with_thanos(pairs(external).collect(), source);
+        let mut meta =
+            BlockMeta::new(ulid, hour * HOUR, (hour + 2) * HOUR).with_thanos(pairs(external).collect(), source);
+        self.partition.store(&mut meta);
         let series: BTreeSet<Labels> = series.iter().map(|text| Labels::new(pairs(text)).unwrap()).collect();
         let symbols: BTreeSet<&str> = series.iter().flat_map(Labels::iter).flat_map(|(n, v)| [n, v]).collect();
         let mut samples = SampleBuffer::default();

@@ -56,7 +56,7 @@ impl World {
             }
         }
         self.log.push("restart".to_owned());
-        (self.old_index, self.node) = (shards, self.site.launch()?.start()?);
+        (self.old_index, self.node) = (shards, self.node.launch().start()?);
         self.check()
     }
 
@@ -150,7 +150,7 @@ impl World {
             .filter_map(|path| path.strip_prefix("narthex-backup/manifests/")?.strip_suffix(".json"));
         self.site = self.storage.site(&format!("site{}", self.log.len()))?;
         self.old_index.clear();
-        self.node = self.site.launch()?.start()?;
+        self.found_ring()?;
         write(&self.node, "other", "up", &[(now_ms(), 1.0)])?;
         let flags = [&*self.backups.flag("objstore-backup"), &server_flag(&self.node)];
         let pruned = self.site.run("tools backup --keep=1", &flags);

@@ -91,6 +91,12 @@ impl Membership {
         self.known_grouping().map(current).unwrap_or_default()
     }
 
+    /// Returns the replica labels that the ring does not hash, or would not if it grouped series.
+    pub(crate) fn unhashed_labels(&self) -> Vec<String> {
+        let grouping = self.known_grouping();
+        grouping.unwrap_or_else(|| self.own_grouping(0)).replica_labels
+    }
+
     /// Returns how many series of `tenant` are assumed to share a hash, which makes its placement less even.
     pub(crate) fn group_size(&self, tenant: &Tenant) -> u32 {
         match self
@@ -108,6 +114,16 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use model::label::Labels;
+    use receiver::ring::series_hash::series_hash;
+    use storage::block::Partition;
+
+    #[test]
+    fn partitions_hash_a_series_as_the_ring_does() {
+        let labels = Labels::new([("__name__", "m"), ("le", "1"), ("pod", "é")]).unwrap();
+        let hash = Partition::all("a", vec!["le".to_owned()]).hash_series(labels.iter(), &mut vec![1]);
+        assert_eq!(hash, series_hash("a", &labels.without(|name| name == "le")));
+    }
 
     #[test]
     fn change_takes_four_hours_and_begins_after_all_members_have_heard_of_it() {

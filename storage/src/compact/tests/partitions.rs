@@ -1,0 +1,118 @@
+//! Blocks that are divided into partitions.
+
+use super::{
+    bucket::{Fault, faulty_bucket},
+    *,
+};
+use crate::block::{BlockMeta, Partition};
+use futures::future::join_all;
+
+/// Three members' copies of two windows in eight partitions, each with the one series `m=INDEX`.
+fn divided_world() -> World {
+    let mut world = World::new();
+    for (index, hour, node) in (0..48).map(|number| (number % 8, number / 8 % 2 * 2, number / 16)) {
+        world.partition = Partition::all("t", vec!["le".to_owned()]).with_prefix(3, index as u32);
+        let (external, minutes) = (
+            format!("receive tenant_id=t replica={node}"),
+            (0..9).filter(|at| *at != node),
+        );
+        world.upload(hour, &external, &[&format!("m={index}")], minutes, |minute| {
+            minute as f64
+        });
+    }
+    world.partition = Partition::default();
+    world
+}
+
+fn raw_blocks(world: &World) -> Vec<BlockMeta> {
+    Vec::from_iter(world.blocks().into_iter().filter(|meta| meta.resolution() == 0))
+}
+
+#[test]
+fn compactors_share_the_partitions_and_repeat_no_job() {
+    for jobs_max in [1, 3] {
+        let mut world = divided_world();
+        world.settings.jobs_max = jobs_max;
+        let before = world.query("t");
+        let compactor = || world.compactor(faulty_bucket(&world.bucket, Fault::Error, usize::MAX), &MemoryFs::new());
+        let mut compactors = [compactor(), compactor()];
+        let passes = compactors.iter_mut().map(|compactor| compactor.run_once(&|_| {}));
+        let mut reports = Vec::from_iter(block_on(join_all(passes)).into_iter().map(Result::unwrap));
+        assert!(
+            reports
+                .iter()
+                .all(|report| report.compacted >= 2 && report.is_success()),
+            "{reports:?}"
+        );
+        reports.push(world.compact());
+        let total = |of: fn(&Report) -> usize| reports.iter().map(of).sum::<usize>();
+        assert_eq!(
+            (total(|report| report.compacted), total(|report| report.downsampled)),
+            (8, 16)
+        );
+        assert_eq!((world.query("t"), world.blocks().len()), (before, 24));
+        let copy_label = |meta: &BlockMeta| meta.thanos.as_ref().unwrap().labels["replica"].clone();
+        assert!(
+            world
+                .blocks()
+                .iter()
+                .all(|meta| copy_label(meta) == Partition::of(meta).to_string())
+        );
+    }
+}
+
+#[test]
+fn deletion_rewrites_only_the_partition_that_has_the_series() {
+    let world = divided_world();
+    world.compact();
+    let (before, mut expected) = (world.blocks(), world.query("t"));
+    world.delete("5", TimeRange::new(0, HOUR - 1));
+    expected.get_mut(r#"{m="5"}"#).unwrap().retain(|(at, _)| *at >= HOUR);
+    world.compact();
+    let mut new = world.blocks();
+    new.retain(|meta| before.iter().all(|old| old.ulid != meta.ulid));
+    assert_eq!(
+        Vec::from_iter(new.iter().map(|meta| Partition::of(meta).to_string())),
+        ["6-of-8"; 3]
+    );
+    assert_eq!(world.query("t"), expected);
+}
+
+#[test]
+fn undivided_late_block_is_merged_with_all_partitions_before_downsampling() {
+    let world = divided_world();
+    world.compact();
+    world.upload(0, "receive tenant_id=t replica=9", &["m=1", "m=6"], 8..12, |minute| {
+        minute as f64
+    });
+    let before = world.query("t");
+    world.compact();
+    assert_eq!((world.query("t"), world.sizes()[0]), (before, (0, 8 * 18 + 6)));
+    assert_eq!(world.blocks().len(), 3);
+    assert!(world.blocks().iter().all(|meta| Partition::of(meta).is_all()));
+}
+
+#[test]
+fn partitions_are_united_if_ha_replicas_may_be_in_different_ones() {
+    for (label, blocks) in [("le", 8), ("scraper", 1)] {
+        let mut world = divided_world();
+        world.settings.deduplication = Some(Deduplication {
+            labels: vec![label.to_owned()],
+            merge: |mut replicas| replicas.remove(0),
+        });
+        world.compact();
+        assert_eq!(raw_blocks(&world).len(), blocks, "{label}");
+    }
+}
+
+#[test]
+fn relabelled_block_loses_its_partition() {
+    let world = divided_world();
+    world.compact();
+    let rewrite = Rewrite {
+        relabel: Some(Arc::new(|_| model::label::Labels::new([("m", "0")]).ok())),
+        ..Rewrite::default()
+    };
+    let outcome = block_on(editor(&world).rewrite(raw_blocks(&world)[3].ulid, &rewrite)).unwrap();
+    assert!(matches!(outcome, Outcome::Written(meta) if Partition::of(&meta).is_all()));
+}
