@@ -24,7 +24,7 @@ NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
 .PHONY: help check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
-.PHONY: peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring repair sim outages alerts rules-differential planted
+.PHONY: peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20

@@ -6,7 +6,12 @@ mod gate;
 mod join;
 mod tenants;
 
-use crate::{commit::commit, ingester::Ingester, settings::IngestSettings, state::Core};
+use crate::{
+    commit::{commit, lookup::Lookup},
+    ingester::Ingester,
+    settings::IngestSettings,
+    state::Core,
+};
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env, Fs as _, Rng, Spawn},
@@ -270,4 +275,38 @@ fn commit_cost_per_sample_in_order_and_shuffled() {
         let (ns, bytes) = measure(core, &refs, &order, 4 + steps..8 + steps);
         eprintln!("{count} series shuffled: {ns:.1} ns, {bytes:.2} WAL bytes per sample");
     }
+}
+
+#[test]
+#[ignore = "measures time; make speed"]
+fn share_of_a_commit_by_labels_that_holds_the_lock() {
+    let (count, dir) = (1_000_000, tempfile::tempdir().expect("a folder"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let ingester = runtime.expect("a runtime").block_on(open(dir.path()));
+    let (core, numbers) = (ingester.core(), Vec::from_iter(0..count));
+    let batches = |step: u64| {
+        let batch = move |part: &[usize]| {
+            let (at, mut batch) = (BEGIN + step as i64 * 15_000, WriteBatch::default());
+            for &number in part {
+                let value = value(number, step);
+                batch.floats.push(FloatSample { at, value, start: 0 });
+                batch.finish_series(SeriesId::New(labels(number)));
+            }
+            batch
+        };
+        Vec::from_iter(numbers.chunks(BATCH).map(batch))
+    };
+    for (step, series) in [(0, "new"), (1, "known")] {
+        let (batches, begin) = (batches(step), thread_cpu());
+        for batch in &batches {
+            commit(core, Default::default(), batch, batch.floats[0].at);
+            core.wal().expect("it is ready").discard();
+        }
+        let whole = (thread_cpu() - begin).as_nanos() as usize / count;
+        eprintln!("commit of a {series} series by labels: {whole} ns");
+    }
+    let (batches, begin) = (batches(2), thread_cpu());
+    assert!(batches.iter().all(|batch| Lookup::of(&core.head, batch).is_some()));
+    let outside = (thread_cpu() - begin).as_nanos() as usize / count;
+    eprintln!("lookup of a known series, outside the lock: {outside} ns");
 }

@@ -7,7 +7,7 @@
 mod order;
 mod floats;
 mod others;
-mod lookup;
+pub(crate) mod lookup;
 mod series;
 mod admission;
 pub(crate) mod out_of_order;

@@ -11,7 +11,7 @@ use crate::{
         stats::{self, HeadStats},
     },
     series_admission::SeriesAdmission,
-    settings::{IngestSettings, SyncPolicy, TenantLabels, TenantWindow, ThanosRole},
+    settings::{IngestSettings, PartitionBits, SyncPolicy, TenantLabels, TenantWindow, ThanosRole},
     state::{
         Core, ReplayState,
         deletions::DeletionLog,
@@ -118,6 +118,8 @@ pub struct IngesterParts {
     pub prepare_starts: Option<Box<Prepare>>,
     /// Whether to add a sample of zero at each start timestamp that is newer than the newest sample of its series.
     pub adds_zeros: bool,
+    /// Returns the most bits that a partition has among the bucket's blocks of a tenant that end after a time.
+    pub partition_bits: Option<Box<PartitionBits>>,
 }
 
 /// Accepts samples, keeps the newest in memory, and cuts them into blocks.
@@ -196,6 +198,7 @@ impl Ingester {
             is_replica: parts.is_replica,
             are_uploads_paused: false.into(),
             upload_check: OnceLock::new(),
+            partition_bits: parts.partition_bits,
             thanos: parts.thanos,
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(parts.tenant_labels),

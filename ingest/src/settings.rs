@@ -1,6 +1,6 @@
 //! The ingester's settings, with their defaults and trade-offs.
 
-use model::{label::Labels, matcher::Matcher, tenant::Tenant};
+use model::{label::Labels, matcher::Matcher, tenant::Tenant, time::Timestamp};
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 /// The Thanos component that an ingester replaces. The ingester's blocks get the external labels that the component
@@ -124,6 +124,9 @@ pub trait Ownership: Send + Sync {
         Vec::new()
     }
 }
+
+/// Looks up how finely the bucket's blocks of a tenant are divided from a time on.
+pub(crate) type PartitionBits = dyn Fn(&Tenant, Timestamp) -> u32 + Send + Sync;
 
 /// The default of [`SeriesLimits::with_partition_series`].
 const PARTITION_SERIES: u64 = 100_000;

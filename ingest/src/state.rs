@@ -99,6 +99,7 @@ pub(crate) struct Core {
     pub(crate) conflicts: Mutex<BTreeMap<Tenant, RoaringBitmap>>,
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,
+    pub(crate) partition_bits: Option<Box<crate::settings::PartitionBits>>,
     /// The Thanos component that this ingester replaces, if any.
     pub(crate) thanos: Option<crate::settings::ThanosRole>,
     pub(crate) deletions: deletions::DeletionLog,

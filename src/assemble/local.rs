@@ -141,7 +141,7 @@ fn ingester_parts(
     role: Role,
     settings: &ServerSettings,
     default: &Tenant,
-    gateway: &Gateway,
+    gateway: &Arc<Gateway>,
     env: &Env,
 ) -> anyhow::Result<IngesterParts> {
     let mut parts = IngesterParts::default();
@@ -166,6 +166,13 @@ fn ingester_parts(
         let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
         parts.prepare_starts = Some(Box::new(move || data_format::raise(&*fs, &dir)));
     }
+    let bucket = Arc::downgrade(gateway);
+    let bits = move |tenant: &Tenant, since| {
+        bucket
+            .upgrade()
+            .map_or(0, |bucket| bucket.partition_bits(tenant, since))
+    };
+    parts.partition_bits = Some(Box::new(bits));
     parts.adds_zeros = translate::adds_zeros(settings);
     Ok(parts)
 }

@@ -23,7 +23,7 @@ pub(super) struct Missing<'a> {
 
 /// The series that a batch gives by labels. Another commit may since have created those that were missing.
 #[derive(Default)]
-pub(super) struct Lookup<'a> {
+pub(crate) struct Lookup<'a> {
     /// The series that were in the index, each with its slot and number.
     pub(super) found: Vec<(Missing<'a>, u32, u64)>,
     pub(super) missing: Vec<Missing<'a>>,
@@ -33,7 +33,7 @@ pub(super) struct Lookup<'a> {
 
 impl<'a> Lookup<'a> {
     /// Returns `None` if the batch gives no series by labels.
-    pub(super) fn of(head: &Head, batch: &'a WriteBatch) -> Option<Self> {
+    pub(crate) fn of(head: &Head, batch: &'a WriteBatch) -> Option<Self> {
         let labelled = batch
             .series
             .iter()

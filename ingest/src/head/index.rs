@@ -8,7 +8,7 @@ use super::{
     postings::{NewSeries, PostingCounts, Postings},
     symbols::Symbols,
 };
-use crate::codec::{Cursor, put_uvarint};
+use crate::codec::put_uvarint;
 use hashbrown::HashMap;
 use model::{
     cpu::prefetch::prefetch,
@@ -426,7 +426,7 @@ impl Index {
             .map(|pair| self.text(pair.1))
     }
 
-    /// Appends the output of [`Self::pairs`] to `out`, several times faster than collecting it.
+    /// Appends the output of [`Self::pairs`] to `out`.
     pub(crate) fn append_pairs(&self, slot: u32, out: &mut Vec<(u32, u32)>) {
         if let Some(record) = self.records.get(slot as usize) {
             record.append_pairs(out);
@@ -473,31 +473,36 @@ fn spans(labels: &Labels) -> impl Iterator<Item = (Range<usize>, Range<usize>)> 
     })
 }
 
+/// Removes a LEB128 number from the start of `bytes`. Names and frequent values are old symbols, so most are short.
+#[inline(always)]
+fn take_symbol(bytes: &mut &[u8]) -> Option<u32> {
+    let low = |byte: u8| u32::from(byte & 0x7f);
+    let (symbol, len) = match **bytes {
+        [] => return None,
+        [a @ ..0x80, ..] => (low(a), 1),
+        [a, b @ ..0x80, ..] => (low(a) | low(b) << 7, 2),
+        _ => {
+            let len = bytes.iter().position(|byte| *byte < 0x80)? + 1;
+            (
+                bytes[..len].iter().rfold(0, |symbol, byte| symbol << 7 | low(*byte)),
+                len,
+            )
+        }
+    };
+    *bytes = &bytes[len..];
+    Some(symbol)
+}
+
 impl Record {
     /// Returns the name and value symbols of each label.
     fn pairs(&self) -> impl Iterator<Item = (u32, u32)> {
-        let mut cursor = Cursor::new(&self.labels);
-        std::iter::from_fn(move || {
-            let name = cursor.uvarint().ok()?;
-            let value = cursor.uvarint().ok()?;
-            Some((name as u32, value as u32))
-        })
+        let mut rest = &*self.labels;
+        std::iter::from_fn(move || Some((take_symbol(&mut rest)?, take_symbol(&mut rest)?)))
     }
 
     fn append_pairs(&self, out: &mut Vec<(u32, u32)>) {
-        let (mut number, mut shift, mut name) = (0u32, 0, None);
-        for &byte in &self.labels {
-            number |= u32::from(byte & 0x7f) << shift;
-            if byte >= 0x80 {
-                shift += 7;
-                continue;
-            }
-            match name.take() {
-                None => name = Some(number),
-                Some(name) => out.push((name, number)),
-            }
-            (number, shift) = (0, 0);
-        }
+        out.reserve(self.labels.len() / 2);
+        out.extend(self.pairs());
     }
 }
 
@@ -509,6 +514,16 @@ mod tests {
         let pod = format!("pod-{}", index / 10);
         let path = format!("/{index}");
         Labels::new([("__name__", "requests_total"), ("pod", &pod), ("path", &path)]).unwrap()
+    }
+
+    #[test]
+    fn symbols_of_every_length_are_decoded() {
+        let (symbols, mut bytes) = ([0, 127, 128, 16_383, 16_384, 1 << 21, u32::MAX], Vec::new());
+        symbols
+            .iter()
+            .for_each(|symbol| put_uvarint(&mut bytes, u64::from(*symbol)));
+        let mut rest = &bytes[..];
+        assert!(std::iter::from_fn(|| take_symbol(&mut rest)).eq(symbols));
     }
 
     #[test]

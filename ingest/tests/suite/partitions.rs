@@ -4,7 +4,7 @@ use crate::{
     cut::{block_content, bucket_blocks},
     support::*,
 };
-use ingest::SeriesLimits;
+use ingest::{Ingester, IngesterParts, SeriesLimits};
 use model::{env::memory::MemoryFs, push::WriteBatch};
 use std::collections::BTreeSet;
 use storage::block::Partition;
@@ -39,7 +39,8 @@ async fn each_series_is_cut_into_the_block_of_its_partition() {
             );
         }
         let placed = (0..count).map(series).map(|labels| {
-            let hash = all.hash_series(labels.iter(), &mut Vec::new());
+            let texts = Vec::from_iter(labels.iter().flat_map(|(name, value)| [name, value]));
+            let hash = all.hasher()(&[(0, 1), (2, 3), (4, 5)], &|symbol| texts[symbol as usize]);
             (
                 labels.to_string(),
                 all.with_prefix(bits, (hash >> 32 >> (32 - bits)) as u32),
@@ -102,5 +103,20 @@ async fn series_that_concurrent_requests_create_is_not_refused_at_the_limit() {
                 });
             }
         });
+    }
+}
+
+#[tokio::test]
+async fn nearly_empty_head_is_divided_almost_as_finely_as_the_recent_blocks() {
+    for (undivided_max, blocks) in [(None, 4), (Some(0), 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut world, mut parts) = (World::on_disk(dir.path()), IngesterParts::default());
+        world.settings.series_limits = SeriesLimits::default().with_partition_series(undivided_max);
+        parts.partition_bits = Some(Box::new(|_, _| 3));
+        let ingester = Ingester::with_parts(world.env, world.settings, parts, world.bucket, &mut Default::default());
+        let ingester = ingester.unwrap();
+        wait_until("the ingester is ready", || ingester.is_ready()).await;
+        push(&ingester, &scrape(40, NOW)).await;
+        assert_eq!(ingester.cut_now().await.unwrap().len(), blocks);
     }
 }

@@ -3,7 +3,7 @@
 use crate::members::{Product, TIMEOUT, metric};
 use anyhow::{Context as _, Result, ensure};
 use loadtest::{
-    driver::write::{Plan, write},
+    driver::write::{Plan, one_window_start, write},
     harness::{
         clock::now_ms,
         meter::cpu_time,
@@ -22,10 +22,11 @@ use std::{
 };
 
 const SERIES: usize = 1_000_000;
+const STEP_MS: i64 = 15_000;
 const DAY_MS: i64 = 86_400_000;
 const COMPACTORS: usize = 4;
 
-pub(crate) const MEMBER_FIGURES: [&str; 8] = [
+pub(crate) const MEMBER_FIGURES: [&str; 11] = [
     "Replay: seconds on one core",
     "Replay: seconds on two cores",
     "Replay: speed-up",
@@ -33,7 +34,10 @@ pub(crate) const MEMBER_FIGURES: [&str; 8] = [
     "Cut: seconds on one core",
     "Cut: seconds on two cores",
     "Cut: speed-up",
-    "Cut: CPU seconds on two cores",
+    "With upload: seconds on one core",
+    "With upload: seconds on two cores",
+    "With upload: speed-up",
+    "With upload: CPU seconds on two",
 ];
 
 pub(crate) const COMPACTOR_FIGURES: [&str; 7] = [
@@ -46,10 +50,9 @@ pub(crate) const COMPACTOR_FIGURES: [&str; 7] = [
     "Busiest of four: % of the inputs",
 ];
 
-/// Sends the scrapes of all series. With `start` four days ago, their blocks are due for downsampling.
 fn fill(server: &Server, scrapes: u64, start: i64) -> Result<()> {
     let mut plan = Plan::new(server.launch().write_url(), now_ms());
-    (plan.scrapes, plan.start, plan.retries) = (scrapes, start, 100);
+    (plan.scrapes, plan.start, plan.step, plan.retries) = (scrapes, start, STEP_MS, 100);
     let fleet = Fleet::new(Shape::plain(SERIES, plan.step))?;
     let outcome = write(&plan, &fleet, &(), &AtomicBool::new(false), &|_| ())?;
     ensure!(outcome.refused + outcome.unknown == 0, "{:?}", outcome.errors);
@@ -94,12 +97,12 @@ pub(crate) fn member(product: &Product, dir: &Path) -> Result<impl Fn() -> Resul
         .with("--compact.enable=false");
     launch.binary = product.binary()?;
     let (server, saved) = (launch.start()?, dir.join("saved"));
-    fill(&server, 60, (now_ms() / DAY_MS - 4) * DAY_MS)?;
+    fill(&server, 60, one_window_start(now_ms(), 60, STEP_MS))?;
     ensure!(metric(&server, &["narthex_ingest_blocks_cut_total".to_owned()])? == 0.0);
     server.kill()?;
     fs::rename(&launch.data, &saved)?;
     Ok(move || {
-        let (mut replays, mut cuts) = ([(0.0, 0.0); 2], [(0.0, 0.0); 2]);
+        let [mut replays, mut blocks, mut cuts] = [[(0.0, 0.0); 2]; 3];
         for cores in [1, 2] {
             copy(&saved, &launch.data)?;
             let server = pinned(&launch, cores).start()?;
@@ -107,13 +110,14 @@ pub(crate) fn member(product: &Product, dir: &Path) -> Result<impl Fn() -> Resul
             let replay = metric(&server, &["narthex_ingest_replay_seconds".to_owned()])?;
             let began = Instant::now();
             cut(&server)?;
+            let elapsed = began.elapsed().as_secs_f64();
+            // Each block counts the time until all are written.
+            let of_blocks = |suffix| metric(&server, &[format!("narthex_ingest_cut_seconds_{suffix}")]);
+            blocks[cores - 1].0 = of_blocks("sum")? / of_blocks("count")?;
             replays[cores - 1] = (replay, cpu.as_secs_f64());
-            cuts[cores - 1] = (
-                began.elapsed().as_secs_f64(),
-                (cpu_time(server.pid())? - cpu).as_secs_f64(),
-            );
+            cuts[cores - 1] = (elapsed, (cpu_time(server.pid())? - cpu).as_secs_f64());
         }
-        Ok([speed_up(replays), speed_up(cuts)].concat())
+        Ok([&speed_up(replays)[..], &speed_up(blocks)[..3], &speed_up(cuts)].concat())
     })
 }
 
@@ -141,6 +145,7 @@ fn compact(launches: &[Launch]) -> Result<Vec<(f64, f64)>> {
 /// Has a ring upload one window, and returns a round that compacts and downsamples copies of its bucket.
 pub(crate) fn compactors(product: &Product, dir: &Path, size: usize) -> Result<impl Fn() -> Result<Vec<f64>> + use<>> {
     let ring = product.start_with_memory(dir, size, 24_576 / size)?;
+    // Blocks of this age are due for downsampling.
     fill(&ring[0], 8, (now_ms() / DAY_MS - 4) * DAY_MS)?;
     ring.iter().try_for_each(cut)?;
     drop(ring);

@@ -185,7 +185,7 @@ pub(super) const ROWS: &[Row] = &[
     Row("compact", "debug.halt-on-error? debug.accept-malformed-index? compact.skip-block-with-out-of-order-chunks?", Unnecessary("a damaged block is quarantined and kept, and the compactor goes on")),
     Row("compact", "debug.max-compaction-level", Refuse(&["4"], "exclude blocks with `tools bucket mark --marker no-compact`")),
     Row("compact ls replicate", "min-time max-time", Refuse(UNBOUNDED_TIME, "select blocks by their labels or ids instead")),
-    Row("compact", "compact.block-max-index-size", Warn(&["64GB"], "blocks are merged while their indexes total at most 48 GiB")),
+    Row("compact", "compact.block-max-index-size", Warn(&["64GB"], "blocks are merged while their index stays below 48 GiB")),
     Row("compact", "compact.concurrency compact.blocks-fetch-concurrency compact.cleanup-interval compact.progress-interval \
         block-viewer.global.sync-block-interval block-viewer.global.sync-block-timeout", TUNING),
 

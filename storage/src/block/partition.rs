@@ -11,6 +11,12 @@ use xxhash_rust::xxh64::xxh64;
 /// The key in the `thanos` section of `meta.json`. Thanos and earlier releases drop it when they merge blocks.
 const KEY: &str = "narthex_partition";
 
+/// Follows the tenant, each name and each value in the hashed input.
+const SEPARATOR: u8 = 0xff;
+
+/// The symbol numbers of a name and a value.
+type Label = (u32, u32);
+
 /// The series whose hashes begin with the same bits. The default has all series.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Partition {
@@ -37,20 +43,28 @@ impl Partition {
         }
     }
 
-    /// Hashes a series as a ring does to place it. `input` is a reusable buffer.
-    #[inline]
-    pub fn hash_series<'a>(&self, labels: impl Iterator<Item = (&'a str, &'a str)>, input: &mut Vec<u8>) -> u64 {
-        input.clear();
-        let mut push = |text: &str| {
-            input.extend_from_slice(text.as_bytes());
-            input.push(0xff);
-        };
-        push(&self.tenant);
-        for (name, value) in labels.filter(|(name, _)| !self.omits(name)) {
-            push(name);
-            push(value);
+    /// Returns a function that hashes series as a ring does to place them. It takes the labels of a series as symbol
+    /// numbers, and the text of each number, which must not change.
+    pub fn hasher(&self) -> impl for<'a> FnMut(&[Label], &dyn Fn(u32) -> &'a str) -> u64 {
+        let start = [self.tenant.as_bytes(), &[SEPARATOR]].concat();
+        // The labels of the previous series, most of which the next one shares, each with its part of the input.
+        let (mut known, mut input) = (Vec::<(Option<Label>, Vec<u8>)>::new(), Vec::new());
+        move |pairs, text| {
+            known.resize_with(known.len().max(pairs.len()), Default::default);
+            input.clone_from(&start);
+            for (pair, (previous, bytes)) in pairs.iter().zip(&mut known) {
+                if previous.replace(*pair) != Some(*pair) {
+                    bytes.clear();
+                    let label = [text(pair.0), text(pair.1)];
+                    for part in &label[..if self.omits(label[0]) { 0 } else { 2 }] {
+                        bytes.extend_from_slice(part.as_bytes());
+                        bytes.push(SEPARATOR);
+                    }
+                }
+                input.extend_from_slice(bytes);
+            }
+            xxh64(&input, 0)
         }
-        xxh64(input, 0)
     }
 
     /// Returns the partition of the same hash whose leading `bits` equal `index`.
@@ -80,6 +94,10 @@ impl Partition {
             let thanos = meta.thanos.get_or_insert_default();
             thanos.unknown.insert(KEY.to_owned(), serde_json::json!(self));
         }
+    }
+
+    pub(crate) fn bits(&self) -> u32 {
+        self.bits
     }
 
     pub(crate) fn is_all(&self) -> bool {

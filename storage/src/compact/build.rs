@@ -285,15 +285,7 @@ impl Attempt<'_> {
                     }
                     parts.push(part);
                 }
-                // Look for series of one input block that differ only in a replica label but are not HA replicas of
-                // each other.
-                let is_distinct = |(index, a): (usize, &Part)| {
-                    let mut others = parts[..index]
-                        .iter()
-                        .filter(|b| a.input == b.input && a.replica != b.replica);
-                    others.any(|b| are_distinct_series(&a.chunks, &b.chunks))
-                };
-                if self.deduplication.is_some() && parts.iter().enumerate().any(is_distinct) {
+                if self.deduplication.is_some() && self.has_distinct_series(&parts) {
                     learned.distinct_metrics.insert(labels.metric_name().to_owned());
                 }
                 if !learned.distinct_metrics.is_empty() {
@@ -319,6 +311,25 @@ impl Attempt<'_> {
                 added.map_err(|error| self.blame(&labels, &parts, error.into()))?;
             }
         }
+    }
+
+    /// Whether two of `parts` differ only in a replica label of their series, but are not HA replicas of each other.
+    fn has_distinct_series(&self, parts: &[Part]) -> bool {
+        // Receivers can put such series into different blocks. An earlier merge has removed the label.
+        let is_split = |a: &Part, b: &Part| {
+            let names = self.replica_labels().iter().zip(a.replica.iter().zip(&b.replica));
+            let mut differing = names.filter(|(_, (one, other))| one != other);
+            differing.all(|(name, _)| !self.history.external.contains(name))
+                && [a, b]
+                    .iter()
+                    .all(|part| part.base.is_none() || part.replica.iter().any(|value| !value.is_empty()))
+                && !parts.iter().any(|own| own.input == a.input && own.replica == b.replica)
+        };
+        parts.iter().enumerate().any(|(index, a)| {
+            let others = parts[..index].iter().filter(|b| a.replica != b.replica);
+            let mut compared = others.filter(|b| a.input == b.input || is_split(a, b));
+            compared.any(|b| are_distinct_series(&a.chunks, &b.chunks))
+        })
     }
 
     fn carry_extras(&self, writer: &mut BlockWriter) -> Result<(), CompactError> {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     block::{
-        BlockMeta, INDEX_FILE, Partition,
+        BlockMeta, INDEX_FILE,
         extras::{EXEMPLARS_FILE, listed_size},
         is_samples_file,
     },
@@ -417,13 +417,9 @@ impl Catalog {
         if Provenance::lacks_revision(meta) {
             add_revision(&mut sources, meta.resolution(), true, &[]);
         }
-        // HA replicas can be merged within a partition only if it has all replicas of its series.
-        let partition = Partition::of(meta);
-        let has_replicas =
-            !settings.deduplicates_series_labels || settings.replica_labels().iter().all(|name| partition.omits(name));
         Candidate {
             ulid: meta.ulid,
-            partition: if has_replicas { partition } else { Partition::default() },
+            partition: settings.usable_partition(meta),
             resolution: meta.resolution(),
             min_time: meta.min_time,
             max_time: meta.max_time,

@@ -322,12 +322,14 @@ impl JobRun<'_> {
         let is_other = |block: &&LiveBlock<'_>| {
             block.meta.resolution() == 0
                 && !self.job.inputs.contains(&block.meta.ulid)
-                && block.candidate.partition.overlaps(&self.job.partition)
                 && block.stream(labels) == stream
         };
         let others = Vec::from_iter(self.live.values().filter(is_other).map(|block| block.meta));
         learn_bases(meta, &others);
-        Edges::of(meta, &others)
+        let adjacent = others
+            .into_iter()
+            .filter(|other| Partition::of(other).overlaps(&self.job.partition));
+        Edges::of(meta, &Vec::from_iter(adjacent))
     }
 
     /// Lists each block again, and fails if one is gone, marked for deletion or incomplete.
@@ -447,7 +449,7 @@ impl JobRun<'_> {
             Some(_) => Partition::default(),
             None => result.partition,
         };
-        let mut meta = stream.with_partition(&partition, inputs[0].meta).label(meta);
+        let mut meta = stream.label(meta);
         partition.store(&mut meta);
         if !replica_labels.is_empty() && !self.settings.deduplicates_series_labels {
             keep_series_labels(&mut meta, replica_labels);

@@ -19,7 +19,7 @@ use super::{
     sharing,
 };
 use crate::{
-    block::BlockWriteError,
+    block::{BlockFormat, BlockWriteError},
     bucket::{
         BucketError, DELETION_MARK_FILE, ObjectStore, RESTORED_MARK_FILE, block_object, list_block, mark_for_deletion,
         object, prune_removals, record_removal,
@@ -30,12 +30,16 @@ use model::env::Env;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
+    sync::Once,
 };
 use ulid::Ulid;
 
 /// How long a block from another compactor counts as recent. A compactor with `stand_down` set does nothing while the
 /// bucket has such a block.
 const RECENT_WORK_MS: i64 = 24 * 3_600_000;
+
+const THANOS_WARNING: &str = "downsampling partitions: if a Thanos store gateway reads this bucket, give the receivers \
+    --block.partition-series=0, because its downsampled queries omit the partitions that are not downsampled yet";
 
 /// The results of a pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -323,15 +327,21 @@ impl Pass<'_> {
             .map(|block| block.ulid)
             .collect();
         garbage.retain(|block| !wanted.contains(&block.stored.listing.ulid));
-        let is_verified = |successor: &Successor<'_>| self.state.verified.contains_key(&successor.meta.ulid);
-        if Successor::find(catalog, &garbage).iter().all(is_verified) {
+        let mut successors = Successor::find(catalog, &garbage)
+            .into_iter()
+            .map(|block| block.meta.ulid);
+        let Some(first) = successors.find(|ulid| !self.state.verified.contains_key(ulid)) else {
             return self.delete(catalog, garbage).await;
-        }
-        // Verification reads whole blocks, so one compactor does it for all.
-        let leases = self.leases;
+        };
+        // Verification reads whole blocks, so one compactor does it for all that find the same garbage.
+        let (leases, name) = (self.leases, format!("cleanup-{first}"));
         let work = async { Ok::<_, BucketError>(self.delete(catalog, garbage).await) };
-        match leases.holding("cleanup", Box::pin(work)).await {
-            Ok(has_damage) => has_damage == Some(true),
+        match leases.holding(&name, Box::pin(work)).await {
+            Ok(Some(has_damage)) => has_damage,
+            Ok(None) => {
+                self.report.leased += 1;
+                false
+            }
             Err(error) => {
                 self.fail("take the lease for deleting blocks", &error);
                 false
@@ -578,6 +588,10 @@ impl Pass<'_> {
             Kind::Convert => self.report.converted += 1,
         }
         if let Outcome::Written(meta) = outcome {
+            if matches!(job.kind, Kind::Downsample(_)) && !job.partition.is_all() && job.format == BlockFormat::Thanos {
+                static WARNED: Once = Once::new();
+                WARNED.call_once(|| tracing::warn!("{THANOS_WARNING}"));
+            }
             self.state.verified.insert(meta.ulid, true);
             let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
             self.metrics

@@ -1,12 +1,18 @@
 //! Settings of the compactor.
 
 use super::retention::Retention;
-use crate::{block::BlockFormat, columnar::SHARD_SERIES};
+use crate::{
+    block::{BlockFormat, BlockMeta, Partition},
+    columnar::SHARD_SERIES,
+};
 use model::{select::Samples, tenant::Tenant};
 use std::{path::PathBuf, time::Duration};
 
 /// Merges the samples that the replicas of an HA pair have of one series. Replicas come in order of preference.
 pub type ReplicaMerge = fn(Vec<Box<dyn Samples>>) -> Box<dyn Samples>;
+
+/// Labels that tell HA replicas apart wherever they occur. Exporters do not use them for anything else.
+pub const SCRAPER_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
 
 /// Which labels tell HA replicas apart, and how their series are merged.
 #[derive(Debug, Clone)]
@@ -111,6 +117,20 @@ impl CompactorSettings {
     pub fn free_space(&self, fs: &dyn model::env::Fs) -> u64 {
         let mut dirs = self.work_dir.ancestors();
         dirs.find_map(|dir| fs.free_space(dir).ok()).unwrap_or(u64::MAX)
+    }
+
+    /// The partition of a block, or that of all series if the partitions must not be compacted separately.
+    pub(super) fn usable_partition(&self, meta: &BlockMeta) -> Partition {
+        let partition = Partition::of(meta);
+        // Whether any other series label tells replicas apart is decided for a whole metric, in one job.
+        let is_local = |name: &String| SCRAPER_LABELS.contains(&name.as_str()) && partition.omits(name);
+        let has_replicas = !self.deduplicates_series_labels || self.replica_labels().iter().all(is_local);
+        // Thanos's store gateway chooses one resolution for all blocks with the same labels.
+        if has_replicas && !self.keeps_copy_labels {
+            partition
+        } else {
+            Partition::default()
+        }
     }
 
     pub(super) fn replica_labels(&self) -> &[String] {

@@ -3,7 +3,7 @@
 //!
 //! A copy label is an external label that only distinguishes the ring's copies of the same data. Queries do not see it.
 
-use crate::block::{BlockMeta, Partition};
+use crate::block::BlockMeta;
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
@@ -51,23 +51,6 @@ impl Stream {
         // `thanos.source` is `receive`.
         if self.labels.len() > before && !self.labels.contains_key(TENANT_LABEL) {
             self.source = "receive";
-        }
-        self
-    }
-
-    /// Gives the label that distinguishes the copies of `input` a value for each partition. Thanos then compacts the
-    /// partitions separately, and chooses a resolution for each. It would otherwise halt at their overlap, and skip the
-    /// partitions that are not downsampled yet.
-    pub(super) fn with_partition(mut self, partition: &Partition, input: &BlockMeta) -> Self {
-        let is_stored = |name: &&str| input.thanos.iter().any(|thanos| thanos.labels.contains_key(*name));
-        let is_hidden = self.source == "compactor" && self.labels.contains_key(TENANT_LABEL);
-        let has_copy_label = COPY_LABELS.iter().any(|name| self.labels.contains_key(*name));
-        if let Some(name) = COPY_LABELS.into_iter().find(is_stored)
-            && is_hidden
-            && !has_copy_label
-            && !partition.is_all()
-        {
-            self.labels.insert(name.to_owned(), partition.to_string());
         }
         self
     }

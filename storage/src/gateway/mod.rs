@@ -45,6 +45,7 @@ mod publish;
 mod follow;
 mod select;
 mod extras;
+mod partitions;
 mod catalog;
 mod deletions;
 mod metrics;

@@ -175,7 +175,7 @@ fn thanos_serves_and_compacts_partitions_and_keeps_every_sample_once() -> Result
     assert_eq!(site.live_blocks()?.len(), 4 * 3);
     let check = |resolution: &'static str| {
         let store = Node::thanos("store")?.start(&[&flag])?;
-        let querier = Node::thanos("query")?.start(&[&store.endpoint(), "--query.replica-label=replica"])?;
+        let querier = Node::thanos("query")?.start(&[&store.endpoint()])?;
         let mut api = Api::new(&querier.launch.url, &[], TIMEOUT).with("max_source_resolution", resolution);
         let query = r#"sum_over_time({__name__="mN"}[12d])"#;
         eventually(|| {
@@ -190,22 +190,14 @@ fn thanos_serves_and_compacts_partitions_and_keeps_every_sample_once() -> Result
         })
     };
     check("0s")?;
-    // One partition is not downsampled yet.
-    let blocks = site.live_blocks()?.into_iter();
-    for (block, _) in blocks.filter(|(_, meta)| {
-        meta["thanos"]["labels"]["replica"] == "2-of-4" && meta["thanos"]["downsample"]["resolution"] != 0
-    }) {
-        std::fs::remove_dir_all(block)?;
-    }
     check("1h")?;
-    let merge_all = [
+    let flags = [
+        "--consistency-delay=0s",
+        "--delete-delay=0s",
         "--compact.enable-vertical-compaction",
-        "--deduplication.replica-label=replica",
     ];
-    for flags in [&[][..], &merge_all] {
-        Node::thanos("compact")?.run(&[&[&flag, "--consistency-delay=0s", "--delete-delay=0s"], flags].concat())?;
-        check("0s")?;
-        check("1h")?;
-    }
+    Node::thanos("compact")?.run(&[&[&*flag][..], &flags].concat())?;
+    check("0s")?;
+    check("1h")?;
     Ok(())
 }

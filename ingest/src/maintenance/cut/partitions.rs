@@ -17,6 +17,9 @@ const SAMPLED_SERIES: u64 = 1024;
 /// That share is measured in slices of the hash ring with this many leading bits.
 const SLICE_BITS: u32 = 8;
 
+/// How long after its end a block counts as recent. The next window is cut three hours after that end.
+const RECENT_MS: i64 = 6 * 3_600_000;
+
 /// Returns the ascending `slots` of a tenant by partition, without the empty partitions.
 pub(super) fn divide(
     core: &Core,
@@ -28,7 +31,10 @@ pub(super) fn divide(
     let mut without = ownership.map_or_else(Vec::new, |ownership| ownership.replica_labels());
     without.push("le".to_owned());
     let all = Partition::all(tenant.as_str(), without);
-    let bits = bits_for(ring_series(core, tenant_id, &all), core.settings.partition_series());
+    let bits = match core.settings.partition_series() {
+        u64::MAX => 0,
+        undivided_max => bits_for(ring_series(core, tenant_id, &all), undivided_max).max(bits_min(core, tenant)),
+    };
     if bits == 0 || slots.is_empty() {
         return vec![(Partition::default(), slots)];
     }
@@ -54,18 +60,23 @@ fn bits_for(series: u64, undivided_max: u64) -> u32 {
     (0..Partition::BITS_MAX).find(fits).unwrap_or(Partition::BITS_MAX)
 }
 
+/// Returns one bit fewer than the tenant's recent blocks have. A head that has only just started to fill would otherwise
+/// give one block of all partitions, with which the compactor has to merge them all.
+fn bits_min(core: &Core, tenant: &Tenant) -> u32 {
+    let since = core.env.clock.now().saturating_sub(RECENT_MS);
+    let recent = core.partition_bits.as_ref().map(|bits| bits(tenant, since));
+    recent.unwrap_or(0).saturating_sub(1)
+}
+
 fn hashes(head: &Head, all: &Partition, slots: &[u32]) -> Vec<u64> {
-    let (mut hashes, mut input, mut pairs) = (Vec::with_capacity(slots.len()), Vec::new(), Vec::new());
+    let (mut hashes, mut hash, mut pairs) = (Vec::with_capacity(slots.len()), all.hasher(), Vec::new());
     for step in slots.chunks(STEP) {
         let index = head.index.read();
         index.prefetch(step.iter().copied());
         for slot in step {
             pairs.clear();
             index.append_pairs(*slot, &mut pairs);
-            let labels = pairs
-                .iter()
-                .map(|(name, value)| (index.text(*name), index.text(*value)));
-            hashes.push(all.hash_series(labels, &mut input));
+            hashes.push(hash(&pairs, &|symbol| index.text(symbol)));
         }
     }
     hashes
@@ -111,7 +122,6 @@ mod tests {
             series.map(|series| 1 << bits_for(series, 100_000)),
             [1, 1, 2, 2, 4, 128, 4096]
         );
-        assert_eq!(bits_for(u64::MAX, u64::MAX), 0);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use super::{
     candidate::Candidate,
     job::{Job, Kind},
     obstacle::Why,
-    partitions::{divide, is_aligned},
+    partitions::{Division, divide, is_aligned},
     range_start,
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     compact::{deletions::Coverage, retention::millis},
 };
 use model::time::Timestamp;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use ulid::Ulid;
 
 /// Maximum inputs of a merge, which bounds its memory and mappings. Larger groups are first merged in smaller time
@@ -85,7 +85,6 @@ impl<'a> Planner<'a> {
         let longest = left.first().map_or(0, |block| self.longest_range(block.resolution));
         let mut jobs = Vec::new();
         for length in RANGES.into_iter().rev().filter(|length| *length <= longest) {
-            let is_smallest = length == RANGES[0];
             let mut groups: BTreeMap<Timestamp, Vec<&Candidate>> = BTreeMap::new();
             for block in left.drain(..).filter(|block| is_aligned(block, length)) {
                 groups
@@ -93,37 +92,46 @@ impl<'a> Planner<'a> {
                     .or_default()
                     .push(block);
             }
-            let mut merges = Vec::new();
             for (start, blocks) in groups {
-                let mut division = divide(blocks, length, |group| self.infeasibility(group).is_none());
+                let fits = |group: &[&Candidate]| self.infeasibility(group).is_none();
+                let mut division = divide(blocks, length, fits, |group| {
+                    self.range_merge(group, start, length, plan)
+                });
+                jobs.append(&mut division.jobs);
                 left.append(&mut division.rest);
-                merges.extend(division.merges.into_iter().map(|group| (start, group)));
-            }
-            for (start, mut group) in merges {
-                if group.len() == 1 {
-                    left.append(&mut group);
-                    continue;
-                }
-                let end = start.saturating_add(length);
-                left.append(&mut self.keep_backfill_apart(&mut group));
-                if group.is_empty() {
-                    continue;
-                }
-                // No shorter range can reduce such a group.
-                if is_smallest || group.iter().is_sorted_by(|a, b| a.partition != b.partition) {
-                    group.truncate(INPUTS_MAX);
-                }
-                let job = Job::new(Kind::Merge, &group);
-                let is_due = (is_smallest || self.is_complete(end))
-                    && !self.is_changing(start, end, &job.partition, &plan.jobs)
-                    && self.keeps_origins_apart(&group);
-                match is_due && group.len() <= INPUTS_MAX && self.is_feasible(&group, plan) {
-                    true => jobs.push(job),
-                    false => left.append(&mut group),
-                }
             }
         }
         jobs
+    }
+
+    /// Plans the merge of `group`, which lies in the aligned range from `start`, if it is due and feasible.
+    fn range_merge(
+        &self,
+        mut group: Vec<&'a Candidate>,
+        start: Timestamp,
+        length: i64,
+        plan: &mut Plan,
+    ) -> Division<'a> {
+        let mut rest = self.keep_backfill_apart(&mut group);
+        let (is_smallest, end) = (length == RANGES[0], start.saturating_add(length));
+        // Shorter ranges reduce the blocks of a partition, but not the number of partitions.
+        let mut counts = HashMap::<_, usize>::new();
+        group
+            .iter()
+            .for_each(|block| *counts.entry(&block.partition).or_default() += 1);
+        if is_smallest || counts.values().all(|count| *count <= INPUTS_MAX) {
+            rest.extend(group.drain(INPUTS_MAX.min(group.len())..));
+        }
+        let job = Job::new(Kind::Merge, &group);
+        let is_due = (2..=INPUTS_MAX).contains(&group.len())
+            && (is_smallest || self.is_complete(end))
+            && !self.is_changing(start, end, &job.partition, &plan.jobs)
+            && self.keeps_origins_apart(&group);
+        let jobs = Vec::from_iter((is_due && self.is_feasible(&group, plan)).then_some(job));
+        if jobs.is_empty() {
+            rest.append(&mut group);
+        }
+        Division { jobs, rest }
     }
 
     /// If `group` overlaps a time range whose raw data has expired, reduces it to blocks that overlap each other, and

@@ -17,49 +17,53 @@ const GROWTH_MAX: u64 = 4;
 
 type Blocks<'a> = Vec<&'a Candidate>;
 
-/// The blocks of a time range, divided.
+/// The merges of a time range, and the blocks that are left to shorter ranges.
 #[derive(Default)]
 pub(super) struct Division<'a> {
-    /// The inputs of each merge.
-    pub(super) merges: Vec<Blocks<'a>>,
-    /// The blocks that are left to shorter ranges.
+    pub(super) jobs: Vec<Job>,
     pub(super) rest: Blocks<'a>,
 }
 
-/// Divides `blocks`, which lie in one aligned range of `length`. `fits` tells whether a merge is within the limits.
-pub(super) fn divide<'a>(blocks: Blocks<'a>, length: i64, fits: impl Fn(&[&Candidate]) -> bool) -> Division<'a> {
+impl Division<'_> {
+    pub(super) fn append(&mut self, mut other: Self) {
+        self.jobs.append(&mut other.jobs);
+        self.rest.append(&mut other.rest);
+    }
+}
+
+/// Divides `blocks`, which lie in one aligned range of `length`. `fits` tells whether a merge is within the limits, and
+/// `merge` plans one if it is due.
+pub(super) fn divide<'a>(
+    blocks: Blocks<'a>,
+    length: i64,
+    fits: impl Fn(&[&Candidate]) -> bool,
+    mut merge: impl FnMut(Blocks<'a>) -> Division<'a>,
+) -> Division<'a> {
     let mut division = Division::default();
-    for mut parts in overlapping(blocks) {
-        if parts.len() == 1 {
-            division.merges.append(&mut parts);
+    for parts in overlapping(blocks) {
+        let (all, mut separate) = (parts.concat(), Division::default());
+        let bytes = |blocks: &Blocks<'_>| blocks.iter().map(|block| block.bytes).fold(0, u64::saturating_add);
+        let total = bytes(&all);
+        let is_cheap = |part: &Blocks<'_>| bytes(part).saturating_mul(GROWTH_MAX) >= total;
+        let is_needed = parts.len() > 1 && needs_union(&all, length);
+        if parts.len() == 1 || (!is_needed && parts.iter().any(is_cheap) && fits(&all)) {
+            division.append(merge(all));
             continue;
         }
-        let all = parts.concat();
-        let bytes = |blocks: &Blocks<'_>| blocks.iter().map(|block| block.bytes).fold(0, u64::saturating_add);
-        let is_cheap = parts
-            .iter()
-            .any(|part| bytes(part).saturating_mul(GROWTH_MAX) >= bytes(&all));
-        if needs_union(&all, length) {
-            // Merge within the partitions first, because that work is shared, and the union may never fit.
-            let (copies, single): (Vec<_>, Vec<_>) = parts.into_iter().partition(|part| part.len() > 1);
-            if copies.is_empty() {
-                division.merges.push(all);
+        // Even a union that is needed comes after the merges within partitions, which are shared and more likely to fit.
+        for part in parts {
+            // A block that spans another partition's samples would have to be merged with them.
+            if is_needed || !meets_other_partition(&part, &all) {
+                separate.append(merge(part));
             } else {
-                division.merges.extend(copies);
-                division.rest.extend(single.concat());
-            }
-        } else if is_cheap && fits(&all) {
-            division.merges.push(all);
-        } else {
-            for part in parts {
-                // A block that spans another partition's samples would have to be merged with them.
-                if meets_other_partition(&part, &all) {
-                    division.rest.extend(part);
-                } else {
-                    division.merges.push(part);
-                }
+                separate.rest.extend(part);
             }
         }
+        division.append(if is_needed && separate.jobs.is_empty() {
+            merge(all)
+        } else {
+            separate
+        });
     }
     division
 }

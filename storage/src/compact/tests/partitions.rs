@@ -11,7 +11,8 @@ use futures::future::join_all;
 fn divided_world() -> World {
     let mut world = World::new();
     for (index, hour, node) in (0..48).map(|number| (number % 8, number / 8 % 2 * 2, number / 16)) {
-        world.partition = Partition::all("t", vec!["le".to_owned()]).with_prefix(3, index as u32);
+        world.partition =
+            Partition::all("t", ["__replica__", "replica"].map(str::to_owned).into()).with_prefix(3, index as u32);
         let (external, minutes) = (
             format!("receive tenant_id=t replica={node}"),
             (0..9).filter(|at| *at != node),
@@ -51,12 +52,11 @@ fn compactors_share_the_partitions_and_repeat_no_job() {
             (8, 16)
         );
         assert_eq!((world.query("t"), world.blocks().len()), (before, 24));
-        let copy_label = |meta: &BlockMeta| meta.thanos.as_ref().unwrap().labels["replica"].clone();
         assert!(
             world
                 .blocks()
                 .iter()
-                .all(|meta| copy_label(meta) == Partition::of(meta).to_string())
+                .all(|meta| meta.thanos.as_ref().unwrap().labels.len() == 1)
         );
     }
 }
@@ -93,8 +93,8 @@ fn undivided_late_block_is_merged_with_all_partitions_before_downsampling() {
 }
 
 #[test]
-fn partitions_are_united_if_ha_replicas_may_be_in_different_ones() {
-    for (label, blocks) in [("le", 8), ("scraper", 1)] {
+fn partitions_are_united_unless_each_can_merge_its_ha_replicas_alone() {
+    for (label, blocks) in [("__replica__", 8), ("prometheus_replica", 1), ("replica", 1)] {
         let mut world = divided_world();
         world.settings.deduplication = Some(Deduplication {
             labels: vec![label.to_owned()],
@@ -115,4 +115,49 @@ fn relabelled_block_loses_its_partition() {
     };
     let outcome = block_on(editor(&world).rewrite(raw_blocks(&world)[3].ulid, &rewrite)).unwrap();
     assert!(matches!(outcome, Outcome::Written(meta) if Partition::of(&meta).is_all()));
+}
+
+#[test]
+fn series_in_different_partitions_are_not_taken_for_ha_replicas() {
+    for (second, series) in [(500.0, 2), (1.0, 1)] {
+        let mut world = World::new();
+        world.settings.deduplication = Some(Deduplication {
+            labels: vec!["replica".to_owned()],
+            merge: |mut replicas| replicas.remove(0),
+        });
+        for (index, labels, value) in [(0, "m=lag replica=db1", 1.0), (1, "m=lag replica=db2", second)] {
+            world.partition = Partition::all("t", Vec::new()).with_prefix(1, index);
+            world.upload(0, "receive tenant_id=t replica=0", &[labels], 0..9, |_| value);
+        }
+        world.compact();
+        assert_eq!(world.query("t").len(), series);
+    }
+}
+
+#[test]
+fn compactor_in_place_of_thanos_unites_the_partitions_of_each_copy() {
+    let mut world = divided_world();
+    world.settings.keeps_copy_labels = true;
+    world.compact();
+    assert_eq!(raw_blocks(&world).len(), 3);
+}
+
+#[test]
+fn cleanup_that_another_compactor_does_is_reported() {
+    let mut world = divided_world();
+    world.settings.delete_delay = days(1);
+    world.compact();
+    let other = block_on(Leases::open(
+        world.bucket.clone(),
+        world.clock.clone(),
+        "other".to_owned(),
+    ))
+    .unwrap();
+    let name = format!("cleanup-{}", raw_blocks(&world)[0].ulid);
+    world.settings.delete_delay = Duration::ZERO;
+    assert!(block_on(other.acquire(&name)).unwrap());
+    let report = world.compact();
+    assert_eq!((report.deleted, report.leased), (0, 1));
+    block_on(other.release(&name, None));
+    assert_eq!(world.compact().deleted, 48);
 }

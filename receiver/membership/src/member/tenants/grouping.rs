@@ -11,13 +11,11 @@ use model::{
 };
 use receiver::ring::series_hash::GROUPING_STEPS;
 use std::collections::HashSet;
+use storage::compact::SCRAPER_LABELS;
 use tracing_mutex::parkinglot::RwLock;
 
 /// The time between two steps. It lets the series of a step end on their former owners, which can then cut them.
 const STEP_MS: i64 = 15 * 60_000;
-
-/// Labels that tell HA replicas apart wherever they occur, so they need not be configured.
-const REPLICA_LABELS: [&str; 2] = ["prometheus_replica", "__replica__"];
 
 /// The assumed sizes of a group: an HA pair of plain series, and of wide histograms.
 const PAIR_SERIES: u32 = 2;
@@ -51,7 +49,7 @@ pub(crate) fn step_at(since: Timestamp, now: Timestamp) -> u8 {
 
 impl Membership {
     fn own_grouping(&self, since: Timestamp) -> Grouping {
-        let replica_labels = [&self.replica_labels[..], &REPLICA_LABELS.map(str::to_owned)].concat();
+        let replica_labels = [&self.replica_labels[..], &SCRAPER_LABELS.map(str::to_owned)].concat();
         Grouping { since, replica_labels }
     }
 
@@ -120,9 +118,22 @@ mod tests {
 
     #[test]
     fn partitions_hash_a_series_as_the_ring_does() {
-        let labels = Labels::new([("__name__", "m"), ("le", "1"), ("pod", "é")]).unwrap();
-        let hash = Partition::all("a", vec!["le".to_owned()]).hash_series(labels.iter(), &mut vec![1]);
-        assert_eq!(hash, series_hash("a", &labels.without(|name| name == "le")));
+        let (texts, all) = (
+            ["__name__", "le", "pod", "é"],
+            Partition::all("a", vec!["le".to_owned()]),
+        );
+        let (text, mut hash) = (|symbol: u32| texts[symbol as usize], all.hasher());
+        for pairs in [
+            &[(0, 0), (1, 3), (2, 3)][..],
+            &[(0, 0), (2, 3)],
+            &[(0, 3), (1, 0), (2, 3)],
+        ] {
+            let labels = Labels::new(pairs.iter().map(|(name, value)| (text(*name), text(*value)))).unwrap();
+            assert_eq!(
+                hash(pairs, &text),
+                series_hash("a", &labels.without(|name| name == "le"))
+            );
+        }
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn undivided_upload_unites_the_partitions_of_its_own_time_only() {
     blocks.push(block(1 << 20, 24));
     let (raw, obstacles) = outcome(blocks, &policy(20 * DAY, [0; 3]));
     let undivided = Vec::from_iter(raw.iter().filter(|(.., count)| *count != 16));
-    assert_eq!((undivided, obstacles), (vec![&(48, 8, 1)], vec![]), "{raw:?}");
+    assert_eq!((undivided, obstacles), (vec![&(48, 2, 1)], vec![]), "{raw:?}");
 }
 
 #[test]
@@ -106,6 +106,25 @@ fn copies_are_merged_and_downsampled_although_the_union_exceeds_the_index_limit(
     all = forecast(first.chain([block(1 << 20, 0)]).collect(), &policy(20 * DAY, [0; 3]));
     assert_eq!((spans(&all.1, 0).len(), spans(&all.1, RESOLUTION_1H).len()), (129, 129));
     assert!(!all.0.obstacles.iter().any(Obstacle::is_failure));
+}
+
+#[test]
+fn undivided_backfill_is_merged_with_partitions_that_must_not_be_merged_by_themselves() {
+    // The raw data of this time has expired, so only backfill that overlaps may be merged.
+    let windows = Candidate {
+        resolution: RESOLUTION_1H,
+        max_time: 48 * HOUR,
+        ..block(1000, 0)
+    };
+    let import = Candidate {
+        max_time: 8 * HOUR,
+        ..block(1001, 0)
+    };
+    let mut blocks = uploads(0..3, |_| 2);
+    blocks.retain(|block| block.min_time != 2 * HOUR && block.ulid.random() % 3 == 0);
+    blocks.extend([windows, import]);
+    let (all, blocks) = forecast(blocks, &policy(90 * DAY, [1, 0, 0]));
+    assert_eq!((spans(&blocks, 0), all.obstacles), (vec![], vec![]));
 }
 
 #[test]
