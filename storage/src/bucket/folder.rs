@@ -21,6 +21,9 @@ use std::{
     sync::Arc,
 };
 
+/// How often a put is repeated if its directory vanishes.
+const PUT_RETRIES: usize = 8;
+
 /// A put option extension: the object's content is this entire file, which is durable and immutable. Remote buckets
 /// ignore it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +52,13 @@ impl FolderBucket {
             writer: BatchWriter::new(Arc::new(Disk), spawn, std::fs::canonicalize(folder)?),
             own: own.map(std::path::absolute).transpose()?,
         })
+    }
+
+    async fn put_once(&self, location: &ObjectPath, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        if options.mode != PutMode::Overwrite || !options.attributes.is_empty() {
+            return self.folder.put_opts(location, payload, options).await;
+        }
+        self.write_object(location, Some(payload), &options.extensions).await
     }
 
     /// Stores an object: as a hard link to the [`LocalFile`] in `extensions` if possible, otherwise as a copy.
@@ -80,10 +90,14 @@ impl FolderBucket {
 #[async_trait::async_trait]
 impl ObjectStore for FolderBucket {
     async fn put_opts(&self, location: &ObjectPath, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        if options.mode != PutMode::Overwrite || !options.attributes.is_empty() {
-            return self.folder.put_opts(location, payload, options).await;
+        // Deleting the last object of a directory removes the directory, also while another object is put into it.
+        for _ in 0..PUT_RETRIES {
+            match self.put_once(location, payload.clone(), options.clone()).await {
+                Err(error) if lacks_directory(&error) => {}
+                result => return result,
+            }
         }
-        self.write_object(location, Some(payload), &options.extensions).await
+        self.put_once(location, payload, options).await
     }
 
     async fn put_multipart_opts(
@@ -153,6 +167,15 @@ impl fmt::Debug for FolderBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.folder, f)
     }
+}
+
+fn lacks_directory(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    causes.any(|cause| {
+        cause
+            .downcast_ref()
+            .is_some_and(|cause: &io::Error| cause.kind() == io::ErrorKind::NotFound)
+    })
 }
 
 fn stored(size: u64) -> PutResult {
@@ -246,6 +269,20 @@ mod tests {
 
     fn link_count(path: &Path) -> u64 {
         std::fs::metadata(path).unwrap().nlink()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn put_succeeds_while_the_other_objects_of_its_directory_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = FolderBucket::open(dir.path(), None, Arc::new(TestSpawn::Tokio)).unwrap();
+        let churn = async |name: &str, mode: PutMode| {
+            let path = ObjectPath::from(format!("compactor/leases/{name}"));
+            for _ in 0..300 {
+                bucket.put_opts(&path, "1".into(), mode.clone().into()).await.unwrap();
+                bucket.delete(&path).await.unwrap();
+            }
+        };
+        tokio::join!(churn("a", PutMode::Create), churn("b", PutMode::Overwrite));
     }
 
     #[tokio::test]
