@@ -252,6 +252,10 @@ impl World {
     /// Runs one or two compactors. With `finalizes`, they run without a delete delay, so no deletion can be cancelled
     /// afterwards.
     fn compact(&mut self, finalizes: bool, flags: &[&str]) -> Result<()> {
+        // Without a consistency delay, all copies of a sample must be uploaded before one is downsampled.
+        if self.ring.has_copies() {
+            self.cut()?;
+        }
         let count = self.rng.of(&[1, 2]);
         let delay = if finalizes {
             "--delete-delay=0s"
@@ -269,6 +273,7 @@ impl World {
             self.site
                 .spawn(&format!("compact --data.dir=compactor{number}"), &flags)
         };
+        let unfinished = self.storage.unfinished_uploads(&self.site)?;
         if self.kill_rng.percent(40) {
             // The next compactor has the same directory, so it takes over the leases.
             let (mut child, millis) = (start(0)?, self.kill_rng.below(80));
@@ -284,7 +289,10 @@ impl World {
                 child.wait_with_output()?;
             }
         }
-        output_of(start(0)?).map(drop)
+        output_of(start(0)?)?;
+        // A compactor would delete these after two days. Until then, `verify` reports them.
+        let left = &self.storage.unfinished_uploads(&self.site)? - &unfinished;
+        left.iter().try_for_each(|id| self.storage.remove(&self.site, id))
     }
 
     /// Returns a retention flag that expires the first `days` of the data.

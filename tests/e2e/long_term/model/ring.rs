@@ -23,6 +23,10 @@ impl Ring {
         }
     }
 
+    pub(super) fn has_copies(&self) -> bool {
+        !self.joined.is_empty()
+    }
+
     /// Returns the settings of a member. If blocks are divided, the series in its head make one, two or four partitions.
     pub(super) fn launch(&self, site: &Site) -> Result<Launch> {
         let flags = ["--block.partition-series=1", "--cluster.replication-factor=2"].into_iter();

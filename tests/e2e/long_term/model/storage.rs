@@ -58,6 +58,14 @@ impl Storage {
         })
     }
 
+    /// The IDs of the blocks without a `meta.json`.
+    pub(super) fn unfinished_uploads(&self, site: &Site) -> Result<BTreeSet<String>> {
+        let objects = self.list(site)?;
+        let folders = objects.iter().filter_map(|path| Some(path.split_once('/')?.0));
+        let is_unfinished = |id: &&str| id.starts_with("01") && !objects.contains(&format!("{id}/meta.json"));
+        Ok(folders.filter(is_unfinished).map(str::to_owned).collect())
+    }
+
     /// The ID and `meta.json` of each block that is not marked for deletion.
     pub(super) fn live_blocks(&self, site: &Site) -> Result<Vec<(String, Value)>> {
         let objects = self.list(site)?;
