@@ -4,7 +4,7 @@
 //! compare as its texts do, and the cost of a tenant's block depends only on that tenant's series.
 
 use crate::head::Head;
-use model::cpu::prefetch::prefetch;
+use model::cpu::prefetch::prefetch_all;
 use roaring::RoaringBitmap;
 use std::sync::Arc;
 
@@ -323,7 +323,7 @@ impl Gathered {
     /// Prefetches the labels of `series`.
     fn prefetch(&self, series: &[(u64, u32)]) {
         for (_, series) in series {
-            prefetch(&self.pairs[Self::labels(&self.pairs, &self.ends, *series)]);
+            prefetch_all(&self.pairs[Self::labels(&self.pairs, &self.ends, *series)]);
         }
     }
 

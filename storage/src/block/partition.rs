@@ -17,6 +17,40 @@ const SEPARATOR: u8 = 0xff;
 /// The symbol numbers of a name and a value.
 type Label = (u32, u32);
 
+/// Most labels are no longer, and a copy of a fixed size needs no call.
+const SHORT: usize = 64;
+
+/// A label's part of the hashed input.
+#[derive(Default)]
+struct Encoded {
+    label: Option<Label>,
+    /// The first `len` bytes count, and the others are padding.
+    bytes: Vec<u8>,
+    len: usize,
+}
+
+impl Encoded {
+    fn set(&mut self, texts: &[&str]) {
+        self.len = 0;
+        for text in texts {
+            let end = self.len + text.len();
+            self.bytes.resize(self.bytes.len().max(SHORT).max(end + 1), 0);
+            self.bytes[self.len..end].copy_from_slice(text.as_bytes());
+            (self.bytes[end], self.len) = (SEPARATOR, end + 1);
+        }
+    }
+
+    #[inline]
+    fn append_to(&self, input: &mut Vec<u8>) {
+        let end = input.len() + self.len;
+        match self.bytes.first_chunk::<SHORT>() {
+            Some(short) if self.len <= SHORT => input.extend_from_slice(short),
+            _ => input.extend_from_slice(&self.bytes[..self.len]),
+        }
+        input.truncate(end);
+    }
+}
+
 /// The series whose hashes begin with the same bits. The default has all series.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Partition {
@@ -46,22 +80,18 @@ impl Partition {
     /// Returns a function that hashes series as a ring does to place them. It takes the labels of a series as symbol
     /// numbers, and the text of each number, which must not change.
     pub fn hasher(&self) -> impl for<'a> FnMut(&[Label], &dyn Fn(u32) -> &'a str) -> u64 {
-        let start = [self.tenant.as_bytes(), &[SEPARATOR]].concat();
-        // The labels of the previous series, most of which the next one shares, each with its part of the input.
-        let (mut known, mut input) = (Vec::<(Option<Label>, Vec<u8>)>::new(), Vec::new());
+        let mut input = [self.tenant.as_bytes(), &[SEPARATOR]].concat();
+        // The labels of the previous series, most of which the next one shares.
+        let (start, mut known) = (input.len(), Vec::<Encoded>::new());
         move |pairs, text| {
-            known.resize_with(known.len().max(pairs.len()), Default::default);
-            input.clone_from(&start);
-            for (pair, (previous, bytes)) in pairs.iter().zip(&mut known) {
-                if previous.replace(*pair) != Some(*pair) {
-                    bytes.clear();
+            known.resize_with(known.len().max(pairs.len()), Encoded::default);
+            input.truncate(start);
+            for (pair, encoded) in pairs.iter().zip(&mut known) {
+                if encoded.label.replace(*pair) != Some(*pair) {
                     let label = [text(pair.0), text(pair.1)];
-                    for part in &label[..if self.omits(label[0]) { 0 } else { 2 }] {
-                        bytes.extend_from_slice(part.as_bytes());
-                        bytes.push(SEPARATOR);
-                    }
+                    encoded.set(&label[..if self.omits(label[0]) { 0 } else { 2 }]);
                 }
-                input.extend_from_slice(bytes);
+                encoded.append_to(&mut input);
             }
             xxh64(&input, 0)
         }

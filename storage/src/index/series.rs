@@ -70,6 +70,19 @@ pub(super) fn read(bytes: &[u8], offset: u64, series: &mut RawSeries) -> Result<
     ))
 }
 
+/// Appends a symbol number as LEB128. Up to three bytes are written without a branch on their number, which varies.
+#[inline(always)]
+fn put_symbol(out: &mut Vec<u8>, symbol: u32) {
+    if symbol >= 1 << 21 {
+        return chunk::put_uvarint(out, u64::from(symbol));
+    }
+    let (has_second, has_third) = (u32::from(symbol >= 1 << 7), u32::from(symbol >= 1 << 14));
+    let digits = symbol & 0x7f | (symbol << 1) & 0x7f00 | (symbol << 2) & 0x7f_0000;
+    let end = out.len() + (1 + has_second + has_third) as usize;
+    out.extend_from_slice(&(digits | has_second << 7 | has_third << 15).to_le_bytes());
+    out.truncate(end);
+}
+
 /// Whether the bytes begin with a whole entry that passes its checksum.
 pub fn is_entry_intact(bytes: &[u8]) -> bool {
     let mut cursor = Cursor::new(bytes);
@@ -151,8 +164,8 @@ pub(super) fn write(out: &mut Vec<u8>, labels: &[(u32, u32)], chunks: &[ChunkRef
     out.clear();
     chunk::put_uvarint(out, labels.len() as u64);
     for &(name, value) in labels {
-        chunk::put_uvarint(out, u64::from(name));
-        chunk::put_uvarint(out, u64::from(value));
+        put_symbol(out, name);
+        put_symbol(out, value);
     }
     chunk::put_uvarint(out, chunks.len() as u64);
     let mut previous: Option<&ChunkRef> = None;
@@ -167,5 +180,20 @@ pub(super) fn write(out: &mut Vec<u8>, labels: &[(u32, u32)], chunks: &[ChunkRef
             Some(previous) => chunk::put_varint(out, chunk.reference.wrapping_sub(previous.reference) as i64),
         }
         previous = Some(chunk);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn symbols_of_every_length_are_written_as_leb128() {
+        let (mut found, mut expected) = (Vec::new(), Vec::new());
+        for symbol in (0..32).flat_map(|bit| [(1 << bit) - 1, 1 << bit, 0x5555_5555 >> bit]) {
+            put_symbol(&mut found, symbol);
+            chunk::put_uvarint(&mut expected, u64::from(symbol));
+        }
+        assert_eq!(found, expected);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     maintenance::symbol_order::{Chosen, Ranks, Sorted},
     state::Core,
 };
-use model::{cpu::prefetch::prefetch, select::Chunk, time::block_start};
+use model::{cpu::prefetch::prefetch_all, select::Chunk, time::block_start};
 use std::{ops::Range, path::Path, sync::Arc};
 use storage::{
     block::{BlockMeta, BlockWriteError, BlockWriter, SummedChunk},
@@ -22,6 +22,9 @@ use storage::{
 
 /// Series whose chunks are collected at once. At four chunks each, they fit a core's cache.
 const STEP: usize = 1024;
+
+/// How much of a chunk is prefetched. The processor recognises a longer copy by itself.
+const PREFETCH_BYTES: usize = 256;
 
 /// The approximate number of chunks of a series that are decoded together.
 const MERGED_CHUNKS: usize = 256;
@@ -147,6 +150,6 @@ impl Collected {
     fn prefetch(&self, position: usize) {
         let group = self.series[position..].iter().take(PREFETCH_SERIES);
         let chunks = group.flat_map(|series| &self.chunks[series.range()]);
-        chunks.for_each(|summed| prefetch(&*summed.chunk.data));
+        chunks.for_each(|summed| prefetch_all(&summed.chunk.data[..summed.chunk.data.len().min(PREFETCH_BYTES)]));
     }
 }

@@ -118,8 +118,9 @@ mod tests {
 
     #[test]
     fn partitions_hash_a_series_as_the_ring_does() {
+        let long = "é".repeat(40);
         let (texts, all) = (
-            ["__name__", "le", "pod", "é"],
+            ["__name__", "le", "pod", &long],
             Partition::all("a", vec!["le".to_owned()]),
         );
         let (text, mut hash) = (|symbol: u32| texts[symbol as usize], all.hasher());
