@@ -426,7 +426,7 @@ impl Index {
             .map(|pair| self.text(pair.1))
     }
 
-    /// Appends the output of [`Self::pairs`] to `out`.
+    /// Appends the output of [`Self::pairs`] to `out`, which is faster than collecting it.
     pub(crate) fn append_pairs(&self, slot: u32, out: &mut Vec<(u32, u32)>) {
         if let Some(record) = self.records.get(slot as usize) {
             record.append_pairs(out);
@@ -501,8 +501,12 @@ impl Record {
     }
 
     fn append_pairs(&self, out: &mut Vec<(u32, u32)>) {
-        out.reserve(self.labels.len() / 2);
-        out.extend(self.pairs());
+        let mut rest = &*self.labels;
+        while let Some(name) = take_symbol(&mut rest)
+            && let Some(value) = take_symbol(&mut rest)
+        {
+            out.push((name, value));
+        }
     }
 }
 
