@@ -487,11 +487,13 @@ async fn pushes_continue_while_blocks_are_cut() {
     world.settings.segment_bytes_max = 50_000;
     let ingester = world.open().await;
     let cutting = std::sync::Arc::clone(&ingester);
+    let (pushed, mut pushes) = tokio::sync::watch::channel(());
     #[expect(clippy::disallowed_methods, reason = "a real task beside the test")]
     let cutter = tokio::spawn(async move {
-        let mut blocks = 0;
-        for _ in 0..15 {
-            blocks += cutting.cut_now().await.unwrap().len();
+        let (mut cuts, mut blocks) = (0, 0);
+        // Each cut follows a push, because a cut of an empty head returns at once.
+        while cuts < 15 && pushes.changed().await.is_ok() {
+            (cuts, blocks) = (cuts + 1, blocks + cutting.cut_now().await.unwrap().len());
         }
         blocks
     });
@@ -514,7 +516,9 @@ async fn pushes_continue_while_blocks_are_cut() {
         if refs.is_empty() {
             refs = outcome.refs.iter().map(|(_, series_ref)| *series_ref).collect();
         }
+        pushed.send_replace(());
     }
+    drop(pushed);
     assert!(cutter.await.unwrap() > 0);
     ingester.cut_now().await.unwrap();
     let whole: Vec<_> = all
