@@ -30,7 +30,8 @@ const SHOWN_MAX: u64 = 5;
 
 /// Sends an empty write, so that a wrong address or credential shows at once.
 pub(super) async fn check(endpoint: &Endpoint<'_>) -> Result<(), Failure> {
-    send(endpoint, snappy(&V2Encoder::default().finish()).into()).await
+    let body = Bytes::from(snappy(&V2Encoder::default().finish()));
+    endpoint.probing(async || send(endpoint, body.clone()).await).await
 }
 
 async fn send(endpoint: &Endpoint<'_>, body: Bytes) -> Result<(), Failure> {

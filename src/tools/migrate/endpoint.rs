@@ -28,6 +28,8 @@ pub(super) enum Kind {
     TooLarge,
     /// The server has refused this request, but may accept a smaller one.
     Refused,
+    /// The server has asked to repeat the request later.
+    Busy,
     /// The same request may succeed later.
     Temporary,
     Fatal,
@@ -40,6 +42,10 @@ pub(super) struct Failure {
 }
 
 impl Kind {
+    pub(super) fn is_temporary(self) -> bool {
+        matches!(self, Self::Busy | Self::Temporary)
+    }
+
     pub(super) fn of(self, error: impl Into<anyhow::Error>) -> Failure {
         Failure {
             kind: self,
@@ -119,7 +125,8 @@ impl<'a> Endpoint<'a> {
         let kind = match status.as_u16() {
             413 => Kind::TooLarge,
             400 | 422 => Kind::Refused,
-            408 | 429 | 500.. => Kind::Temporary,
+            429 | 503 => Kind::Busy,
+            408 | 500.. => Kind::Temporary,
             _ => Kind::Fatal,
         };
         let message = received_error(response.headers(), &body);
@@ -138,11 +145,24 @@ impl<'a> Endpoint<'a> {
     }
 
     /// Repeats `attempt` while it fails for a temporary reason.
-    pub(super) async fn retrying<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+    pub(super) async fn retrying<T>(&self, attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        self.repeating(Kind::is_temporary, attempt).await
+    }
+
+    /// Makes a first request. It is repeated only while the server is busy, so that a wrong address shows at once.
+    pub(super) async fn probing<T>(&self, attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+        self.repeating(|kind| kind == Kind::Busy, attempt).await
+    }
+
+    async fn repeating<T>(
+        &self,
+        may_repeat: fn(Kind) -> bool,
+        mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let (clock, mut deadline) = (&self.env.clock, None);
         for retry in 0.. {
             match attempt().await {
-                Err(failure) if failure.kind == Kind::Temporary => {
+                Err(failure) if may_repeat(failure.kind) => {
                     let now = clock.monotonic();
                     if now >= *deadline.get_or_insert(now.saturating_add(self.retry_for)) {
                         return Err(failure);

@@ -51,7 +51,7 @@ impl<'a> Reader<'a> {
                     );
                 }
             }
-            Err(failure) if failure.kind == Kind::Temporary => return Err(failure.error),
+            Err(failure) if failure.kind.is_temporary() => return Err(failure.error),
             Err(first) => {
                 reader.api = Api::Export;
                 if let Err(second) = reader.check().await {
@@ -82,9 +82,13 @@ impl<'a> Reader<'a> {
     /// Makes one small request, so that a wrong address or credential shows at once.
     pub(super) async fn check(&self) -> Result<(), Failure> {
         let clock = &*self.endpoint.env.clock;
-        let probe = self.has_samples(&self.selection, TimeRange::new(clock.now() - 1, clock.now()));
+        let range = TimeRange::new(clock.now() - 1, clock.now());
         let silent = || Kind::Temporary.of(anyhow!("{} does not answer", self.endpoint.shown("")));
-        within(clock, CHECK_TIMEOUT, probe).await.ok_or_else(silent)?.map(drop)
+        let attempt = async || {
+            let probe = self.has_samples(&self.selection, range);
+            within(clock, CHECK_TIMEOUT, probe).await.ok_or_else(silent)?.map(drop)
+        };
+        self.endpoint.probing(attempt).await
     }
 
     async fn has_samples(&self, selection: &Selection, range: TimeRange) -> Result<bool, Failure> {

@@ -55,7 +55,7 @@ impl Windows {
             match read(window).await {
                 Err(failure) if failure.kind != Kind::Fatal && length > WINDOW_MS_MIN => {
                     (self.length, self.steady) = ((length / 4).max(WINDOW_MS_MIN), WINDOWS_AFTER_FAILURE);
-                    if failure.kind == Kind::Temporary {
+                    if failure.kind.is_temporary() {
                         return Err(failure);
                     }
                 }

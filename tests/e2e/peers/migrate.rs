@@ -148,6 +148,22 @@ fn tenant_of_another_narthex_arrives_within_the_limits_of_the_target() -> Result
     Ok(())
 }
 
+#[test]
+fn target_that_is_over_its_rate_limit_at_the_start_is_awaited() -> Result<()> {
+    let (home, begin) = (tempfile::tempdir()?, begin());
+    let limits = "default: {samples_per_second_max: 1000, samples_burst_max: 3000}";
+    let limits = format!("--limits.file={}", file(home.path(), "limits.yml", limits)?);
+    let (from, to) = (
+        start(home.path(), "receive", &[])?,
+        start(home.path(), "receive", &[&limits])?,
+    );
+    write(&from, "", &encode_v1(&[series(begin, 0, 0..10)]))?;
+    write(&to, "", &encode_v1(&[series(begin, 1, 0..3000)]))?;
+    let printed = run(&mut command(home.path(), (&from, &to), &["--match=m0"])?)?;
+    assert!(printed.contains("verified: 10 samples"), "{printed}");
+    Ok(())
+}
+
 /// Writes `count` series to both nodes, with three faults in the second, and checks that exactly these are reported.
 fn finds_each_kind_of_difference(count: usize, steps: i64) -> Result<()> {
     let (home, begin) = (tempfile::tempdir()?, begin());
