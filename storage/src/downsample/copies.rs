@@ -86,6 +86,12 @@ impl Run<'_> {
         schedules.find(|schedule| schedule.has(last))
     }
 
+    /// Whether the windows hold so few samples that equal aggregates may be chance.
+    pub(super) fn is_sparse(&self) -> bool {
+        let samples: f64 = self.windows.iter().map(|window| window.count).sum();
+        self.resolution as f64 * self.windows.len() as f64 / samples > SPARSE_MS
+    }
+
     /// Like [`Self::usual_count`], but returns `None` for a sparse, irregular series, whose windows may have equal
     /// counts by chance.
     pub(super) fn steady_count(&self) -> Option<f64> {
@@ -119,7 +125,7 @@ fn is_identical(a: &Window, b: &Window) -> bool {
 }
 
 /// Whether `a` has a value beyond those of `b`. Unknown extremes are NaN and exceed nothing.
-pub(super) fn exceeds(a: &Window, b: &Window) -> bool {
+fn exceeds(a: &Window, b: &Window) -> bool {
     a.min < b.min || a.max > b.max
 }
 
@@ -132,16 +138,18 @@ pub(super) fn may_have(window: &Window, value: f64) -> bool {
     value == window.min || value == window.max || (is_between && (window.count > 3.0 || is_third))
 }
 
+/// Whether the minimum and maximum of `part` could be values of `whole`. Unknown extremes are NaN and could be.
+pub(super) fn may_have_extremes(whole: &Window, part: &Window) -> bool {
+    let is_possible = |value: f64| value.is_nan() || whole.min.is_nan() || whole.max.is_nan() || may_have(whole, value);
+    !exceeds(part, whole) && is_possible(part.min) && is_possible(part.max)
+}
+
 /// Whether the samples of `part` could all be among those of `whole`.
 fn could_contain(whole: &Window, part: &Window) -> bool {
     let (others, their_sum) = (whole.count - part.count, whole.sum - part.sum);
     let slack = whole.sum.abs() * 1e-12;
     let is_impossible = their_sum < others * whole.min - slack || their_sum > others * whole.max + slack;
-    let has_extremes = || {
-        let mut extremes = [part.min, part.max].into_iter();
-        extremes.all(|value| value.is_nan() || whole.min.is_nan() || whole.max.is_nan() || may_have(whole, value))
-    };
-    is_identical(whole, part) || (others > 0.0 && !exceeds(part, whole) && !is_impossible && has_extremes())
+    is_identical(whole, part) || (others > 0.0 && !is_impossible && may_have_extremes(whole, part))
 }
 
 /// Returns the single-sample windows of `coarse` that `raw` seems to duplicate, where only equal values suggest so.

@@ -333,6 +333,7 @@ impl Overlapping {
         let mut sums: Vec<Cell> = Vec::with_capacity(cells.len());
         // The stored windows that were added together into the last element of `sums`.
         let mut parts: Vec<&Cell> = Vec::new();
+        let mut repeats_value = false;
         for cell in cells.iter().rev() {
             let span = cell.window.span;
             if let Some(later) = sums.last_mut().filter(|later| later.window.span.min <= span.max) {
@@ -341,6 +342,7 @@ impl Overlapping {
                     later.is_amended = true;
                     let may_share = |part: &&Cell| uncertain::may_share_samples(&part.window, &cell.window);
                     shared.extend(parts.iter().any(may_share).then_some(span));
+                    repeats_value |= (parts.iter()).any(|part| uncertain::share_a_value(&part.window, &cell.window));
                     let may_repeat =
                         |part: &&Cell| self.may_repeat_backfill(part, cell) || self.may_repeat_backfill(cell, part);
                     repeated.extend(parts.iter().any(may_repeat).then_some(span));
@@ -367,7 +369,7 @@ impl Overlapping {
                 windows: &windows_of(&sums),
                 resolution: sums.iter().map(resolution).max().unwrap_or(0),
             };
-            uncertain.extend(uncertain::after_addition(run, &shared, fullest));
+            uncertain.extend(uncertain::after_addition(run, &shared, fullest, repeats_value));
             let repeated = repeated
                 .iter()
                 .flat_map(|span| uncertain::overlapping(run.windows, *span));

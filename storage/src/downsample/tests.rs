@@ -406,6 +406,29 @@ fn new_samples_of_an_irregular_series_are_added_to_its_windows_without_a_warning
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn late_copy_of_sparse_samples_is_counted_once_or_causes_a_warning(
+        samples in proptest::collection::btree_map(0..1000i64, 0..100_000i64, 60..150),
+        (first, copied, new) in (0usize..40, 1usize..20, 0usize..3),
+    ) {
+        // A window has at most three samples, and no two values are equal.
+        let sample = |(slot, offset): (i64, i64)| (slot * 100_000 + offset, (offset * 1000 + slot) as f64);
+        let all = Vec::from_iter(samples.into_iter().map(sample));
+        let (late, mut stored) = (&all[first..first + copied], all.clone());
+        if copied > new {
+            stored.drain(first..first + new);
+        }
+        let windows = |raw: &[(i64, f64)]| downsample(&floats(raw.to_vec()), RESOLUTION_5M).unwrap();
+        let merged = merged(&[windows(&stored), windows(late)], RESOLUTION_5M);
+        for (count, warns) in [counted(&windows(&stored), late), counted(&merged, &[])] {
+            prop_assert!(count == all.len() as f64 || warns, "{count} of {}", all.len());
+        }
+    }
+}
+
 #[test]
 fn time_gaps_between_inputs_stay_recorded_through_later_merges() {
     let block = |min: i64, max: i64| BlockMeta::new(ulid::Ulid::nil(), min * RESOLUTION_1H, max * RESOLUTION_1H);

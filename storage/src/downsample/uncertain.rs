@@ -4,7 +4,7 @@
 //! right, and the aggregates do not say which samples those are.
 
 use super::{
-    copies::{Run, exceeds, may_have},
+    copies::{Run, may_have, may_have_extremes},
     part::Window,
 };
 use crate::chunk::windows::window_of;
@@ -23,7 +23,7 @@ fn total(windows: &[Window]) -> Option<Window> {
 }
 
 /// Finds the windows in which one of the discarded `copies` may have samples that the `chosen` windows lack. That is
-/// the case if the copy's minimum or maximum lies outside the chosen windows' range of values, or if its count or sum
+/// the case if the copy's minimum or maximum cannot be a value of the chosen windows, or if its count or sum
 /// differs and the chosen windows have fewer samples than usual. `chosen` must be sorted and not empty.
 pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64) -> Vec<TimeRange> {
     let run = |windows| Run { windows, resolution };
@@ -37,7 +37,7 @@ pub(super) fn after_choice(chosen: &[Window], copies: &[Window], resolution: i64
         let size = own.sum.abs().max(own.count * own.min.abs().max(own.max.abs()));
         let differs = own.count != copy.count || (own.sum - copy.sum).abs() > size * 1e-9;
         let has_room = overlapping(&grouped, copy.span).iter().any(|own| own.count < full);
-        exceeds(copy, &own) || (differs && has_room)
+        !may_have_extremes(&own, copy) || (differs && has_room)
     };
     let windows = copies.iter().filter(may_have_more);
     windows.map(|copy| window_of(copy.span.max, resolution)).collect()
@@ -52,6 +52,15 @@ pub(super) fn may_share_samples(a: &Window, b: &Window) -> bool {
     }
 }
 
+/// Whether two windows are known to have a value in common.
+pub(super) fn share_a_value(a: &Window, b: &Window) -> bool {
+    let known = |window: &Window| {
+        let third = (window.count == 3.0).then_some(window.sum - window.min - window.max);
+        [window.min, window.max].into_iter().chain(third)
+    };
+    (a.count, a.sum) == (b.count, b.sum) || known(a).any(|own| known(b).any(|other| own == other))
+}
+
 /// Whether two windows have the same average, as those of a constant series do.
 pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
     let (own, other) = (a.sum / a.count, b.sum / b.count);
@@ -63,11 +72,12 @@ pub(super) fn look_alike(a: &Window, b: &Window) -> bool {
 ///
 /// A window with at least the usual sample count is trusted: its parts either complement each other or have different
 /// scrape schedules. The exception is a window of constant value whose count is exactly twice `fullest`, the largest
-/// count among the parts.
-pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64) -> Vec<TimeRange> {
-    let usual = sums.steady_count();
+/// count among the parts. A sparse, irregular series has no usual count, so none of its windows is trusted if the parts
+/// of any of them have a value in common, as `repeats_value` says.
+pub(super) fn after_addition(sums: Run<'_>, shared: &[TimeRange], fullest: f64, repeats_value: bool) -> Vec<TimeRange> {
+    let (usual, may_repeat) = (sums.steady_count(), repeats_value && sums.is_sparse());
     let is_uncertain = |sum: &&Window| {
-        usual.is_some_and(|usual| sum.count < usual.min(fullest))
+        usual.map_or(may_repeat, |usual| sum.count < usual.min(fullest))
             || (sum.min == sum.max && fullest > 1.0 && sum.count == 2.0 * fullest)
     };
     let windows = shared.iter().flat_map(|span| overlapping(sums.windows, *span));

@@ -8,7 +8,7 @@ mod ring;
 mod storage;
 
 use self::{ring::Ring, storage::Storage};
-use super::site::{Site, get, output_of, post, server_flag, write};
+use super::site::{Site, get, get_despite, output_of, post, server_flag, write};
 use crate::differential::chance::Rng;
 use anyhow::{Context, Result, ensure};
 use loadtest::harness::{api::seconds, clock::now_ms, http::form, process::Server, wait::eventually_within};
@@ -32,6 +32,8 @@ const METRICS: [&str; 6] = ["a", "b", "c", "d", "e", "counter"];
 const PERIOD: i64 = 12 * HOUR;
 
 type Key = (&'static str, &'static str, i64);
+
+type Points = BTreeMap<String, Vec<(i64, f64)>>;
 
 #[derive(Clone, Default)]
 struct Model {
@@ -252,10 +254,7 @@ impl World {
     /// Runs one or two compactors. With `finalizes`, they run without a delete delay, so no deletion can be cancelled
     /// afterwards.
     fn compact(&mut self, finalizes: bool, flags: &[&str]) -> Result<()> {
-        // Without a consistency delay, all copies of a sample must be uploaded before one is downsampled.
-        if self.ring.has_copies() {
-            self.cut()?;
-        }
+        self.ring.may_have_late_copies |= self.ring.has_copies();
         let count = self.rng.of(&[1, 2]);
         let delay = if finalizes {
             "--delete-delay=0s"
@@ -396,8 +395,10 @@ impl World {
     }
 
     /// Runs a query and returns the points of each series, keyed by its label `q` or else its metric name.
-    fn query(&self, tenant: &str, path: &str, fields: &[(&str, &str)]) -> Result<BTreeMap<String, Vec<(i64, f64)>>> {
-        let data = get(&self.node, tenant, &format!("{path}?{}", form(fields)))?;
+    /// Also returns whether it warned that counts and sums may be inexact.
+    fn query(&self, tenant: &str, path: &str, fields: &[(&str, &str)]) -> Result<(Points, bool)> {
+        let path = format!("{path}?{}", form(fields));
+        let (data, is_inexact) = get_despite(&self.node, tenant, &path, &["may be inexact"])?;
         let mut found = BTreeMap::new();
         for series in data["result"].as_array().context("no result")? {
             let point = |point: &Value| {
@@ -408,7 +409,7 @@ impl World {
             let name = series["metric"]["q"].as_str().or(series["metric"]["__name__"].as_str());
             found.insert(name.context("no name")?.to_owned(), points.collect());
         }
-        Ok(found)
+        Ok((found, is_inexact))
     }
 
     fn check_windows(&self, tenant: &'static str, resolution: &str) -> Result<()> {
@@ -443,7 +444,14 @@ impl World {
             ("step", "12h"),
             ("max_source_resolution", resolution),
         ];
-        compare(&self.query(tenant, "query_range", &fields)?, &expected)
+        let (mut found, is_inexact) = self.query(tenant, "query_range", &fields)?;
+        // Equal values can cause the warning by chance, so it only excuses a result if samples can have been repeated.
+        if is_inexact && self.ring.may_have_late_copies {
+            for points in [&mut found, &mut expected] {
+                points.retain(|name, _| !name.starts_with("count ") && !name.starts_with("sum "));
+            }
+        }
+        compare(&found, &expected)
     }
 
     fn check_raw(&self, tenant: &'static str) -> Result<()> {
@@ -458,7 +466,9 @@ impl World {
         expected.retain(|_, points| !points.is_empty());
         let time = seconds(self.start + DAYS * DAY);
         let fields = [("query", "{__name__=~\".+\"}[7d]"), ("time", &time)];
-        compare(&self.query(tenant, "query", &fields)?, &expected)
+        let (found, is_inexact) = self.query(tenant, "query", &fields)?;
+        ensure!(!is_inexact, "raw samples are said to be inexact");
+        compare(&found, &expected)
     }
 
     /// Checks all resolutions against the model, retrying until the node has listed the bucket.
@@ -485,7 +495,7 @@ impl World {
     }
 }
 
-fn compare(found: &BTreeMap<String, Vec<(i64, f64)>>, expected: &BTreeMap<String, Vec<(i64, f64)>>) -> Result<()> {
+fn compare(found: &Points, expected: &Points) -> Result<()> {
     for name in found.keys().chain(expected.keys()) {
         let [found, expected] = [found, expected].map(|series| series.get(name).cloned().unwrap_or_default());
         let only_in = |one: &[(i64, f64)], other: &[(i64, f64)]| {

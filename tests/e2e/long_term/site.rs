@@ -120,12 +120,18 @@ pub(crate) fn write(server: &Server, tenant: &str, name: &str, samples: &[(i64, 
 
 /// The `data` of a response that has no warnings, except that downsampled data may hide resets.
 pub(crate) fn get(server: &Server, tenant: &str, path: &str) -> Result<Value> {
+    Ok(get_despite(server, tenant, path, &[])?.0)
+}
+
+/// Like [`get`], but also accepts warnings that contain one of the `accepted` texts, and returns whether there was one.
+pub(crate) fn get_despite(server: &Server, tenant: &str, path: &str, accepted: &[&str]) -> Result<(Value, bool)> {
     let response = client(server, tenant).get(&format!("/api/v1/{path}"))?;
     let mut body: Value = serde_json::from_slice(&response.body)?;
-    let mut warnings = body["warnings"].as_array().into_iter().flatten();
-    let is_whole = warnings.all(|warning| warning.to_string().contains("the result of resets may be wrong"));
+    let mut warnings = Vec::from_iter(body["warnings"].as_array().into_iter().flatten().map(Value::to_string));
+    warnings.retain(|warning| !warning.contains("the result of resets may be wrong"));
+    let is_whole = (warnings.iter()).all(|warning| accepted.iter().any(|text| warning.contains(text)));
     ensure!(response.status == 200 && is_whole, "{path}: {body}");
-    Ok(body["data"].take())
+    Ok((body["data"].take(), !warnings.is_empty()))
 }
 
 pub(crate) fn post(server: &Server, tenant: &str, path: &str, content_type: &str, body: &str) -> Result<()> {

@@ -12,6 +12,8 @@ pub(super) struct Ring {
     is_divided: bool,
     /// The members besides the founder.
     joined: Vec<Server>,
+    /// Whether one copy of a sample may have been downsampled before another was uploaded.
+    pub(super) may_have_late_copies: bool,
 }
 
 impl Ring {
@@ -20,6 +22,7 @@ impl Ring {
             rng: Rng::new(seed + (3 << 32)),
             is_divided: seed % 2 == 1,
             joined: Vec::new(),
+            may_have_late_copies: false,
         }
     }
 
