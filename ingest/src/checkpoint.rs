@@ -28,7 +28,8 @@ use std::{
     collections::{BTreeMap, HashSet},
     io,
     path::Path,
-    sync::Arc,
+    sync::{Arc, mpsc},
+    thread,
 };
 use storage::{chunk::ENCODING_XOR, file::if_exists};
 use ulid::Ulid;
@@ -198,6 +199,9 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeri
 /// chunks in files is locked for one series at a time instead.
 const SERIES_PER_LOCK: usize = 16;
 
+/// The fewest shards that are worth a second thread.
+const HELPED_SHARDS_MIN: usize = 8;
+
 /// Writes checkpoint records to a file and computes their parity.
 struct CheckpointWriter<'a> {
     file: &'a mut dyn File,
@@ -263,9 +267,24 @@ fn write_records(core: &Core, number: u64, safe: &[Arc<LocalBlock>], file: &mut 
     let quarantined = core.blocks.quarantine.blocks()?;
     write_summary(core, safe, &quarantined, &mut writer)?;
     let marks: HashSet<u32> = safe.iter().map(|block| block.mark).collect();
-    for (position, shard) in core.head.shards().iter().enumerate() {
-        write_shard(core, (position * SHARD_SLOTS) as u32, shard, &marks, &mut writer)?;
-    }
+    let shards = core.head.shards();
+    let labelled = || {
+        (0..)
+            .step_by(SHARD_SLOTS)
+            .zip(&shards)
+            .map(|(first, shard)| Labelled::of(core, first, shard))
+    };
+    let mut write = |shard| write_shard(&shard, &marks, &mut writer);
+    thread::scope(|scope| {
+        // A helper, which inherits this thread's priority, encodes the labels of the next shards.
+        let (encoded, ready) = mpsc::sync_channel(1);
+        let encode = move || labelled().try_for_each(|shard| encoded.send(shard).map_err(drop));
+        let is_large = shards.len() >= HELPED_SHARDS_MIN && rayon::current_num_threads() > 1;
+        match is_large.then(|| thread::Builder::new().spawn_scoped(scope, encode)) {
+            Some(Ok(_)) => ready.into_iter().try_for_each(&mut write),
+            _ => labelled().try_for_each(&mut write),
+        }
+    })?;
     write_extras(core, &mut writer)?;
     write_ends(core, &mut writer)?;
     Ok(writer.parity)
@@ -297,25 +316,48 @@ fn write_summary(
     writer.record(RecordKind::CheckpointSummary, &payload)
 }
 
+/// The series of one shard, with their encoded labels.
+struct Labelled<'a> {
+    shard: &'a Mutex<Shard>,
+    /// The shard's first slot.
+    first: u32,
+    /// The slot and number of each series.
+    live: Vec<(u32, u64)>,
+    payloads: Vec<Vec<u8>>,
+}
+
+impl<'a> Labelled<'a> {
+    fn of(core: &Core, first: u32, shard: &'a Mutex<Shard>) -> Self {
+        let locked = shard.lock();
+        let series = (first..).zip(&locked.hot).filter(|(_, hot)| hot.flags & FLAG_FREE == 0);
+        let live = Vec::from_iter(series.map(|(slot, hot)| (slot, hot.number)));
+        drop(locked);
+        Self {
+            shard,
+            first,
+            payloads: encode_labels(core, &live),
+            live,
+        }
+    }
+}
+
 /// Writes the series of one shard: first their labels, then their chunks.
 fn write_shard(
-    core: &Core,
-    first: u32,
-    shard: &Mutex<Shard>,
+    labelled: &Labelled<'_>,
     safe_marks: &HashSet<u32>,
     writer: &mut CheckpointWriter<'_>,
 ) -> io::Result<()> {
-    let (live, series_per_lock): (Vec<(u32, u64)>, usize) = {
-        let shard = shard.lock();
-        // Chunks in files may have to be read from disk, so the lock is then held for one series at a time.
-        let is_in_memory = !shard.has_spilled();
-        let series = (first..).zip(&shard.hot).filter(|(_, hot)| hot.flags & FLAG_FREE == 0);
-        let live = series.map(|(slot, hot)| (slot, hot.number)).collect();
-        (live, if is_in_memory { SERIES_PER_LOCK } else { 1 })
-    };
-    for payload in encode_labels(core, &live) {
-        writer.record(RecordKind::Series, &payload)?;
+    let Labelled {
+        shard,
+        first,
+        live,
+        payloads,
+    } = labelled;
+    for payload in payloads {
+        writer.record(RecordKind::Series, payload)?;
     }
+    // Chunks in files may have to be read from disk, so the lock is then held for one series at a time.
+    let series_per_lock = if shard.lock().has_spilled() { 1 } else { SERIES_PER_LOCK };
     let (mut payload, mut data) = (Vec::new(), Vec::new());
     for series in live.chunks(series_per_lock) {
         let rows = series.iter().map(|(slot, number)| ((slot - first) as usize, *number));
