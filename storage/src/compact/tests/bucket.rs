@@ -69,7 +69,7 @@ impl Injector for FaultAt {
     }
 }
 
-async fn yield_once() {
+pub(super) async fn yield_once() {
     let mut yielded = false;
     futures::future::poll_fn(|context| {
         context.waker().wake_by_ref();

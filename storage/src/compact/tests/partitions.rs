@@ -1,11 +1,16 @@
 //! Blocks that are divided into partitions.
 
 use super::{
-    bucket::{Fault, faulty_bucket},
+    bucket::{Fault, faulty_bucket, yield_once},
     *,
 };
-use crate::block::{BlockMeta, Partition};
+use crate::{
+    block::{BlockMeta, Partition},
+    bucket::faulty::{self, FaultyBucket, Injector, Request},
+};
 use futures::future::join_all;
+use model::memory::Budget;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Three members' copies of two windows in eight partitions, each with the one series `m=INDEX`.
 fn divided_world() -> World {
@@ -58,6 +63,51 @@ fn compactors_share_the_partitions_and_repeat_no_job() {
                 .iter()
                 .all(|meta| meta.thanos.as_ref().unwrap().labels.len() == 1)
         );
+    }
+}
+
+/// Counts the leases of partitions that are held at the same time.
+#[derive(Debug, Default)]
+struct HeldLeases {
+    now: AtomicUsize,
+    most: AtomicUsize,
+}
+
+impl Injector for HeldLeases {
+    async fn before(&self, request: Request<'_>) -> faulty::Outcome {
+        let is_lease = |path: &str| path.contains("/leases/") && path.contains("-of-");
+        match request {
+            Request::Put(path, _) if is_lease(path.as_ref()) => {
+                let now = self.now.fetch_add(1, Ordering::Relaxed) + 1;
+                self.most.fetch_max(now, Ordering::Relaxed);
+            }
+            Request::Delete(path) if is_lease(path.as_ref()) => drop(self.now.fetch_sub(1, Ordering::Relaxed)),
+            _ => {}
+        }
+        yield_once().await;
+        faulty::Outcome::Success
+    }
+}
+
+#[test]
+fn jobs_run_together_only_if_disk_and_memory_suffice() {
+    let listed = block_on(crate::bucket::list_blocks(&*divided_world().bucket)).unwrap();
+    let job_bytes = listed.values().flat_map(|block| block.files.values()).sum::<u64>() / 8;
+    for (disk, memory, expected) in [
+        (None, usize::MAX, 4),
+        (Some(3 * job_bytes), usize::MAX, 1),
+        (None, 128 << 20, 1),
+    ] {
+        let (mut world, fs) = (divided_world(), MemoryFs::new());
+        (world.settings.jobs_max, world.settings.downsample) = (4, false);
+        fs.set_capacity(disk);
+        let bucket = FaultyBucket::new(&world.bucket, HeldLeases::default());
+        let env = world.env(&fs).with_memory(Budget::new(memory));
+        let registry = &mut prometheus_client::registry::Registry::default();
+        let mut compactor = crate::compact::Compactor::new(env, bucket.clone(), world.settings.clone(), registry);
+        let report = block_on(compactor.run_once(&|_| {})).unwrap();
+        let most = bucket.injector.most.load(Ordering::Relaxed);
+        assert_eq!((report.compacted, report.failed, most), (8, 0, expected));
     }
 }
 
