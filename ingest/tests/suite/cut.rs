@@ -99,7 +99,7 @@ async fn wait_for_blocks(world: &World, count: usize) {
     panic!("there are no {count} blocks in the bucket");
 }
 
-fn wal_files(dir: &Path) -> Vec<String> {
+pub(crate) fn wal_files(dir: &Path) -> Vec<String> {
     let mut names: Vec<_> = std::fs::read_dir(dir.join("wal"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())

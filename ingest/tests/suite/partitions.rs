@@ -1,7 +1,7 @@
 //! A large tenant's cut is divided into partitions.
 
 use crate::{
-    cut::{block_content, bucket_blocks},
+    cut::{block_content, bucket_blocks, wal_files},
     support::*,
 };
 use ingest::{Ingester, IngesterParts, SeriesLimits};
@@ -49,6 +49,22 @@ async fn each_series_is_cut_into_the_block_of_its_partition() {
         assert_eq!((stored.len(), BTreeSet::from_iter(stored)), (count, placed.collect()));
         ingester.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn checkpoint_that_two_threads_write_has_every_series() {
+    let dir = tempfile::tempdir().unwrap();
+    let world = World::on_disk(dir.path());
+    let ingester = world.open().await;
+    push(&ingester, &scrape(40_000, NOW)).await;
+    ingester.cut_now().await.unwrap();
+    assert!(wal_files(dir.path()).iter().any(|name| name.ends_with(".image")));
+    // The WAL has only the numbers of these series.
+    push(&ingester, &scrape(40_000, NOW + 1)).await;
+    let before = content(&ingester, TENANT).await;
+    ingester.shutdown().await;
+    drop(ingester);
+    assert_eq!(content(&*world.open().await, TENANT).await, before);
 }
 
 #[tokio::test(start_paused = true)]

@@ -91,7 +91,7 @@ impl Injector for HeldLeases {
 
 #[test]
 fn jobs_run_together_only_if_disk_and_memory_suffice() {
-    let listed = block_on(crate::bucket::list_blocks(&*divided_world().bucket)).unwrap();
+    let listed = block_on(list_blocks(&*divided_world().bucket)).unwrap();
     let job_bytes = listed.values().flat_map(|block| block.files.values()).sum::<u64>() / 8;
     for (disk, memory, expected) in [
         (None, usize::MAX, 4),
@@ -103,8 +103,8 @@ fn jobs_run_together_only_if_disk_and_memory_suffice() {
         fs.set_capacity(disk);
         let bucket = FaultyBucket::new(&world.bucket, HeldLeases::default());
         let env = world.env(&fs).with_memory(Budget::new(memory));
-        let registry = &mut prometheus_client::registry::Registry::default();
-        let mut compactor = crate::compact::Compactor::new(env, bucket.clone(), world.settings.clone(), registry);
+        let registry = &mut Registry::default();
+        let mut compactor = Compactor::new(env, bucket.clone(), world.settings.clone(), registry);
         let report = block_on(compactor.run_once(&|_| {})).unwrap();
         let most = bucket.injector.most.load(Ordering::Relaxed);
         assert_eq!((report.compacted, report.failed, most), (8, 0, expected));
