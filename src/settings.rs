@@ -170,16 +170,6 @@ pub struct Settings {
     #[arg(long = "wal.sync", env = "NARTHEX_WAL_SYNC", value_name = "POLICY", default_value = "every-write", value_parser = one_of(&["every-write", "interval", "never"]), ignore_case = true, help_heading = "Writing")]
     pub wal_sync: String,
 
-    /// Divide the blocks of a tenant with more series than this in the whole ring into partitions, which are cut and
-    /// compacted side by side; 0 divides none. Default: 100000, or 0 with --compat.thanos
-    #[arg(
-        long = "block.partition-series",
-        env = "NARTHEX_BLOCK_PARTITION_SERIES",
-        value_name = "N",
-        help_heading = "Writing"
-    )]
-    pub(crate) block_partition_series: Option<u64>,
-
     /// Maximum size of a request body, both compressed and decompressed
     #[arg(long = "write.body-bytes-max", env = "NARTHEX_WRITE_BODY_BYTES_MAX", value_name = "BYTES", default_value_t = 32 << 20, value_parser = positive, help_heading = "Writing")]
     pub write_body_bytes_max: usize,

@@ -92,6 +92,16 @@ pub struct ServerSettings {
     )]
     pub exemplars_max: u64,
 
+    /// Divide the blocks of a tenant with more series than this in the whole ring into partitions, which are cut and
+    /// compacted side by side; 0 divides none. Default: 100000, or 0 with --compat.thanos
+    #[arg(
+        long = "block.partition-series",
+        env = "NARTHEX_BLOCK_PARTITION_SERIES",
+        value_name = "N",
+        help_heading = "Writing"
+    )]
+    pub(crate) block_partition_series: Option<u64>,
+
     /// Where routes are served.
     #[command(flatten)]
     pub listeners: super::ListenerSettings,
