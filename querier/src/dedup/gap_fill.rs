@@ -5,6 +5,7 @@
 //! point does not depend on the range of the query.
 
 mod point;
+mod spacing;
 mod gaps;
 mod counter;
 mod window;

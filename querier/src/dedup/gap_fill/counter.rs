@@ -5,10 +5,10 @@
 //! the result has no more resets and no larger increase than one replica saw by itself around that time.
 
 use super::{
-    gaps::{find_fills, scrape_interval, splice},
+    gaps::{Pair, splice},
     point::{Decoded, Point},
 };
-use model::time::{TimeRange, Timestamp};
+use model::time::Timestamp;
 
 /// How far scrape latency and clock skew are expected to displace a value, in scrape intervals.
 const SKEW_INTERVALS: i64 = 2;
@@ -20,17 +20,17 @@ const SAME_RESET_MS: i64 = 300_000;
 /// as a difference in counter base, not as an increase.
 const BURST_FACTOR: f64 = 10.0;
 
-/// Merges two replicas of a counter inside `window`.
-pub(super) fn merge(decoded: &Decoded, primary: &[Point], other: &[Point], window: TimeRange) -> Vec<Point> {
-    let fills = find_fills(primary, other, window);
+/// Merges two replicas of a counter inside a window.
+pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>) -> Vec<Point> {
+    let (primary, other, fills) = (pair.primary.points, pair.other.points, pair.fills());
     if fills.is_empty() {
         return primary.to_vec();
     }
     // Make the replica with more samples the primary, because it needs fewer switches to the other, usually none.
     if other.len() > primary.len() {
-        return merge(decoded, other, primary, window);
+        return merge(decoded, pair.swapped());
     }
-    let skew = scrape_interval(primary, other).saturating_mul(SKEW_INTERVALS);
+    let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
     splice(primary, &fills, |merged, fill, after| {
         let gap = Gap {
             decoded,

@@ -1,6 +1,9 @@
 //! Finds the scrapes that one replica missed inside a window, and the samples of another that replace them.
 
-use super::point::{Point, distances, shared_times};
+use super::{
+    point::{Point, shared_times},
+    spacing::Track,
+};
 use model::time::TimeRange;
 
 /// The scrape interval assumed when there are too few samples to measure it. It is Prometheus's default.
@@ -15,18 +18,9 @@ pub(super) fn with_jitter(interval: i64) -> i64 {
     interval.saturating_add(interval / 5)
 }
 
-/// Returns the scrape interval of the replica that scrapes more often.
-pub(super) fn scrape_interval(a: &[Point], b: &[Point]) -> i64 {
-    let median = |points: &[Point]| {
-        let mut distances: Vec<i64> = distances(points).collect();
-        let middle = distances.len().checked_sub(1)? / 2;
-        Some(*distances.select_nth_unstable(middle).1)
-    };
-    median(a)
-        .into_iter()
-        .chain(median(b))
-        .min()
-        .unwrap_or(DEFAULT_INTERVAL_MS)
+/// Returns the longest distance between two samples that is not a gap.
+fn gapless_max(interval: i64) -> i64 {
+    interval.saturating_add(interval / 2)
 }
 
 /// Consecutive samples of another replica that fall between two samples of the primary, or beyond its ends.
@@ -37,43 +31,80 @@ pub(super) struct Fill<'a> {
     pub(super) points: &'a [Point],
 }
 
-/// The samples of `other` that replace scrapes which `primary` missed in `window`, ascending.
-pub(super) fn find_fills<'a>(primary: &[Point], other: &'a [Point], window: TimeRange) -> Vec<Fill<'a>> {
-    let mut fills = between_samples(primary, other);
-    // If most timestamps are equal, the replicas are copies of the same scrapes, as receivers store them. Use all
-    // samples of both.
-    if shared_times(primary, other) * 4 >= primary.len().min(other.len()) * 3 {
-        return fills;
-    }
-    let interval = scrape_interval(primary, other);
-    fills.retain(|fill| is_gap(primary, fill, window, interval));
-    let alternates = |a: &Fill<'_>, b: &Fill<'_>| a.before + 1 == b.before && a.points.len() + b.points.len() == 2;
-    let is_slowdown = |run: &[Fill<'_>]| {
-        run.len() > 1 && run[run.len() - 1].points[0].since(&run[0].points[0]) / SLOWDOWN_INTERVALS >= interval
-    };
-    let missed = fills.chunk_by(alternates).filter(|run| !is_slowdown(run)).flatten();
-    missed
-        .filter_map(|fill| without_duplicate_scrape(primary, *fill, interval))
-        .collect()
+/// Two replicas inside a window.
+#[derive(Clone, Copy)]
+pub(super) struct Pair<'a> {
+    pub(super) primary: Track<'a>,
+    pub(super) other: Track<'a>,
+    window: TimeRange,
+    /// The scrape interval of the replica that scrapes more often.
+    pub(super) interval: i64,
+    /// Whether most timestamps are equal. The replicas are then copies of the same scrapes, as receivers store them.
+    are_copies: bool,
 }
 
-/// Splits the samples of `other` into runs that lie between the samples of `primary`. Omits samples at timestamps that
-/// `primary` has too.
-fn between_samples<'a>(primary: &[Point], mut other: &'a [Point]) -> Vec<Fill<'a>> {
-    let mut fills = Vec::with_capacity(other.len());
-    for before in 0..=primary.len() {
-        let next = primary.get(before).map(|next| next.at);
-        let count = other
-            .iter()
-            .take_while(|point| next.is_none_or(|next| point.at < next))
-            .count();
-        let (points, rest) = other.split_at(count);
-        other = &rest[usize::from(rest.first().is_some_and(|point| Some(point.at) == next))..];
-        if count > 0 {
-            fills.push(Fill { before, points });
+impl<'a> Pair<'a> {
+    /// Pairs two replicas that both have samples. `may_share_times` is false if they are known to have no timestamp in
+    /// common.
+    pub(super) fn new(primary: Track<'a>, other: Track<'a>, window: TimeRange, may_share_times: bool) -> Self {
+        let medians = [primary, other].into_iter().filter_map(|track| track.median_distance());
+        let (a, b) = (primary.points, other.points);
+        Self {
+            primary,
+            other,
+            window,
+            interval: medians.min().unwrap_or(DEFAULT_INTERVAL_MS),
+            are_copies: may_share_times && shared_times(a, b) * 4 >= a.len().min(b.len()) * 3,
         }
     }
-    fills
+
+    pub(super) fn swapped(self) -> Self {
+        let (primary, other) = (self.other, self.primary);
+        Self { primary, other, ..self }
+    }
+
+    /// Returns the samples of `other` that replace scrapes which `primary` missed, ascending.
+    pub(super) fn fills(&self) -> Vec<Fill<'a>> {
+        if self.are_copies {
+            return self.between_samples(0).collect();
+        }
+        let (primary, interval) = (self.primary.points, self.interval);
+        let fills = self.between_samples(gapless_max(interval.min(self.other.distance_min())));
+        let fills = Vec::from_iter(fills.filter(|fill| is_gap(primary, fill, self.window, interval)));
+        let alternates = |a: &Fill<'_>, b: &Fill<'_>| a.before + 1 == b.before && a.points.len() + b.points.len() == 2;
+        let is_slowdown = |run: &[Fill<'_>]| {
+            run.len() > 1 && run[run.len() - 1].points[0].since(&run[0].points[0]) / SLOWDOWN_INTERVALS >= interval
+        };
+        let missed = fills.chunk_by(alternates).filter(|run| !is_slowdown(run)).flatten();
+        missed
+            .filter_map(|fill| without_duplicate_scrape(primary, *fill, interval))
+            .collect()
+    }
+
+    /// Returns the runs of samples of `other` that lie beyond the ends of `primary`, or strictly between two of its
+    /// samples that are more than `distance` apart.
+    fn between_samples(&self, distance: i64) -> impl Iterator<Item = Fill<'a>> {
+        let (primary, mut other) = (self.primary.points, self.other.points);
+        let inner = self.primary.further_apart_than(distance);
+        [0].into_iter()
+            .chain(inner)
+            .chain([primary.len()])
+            .filter_map(move |before| {
+                let (last, next) = (primary[..before].last(), primary.get(before));
+                other = &other[leading(other, |point| last.is_some_and(|last| point.at <= last.at))..];
+                let points = &other[..leading(other, |point| next.is_none_or(|next| point.at < next.at))];
+                (!points.is_empty()).then_some(Fill { before, points })
+            })
+    }
+}
+
+/// Like `partition_point`, but in a time that grows with the logarithm of the result.
+fn leading(points: &[Point], holds: impl Fn(&Point) -> bool) -> usize {
+    let mut end = 1;
+    while points.get(end - 1).is_some_and(&holds) {
+        end *= 2;
+    }
+    end / 2 + points[end / 2..points.len().min(end - 1)].partition_point(holds)
 }
 
 impl Fill<'_> {
@@ -95,7 +126,7 @@ impl Fill<'_> {
 fn is_gap(primary: &[Point], fill: &Fill<'_>, window: TimeRange, interval: i64) -> bool {
     let interval = fill.interval(interval);
     match fill.neighbours(primary) {
-        (Some(last), Some(next)) => next.since(last) > interval.saturating_add(interval / 2),
+        (Some(last), Some(next)) => next.since(last) > gapless_max(interval),
         (Some(last), None) => window.max.saturating_sub(last.at) > with_jitter(interval),
         (None, Some(next)) => next.at.saturating_sub(window.min) > with_jitter(interval),
         (None, None) => true,
@@ -124,7 +155,8 @@ pub(super) fn splice(
     fills: &[Fill<'_>],
     append: impl Fn(&mut Vec<Point>, &[Point], &[Point]),
 ) -> Vec<Point> {
-    let (mut merged, mut copied) = (Vec::with_capacity(primary.len()), 0);
+    let filled: usize = fills.iter().map(|fill| fill.points.len()).sum();
+    let (mut merged, mut copied) = (Vec::with_capacity(primary.len() + filled), 0);
     for fill in fills {
         merged.extend_from_slice(&primary[copied..fill.before]);
         copied = fill.before;

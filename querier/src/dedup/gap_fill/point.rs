@@ -4,6 +4,7 @@ use model::{
     sample::{HistogramSample, SampleBuffer, is_stale},
     time::{TimeRange, Timestamp},
 };
+use std::ops::Range;
 
 /// A reference to one sample in [`Decoded`].
 #[derive(Debug, Clone, Copy)]
@@ -24,10 +25,15 @@ impl Point {
     }
 }
 
+/// The positions of the points inside `range`.
+pub(super) fn positions(points: &[Point], range: TimeRange) -> Range<usize> {
+    let start = points.partition_point(|point| point.at < range.min);
+    start..start + points[start..].partition_point(|point| point.at <= range.max)
+}
+
 /// The points inside `range`.
 pub(super) fn within(points: &[Point], range: TimeRange) -> &[Point] {
-    let points = &points[points.partition_point(|point| point.at < range.min)..];
-    &points[..points.partition_point(|point| point.at <= range.max)]
+    &points[positions(points, range)]
 }
 
 /// The time between each point and the next.
@@ -97,6 +103,12 @@ impl Decoded {
 
     /// Appends the samples of `points` to `buffer`.
     pub(super) fn write(&self, points: &[Point], buffer: &mut SampleBuffer) {
+        let is_plain = |samples: &SampleBuffer| samples.starts.is_empty() && samples.histograms.is_empty();
+        if is_plain(buffer) && self.0.iter().all(is_plain) {
+            buffer.timestamps.extend(points.iter().map(|point| point.at));
+            buffer.values.extend(points.iter().map(|point| point.value));
+            return;
+        }
         for point in points {
             let samples = &self.0[point.replica as usize];
             if point.is_histogram {

@@ -2,14 +2,16 @@
 
 use super::{
     counter,
-    gaps::{DEFAULT_INTERVAL_MS, find_fills, splice, with_jitter},
+    gaps::{DEFAULT_INTERVAL_MS, Pair, splice, with_jitter},
     point::{Decoded, Point, Replica, distances, shared_times, within},
+    spacing::Spacing,
 };
 use model::{
     sample::SampleBuffer,
     select::{Samples, SelectError, WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
+use std::cell::OnceCell;
 
 /// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
 /// this time before it. It is Prometheus's default lookback.
@@ -22,6 +24,10 @@ pub(super) struct Replicas {
     /// The largest distance between samples that never counts as a gap. `None` if the replicas are incomplete copies of
     /// the same scrapes, in which case every missing sample is filled.
     steady_distance: Option<i64>,
+    /// Whether any two replicas have a timestamp in common.
+    share_times: bool,
+    /// The index of each replica, built for the first window that may have a gap.
+    spacings: OnceCell<Vec<Spacing>>,
 }
 
 impl Replicas {
@@ -32,19 +38,22 @@ impl Replicas {
             part.read(range, &mut samples)?;
             replicas.push(decoded.add(samples));
         }
-        let extends_earlier = |(index, later): (usize, &Replica)| {
-            let mut shared = replicas[..index]
-                .iter()
-                .map(|earlier| shared_times(&earlier.values, &later.values));
-            shared.any(|shared| (1..later.values.len()).contains(&shared))
-        };
+        let (mut share_times, mut are_incomplete_copies) = (false, false);
+        for (index, later) in replicas.iter().enumerate() {
+            for earlier in &replicas[..index] {
+                let shared = shared_times(&earlier.values, &later.values);
+                share_times |= shared > 0;
+                are_incomplete_copies |= (1..later.values.len()).contains(&shared);
+            }
+        }
         let shortest = replicas
             .iter()
             .filter_map(|replica| distances(&replica.values).min())
             .min();
-        let are_incomplete_copies = replicas.iter().enumerate().any(extends_earlier);
         Ok(Self {
             steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
+            share_times,
+            spacings: OnceCell::new(),
             decoded,
             replicas,
         })
@@ -73,25 +82,40 @@ impl Replicas {
     /// `window`.
     fn choose(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
         let values = self.replicas.iter().map(|replica| within(&replica.values, window));
-        let mut with_two = values.clone().filter(|values| values.len() >= 2);
-        let merge = |merged: Vec<Point>, other: &[Point]| match usage {
-            _ if merged.is_empty() => other.to_vec(),
-            WindowUse::Counter => counter::merge(&self.decoded, &merged, other, window),
-            _ => splice(&merged, &find_fills(&merged, other, window), |out, fill, _| {
-                out.extend(fill)
-            }),
-        };
+        let mut with_two = values.filter(|values| values.len() >= 2);
         match usage {
             WindowUse::Newest => freshest(self.replicas.iter().filter_map(|replica| replica.live(window)), 1),
             // Take both samples from one replica. Samples of two replicas can be arbitrarily close in time, so their
             // difference would be noise.
             WindowUse::NewestTwo => freshest(with_two, 2),
-            WindowUse::All => values.fold(Vec::new(), merge),
-            _ => match (values.fold(Vec::new(), merge), with_two.next()) {
+            WindowUse::All => self.merge(window, usage),
+            _ => match (self.merge(window, usage), with_two.next()) {
                 (merged, Some(alone)) if merged.len() < 2 => alone.to_vec(),
                 (merged, _) => merged,
             },
         }
+    }
+
+    /// Fills the gaps of the first replica that has samples in `window` from each of the later ones in turn.
+    fn merge(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
+        let values = self.replicas.iter().map(|replica| &replica.values[..]);
+        let spacings = self.spacings.get_or_init(|| values.clone().map(Spacing::of).collect());
+        let tracks = values.zip(spacings).map(|(values, of)| of.track(values, window));
+        let mut tracks = tracks.filter(|track| !track.points.is_empty());
+        let (first, second) = match (tracks.next(), tracks.next()) {
+            (Some(first), Some(second)) => (first, second),
+            (only, _) => return only.map_or_else(Vec::new, |only| only.points.to_vec()),
+        };
+        let fill = |pair: Pair<'_>| match usage {
+            WindowUse::Counter => counter::merge(&self.decoded, pair),
+            _ => splice(pair.primary.points, &pair.fills(), |out, fill, _| out.extend(fill)),
+        };
+        let pair = Pair::new(first, second, window, self.share_times);
+        tracks.fold(fill(pair), |merged, other| {
+            let spacing = Spacing::of(&merged);
+            let primary = spacing.track(&merged, window);
+            fill(Pair::new(primary, other, window, self.share_times))
+        })
     }
 
     /// A fast path for healthy replicas. If [`Self::choose`] would use a single replica from `window` on, returns that
