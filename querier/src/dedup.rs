@@ -94,13 +94,7 @@ impl Read {
             return set;
         };
         let (hints, range) = (request.hints.clone(), request.range);
-        let project = move |series: Series| match series.samples.resolution() {
-            0 => series,
-            _ => Series {
-                samples: downsampling.join(vec![series.samples], Dedup::Gaps, (&hints, range)),
-                ..series
-            },
-        };
+        let project = move |series| downsampling.project(series, (&hints, range));
         map_batches(set, move |batch| Ok(batch.into_iter().map(&project).collect()))
     }
 
@@ -170,11 +164,13 @@ impl Layer for Read {
         if work.deduplication.is_some() {
             return Ok(None);
         }
+        let mut work = work.clone();
+        work.estimates = self.downsampling.clone().map(|downsampling| downsampling as _);
         if self.replica_labels.is_empty() {
-            let set = self.inner.select_distributed(request, work).await?;
+            let set = self.inner.select_distributed(request, &work).await?;
             return Ok(set.map(|set| self.whole(self.projected(set, request))));
         }
-        let (mut replicas, mut work) = (self.replicas_of(request), work.clone());
+        let mut replicas = self.replicas_of(request);
         if let Some(names) = &mut replicas.hints.labels {
             *names = names.iter().chain(&*self.replica_labels).cloned().collect();
         }

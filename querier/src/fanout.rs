@@ -10,6 +10,7 @@ mod completeness;
 mod failures;
 mod resolutions;
 mod assignment;
+mod periods;
 mod plan;
 mod obstacles;
 mod catalogs;
@@ -47,7 +48,7 @@ use model::{
 use observed::Trace;
 use plan::{Read, ReadPlan};
 use prometheus_client::registry::Registry;
-use pushdown::{Outcome, aggregation};
+use pushdown::aggregation;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -447,17 +448,16 @@ impl TenantFanout {
         request: &SelectRequest,
         work: Option<&PushDown>,
     ) -> Result<Option<Box<dyn SeriesSet>>, SelectError> {
-        let read = self.read_of(request, work.is_some());
+        let offered = work.and_then(aggregation);
+        let read = Read {
+            aggregated: offered.map(|_| selector_hash(&request.matchers)),
+            ..self.read_of(request, work.is_some())
+        };
         let mut failures = self.failures_of(&request.matchers, request.range)?;
         let (catalogs, sessions) = match self.needs_catalogs(read) {
             true => Some(
-                self.fetch_catalogs(
-                    request,
-                    self.likely_scans(read, work),
-                    work.and_then(aggregation).is_some(),
-                    &mut failures,
-                )
-                .await?,
+                self.fetch_catalogs(request, self.likely_scans(read, work), offered.is_some(), &mut failures)
+                    .await?,
             )
             .unzip(),
             false => (None, None),
@@ -466,12 +466,20 @@ impl TenantFanout {
         // Push-down is not possible, so let the caller repeat the read without it. But if the sources' block lists were
         // already fetched, continue with this plan, to avoid fetching them twice.
         if work.is_some() && !matches!(plan, ReadPlan::PushDown(_)) && sessions.iter().all(Option::is_none) {
-            self.trace.abandon(obstacles::of_sources(read));
+            self.trace
+                .abandon(work.and_then(|work| work.obstacle).unwrap_or(obstacles::NO_SOURCE));
             return Ok(None);
+        }
+        if let (ReadPlan::PushDown(assignment), Some(work)) = (&plan, work)
+            && !self.trace.is_plan_only()
+            && pushdown::divide(work, &assignment.boundaries)
+        {
+            self.trace.mark_divided();
+            return Ok(Some(Box::new(ReadySet::new(Vec::new(), Vec::new()))));
         }
         self.record(&plan);
         if !self.topology.is_local() && self.trace.lacks_obstacle() {
-            let obstacle = obstacles::of_plan(read, &plan, work, self.options.scans.is_some());
+            let obstacle = obstacles::of_plan(&plan, work, self.options.scans.is_some());
             obstacle
                 .into_iter()
                 .for_each(|obstacle| self.trace.add_obstacle(obstacle));
@@ -494,9 +502,9 @@ impl TenantFanout {
             }
             ReadPlan::PushDown(assignment) => {
                 match (self.push_down(request, work, &assignment, (failures.clone(), sessions))).await {
-                    Outcome::Opened(set) => return Ok(Some(set)),
-                    Outcome::Failed if work.is_some() => return Ok(None),
-                    Outcome::Failed | Outcome::TooLarge => {
+                    Some(set) => return Ok(Some(set)),
+                    None if work.is_some() => return Ok(None),
+                    None => {
                         self.trace.add_plan("sorted merge");
                         self.merge_sorted(&ordered, &assignment, failures).await?
                     }
@@ -524,7 +532,11 @@ impl TenantFanout {
         let mut traced = self.clone();
         if !self.options.is_nested {
             let names = self.sources.iter().map(|source| &source.name);
-            traced.trace = Trace::begin((&self.tenant, request, self.resolution), names)?;
+            traced.trace =
+                match work.and_then(|work| Trace::resume(&self.tenant, request, work.whole_range?, names.clone())) {
+                    Some(trace) => trace,
+                    None => Trace::begin((&self.tenant, request, self.resolution), names)?,
+                };
         }
         let total = traced.trace.total();
         let set = total.run(Box::pin(traced.read(request, work))).await?;
@@ -538,6 +550,7 @@ impl TenantFanout {
             topology: &self.topology,
             resolution: self.resolution.for_selector(&request.hints),
             allows_push_down,
+            aggregated: None,
             is_old: self.options.scans.as_ref().is_some_and(is_old),
         }
     }
@@ -567,9 +580,7 @@ impl TenantFanout {
         let own = zones.own.as_ref().map(Zone::name).or(self.options.zone.as_deref());
         let zone = zones.by_name.get(name).map(Zone::name);
         let is_in_zone = own.is_some() && zone == own;
-        let seed = matchers
-            .iter()
-            .fold(0, |seed, matcher| seed ^ xxh3_64(matcher.value.as_bytes()));
+        let seed = selector_hash(matchers);
         let is_remote = source >= self.topology.local_count;
         let hash = |text: &str| xxh3_64_with_seed(text.as_bytes(), seed);
         (is_remote, !is_in_zone, zone.map(hash), hash(name))
@@ -664,6 +675,10 @@ impl TenantFanout {
             )
         })
     }
+}
+
+fn selector_hash(matchers: &[Matcher]) -> u64 {
+    (matchers.iter()).fold(0, |hash, matcher| hash ^ xxh3_64(matcher.value.as_bytes()))
 }
 
 /// Returns the size of the labels and chunks of `batch`.

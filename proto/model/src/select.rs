@@ -11,8 +11,8 @@ mod window;
 
 pub use crate::error::compat::is_gap;
 pub use distributed::{
-    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, JoinReplicas,
-    LabelQuery, Lineage, Offered, Origin, PushDown, Session,
+    Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, Estimates,
+    JoinReplicas, LabelQuery, Lineage, Offered, Origin, PushDown, Session,
 };
 pub use first::FirstTexts;
 #[doc(hidden)]

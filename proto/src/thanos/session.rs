@@ -236,6 +236,10 @@ struct WireLineage {
     sources: Vec<u64>,
     #[prost(message, repeated, tag = "4")]
     backfill: Vec<WireBackfill>,
+    #[prost(uint32, tag = "5")]
+    partition_bits: u32,
+    #[prost(uint32, tag = "6")]
+    partition_index: u32,
 }
 
 #[derive(Message)]
@@ -264,6 +268,8 @@ struct WireBucket {
     is_covered: bool,
     #[prost(string, repeated, tag = "7")]
     ring_blocks: Vec<String>,
+    #[prost(sint64, optional, tag = "8")]
+    covered_since: Option<i64>,
 }
 
 #[derive(Message)]
@@ -297,6 +303,8 @@ impl CatalogResponse {
             resolution: lineage.resolution,
             sources: lineage.sources,
             backfill: lineage.backfill.into_iter().map(backfill).collect(),
+            partition_bits: lineage.partition.0,
+            partition_index: lineage.partition.1,
         };
         let (is_known, catalog) = (catalog.is_some(), catalog.unwrap_or_default());
         Self {
@@ -316,6 +324,7 @@ impl CatalogResponse {
                 warnings: status.warnings,
                 is_covered: status.is_covered,
                 ring_blocks: status.ring_blocks,
+                covered_since: status.covered_since,
             }),
         }
     }
@@ -333,6 +342,7 @@ impl CatalogResponse {
         let lineage = |wire: WireLineage| {
             let backfill = |late: WireBackfill| (TimeRange::new(late.min_time, late.max_time), late.sources);
             let mut lineage = Lineage::new(block(wire.block), wire.resolution, wire.sources);
+            lineage.partition = (wire.partition_bits, wire.partition_index);
             lineage.backfill = wire.backfill.into_iter().map(backfill).collect();
             lineage
         };
@@ -343,6 +353,7 @@ impl CatalogResponse {
             (status.name, status.anchors, status.warnings) = (wire.name, wire.anchors, wire.warnings);
             (status.is_whole, status.is_current) = (wire.is_whole, wire.is_current);
             (status.is_covered, status.ring_blocks) = (wire.is_covered, wire.ring_blocks);
+            status.covered_since = wire.covered_since;
             status
         });
         let is_all = self.view_is_all;
@@ -384,7 +395,7 @@ pub struct Page {
     /// The blocks that the scan reads. Set only on the first page.
     #[prost(string, repeated, tag = "3")]
     pub blocks: Vec<String>,
-    /// The reasons why the scan may be incomplete. Set only on the first page.
+    /// The reasons why the scan may be incomplete. Set only on the first and the last page.
     #[prost(string, repeated, tag = "4")]
     pub warnings: Vec<String>,
 }
@@ -399,6 +410,64 @@ pub struct ShortEntries {
     /// The hash of the replica labels, if the entries omit it.
     #[prost(fixed64, optional, tag = "1010")]
     pub member: Option<u64>,
+}
+
+/// Lets a scan list its series in ranges of their labels, and hold only the range that it has listed last. Positions
+/// then start at 0 with each [`Page`]. It is appended to an [`Open`] or [`Command::List`], and to the page.
+#[derive(Message)]
+#[non_exhaustive]
+pub struct LabelRanges {
+    /// In a request, whether the querier can read such pages. In a response, whether the scan has them.
+    #[prost(bool, tag = "1011")]
+    pub is_used: bool,
+    /// In a response, the last series that the scan has read. In a request, the series up to which to list. It is empty
+    /// at the end, and otherwise in the querier crate's packed encoding.
+    #[prost(bytes = "bytes", tag = "1012")]
+    pub limit: Bytes,
+}
+
+/// Appended to a [`Fetch`], supplies the samples that other sources have of the series to aggregate. It is sent only to
+/// a process that has appended it, with `is_supported`, to its first [`Page`].
+#[derive(Message)]
+#[non_exhaustive]
+pub struct Supplement {
+    /// Whether the process accepts supplements.
+    #[prost(bool, tag = "1013")]
+    pub is_supported: bool,
+    /// How the supplied series and the process's own combine, as the querier crate encodes it.
+    #[prost(uint32, repeated, tag = "1014")]
+    pub layout: Vec<u32>,
+    /// The supplied series, encoded like [`Fetched::series`].
+    #[prost(bytes = "bytes", tag = "1015")]
+    pub series: Bytes,
+    /// The number of votes that the bucket has where copies of a sample conflict.
+    #[prost(uint32, tag = "1016")]
+    pub bucket_votes: u32,
+    /// Whether the series of [`Fetch::send`] become supplements, which need no sample outside the scan's time range.
+    #[prost(bool, tag = "1017")]
+    pub trims: bool,
+}
+
+/// Appended to an [`Open`], lets the process aggregate downsampled series. Appended to a [`Fetched`], it reports what
+/// the process has encountered in them.
+#[derive(Message)]
+#[non_exhaustive]
+pub struct Downsampled {
+    /// The query's lookback; `None` if downsampled series must be sent.
+    #[prost(int64, optional, tag = "1018")]
+    pub lookback_ms: Option<i64>,
+    /// Whether the query's result may depend on start timestamps.
+    #[prost(bool, tag = "1019")]
+    pub uses_starts: bool,
+    /// The coarsest resolution that was read in place of the preferred one.
+    #[prost(int64, tag = "1020")]
+    pub fallback_ms: i64,
+    /// Whether the result from that resolution is only a rough estimate.
+    #[prost(bool, tag = "1021")]
+    pub is_rough: bool,
+    /// The reasons why the result may be wrong, as the querier crate names them.
+    #[prost(string, repeated, tag = "1022")]
+    pub flaws: Vec<String>,
 }
 
 /// Requests series by the positions of their entries in the scan.

@@ -1,9 +1,10 @@
 //! The query engine, which turns query text into a result.
 //!
 //! A query runs in three phases, and the caller decides where each runs: [`Engine::prepare`] plans a [`Query`],
-//! [`Prepared::load`] does all I/O, and [`Loaded::evaluate`] computes the result. Evaluation is CPU-bound and belongs
-//! on a thread that may block.
+//! [`Prepared::load`] does all I/O and evaluates large selections in batches, and [`Loaded::evaluate`] computes the
+//! rest. Evaluation is CPU-bound and belongs on a thread that may block.
 
+mod batches;
 mod task;
 mod joins;
 mod load;
@@ -27,8 +28,8 @@ use crate::{
     parse::parse,
     plan::{Grid, Plan, PlanOptions, Reduction, Selection},
 };
+use batches::{Extent, Job};
 use futures::future::{BoxFuture, try_join_all};
-use joins::Sides;
 use load::Loader;
 use model::{select::Select, time::Timestamp};
 use std::sync::Arc;
@@ -63,8 +64,8 @@ pub struct Loaded {
     prepared: Arc<Prepared>,
     budget: Arc<Budget>,
     selected: Vec<Selected>,
-    /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
-    partials: Vec<Option<Partial>>,
+    /// The results of the batches that were evaluated during loading.
+    partials: Vec<Partial>,
     /// The number of series in those partial results.
     aggregated: usize,
     sides: Vec<Arc<Side>>,
@@ -170,13 +171,12 @@ impl Prepared {
         spans.fold(self.end.saturating_sub(self.plan.grid.start), i64::max)
     }
 
-    /// Like [`Self::load_on`], but aggregates on the calling thread.
+    /// Like [`Self::load_on`], but evaluates batches on the calling thread.
     pub async fn load(self, source: &dyn Select) -> Result<Loaded, QueryError> {
-        let runner = Runner::new(Cancel::never(), |work| Box::pin(async { work() }));
-        self.load_on(source, &runner).await
+        self.load_on(source, &Runner::inline(Cancel::never())).await
     }
 
-    /// Loads all selections of the query concurrently. Large aggregations start on `runner` while their series arrive.
+    /// Loads all selections of the query concurrently. Large ones are evaluated on `runner` while their series arrive.
     pub async fn load_on(self, source: &dyn Select, runner: &Runner) -> Result<Loaded, QueryError> {
         let budget = Budget::new(self.samples_max, self.options.bytes_max, self.pools.clone());
         let unloaded = |of: &Selection| Selected {
@@ -186,7 +186,7 @@ impl Prepared {
         };
         let mut loaded = Loaded {
             selected: self.plan.selections.iter().map(unloaded).collect(),
-            partials: self.plan.selections.iter().map(|_| None).collect(),
+            partials: Vec::new(),
             aggregated: 0,
             sides: Vec::new(),
             charge: budget.empty_charge(),
@@ -194,28 +194,31 @@ impl Prepared {
             prepared: Arc::new(self),
             budget,
         };
-        let reductions = loaded.prepared.reductions().into_iter().enumerate();
-        let first = reductions.filter(|(_, reduction)| !reduction.as_ref().is_some_and(Reduction::has_joins));
-        let first = Vec::from_iter(first.map(|(index, _)| (index, Sides::none())));
+        let prepared = loaded.prepared.clone();
+        let (reductions, loader) = (prepared.reductions(), Loader { source, runner });
+        let first = (0..reductions.len()).filter(|index| !reductions[*index].iter().any(Reduction::has_joins));
+        let first = Vec::from_iter(first.map(|index| loaded.job(index)));
         let has_joins = first.len() < loaded.selected.len();
-        loaded.load(first, source, runner).await?;
+        loaded.load(&first, &reductions, &loader).await?;
         if has_joins {
             let second;
             (second, loaded) = runner
                 .run(move |cancel| Ok((loaded.evaluate_sides(cancel)?, loaded)))
                 .await?;
-            loaded.load(second, source, runner).await?;
+            loaded.load(&second, &reductions, &loader).await?;
         }
         loaded.warnings.sort_unstable();
         loaded.warnings.dedup();
         Ok(loaded)
     }
 
-    /// Returns, for each selection, the aggregation that can run while its series load, if any. All entries are `None`
-    /// if per-step statistics are requested, because such aggregations do not collect them.
-    fn reductions(&self) -> Vec<Option<Reduction<'_>>> {
-        let all = self.plan.reductions(self.settings.delayed_name_removal).into_iter();
-        all.map(|found| found.ok().filter(|_| !self.stats_by_step)).collect()
+    /// Returns the reductions of each selection. There are none if per-step statistics are requested, because batches do
+    /// not collect them.
+    fn reductions(&self) -> Vec<Vec<Reduction<'_>>> {
+        if self.stats_by_step {
+            return vec![Vec::new(); self.plan.selections.len()];
+        }
+        self.plan.reductions()
     }
 }
 
@@ -233,6 +236,10 @@ impl Runner {
     pub fn new(cancel: Cancel, blocking: impl Fn(Work) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
         let blocking = Box::new(blocking);
         Self { cancel, blocking }
+    }
+
+    fn inline(cancel: Cancel) -> Self {
+        Self::new(cancel, |work| Box::pin(async { work() }))
     }
 
     /// Submits `work` at once, and returns its future result.
@@ -254,37 +261,38 @@ impl Runner {
 const STEPS_COUNTED_MAX: usize = 100_000;
 
 impl Loaded {
+    fn job(&self, selection: usize) -> Job {
+        Job {
+            prepared: self.prepared.clone(),
+            selection,
+            extent: Extent::Whole,
+            sides: Vec::new(),
+            budget: self.budget.clone(),
+        }
+    }
+
+    /// Runs `jobs` concurrently. `planned` has the reductions of each selection.
     async fn load(
         &mut self,
-        selections: Vec<(usize, Sides)>,
-        source: &dyn Select,
-        runner: &Runner,
+        jobs: &[Job],
+        planned: &[Vec<Reduction<'_>>],
+        loader: &Loader<'_>,
     ) -> Result<(), QueryError> {
-        let mut reductions = self
-            .prepared
-            .plan
-            .reductions(self.prepared.settings.delayed_name_removal);
-        let indices = Vec::from_iter(selections.iter().map(|(index, _)| *index));
-        let loader = |(index, sides): (usize, Sides)| Loader {
-            prepared: &self.prepared,
-            index,
-            reduction: match std::mem::replace(&mut reductions[index], Err("the selector is already loaded")) {
-                Ok(_) if self.prepared.stats_by_step => Err("statistics per step are requested"),
-                Ok(_) if !sides.are_small() => Err("the other side of the join has too many series"),
-                found => found,
-            },
-            sides,
-            source,
-            budget: &self.budget,
-            runner,
-        };
-        let loads: Vec<_> = selections.into_iter().map(loader).map(Loader::load).collect();
+        let mut loads = Vec::new();
+        for job in jobs {
+            let reductions = match job.extent {
+                Extent::Whole => planned[job.selection].clone(),
+                _ => job.reductions(),
+            };
+            loads.push(async move { loader.load(job, &reductions).await });
+        }
         let parts = try_join_all(loads)
             .await
             .map_err(|error| self.budget.underlying_error(error))?;
-        for (index, part) in indices.into_iter().zip(parts) {
-            self.aggregated += part.partial.as_ref().map_or(0, |partial| partial.series);
-            (self.selected[index], self.partials[index]) = (part.selected, part.partial);
+        for (job, part) in jobs.iter().zip(parts) {
+            self.aggregated += part.partials.first().map_or(0, |partial| partial.series);
+            self.selected[job.selection].series = part.series;
+            self.partials.extend(part.partials);
             self.warnings.extend(part.warnings);
             self.charge.join(part.charge);
         }
@@ -317,10 +325,14 @@ impl Loaded {
             shared,
             notes: Annotations::default(),
             partials: self.partials,
+            is_serial: false,
             relabeled: None,
             sides: &self.sides,
         };
         let value = operator::value(&mut evaluator, plan, instant)?;
+        if !evaluator.partials.is_empty() {
+            return Err(QueryError::Internal("the result of a batch was not used".into()));
+        }
         let (notes, counts) = (evaluator.notes, evaluator.shared.counts);
         drop((self.charge, self.sides));
         let peak_samples = budget.peak();

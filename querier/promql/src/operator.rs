@@ -55,7 +55,6 @@ use rayon::prelude::*;
 use scalar::Scalars;
 use std::sync::Arc;
 
-pub(crate) use aggregate::batch_series;
 pub(crate) use finish::{held, value};
 pub(crate) use histogram::BUCKET_LABEL;
 
@@ -110,8 +109,10 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) shared: Shared<'a>,
     /// Warnings and infos collected so far.
     pub(crate) notes: Annotations,
-    /// For each selection, the partial result of the aggregation that began while its series were loading, if any.
-    pub(crate) partials: Vec<Option<partial::Partial>>,
+    /// The results of the batches that were evaluated during loading. Each is taken when its node is evaluated.
+    pub(crate) partials: Vec<partial::Partial>,
+    /// Whether other batches keep all cores busy, so that the thread pool would only add cost.
+    pub(crate) is_serial: bool,
     /// Hashes of the label sets that label functions and joins produced, used to detect collisions between batches. `Some` only
     /// while a batch of series is evaluated.
     pub(crate) relabeled: Option<Vec<u64>>,
@@ -167,7 +168,7 @@ impl Evaluator<'_> {
             return Ok(Matrix::default());
         }
         let _steps = self.check_steps(grid)?;
-        match &node.kind {
+        let matrix = match &node.kind {
             Kind::Instant(instant) => self.instant(instant, node.span, grid),
             Kind::Plus(inner) => self.vector(inner, grid),
             Kind::Call(call) => self.call(call, node.span, grid),
@@ -182,7 +183,8 @@ impl Evaluator<'_> {
             Kind::Number(_) | Kind::Text(_) | Kind::Window(_) | Kind::Subquery(_) => {
                 Err(QueryError::Internal("an instant vector was expected".into()))
             }
-        }
+        };
+        self.after_earlier(node.span, grid, matrix)
     }
 
     /// Evaluates a node of type scalar.
@@ -287,13 +289,15 @@ impl Evaluator<'_> {
             shared.counts.add(queryable, read);
             (result, std::mem::take(&mut scratch.notes))
         };
-        let mut all = Vec::new();
+        let (mut all, mut scratch) = (Vec::new(), Scratch::default());
         for round in items.chunks(PARALLEL_SERIES_PER_ROUND) {
+            let size = (round.len() / PARALLEL_PARTS).max(chunk_min);
             let parts = if round.len() < PARALLEL_SERIES_MIN {
-                vec![run(&mut Scratch::default(), round)]
+                vec![run(&mut scratch, round)]
+            } else if self.is_serial {
+                round.chunks(size).map(|part| run(&mut scratch, part)).collect()
             } else {
-                let chunks = round.par_chunks((round.len() / PARALLEL_PARTS).max(chunk_min));
-                chunks.map_init(Scratch::default, run).collect()
+                round.par_chunks(size).map_init(Scratch::default, run).collect()
             };
             for (result, notes) in parts {
                 self.notes.merge(notes);

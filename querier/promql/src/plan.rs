@@ -6,10 +6,12 @@
 mod time;
 mod needed;
 mod build;
+mod operand;
 mod reduction;
 
 pub(crate) use needed::is_range_function;
-pub(crate) use reduction::{Join, Reduction};
+pub(crate) use operand::Join;
+pub(crate) use reduction::{Fold, Names, Reduction};
 pub(crate) use time::{Grid, Shift, Span as TimeSpan, subquery_grid};
 
 use crate::{
@@ -33,6 +35,8 @@ pub(crate) struct Plan {
     pub(crate) grid: Grid,
     /// Distinct selections that nodes refer to by index.
     pub(crate) selections: Vec<Selection>,
+    /// See [`PlanOptions::delayed_name_removal`].
+    delayed_name_removal: bool,
 }
 
 /// A set of series to request from the source.
@@ -215,7 +219,7 @@ impl Plan {
     /// Plans `expr`, evaluated on `grid`.
     pub(crate) fn new(expr: &crate::ast::Expr, grid: Grid, options: PlanOptions) -> Result<Self, QueryError> {
         let mut plan = build::plan(expr, grid, options)?;
-        plan.project_reductions(options.delayed_name_removal);
+        plan.project_reductions();
         Ok(plan)
     }
 }

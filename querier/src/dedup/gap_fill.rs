@@ -6,6 +6,7 @@
 
 mod point;
 mod spacing;
+mod run;
 mod gaps;
 mod counter;
 mod window;

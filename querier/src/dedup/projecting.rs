@@ -5,13 +5,15 @@ use crate::{
     downsampled::{OnUse, Replicas, Usage, project, tolerates_averages},
     settings::Dedup,
 };
+use bytes::Bytes;
 use model::{
     error::compat::{ANNOTATION, DOWNSAMPLED},
     sample::SampleBuffer,
-    select::{Chunk, Hints, Resolution, Samples, SelectError},
+    select::{Chunk, Estimates, Hints, Resolution, Samples, SelectError, Series},
     time::TimeRange,
 };
 use promql::ast::Expr;
+use proto::thanos::session::{Downsampled, decode, encode};
 use std::{
     collections::BTreeSet,
     sync::{
@@ -46,6 +48,23 @@ enum Flaw {
     NoSamples(String),
     /// A selector in a subquery is narrower than the windows that it has read.
     Subquery,
+}
+
+impl Flaw {
+    /// Returns the name by which another process reports the flaw. Only that of a function has no space.
+    fn name(&self) -> &str {
+        match self {
+            Self::Overlap => "overlapping data",
+            Self::NoStarts => "no start timestamps",
+            Self::NoSamples(function) => function,
+            Self::Subquery => "narrow subquery",
+        }
+    }
+
+    fn named(name: String) -> Self {
+        let mut fixed = [Self::Overlap, Self::NoStarts, Self::Subquery].into_iter();
+        fixed.find(|flaw| flaw.name() == name).unwrap_or(Self::NoSamples(name))
+    }
 }
 
 /// In a range of fewer windows, the one at its edge can change a result by more than 2 %.
@@ -118,8 +137,28 @@ impl Downsampling {
         flaws.iter().map(annotate).collect()
     }
 
+    /// Encodes what has been encountered so far, for [`Estimates::add`] in the querier.
+    pub(crate) fn encountered(&self) -> Bytes {
+        let mut message = Downsampled::default();
+        message.fallback_ms = self.fallback_ms.load(Ordering::Relaxed);
+        message.is_rough = self.is_rough.load(Ordering::Relaxed);
+        message.flaws = self.flaws.lock().iter().map(|flaw| flaw.name().to_owned()).collect();
+        encode(&message)
+    }
+
+    /// Makes a series without replicas yield the aggregate that the selector needs, if it is downsampled.
+    pub(crate) fn project(self: &Arc<Self>, series: Series, selector: (&Hints, TimeRange)) -> Series {
+        match series.samples.resolution() {
+            0 => series,
+            _ => Series {
+                samples: self.join(vec![series.samples], Dedup::Gaps, selector),
+                ..series
+            },
+        }
+    }
+
     /// Joins the replicas of a series.
-    pub(super) fn join(
+    pub(crate) fn join(
         self: &Arc<Self>,
         replicas: Vec<Box<dyn Samples>>,
         dedup: Dedup,
@@ -166,6 +205,22 @@ impl Downsampling {
         };
         project(replicas, &how, (hints, range), self.lookback_ms, &on_use)
             .unwrap_or_else(|error| Box::new(Unreadable(error)))
+    }
+}
+
+impl Estimates for Downsampling {
+    fn settings(&self) -> Bytes {
+        let mut message = Downsampled::default();
+        (message.lookback_ms, message.uses_starts) = (Some(self.lookback_ms), self.uses_starts);
+        encode(&message)
+    }
+
+    fn add(&self, encountered: Bytes) -> Result<(), SelectError> {
+        let message = decode::<Downsampled>(encountered)?;
+        self.fallback_ms.fetch_max(message.fallback_ms, Ordering::Relaxed);
+        self.is_rough.fetch_or(message.is_rough, Ordering::Relaxed);
+        self.flaws.lock().extend(message.flaws.into_iter().map(Flaw::named));
+        Ok(())
     }
 }
 

@@ -3,12 +3,14 @@
 //! Overlapping blocks with the same external labels (one *stream*) form a *unit*: they are copies that must be merged,
 //! and conflicting values are settled by a majority *vote*. A unit is not read from the bucket if receivers still hold
 //! all its blocks. Otherwise it goes to one gateway by rendezvous hashing, so adding or losing a gateway moves only
-//! that gateway's *share* of the blocks and the others keep their caches.
+//! that gateway's *share* of the blocks and the others keep their caches. The partitions of a unit hold different series,
+//! and go to gateways of their own. For an aggregation, all units of a partition go to the same gateway.
 
 use super::resolutions::{LOCAL, Skipped};
 use model::{
     matcher::{MatchOp, Matcher},
     select::{BLOCK_ID, Catalog, CatalogBlock, Origin, SelectError, SelectRequest},
+    time::Timestamp,
 };
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -19,6 +21,18 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The duration of an uncompacted block. Overlapping blocks are assigned to a gateway according to the period of this
 /// length in which they start, so that all copies of a block go to the same gateway.
 const WINDOW_MS: i64 = 2 * 3_600_000;
+
+/// Every gateway has the index headers of blocks within this time of the newest, so these can go to any of them.
+const PRELOADED_MS: i64 = 48 * 3_600_000;
+
+/// How the units of a read are spread over gateways.
+#[derive(Clone, Copy)]
+pub(super) enum Spread {
+    /// Each unit by its own hash.
+    Units,
+    /// All together, so that the gateway has whole series to evaluate. The field is a hash of the selector.
+    Together(u64),
+}
 
 /// The properties of a source that are known without calling it.
 #[derive(Clone)]
@@ -149,6 +163,8 @@ pub(super) struct Assignment {
     pub(super) bucket_votes: usize,
     /// Whether every source reads all that it has.
     pub(super) is_everything: bool,
+    /// The times at which an aggregation is best divided; see [`super::periods`].
+    pub(super) boundaries: Vec<Timestamp>,
 }
 
 impl Assignment {
@@ -186,8 +202,9 @@ impl Assignment {
         offers: &[Offer<'_>],
         unknown: &[usize],
         skipped: Option<&Skipped>,
+        spread: Spread,
     ) -> Result<Self, SelectError> {
-        let Blocks { local, shares } = Blocks::divide(topology, offers);
+        let Blocks { local, shares } = Blocks::divide(topology, offers, spread);
         let local = local
             .into_iter()
             .map(|(source, blocks)| Input::local(source, blocks, skipped));
@@ -202,7 +219,7 @@ impl Assignment {
             inputs,
             gateways: gateways().count(),
             bucket_votes: gateways().filter(votes).count(),
-            is_everything: false,
+            ..Self::default()
         })
     }
 
@@ -221,6 +238,27 @@ impl Offer<'_> {
     }
 }
 
+/// Overlapping blocks of one stream, each with the sources that have listed it.
+type Unit<'a> = Vec<(&'a CatalogBlock, Vec<&'a Offer<'a>>)>;
+
+/// Returns the key for the rendezvous hashing of `units`. It is that of the longest, whose gateway has the most of them
+/// cached. Recent units are spread by selector instead, or one gateway would evaluate all graphs of the last day.
+fn key_of(units: &[Unit<'_>], spread: Spread) -> u64 {
+    let firsts = || units.iter().map(|unit| unit[0].0);
+    let length = |min: Timestamp, max: Timestamp| max.saturating_sub(min);
+    let (min, max) = (
+        firsts().map(|of| of.range.min).min(),
+        firsts().map(|of| of.range.max).max(),
+    );
+    match (
+        spread,
+        firsts().max_by_key(|first| length(first.range.min, first.range.max)),
+    ) {
+        (Spread::Together(selector), _) if length(min.unwrap_or(0), max.unwrap_or(0)) <= PRELOADED_MS => selector,
+        (_, longest) => longest.map_or(0, |first| first.stream ^ first.range.min.div_euclid(WINDOW_MS) as u64),
+    }
+}
+
 /// Block ids by source.
 #[derive(Debug, Default)]
 struct Blocks {
@@ -231,7 +269,7 @@ struct Blocks {
 }
 
 impl Blocks {
-    fn divide(topology: &Topology, offers: &[Offer<'_>]) -> Self {
+    fn divide(topology: &Topology, offers: &[Offer<'_>], spread: Spread) -> Self {
         let mut division = Self::default();
         let mut holders: HashMap<&str, usize> = HashMap::new();
         let mut blocks: BTreeMap<(u64, i64, &str), (&CatalogBlock, Vec<&Offer<'_>>)> = BTreeMap::new();
@@ -246,24 +284,37 @@ impl Blocks {
                 blocks.entry(key).or_insert((block, Vec::new())).1.push(offer);
             }
         }
-        let mut blocks = blocks.into_values().peekable();
+        let (mut blocks, mut units) = (blocks.into_values().peekable(), Vec::new());
         while let Some(first) = blocks.next() {
             let (stream, mut end, mut unit) = (first.0.stream, first.0.range.max, vec![first]);
             while let Some(next) = blocks.next_if(|(block, _)| block.stream == stream && block.range.min <= end) {
                 end = end.max(next.0.range.max);
                 unit.push(next);
             }
-            division.assign(topology, &unit, &holders);
+            if !division.assign_locally(&unit, &holders) {
+                units.push(unit);
+            }
+        }
+        let lineage = offers.iter().flat_map(|offer| &offer.catalog.lineage);
+        let divided = lineage.filter(|of| (1..32).contains(&of.partition.0));
+        let partitions: HashMap<&str, _> = divided.map(|of| (&*of.block.id, of.partition)).collect();
+        let partition = |block: &CatalogBlock| partitions.get(&*block.id).copied().unwrap_or_default();
+        for together in units.chunk_by(|_, _| matches!(spread, Spread::Together(_))) {
+            let blocks = together.iter().flatten().map(|(block, _)| *block);
+            let (key, bits) = (key_of(together, spread), blocks.map(|block| partition(block).0).min());
+            let key = |block: &CatalogBlock| {
+                let (own, index) = partition(block);
+                key ^ u64::from(index >> (own - bits.unwrap_or(0))) << 32
+            };
+            together
+                .iter()
+                .for_each(|unit| division.assign_to_gateways(topology, unit, key));
         }
         division
     }
 
-    fn assign(
-        &mut self,
-        topology: &Topology,
-        unit: &[(&CatalogBlock, Vec<&Offer<'_>>)],
-        holders: &HashMap<&str, usize>,
-    ) {
+    /// Has the receivers read their copies of `unit`, if that is enough. Returns whether it is.
+    fn assign_locally(&mut self, unit: &Unit<'_>, holders: &HashMap<&str, usize>) -> bool {
         let held = unit.iter().map(|(block, _)| holders.get(&*block.id));
         let is_current = |offer: &&Offer<'_>| offer.catalog.bucket.as_ref().is_none_or(|bucket| bucket.is_current);
         // Read receivers' local blocks instead of their copies in the bucket only if every receiver has a block in this
@@ -279,21 +330,24 @@ impl Blocks {
                     .or_default()
                     .push(block.id.clone());
             }
-            return;
+            return true;
         }
-        let (first, _) = unit[0];
-        let key = first.stream ^ first.range.min.div_euclid(WINDOW_MS) as u64;
+        false
+    }
+
+    fn assign_to_gateways(&mut self, topology: &Topology, unit: &Unit<'_>, key: impl Fn(&CatalogBlock) -> u64) {
         let mut offered: HashMap<usize, usize> = HashMap::new();
         for offer in unit.iter().flat_map(|(_, offers)| offers) {
             *offered.entry(offer.source).or_default() += 1;
         }
         // Prefer the gateway that has listed the most of these overlapping blocks, then a separate store gateway, then
         // the highest hash.
-        let rank = |offer: &&&Offer<'_>| {
-            let hash = xxh3_64_with_seed(topology.peers[offer.source].name.as_bytes(), key);
-            (offered[&offer.source], offer.is_store(topology), hash)
-        };
         for (block, offers) in unit {
+            let key = key(block);
+            let rank = |offer: &&&Offer<'_>| {
+                let hash = xxh3_64_with_seed(topology.peers[offer.source].name.as_bytes(), key);
+                (offered[&offer.source], offer.is_store(topology), hash)
+            };
             if let Some(best) = offers.iter().max_by_key(rank) {
                 self.shares.entry(best.source).or_default().push(block.id.clone());
             }
@@ -323,6 +377,10 @@ mod tests {
     }
 
     fn divide(catalogs: &[Catalog]) -> Blocks {
+        spread(catalogs, Spread::Units)
+    }
+
+    fn spread(catalogs: &[Catalog], spread: Spread) -> Blocks {
         let peer = |name: &str| Peer {
             name: name.into(),
             is_replica: false,
@@ -337,7 +395,23 @@ mod tests {
             .iter()
             .enumerate()
             .map(|(source, catalog)| Offer { source, catalog });
-        Blocks::divide(&topology, &Vec::from_iter(offers))
+        Blocks::divide(&topology, &Vec::from_iter(offers), spread)
+    }
+
+    #[test]
+    fn aggregation_reads_each_partition_from_one_gateway() {
+        let blocks = Vec::from_iter((0..400).flat_map(|window| (0..8).map(move |part| (window, part))));
+        let mut divided = catalog(&[], &blocks);
+        assert_eq!(spread(&vec![divided.clone(); 4], Spread::Together(1)).shares.len(), 1);
+        divided.lineage = Vec::from_iter(divided.bucket_blocks.iter().zip(&blocks).map(|(block, (_, part))| {
+            let mut lineage = model::select::Lineage::new(block.clone(), 0, Vec::new());
+            lineage.partition = (3, (*part).into());
+            lineage
+        }));
+        let shares = spread(&vec![divided; 4], Spread::Together(1)).shares;
+        let parts = |ids: &Vec<String>| HashSet::<_>::from_iter(ids.iter().map(|id| id.chars().last())).len();
+        assert!(shares.len() > 1);
+        assert_eq!(shares.values().map(parts).sum::<usize>(), 8);
     }
 
     #[test]

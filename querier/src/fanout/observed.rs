@@ -5,7 +5,7 @@ use model::{
     env::Clock,
     quota,
     select::{
-        IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, SelectResult, Series, SeriesSet,
+        Hints, IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, SelectResult, Series, SeriesSet,
         SetLayer,
     },
     tenant::Tenant,
@@ -52,10 +52,21 @@ pub(crate) struct ReadReport {
     pub(crate) plans: Vec<&'static str>,
     /// Why series of other processes were not aggregated there.
     pub(crate) obstacles: Vec<&'static str>,
-    is_abandoned: bool,
+    hints: Hints,
+    progress: Progress,
     pub(crate) total: Cost,
     /// The name and cost of each source that was called or is part of the plan.
     pub(crate) sources: Vec<(Arc<str>, Cost)>,
+}
+
+/// What has become of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Own,
+    /// Its periods are read separately, and add to its report.
+    Divided,
+    /// It was left to another call.
+    Abandoned,
 }
 
 /// Whether reads under [`observe`] are only planned or also executed.
@@ -141,7 +152,8 @@ impl Trace {
             resolution: resolution.for_selector(&request.hints),
             plans: Vec::new(),
             obstacles: Vec::new(),
-            is_abandoned: false,
+            hints: request.hints.clone(),
+            progress: Progress::Own,
             total: Cost::default(),
             sources: Vec::new(),
         };
@@ -150,7 +162,7 @@ impl Trace {
             let earlier = earlier.report.lock();
             let is_same =
                 (&earlier.selector, &earlier.tenant, earlier.range) == (&report.selector, tenant, report.range);
-            if !(is_same && earlier.is_abandoned) {
+            if !(is_same && earlier.progress == Progress::Abandoned) {
                 return true;
             }
             report.obstacles.clone_from(&earlier.obstacles);
@@ -168,12 +180,38 @@ impl Trace {
         Ok(Self(Some(record)))
     }
 
+    /// Returns the record of the divided read over `range`, of which `request` is a period.
+    pub(super) fn resume<'a>(
+        tenant: &Tenant,
+        request: &SelectRequest,
+        range: TimeRange,
+        sources: impl Iterator<Item = &'a Arc<str>> + Clone,
+    ) -> Option<Self> {
+        let recorder = RECORDER.try_with(Arc::clone).ok()?;
+        let selector = selectors_to_query(std::slice::from_ref(&request.matchers));
+        let is_whole = |record: &&Arc<Record>| {
+            let report = record.report.lock();
+            (report.progress, &report.selector, &report.tenant) == (Progress::Divided, &selector, tenant)
+                && (report.range, &report.hints) == (range, &request.hints)
+                && record.sources.iter().map(|(name, _)| name).eq(sources.clone())
+        };
+        let record = recorder.reads.lock().iter().find(is_whole).cloned();
+        record.map(|record| Self(Some(record)))
+    }
+
+    pub(super) fn mark_divided(&self) {
+        (self.0.iter()).for_each(|record| record.report.lock().progress = Progress::Divided);
+    }
+
     pub(super) fn is_plan_only(&self) -> bool {
         self.0.as_ref().is_some_and(|record| record.depth == Depth::Plan)
     }
 
     pub(super) fn add_plan(&self, name: &'static str) {
-        self.0.iter().for_each(|record| record.report.lock().plans.push(name));
+        if let Some(mut report) = self.0.as_ref().map(|record| record.report.lock()) {
+            report.plans.push(name);
+            report.plans.dedup();
+        }
     }
 
     pub(super) fn add_obstacle(&self, obstacle: &'static str) {
@@ -195,7 +233,7 @@ impl Trace {
         self.add_obstacle(obstacle);
         self.0
             .iter()
-            .for_each(|record| record.report.lock().is_abandoned = true);
+            .for_each(|record| record.report.lock().progress = Progress::Abandoned);
     }
 
     pub(super) fn total(&self) -> Probe {

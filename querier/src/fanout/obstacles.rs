@@ -1,34 +1,21 @@
 //! The reasons that a query's explanation gives for sending series instead of aggregating them where they are stored.
 
-use super::plan::{Read, ReadPlan};
+use super::plan::ReadPlan;
 use model::select::PushDown;
 
 pub(super) const FAILED: &str = "the push-down failed, so the read was repeated";
-pub(super) const TOO_LARGE: &str = "a source's series were too large to hold, or a site was slow to read them";
-pub(super) const DIFFERING: &str = "no single source has all samples of some series, HA pairs or histograms";
+pub(super) const DIFFERING: &str = "no single source has most samples of some series, HA pairs or histograms";
 pub(super) const DECLINED: &str =
-    "a source sent its series, because they are smaller than the result, downsampled, or in an older release";
+    "a source sent its series, because they are smaller than the result, or it runs an older release";
 pub(super) const FOREIGN: &str = "a source cannot aggregate, such as a Thanos component or a sidecar";
-
-/// Returns why no push-down was planned for a read that allows one.
-pub(super) fn of_sources(read: Read<'_>) -> &'static str {
-    match read.resolution.preferred_ms() {
-        0 => "no source that can aggregate has data for this selector",
-        _ => "only the querier aggregates downsampled data",
-    }
-}
+pub(super) const NO_SOURCE: &str = "no source that can aggregate has data for this selector";
 
 /// Returns why other processes will aggregate nothing under `plan`, if that is known before the read.
-pub(super) fn of_plan(
-    read: Read<'_>,
-    plan: &ReadPlan,
-    work: Option<&PushDown>,
-    is_enabled: bool,
-) -> Option<&'static str> {
+pub(super) fn of_plan(plan: &ReadPlan, work: Option<&PushDown>, is_enabled: bool) -> Option<&'static str> {
     match (plan, work) {
         _ if !is_enabled => Some("storeMatch[] or --query.distributed=false turns push-down off"),
         (_, None) => Some("the querier must see each series, as with several tenants or several access selectors"),
         (ReadPlan::PushDown(_), Some(work)) => work.obstacle,
-        (_, Some(work)) => work.obstacle.or(Some(of_sources(read))),
+        (_, Some(work)) => work.obstacle.or(Some(NO_SOURCE)),
     }
 }

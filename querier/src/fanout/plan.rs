@@ -2,8 +2,8 @@
 //! (catalogs).
 
 use super::{
-    assignment::{Assignment, Offer, Topology},
-    resolutions,
+    assignment::{Assignment, Offer, Spread, Topology},
+    periods, resolutions,
 };
 use model::select::{Catalog, Resolution, SelectError, SelectRequest};
 
@@ -71,6 +71,8 @@ pub(super) struct Read<'a> {
     pub(super) resolution: Resolution,
     /// Whether push-down is allowed: the caller accepts series in any order, and can repeat the read if it fails.
     pub(super) allows_push_down: bool,
+    /// A hash of the selector, if the caller offers an aggregation to other processes.
+    pub(super) aggregated: Option<u64>,
     /// Whether the range reaches back far enough for downsampled data to exist.
     pub(super) is_old: bool,
 }
@@ -131,12 +133,18 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
         let without = |skipped| Assignment::without_local_blocks(topology, &offers, &skipped);
         return Ok(skipped.map(without).map(ReadPlan::SortedMerge));
     }
-    let assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref())?;
-    let has_site = read.resolution.preferred_ms() == 0 && catalogs.listed.iter().any(|of| matches!(of, Listed::Site));
-    let has_scans = has_site || assignment.inputs.len() > unknown.len();
-    // Avoid push-down for downsampled data: a plain StoreAPI read sends only the aggregates that the function needs.
-    let reads_windows = read.resolution.preferred_ms() > 0 && assignment.inputs.iter().any(|input| input.is_share);
-    if (read.allows_push_down || read.is_large_lookup()) && has_scans && !reads_windows {
+    let spread = read.aggregated.map_or(Spread::Units, Spread::Together);
+    let mut assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref(), spread)?;
+    let has_scans =
+        assignment.inputs.len() > unknown.len() || catalogs.listed.iter().any(|of| matches!(of, Listed::Site));
+    let shares = assignment.inputs.iter().filter(|input| input.is_share);
+    // To send downsampled series, a plain StoreAPI read is cheaper: it has only the aggregates that the function needs.
+    let sends_windows = read.resolution.preferred_ms() > 0 && read.aggregated.is_none() && shares.clone().count() > 0;
+    if (read.allows_push_down || read.is_large_lookup()) && has_scans && !sends_windows {
+        if read.aggregated.is_some() {
+            let assigned = shares.flat_map(|input| &input.blocks).map(String::as_str).collect();
+            assignment.boundaries = periods::boundaries(&offers, &assigned, &request.hints);
+        }
         return Ok(Some(ReadPlan::PushDown(assignment)));
     }
     let is_cheaper = assignment.saves_reads() || skipped.is_some() || catalogs.is_narrowed;
@@ -152,7 +160,7 @@ mod tests {
     ///
     /// Each letter of `sources` is one source: `h` this process's head, `b` its bucket, `m` a ring member, `s` a store
     /// gateway, `t` Thanos, `d` a member that is down. Letters of `options`: `u` unsorted, `p` push-down allowed, `l`
-    /// labels only, `f` a small limit, `w` downsampled data preferred.
+    /// labels only, `f` a small limit, `w` downsampled data preferred, `a` an aggregation offered.
     fn describe(sources: &str, options: &str) -> String {
         let peer = |(index, kind): (usize, char)| Peer {
             name: index.to_string().into(),
@@ -175,6 +183,7 @@ mod tests {
             topology: &topology,
             resolution: Resolution::at_most(if options.contains('w') { 300_000 } else { 0 }),
             allows_push_down: options.contains('p'),
+            aggregated: options.contains('a').then_some(0),
             is_old: true,
         };
         let listed = |kind| {
@@ -223,6 +232,7 @@ mod tests {
             ("tt", "p", "sorted merge tt"),
             ("mss", "p", "push-down ms"),
             ("mss", "pw", "sorted merge ms"),
+            ("mss", "pwa", "push-down ms"),
             ("mss", "", "sorted merge ms"),
             ("smm", "", "sorted merge mms"),
             ("hmm", "l", "push-down hmm"),

@@ -3,7 +3,9 @@
 mod worker;
 mod holder;
 mod coverage;
+mod window;
 mod coordinator;
+mod open;
 
-pub(super) use coordinator::{Outcome, aggregation};
+pub(super) use open::{aggregation, divide};
 pub use worker::Scans;

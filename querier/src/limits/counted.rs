@@ -185,7 +185,7 @@ impl Counter {
     }
 }
 
-/// Counts the series that other processes have aggregated.
+/// Counts the series that other processes have aggregated. It is never divided, since each period would count them again.
 struct CountedAggregation(Arc<dyn Aggregation>, Arc<Counter>);
 
 impl Aggregation for CountedAggregation {

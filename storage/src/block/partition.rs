@@ -97,6 +97,11 @@ impl Partition {
         }
     }
 
+    /// Returns the number of leading bits, and their value.
+    pub(crate) fn prefix(&self) -> (u32, u32) {
+        (self.bits, self.index)
+    }
+
     /// Returns the partition of the same hash whose leading `bits` equal `index`.
     #[must_use]
     pub fn with_prefix(&self, bits: u32, index: u32) -> Self {

@@ -62,6 +62,7 @@ impl TenantBlocks {
                 recalled.as_ref().unwrap_or(&state).anchors.clone(),
             );
             status.is_covered = narrowed.ring_blocks.is_some();
+            status.covered_since = narrowed.covered_since;
             status.ring_blocks = Vec::from_iter(narrowed.ring_blocks.iter().flatten().map(ToString::to_string));
             status.is_whole = self.own_part().is_none() && !settings.has_filters();
             status.is_current = shared.is_current_for(&state, &self.tenant, request.range);

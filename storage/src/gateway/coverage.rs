@@ -114,6 +114,8 @@ pub(super) struct Narrowed {
     pub(super) warnings: Vec<String>,
     /// The blocks still to be read that ring members wrote. Set only if local data covers the query's time range.
     pub(super) ring_blocks: Option<Vec<Ulid>>,
+    /// The time from which local data would cover a query, if it does not cover this one.
+    pub(super) covered_since: Option<Timestamp>,
 }
 
 impl Gateway {
@@ -184,16 +186,17 @@ impl Shared {
             let is_other = |owner: &Tenant| !may_select(read.matchers, owner, &self.settings.default_tenant);
             tenant.is_all() && block.tenant.as_ref().is_some_and(is_other)
         };
-        let uncovered = || Narrowed {
+        let uncovered = |covered_since| Narrowed {
             warnings: [
                 state.warnings_except(tenant, range, is_unselected),
                 Vec::from_iter(read.overdue.clone()),
             ]
             .concat(),
             ring_blocks: None,
+            covered_since,
         };
         let Some(local) = local.and_then(|check| check(tenant, range)) else {
-            return uncovered();
+            return uncovered(None);
         };
         let is_own = |visible: &Labels| *visible == local.labels || local.label_sets.contains(visible);
         let is_held = |block: &RemoteBlock| {
@@ -241,7 +244,7 @@ impl Shared {
         // Only its sources tell whether a block is the ring's own.
         let lacks_unloaded = known.unloaded_of(tenant, range).next().is_some();
         if range.min < local.since || range.min < times().covered_since() || lacks_recalled() || lacks_unloaded {
-            return uncovered();
+            return uncovered(Some(times().covered_since()));
         }
         if !is_current {
             blocks.retain(|block| !is_covered(block));
@@ -263,6 +266,7 @@ impl Shared {
         Narrowed {
             warnings,
             ring_blocks: Some(ring_blocks.map(|block| block.ulid()).collect()),
+            covered_since: None,
         }
     }
 }

@@ -269,6 +269,7 @@ impl RemoteBlock {
             let mut lineage = Lineage::new(block, meta.resolution(), compared.map(hash).collect());
             let backfill = |late: &Backfill| (late.span(), late.sources.iter().map(hash).collect());
             lineage.backfill = Backfill::of(meta).iter().map(backfill).collect();
+            lineage.partition = crate::block::Partition::of(meta).prefix();
             let gaps = crate::downsample::gaps_of(meta);
             lineage.backfill.extend(gaps.into_iter().map(|gap| (gap, Vec::new())));
             lineage

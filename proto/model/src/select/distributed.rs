@@ -1,7 +1,10 @@
 //! The types and traits with which a querier divides a read among several processes.
 
 use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest};
-use crate::{matcher::Matcher, time::TimeRange};
+use crate::{
+    matcher::Matcher,
+    time::{TimeRange, Timestamp},
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -97,6 +100,8 @@ pub struct BucketStatus {
     /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
     /// for the requested time range.
     pub is_covered: bool,
+    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not report it.
+    pub covered_since: Option<Timestamp>,
     /// The IDs of the blocks in [`Catalog::bucket_blocks`] that were written by current ring members. Set only if
     /// `is_covered` is true.
     pub ring_blocks: Vec<String>,
@@ -128,6 +133,8 @@ pub struct Lineage {
     /// The time ranges in which backfilled samples were merged into the block's downsampled data, each with the hashes
     /// of the backfill's source blocks. An entry without source blocks marks a gap in the block's data.
     pub backfill: Vec<(TimeRange, Vec<u64>)>,
+    /// The number and the value of the leading bits that the placement hashes of all the block's series share.
+    pub partition: (u32, u32),
 }
 
 impl Lineage {
@@ -139,6 +146,7 @@ impl Lineage {
             resolution,
             sources,
             backfill: Vec::new(),
+            partition: (0, 0),
         }
     }
 }
@@ -268,6 +276,21 @@ pub trait Aggregation: Send + Sync {
     /// Adds a partial aggregation result from another process. The series that went into it are left out of the read's
     /// response.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
+
+    /// Asks the caller to read the steps before and after each of the ascending `times` separately, because other sources
+    /// have their samples. If it agrees, this read must return no series.
+    fn divide(&self, _times: &[Timestamp]) -> bool {
+        false
+    }
+}
+
+/// How a query reads downsampled data, and what it has to tell its user about that.
+pub trait Estimates: Send + Sync {
+    /// Returns the settings, encoded for a process that evaluates downsampled series in the query's place.
+    fn settings(&self) -> Bytes;
+
+    /// Adds what such a process has encountered.
+    fn add(&self, encountered: Bytes) -> Result<(), SelectError>;
 }
 
 /// Joins the HA replicas of a series, given in order of preference.
@@ -297,6 +320,10 @@ pub struct PushDown {
     pub obstacle: Option<&'static str>,
     /// Must be told the size of all series before deduplication, also of those that were aggregated remotely.
     pub count_bytes: Option<CountBytes>,
+    /// Lets remote processes aggregate downsampled series too.
+    pub estimates: Option<Arc<dyn Estimates>>,
+    /// The time range of the whole read, if this is one period of a [divided](Aggregation::divide) one.
+    pub whole_range: Option<TimeRange>,
 }
 
 /// Counts bytes of labels and chunks against a limit.

@@ -39,4 +39,16 @@ pub trait WindowReader {
     /// end, up to which the result stays valid: the same samples serve every later window of equal width that ends by
     /// then.
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp;
+
+    /// Like [`Self::read`], for a caller that goes on to the `later` windows, which ascend and have the same width. The
+    /// result is valid for those of them that end by the returned time.
+    fn read_run(
+        &self,
+        window: TimeRange,
+        _later: &mut dyn Iterator<Item = TimeRange>,
+        usage: WindowUse,
+        buffer: &mut SampleBuffer,
+    ) -> Timestamp {
+        self.read(window, usage, buffer)
+    }
 }

@@ -1,79 +1,98 @@
-//! Loads the selections of a query. The series of a [`Reduction`] are aggregated as they arrive, either locally or by
-//! the processes that store them.
+//! Loads one selection of a query. Its series are evaluated as they arrive, either locally or by the processes that
+//! store them.
 
-use super::{Prepared, Runner, joins::Sides, task};
+use super::{
+    Runner,
+    batches::{Batches, Extent, Job},
+    task,
+};
 use crate::{
-    operator::{
-        self, Selected,
-        budget::{Budget, Charge},
-        partial::Partial,
-    },
-    plan::Reduction,
+    operator::{self, budget::Charge, partial::Partial, side::Side},
+    plan::{Fold, Reduction},
     query::QueryError,
 };
-use futures::future::{BoxFuture, OptionFuture};
-use model::select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet};
-use std::sync::{Arc, PoisonError};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use model::{
+    select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet},
+    time::Timestamp,
+};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock, PoisonError},
+};
 use tracing_mutex::stdsync::{Mutex, MutexGuard};
 
-/// Estimated memory of a selected series apart from its labels and chunks: the `Series` value and the sample source it
-/// points to.
-const SERIES_BYTES: usize = 160;
-
-/// Maximum number of series to preallocate for.
-const PREALLOCATED_SERIES_MAX: usize = 1 << 20;
-
-/// Number of buffered series at which an aggregation that runs during loading consumes them. It also does so once they
-/// take `BUFFERED_BYTES_MAX` bytes. A small buffer stays in the CPU cache and lets evaluation start early, but each one
-/// indexes the sides of joins again, so it grows with them.
-const BUFFERED_SERIES_MIN: usize = 2048;
-const BUFFERED_SERIES_MAX: usize = 8192;
-const BUFFERED_BYTES_MAX: usize = 8 << 20;
+/// The number of periods of one selection that are read at the same time.
+const CONCURRENT_PERIODS: usize = 4;
 
 /// A loaded selection.
+#[derive(Default)]
 pub(super) struct Part {
-    /// The selected series that have not been aggregated into `partial`.
-    pub(super) selected: Selected,
-    pub(super) partial: Option<Partial>,
+    /// The selected series, if they were too few to begin the evaluation, or must be held.
+    pub(super) series: Vec<Series>,
+    /// The memory charged for `series`.
+    pub(super) charge: Charge,
+    /// The result of each reduction, over all other series.
+    pub(super) partials: Vec<Partial>,
     /// Warnings that the selection may be incomplete.
     pub(super) warnings: Vec<String>,
-    /// The memory charged for `selected`.
-    pub(super) charge: Charge,
 }
 
 /// Loads one selection.
 pub(super) struct Loader<'a> {
-    pub(super) prepared: &'a Arc<Prepared>,
-    pub(super) index: usize,
-    /// The aggregation that runs while the series load, or why there is none.
-    pub(super) reduction: Result<Reduction<'a>, &'static str>,
-    pub(super) sides: Sides,
     pub(super) source: &'a dyn Select,
-    pub(super) budget: &'a Arc<Budget>,
     pub(super) runner: &'a Runner,
 }
 
-/// The state of an aggregation that is computed while its series load.
-struct Running {
-    task: Option<Vec<u8>>,
+/// A reduction that is offered to the processes that store its series.
+struct Offer {
+    job: Job,
+    task: Vec<u8>,
     joins_buckets: bool,
+    /// The merged results of those processes.
     partial: Mutex<Option<Partial>>,
+    /// The steps of each period, if the source has asked for the read to be divided.
+    periods: OnceLock<Vec<Range<usize>>>,
 }
 
-impl Running {
+impl Offer {
+    /// Returns the offer for the `reductions` of `job`, or why there is none.
+    fn new(job: &Job, reductions: &[Reduction<'_>]) -> Result<Result<Arc<Self>, &'static str>, QueryError> {
+        let reduction = match (reductions, &job.extent) {
+            _ if job.prepared.stats_by_step => return Ok(Err("statistics per step are requested")),
+            (_, Extent::Base) => return Ok(Err("the other side of the join has too many series")),
+            (_, Extent::Nothing) => return Ok(Err("series may end up with the same labels")),
+            ([reduction], _) if reduction.shrinks() => reduction,
+            ([_, _, ..], _) => return Ok(Err("the query uses this selector more than once")),
+            _ => {
+                return Ok(Err(
+                    "the query does not aggregate this selector series by series, as sum(rate(...)) does",
+                ));
+            }
+        };
+        let Some(sides) = Side::encode(&job.sides, &reduction.operand.joins, task::SIDES_BYTES_MAX) else {
+            return Ok(Err("the other side of the join is too large or has native histograms"));
+        };
+        let Some(task) = task::describe(job, reduction, &sides) else {
+            return Ok(Err("the query text is too long to send"));
+        };
+        Ok(Ok(Arc::new(Self {
+            job: job.clone(),
+            task,
+            joins_buckets: reduction.operand.joins_buckets,
+            partial: Mutex::new(Some(Partial::new(reduction, &job.budget)?)),
+            periods: OnceLock::new(),
+        })))
+    }
+
     fn partial(&self) -> MutexGuard<'_, Option<Partial>> {
         self.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn admits(&self, series: &[Series]) -> bool {
-        let labels = series.iter().map(|series| &series.labels);
-        self.partial().as_mut().is_some_and(|partial| partial.admits(labels))
-    }
 }
 
-impl Aggregation for Running {
+impl Aggregation for Offer {
     fn task(&self) -> Option<&[u8]> {
-        self.task.as_deref()
+        Some(&self.task)
     }
 
     fn inseparable_label(&self) -> Option<&str> {
@@ -85,196 +104,164 @@ impl Aggregation for Running {
         let failed = |error: QueryError| SelectError::Unavailable(error.to_string());
         added.transpose().map(drop).map_err(failed)
     }
+
+    fn divide(&self, times: &[Timestamp]) -> bool {
+        matches!(self.job.extent, Extent::Whole)
+            && (self.job.reductions().first().and_then(|of| of.periods(times)))
+                .is_some_and(|periods| self.periods.set(periods).is_ok())
+    }
 }
 
 impl Loader<'_> {
-    /// Loads the selection. If label sets may collide, which aggregating during the load cannot handle, the selection
-    /// is read again with all labels and without early aggregation.
-    pub(super) async fn load(mut self) -> Result<Part, QueryError> {
-        let selection = &self.prepared.plan.selections[self.index];
+    /// Loads the selection of `job`, whose `reductions` are given. If evaluating it in batches turns out not to be exact,
+    /// it is read again with all labels and held.
+    pub(super) async fn load(&self, job: &Job, reductions: &[Reduction<'_>]) -> Result<Part, QueryError> {
+        let selection = &job.prepared.plan.selections[job.selection];
         let mut request = SelectRequest {
             sorted: false,
             hints: selection.hints.clone(),
-            account: Some(self.budget.clone()),
+            account: Some(job.budget.clone()),
             ..SelectRequest::new(selection.matchers.clone(), selection.range)
         };
-        let is_valid = |part: &Part| !selection.one_metric || operator::is_one_metric(&part.selected.series);
-        if let Some(part) = self.read(&request).await?.filter(is_valid) {
+        let part = self.read(job, reductions, &request).await?;
+        if !part.partials.iter().any(|partial| partial.is_inexact)
+            && (!selection.one_metric || operator::is_one_metric(&part.series))
+        {
             return Ok(part);
         }
-        (request.hints.labels, self.reduction) = (None, Err("series may end up with the same labels"));
-        let part = self.read(&request).await?;
-        part.ok_or_else(|| QueryError::Internal("a selection was not loaded".into()))
+        drop(part);
+        request.hints.labels = None;
+        let extent = Extent::Nothing;
+        self.read(&Job { extent, ..job.clone() }, &[], &request).await
     }
 
-    /// Reads the selection, offering its aggregation to the processes that store the series. Falls back to a plain
-    /// select if the source does not support that or a process fails during the read.
-    async fn read(&self, request: &SelectRequest) -> Result<Option<Part>, QueryError> {
-        let running = self.start()?;
-        let mut work = PushDown::default();
-        work.aggregation = running.clone().map(|running| running as Arc<dyn Aggregation>);
-        work.obstacle = match &self.reduction {
-            Err(obstacle) => Some(*obstacle),
-            Ok(_) if self.sides.encoded.is_none() => {
-                Some("the other side of the join is too large or has native histograms")
-            }
-            Ok(_) => running
-                .iter()
-                .any(|running| running.task.is_none())
-                .then_some("the query text is too long to send"),
+    /// Reads the selection by push-down. Falls back to a plain select if the source does not support that or a process
+    /// fails during the read.
+    async fn read(&self, job: &Job, reductions: &[Reduction<'_>], request: &SelectRequest) -> Result<Part, QueryError> {
+        match self.push_down(job, reductions, request, PushDown::default()).await {
+            Ok(Some(part)) => return Ok(part),
+            Ok(None) | Err(QueryError::Select(SelectError::Unavailable(_) | SelectError::Corrupt(_))) => {}
+            // A plain select holds no list of all series, so its batches may fit.
+            Err(QueryError::PoolExhausted(_)) if !reductions.is_empty() => {}
+            Err(error) => return Err(error),
+        }
+        let mut batches = Batches::new(job, reductions, self.runner);
+        let warnings = drain(self.source.select(request.clone()).await?, &mut batches).await?;
+        let mut part = Part {
+            warnings,
+            ..Part::default()
         };
-        let distributed = match self.source.select_distributed(request, &work).await {
-            Ok(Some(set)) => Some(self.drain(set, running.clone(), true).await),
-            Ok(None) => None,
-            Err(error) => Some(Err(error.into())),
-        };
-        let running = match distributed {
-            None => running,
-            Some(Err(QueryError::Select(SelectError::Unavailable(_) | SelectError::Corrupt(_)))) => self.start()?,
-            // A plain select holds no list of all series, so an aggregation over it may fit.
-            Some(Err(QueryError::PoolExhausted(_))) if running.is_some() => self.start()?,
-            Some(result) => return result,
-        };
-        drop(work);
-        let set = self.source.select(request.clone()).await?;
-        self.drain(set, running, false).await
+        if batches.has_begun() {
+            part.partials = batches.finish().await?;
+        } else {
+            (part.series, part.charge) = batches.into_series();
+        }
+        Ok(part)
     }
 
-    fn start(&self) -> Result<Option<Arc<Running>>, QueryError> {
-        let start = |reduction: &Reduction<'_>| {
-            Ok(Arc::new(Running {
-                task: (self.sides.encoded.as_ref()).and_then(|sides| task::describe(self.prepared, reduction, sides)),
-                joins_buckets: reduction.operand.joins_buckets,
-                partial: Mutex::new(Some(Partial::new(reduction, self.budget)?)),
-            }))
-        };
-        self.reduction.as_ref().ok().map(start).transpose()
-    }
-
-    /// Reads `set` to its end. Returns `None` if series that are aggregated during the load may end up with the same
-    /// labels. Each series is charged to the query's budget on arrival, so an oversized selection fails before it is
-    /// fully loaded.
-    async fn drain(
+    async fn push_down(
         &self,
-        mut set: Box<dyn SeriesSet>,
-        running: Option<Arc<Running>>,
-        is_unordered: bool,
+        job: &Job,
+        reductions: &[Reduction<'_>],
+        request: &SelectRequest,
+        mut work: PushDown,
     ) -> Result<Option<Part>, QueryError> {
-        let bytes_of = |series: &[Series]| -> usize {
-            let bytes = |one: &Series| SERIES_BYTES + one.labels.text_len() + one.samples.held_bytes();
-            series.iter().map(bytes).sum()
+        let offer = Offer::new(job, reductions)?;
+        work.obstacle = offer.as_ref().err().copied();
+        let offer = offer.ok();
+        let _task = job
+            .budget
+            .charge_working(offer.as_ref().map_or(0, |offer| 2 * offer.task.len()))?;
+        work.aggregation = offer.clone().map(|offer| offer as Arc<dyn Aggregation>);
+        let Some(set) = self.source.select_distributed(request, &work).await? else {
+            return Ok(None);
         };
-        let side_series: usize = self.sides.all.iter().map(|side| side.series()).sum();
-        let buffered_series = (4 * side_series).clamp(BUFFERED_SERIES_MIN, BUFFERED_SERIES_MAX);
-        let room = running.as_ref().map_or(PREALLOCATED_SERIES_MAX, |_| buffered_series);
-        let mut series = Vec::with_capacity(set.series_max().min(room));
-        let (mut charge, mut buffered_bytes) = (self.budget.empty_charge(), 0);
-        // The aggregation of the previous buffer, which runs while the next one fills.
-        let mut previous = None;
-        while let Some(batch) = set.next().await {
-            let mut batch = batch?;
-            let bytes = bytes_of(&batch);
-            charge.grow_bytes(bytes)?;
-            buffered_bytes += bytes;
-            series.append(&mut batch);
-            // A batch may end between the buckets of a classic histogram, so bucket series are not aggregated until all
-            // have arrived.
-            let early = running.as_ref().filter(|running| !running.joins_buckets);
-            let Some((running, reduction)) = early.zip(self.reduction.as_ref().ok()) else {
-                continue;
-            };
-            // Aggregate only whole batches, so that the result does not depend on when the buffer filled up.
-            let mut whole = series.len() - series.len() % operator::batch_series(reduction.grid);
-            // A batch of very long series ends early, so that two fit in the query's memory.
-            let batch_bytes_max = self.prepared.options.bytes_max / 4;
-            if whole == 0 && buffered_bytes > batch_bytes_max {
-                let mut bytes = 0;
-                let exceeds = |one| {
-                    bytes += bytes_of(one);
-                    bytes > batch_bytes_max
-                };
-                whole = series.chunks(1).position(exceeds).map_or(0, |last| last + 1);
-            }
-            if whole > 0 && (series.len() >= buffered_series || buffered_bytes >= BUFFERED_BYTES_MAX) {
-                let mut rest = Vec::with_capacity(series.len());
-                rest.extend(series.drain(whole..));
-                OptionFuture::from(previous.take()).await.transpose()?;
-                if !running.admits(&series) {
-                    return Ok(None);
-                }
-                let task = self.aggregate(
-                    running,
-                    std::mem::replace(&mut series, rest),
-                    std::mem::take(&mut charge),
-                );
-                // A push-down adds partial results while it is read, and their order must not depend on timing.
-                match is_unordered || !self.budget.has_room_for(4 * BUFFERED_BYTES_MAX) {
-                    true => task.await?,
-                    false => previous = Some(task),
-                }
-                (charge, buffered_bytes) = (self.budget.empty_charge(), bytes_of(&series));
-                charge.grow_bytes(buffered_bytes)?;
-            }
+        if let Some(periods) = offer.as_ref().and_then(|offer| offer.periods.get()) {
+            return Box::pin(self.read_periods(job, &reductions[0], request, periods)).await;
         }
-        OptionFuture::from(previous).await.transpose()?;
-        // If the operand changes labels, aggregate the remaining series now. Only evaluating them shows whether their
-        // new labels collide with those of the series already aggregated.
-        let has_begun = |running: &&Arc<Running>| running.partial().as_ref().is_some_and(|partial| partial.series > 0);
-        if let Some(running) = running.as_ref().filter(has_begun)
-            && self.reduction.as_ref().is_ok_and(|of| of.operand.relabels)
-        {
-            if !running.admits(&series) {
-                return Ok(None);
-            }
-            let held = std::mem::replace(&mut charge, self.budget.empty_charge());
-            self.aggregate(running, std::mem::take(&mut series), held).await?;
-        }
-        let mut partial = running.and_then(|running| running.partial().take());
-        // A ranking aggregation such as `topk` keeps no running total, and its result follows the order of the input
-        // series. An empty partial result is therefore dropped for it, so that unordered series get sorted below.
-        let keeps_total = self.reduction.as_ref().is_ok_and(|of| of.aggregate.ranked().is_none());
-        partial.take_if(|partial| partial.series == 0 && !(is_unordered && keeps_total));
-        match &mut partial {
-            Some(partial) => {
-                partial.is_unordered = is_unordered;
-                if !partial.admits(series.iter().map(|series| &series.labels)) {
-                    return Ok(None);
-                }
-            }
-            None if is_unordered => series.sort_by(|a, b| a.labels.cmp(&b.labels)),
-            None => {}
-        }
-        let selection = &self.prepared.plan.selections[self.index];
-        let selected = Selected {
-            series,
-            range: selection.range,
-            stats_only: selection.stats_only,
+        let mut batches = Batches::new(job, reductions, self.runner);
+        let warnings = drain(set, &mut batches).await?;
+        let mut part = Part {
+            warnings,
+            ..Part::default()
         };
-        Ok(Some(Part {
-            selected,
-            partial,
-            warnings: set.warnings(),
-            charge,
-        }))
+        let mut remote = offer.and_then(|offer| offer.partial().take());
+        let has_remote = remote.as_ref().is_some_and(|remote| remote.series > 0);
+        if has_remote || batches.has_begun() || matches!(job.extent, Extent::Period(_)) {
+            part.partials = batches.finish().await?;
+            match (part.partials.first_mut(), remote.take()) {
+                (Some(local), Some(remote)) => local.merge(remote)?,
+                (_, remote) => part.partials.extend(remote),
+            }
+        } else {
+            (part.series, part.charge) = batches.into_series();
+            // Sorting the groups of an aggregation is cheaper than sorting its series.
+            match (reductions, remote) {
+                ([only], Some(empty)) if matches!(only.fold, Fold::Totals(_)) => part.partials.push(empty),
+                _ => part.series.sort_by(|a, b| a.labels.cmp(&b.labels)),
+            }
+        }
+        part.partials.iter_mut().for_each(|partial| partial.is_unordered = true);
+        Ok(Some(part))
     }
 
-    /// Starts to add `series`, whose memory `charge` holds, to the running aggregation on the runner's blocking thread.
-    fn aggregate(
+    /// Reads each period by a push-down of its own, so that it involves only the sources of its time.
+    async fn read_periods(
         &self,
-        running: &Arc<Running>,
-        series: Vec<Series>,
-        charge: Charge,
-    ) -> BoxFuture<'static, Result<(), QueryError>> {
-        let (prepared, index, running) = (self.prepared.clone(), self.index, running.clone());
-        let (budget, sides) = (self.budget.clone(), self.sides.all.clone());
-        let work = move |cancel: &_| {
-            let _charge = charge;
-            let (mut partial, reduction) = (running.partial(), prepared.reductions().swap_remove(index));
-            let ended = || QueryError::Internal("the aggregation has ended".into());
-            let (partial, reduction) = partial.as_mut().zip(reduction).ok_or_else(ended)?;
-            let what = (&reduction, &prepared.plan.selections[index], &sides[..]);
-            partial.add_series(what, series, (prepared.settings, &budget, cancel))
-        };
-        self.runner.run(work)
+        job: &Job,
+        reduction: &Reduction<'_>,
+        request: &SelectRequest,
+        periods: &[Range<usize>],
+    ) -> Result<Option<Part>, QueryError> {
+        let reads = Vec::from_iter(
+            periods
+                .iter()
+                .map(|steps| self.read_period(job, request, steps.clone())),
+        );
+        let (mut parts, mut periods) = (stream::iter(reads).buffered(CONCURRENT_PERIODS), periods.iter());
+        let (mut all, mut whole) = (Partial::new(reduction, &job.budget)?, Part::default());
+        while let Some((part, steps)) = parts.try_next().await?.zip(periods.next()) {
+            let Some(part) = part else { return Ok(None) };
+            whole.warnings.extend(part.warnings);
+            for partial in part.partials {
+                all.place(partial, steps.start, reduction.fold)?;
+            }
+        }
+        all.is_unordered = true;
+        whole.partials.push(all);
+        Ok(Some(whole))
     }
+
+    fn read_period<'a>(
+        &'a self,
+        whole: &'a Job,
+        request: &'a SelectRequest,
+        steps: Range<usize>,
+    ) -> futures::future::BoxFuture<'a, Result<Option<Part>, QueryError>> {
+        Box::pin(async move {
+            let sides = (whole.sides.iter()).map(|side| side.over(steps.clone(), &whole.budget).map(Arc::new));
+            let job = Job {
+                sides: sides.collect::<Result<_, _>>()?,
+                extent: Extent::Period(steps),
+                ..whole.clone()
+            };
+            let (reductions, mut work) = (job.reductions(), PushDown::default());
+            work.whole_range = Some(request.range);
+            let request = SelectRequest {
+                range: reductions[0].range,
+                ..request.clone()
+            };
+            self.push_down(&job, &reductions, &request, work).await
+        })
+    }
+}
+
+/// Reads `set` to its end, or until `batches` is of no use. Returns its warnings.
+async fn drain(mut set: Box<dyn SeriesSet>, batches: &mut Batches<'_>) -> Result<Vec<String>, QueryError> {
+    while !batches.is_inexact()
+        && let Some(series) = set.next().await
+    {
+        batches.extend(series?).await?;
+    }
+    Ok(set.warnings())
 }

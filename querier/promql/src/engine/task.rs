@@ -4,18 +4,25 @@
 //! therefore refer to the user's query text, and the two processes need not be configured alike. The sides of
 //! its joins follow after a zero byte.
 
-use super::{Engine, Prepared};
+use super::{
+    Engine, Prepared, Runner,
+    batches::{Batches, Extent, Job},
+};
 use crate::{
     operator::{BUCKET_LABEL, budget::Budget, partial::Partial, side::Side},
     plan::Reduction,
     query::{Cancel, EngineOptions, Pool, Query, QueryError, Times},
 };
+use futures::executor::block_on;
 use model::{label::Labels, select::Series};
 use serde_json::{Value, json};
 use std::sync::{Arc, OnceLock};
 
 /// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
+
+/// The version of a task for some of the steps, which a process that knows only [`VERSION`] would compute at all steps.
+const PERIOD_VERSION: i64 = 3;
 
 /// Maximum length of a query whose aggregations are sent to other processes. It is limited because every process parses
 /// the text again for every selector.
@@ -24,12 +31,13 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of the encoded sides of joins.
 pub(super) const SIDES_BYTES_MAX: usize = 1 << 20;
 
-/// Serialises `reduction`, an aggregation in `prepared`, as a task for another process. Returns `None` if the query is
+/// Serialises `reduction`, the only one of `job`, as a task for another process. Returns `None` if the query is
 /// too long to send.
-pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>, sides: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn describe(job: &Job, reduction: &Reduction<'_>, sides: &[u8]) -> Option<Vec<u8>> {
+    let prepared = &job.prepared;
     let (options, grid) = (&prepared.options, prepared.plan.grid);
     (prepared.text.len() <= TEXT_BYTES_MAX).then(|| {
-        let task = json!({
+        let mut task = json!({
             "version": VERSION,
             "query": prepared.text,
             "start": grid.start,
@@ -41,8 +49,11 @@ pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>, sides: &[
             "delayed_name_removal": options.delayed_name_removal,
             "use_start_timestamps": options.use_start_timestamps,
             "type_and_unit_labels": options.type_and_unit_labels,
-            "position": [reduction.span.start, reduction.span.end],
+            "position": [reduction.node.span.start, reduction.node.span.end],
         });
+        if let Extent::Period(steps) = &job.extent {
+            (task["version"], task["steps"]) = (PERIOD_VERSION.into(), json!([steps.start, steps.end]));
+        }
         let mut task = task.to_string().into_bytes();
         task.extend(reduction.has_joins().then_some(0));
         task.extend_from_slice(sides);
@@ -52,9 +63,10 @@ pub(super) fn describe(prepared: &Prepared, reduction: &Reduction<'_>, sides: &[
 
 /// An aggregation pushed down by another process, to be computed over this process's series.
 pub struct PartialAggregation {
-    prepared: Prepared,
+    prepared: Arc<Prepared>,
     /// Index in the plan of the selection whose series are aggregated.
     index: usize,
+    extent: Extent,
     sides: OnceLock<Vec<u8>>,
 }
 
@@ -70,13 +82,19 @@ impl PartialAggregation {
         let task: Value = serde_json::from_slice(task).map_err(|_| unknown())?;
         let (query, options) = read(&task).ok_or_else(unknown)?;
         let prepared = Engine::new(options).prepare(&query)?.within(pool);
-        let is_requested =
-            |reduction: &Reduction<'_>| task["position"] == json!([reduction.span.start, reduction.span.end]);
-        let reduction = prepared.reductions().into_iter().flatten().find(is_requested);
-        let index = reduction.ok_or_else(unknown)?.operand.selection;
+        let is_requested = |of: &Reduction<'_>| task["position"] == json!([of.node.span.start, of.node.span.end]);
+        let only = |uses| <[Reduction<'_>; 1]>::try_from(uses).ok().map(|[only]| only);
+        let reduction = prepared.reductions().into_iter().filter_map(only).find(is_requested);
+        let reduction = reduction.ok_or_else(unknown)?;
+        let extent = match serde_json::from_value(task["steps"].clone()).map_err(|_| unknown())? {
+            Some((first, end)) if reduction.over(first..end).is_some() => Extent::Period(first..end),
+            Some(_) => return Err(unknown()),
+            None => Extent::Whole,
+        };
         let aggregation = Self {
-            prepared,
-            index,
+            index: reduction.operand.selection,
+            extent,
+            prepared: Arc::new(prepared),
             sides: OnceLock::new(),
         };
         aggregation.add_sides(sides);
@@ -101,22 +119,24 @@ impl PartialAggregation {
         partial.first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
-    fn reduction(&self) -> Reduction<'_> {
-        let reduction = self.prepared.reductions().swap_remove(self.index);
-        reduction.expect("it was found in this plan")
+    fn job(&self) -> Job {
+        let prepared = &self.prepared;
+        Job {
+            prepared: prepared.clone(),
+            selection: self.index,
+            extent: self.extent.clone(),
+            sides: Vec::new(),
+            budget: Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone()),
+        }
     }
 
     /// Returns whether aggregating here is better than sending the series with these `labels`. That is the case if the
     /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the task is whole.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
-        let reduction = self.reduction();
-        let sides = self.decode_sides(&reduction, &self.budget());
-        sides.is_ok_and(|sides| Partial::pays_off(&reduction, &sides, labels, chunk_bytes))
-    }
-
-    fn budget(&self) -> Arc<Budget> {
-        let prepared = &self.prepared;
-        Budget::new(prepared.samples_max, prepared.options.bytes_max, prepared.pools.clone())
+        let job = self.job();
+        let reduction = &job.reductions()[0];
+        let sides = self.decode_sides(reduction, &job.budget);
+        sides.is_ok_and(|sides| Partial::pays_off(reduction, &sides, labels, chunk_bytes))
     }
 
     fn decode_sides(&self, reduction: &Reduction<'_>, budget: &Arc<Budget>) -> Result<Vec<Arc<Side>>, QueryError> {
@@ -131,30 +151,37 @@ impl PartialAggregation {
 
     /// See [`model::select::Aggregation::inseparable_label`].
     pub fn inseparable_label(&self) -> Option<&'static str> {
-        self.reduction().operand.joins_buckets.then_some(BUCKET_LABEL)
+        let reduction = &self.prepared.reductions()[self.index][0];
+        reduction.operand.joins_buckets.then_some(BUCKET_LABEL)
     }
 
-    /// Computes the partial result of `series`, which must not be downsampled, for
-    /// [`model::select::Aggregation::add_partial`].
+    /// Like [`Self::evaluate_on`], on the calling thread.
     pub fn evaluate(&self, series: Vec<Series>, cancel: &Cancel) -> Result<Vec<u8>, QueryError> {
-        let (prepared, reduction) = (&self.prepared, self.reduction());
-        let budget = self.budget();
-        let mut partial = Partial::new(&reduction, &budget)?;
-        let unfit = || QueryError::Execution("these series cannot be aggregated in parts".into());
-        if !partial.admits(series.iter().map(|series| &series.labels)) {
-            return Err(unfit());
-        }
-        let sides = self.decode_sides(&reduction, &budget)?;
-        let what = (&reduction, &prepared.plan.selections[self.index], &sides[..]);
-        partial.add_series(what, series, (prepared.settings, &budget, cancel))?;
-        partial.encode().ok_or_else(unfit)
+        block_on(self.evaluate_on(series, &Runner::inline(cancel.clone())))
+    }
+
+    /// Computes the partial result of `series` for [`model::select::Aggregation::add_partial`], in batches on `runner`.
+    pub async fn evaluate_on(&self, series: Vec<Series>, runner: &Runner) -> Result<Vec<u8>, QueryError> {
+        let unjoined = self.job();
+        let reductions = unjoined.reductions();
+        let job = Job {
+            sides: self.decode_sides(&reductions[0], &unjoined.budget)?,
+            ..unjoined.clone()
+        };
+        let mut batches = Batches::new(&job, &reductions, runner);
+        batches.extend_charged(series).await?;
+        let partial = match batches.finish().await?.pop() {
+            Some(partial) => partial,
+            None => Partial::new(&reductions[0], &job.budget)?,
+        };
+        (partial.encode()).ok_or_else(|| QueryError::Execution("these series cannot be aggregated in parts".into()))
     }
 }
 
 fn read(task: &Value) -> Option<(Query, EngineOptions)> {
     let (number, flag) = (|key| task.get(key)?.as_i64(), |key| task.get(key)?.as_bool());
     let text = task.get("query")?.as_str()?;
-    if number("version")? != VERSION || text.len() > TEXT_BYTES_MAX {
+    if ![VERSION, PERIOD_VERSION].contains(&number("version")?) || text.len() > TEXT_BYTES_MAX {
         return None;
     }
     let (start, end) = (number("start")?, number("end")?);

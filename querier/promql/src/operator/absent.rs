@@ -1,6 +1,7 @@
 //! `absent` and `absent_over_time`, which return a series at the steps where their argument has none.
 
 use crate::{
+    ast::Span,
     function::window::Samples,
     operator::{
         Evaluator, Scratch,
@@ -19,13 +20,13 @@ use model::{
 use std::collections::{BTreeMap, btree_map::Entry};
 
 impl Evaluator<'_> {
-    pub(super) fn absent(&mut self, call: &Call, grid: Grid) -> Result<Matrix, QueryError> {
+    pub(super) fn absent(&mut self, call: &Call, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let arg = only_arg(call)?;
         let present = self.vector(arg, grid)?.presence(grid.count);
-        self.absence(arg, &present)
+        self.absence(arg, span, grid, present)
     }
 
-    pub(super) fn absent_over_time(&mut self, call: &Call, grid: Grid) -> Result<Matrix, QueryError> {
+    pub(super) fn absent_over_time(&mut self, call: &Call, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let arg = only_arg(call)?;
         let (source, frame) = self.source(arg, grid)?;
         if let Some(extension) = frame.extension {
@@ -58,13 +59,18 @@ impl Evaluator<'_> {
         for (series, _charge) in presence {
             present.iter_mut().zip(series).for_each(|(any, one)| *any |= one);
         }
-        self.absence(arg, &present)
+        self.absence(arg, span, grid, present)
     }
 
-    /// Returns a series with value 1 at each step that is not `present`, labelled from the matchers of `arg`.
-    fn absence(&self, arg: &Node, present: &[bool]) -> Result<Matrix, QueryError> {
-        let mut cells = Cells::default();
-        for (step, _) in present.iter().enumerate().filter(|(_, present)| !**present) {
+    /// Returns a series with value 1 at each step that is not `present`, labelled from the matchers of `arg`. For a
+    /// batch, it has the steps that are present instead, since those add up.
+    fn absence(&mut self, arg: &Node, span: Span, grid: Grid, present: Vec<bool>) -> Result<Matrix, QueryError> {
+        let earlier = self
+            .after_earlier(span, grid, Ok(Matrix::default()))?
+            .presence(grid.count);
+        let present = present.into_iter().zip(earlier).map(|(now, earlier)| now || earlier);
+        let (mut cells, is_batch) = (Cells::default(), self.relabeled.is_some());
+        for (step, _) in present.enumerate().filter(|(_, present)| *present == is_batch) {
             cells.push_float(step, 1.0);
         }
         if cells.is_empty() {
@@ -108,10 +114,7 @@ fn equality_labels(arg: &Node) -> Labels {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        ast::Span,
-        plan::{Instant, Shift},
-    };
+    use crate::plan::{Instant, Shift};
 
     #[test]
     fn absent_keeps_a_label_only_if_its_single_equality_matcher_is_its_last_matcher() {

@@ -178,6 +178,50 @@ impl Accumulator {
         }
     }
 
+    /// Like [`Self::join`], but includes histograms. Returns `None` if those cannot be added as totals, which only
+    /// happens with mixed schemas or an overflow.
+    pub(super) fn merge(&mut self, other: Self) -> Option<()> {
+        self.join(&other);
+        if let (Self::Sum(totals, _) | Self::Mean(totals, _), Self::Sum(others, _) | Self::Mean(others, _)) =
+            (self, other)
+        {
+            for (step, total) in others.histograms {
+                match totals.histograms.entry(step) {
+                    Entry::Vacant(vacant) => drop(vacant.insert(total)),
+                    Entry::Occupied(mut known) => known.get_mut().join(total)?,
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Overwrites the steps from `first` on with those of `other`, which has fewer.
+    pub(super) fn place(&mut self, other: Self, first: usize) {
+        fn put<T>(all: &mut [T], some: Vec<T>, first: usize) {
+            all[first..].iter_mut().zip(some).for_each(|(slot, item)| *slot = item);
+        }
+        let place_totals = |totals: &mut Totals, others: Totals| {
+            put(&mut totals.seen, others.seen, first);
+            let histograms = others.histograms.into_iter();
+            (totals.histograms).extend(histograms.map(|(step, total)| (first + step, total)));
+        };
+        match (self, other) {
+            (Self::Sum(totals, sums), Self::Sum(others, more)) => {
+                place_totals(totals, others);
+                put(&mut sums.sums, more.sums, first);
+                put(&mut sums.errors, more.errors, first);
+            }
+            (Self::Mean(totals, means), Self::Mean(others, more)) => {
+                place_totals(totals, others);
+                put(means, more, first);
+            }
+            (Self::Count(counts, _), Self::Count(more, _)) => put(counts, more, first),
+            (Self::Extreme(best, _), Self::Extreme(more, _)) => put(best, more, first),
+            (Self::Variance(variances, _), Self::Variance(more, _)) => put(variances, more, first),
+            _ => unreachable!("the groups of an aggregation are all of one kind"),
+        }
+    }
+
     /// Encodes the state of each step, floats first. Returns `None` if histograms had incompatible schemas.
     pub(super) fn encode(self, out: &mut Writer) -> Option<()> {
         if let Self::Sum(totals, _) | Self::Mean(totals, _) = &self {

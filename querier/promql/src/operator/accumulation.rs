@@ -47,8 +47,9 @@ const GROUP_BYTES: usize = 256;
 struct Group {
     /// Whether any series of the group is marked for name removal.
     drop_name: bool,
-    /// The group's running aggregate; `None` until a series contributes a value.
-    total: Option<Accumulator>,
+    /// The group's running aggregate; `None` until a series contributes a value. A single series stays as it is, because
+    /// most groups of a batch have no more.
+    total: Option<Share>,
     /// Bytes charged for histograms received from other processes.
     histogram_bytes: usize,
 }
@@ -120,7 +121,7 @@ impl Accumulation {
             let (mut groups, mut next) = (self.groups.iter_mut(), 0);
             let tasks = members.chunk_by(|a, b| a.0 == b.0).filter_map(|members| {
                 let skipped = members[0].0 - std::mem::replace(&mut next, members[0].0 + 1);
-                Some((groups.nth(skipped)?.total.as_mut()?, members))
+                Some((groups.nth(skipped)?.total.as_mut()?.several(&self.blank), members))
             });
             Vec::from_iter(tasks).into_par_iter().for_each(|(total, members)| {
                 for (_, cells) in members {
@@ -137,19 +138,69 @@ impl Accumulation {
     pub(super) fn join(&mut self, mut part: Part, notes: &mut Annotations) -> Result<(), QueryError> {
         for (group_index, share) in part.take_shares() {
             yield_in_loop();
-            match (share, &mut self.groups[group_index].total) {
-                (Share::Series(cells), _) => self.total(group_index)?.add_floats(&cells),
-                (Share::Several(several), Some(total)) => total.join(&several),
-                (Share::Several(several), none) => {
-                    *none = Some(several);
-                    self.charge.grow(self.grid.count)?;
-                }
-            }
+            self.add_share(group_index, share)?;
         }
         let (op, span) = (self.op, self.span);
         for (group_index, labels, cells) in &part.histogram_series {
             let mut note = |note: Note<'_>| notes.add(note, span);
             self.total(*group_index)?.add(op, cells, labels, &mut note);
+        }
+        Ok(())
+    }
+
+    /// Adds `share` to a group. Returns `false` if it has histograms that cannot be added; see [`Accumulator::merge`].
+    fn add_share(&mut self, group_index: usize, share: Share) -> Result<bool, QueryError> {
+        match (&mut self.groups[group_index].total, share) {
+            (Some(total), Share::Series(cells)) => total.several(&self.blank).add_floats(&cells),
+            (Some(total), Share::Several(several)) => return Ok(total.several(&self.blank).merge(several).is_some()),
+            (none, share) => {
+                *none = Some(share);
+                self.charge.grow(self.grid.count)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Adds the groups of later series. Returns `false` if that is not exact; see [`Accumulator::merge`].
+    pub(super) fn merge(&mut self, other: Self) -> Result<bool, QueryError> {
+        let mut is_exact = true;
+        self.absorb(other, |this, group_index, share| {
+            is_exact &= this.add_share(group_index, share)?;
+            Ok(())
+        })?;
+        Ok(is_exact)
+    }
+
+    /// Adds the groups of a period that starts at step `first`, and that no earlier one overlaps.
+    pub(super) fn place(&mut self, period: Self, first: usize) -> Result<(), QueryError> {
+        let blank = period.blank.clone();
+        self.absorb(period, |this, group_index, share| {
+            this.total(group_index)?.place(share.into_several(&blank), first);
+            Ok(())
+        })
+    }
+
+    fn absorb(
+        &mut self,
+        other: Self,
+        mut add: impl FnMut(&mut Self, usize, Share) -> Result<(), QueryError>,
+    ) -> Result<(), QueryError> {
+        // Release the charge first, since most of what it is for moves into `self`.
+        drop(other.charge);
+        for (labels, group) in other.finder.labels().iter().zip(other.groups) {
+            let group_index = self.group_index(labels, group.drop_name)?;
+            self.charge_histograms(group_index, group.histogram_bytes)?;
+            if let Some(share) = group.total {
+                add(self, group_index, share)?;
+            }
+        }
+        self.charge_groups()
+    }
+
+    fn charge_histograms(&mut self, group_index: usize, bytes: usize) -> Result<(), QueryError> {
+        let charged = &mut self.groups[group_index].histogram_bytes;
+        if bytes > *charged {
+            self.charge.grow_bytes(bytes - std::mem::replace(charged, bytes))?;
         }
         Ok(())
     }
@@ -160,7 +211,8 @@ impl Accumulation {
         if total.is_none() {
             self.charge.grow(self.grid.count)?;
         }
-        Ok(total.get_or_insert_with(|| self.blank.clone()))
+        let total = total.get_or_insert_with(|| Share::Several(self.blank.clone()));
+        Ok(total.several(&self.blank))
     }
 
     /// Charges the groups created since the last call to the query's budget. This is needed once the series that the
@@ -178,7 +230,7 @@ impl Accumulation {
             if let Some(total) = group.total {
                 out.labels(labels);
                 out.flag(group.drop_name);
-                total.encode(out)?;
+                total.into_several(&self.blank).encode(out)?;
             }
         }
         Some(())
@@ -197,10 +249,7 @@ impl Accumulation {
             total.add_encoded_histograms(input).ok_or_else(malformed)?;
             // Estimate the group's histogram memory as twice the largest encoded input so far. The group keeps the
             // first histograms plus their Kahan compensation terms, and later histograms are mostly added in place.
-            let bytes = 2 * (before - input.0.len());
-            let charged = &mut self.groups[group_index].histogram_bytes;
-            self.charge.grow_bytes(bytes.saturating_sub(*charged))?;
-            *charged = bytes.max(*charged);
+            self.charge_histograms(group_index, 2 * (before - input.0.len()))?;
         }
         self.charge_groups()
     }
@@ -213,11 +262,15 @@ impl Accumulation {
             groups,
             span,
             charge,
+            blank,
             ..
         } = self;
         let column = |(labels, group): (Labels, Group)| {
             yield_in_loop();
-            let cells = group.total?.finish(&mut |note| notes.add(note, span));
+            let cells = group
+                .total?
+                .into_several(&blank)
+                .finish(&mut |note| notes.add(note, span));
             (!cells.is_empty()).then_some(Column {
                 labels,
                 drop_name: group.drop_name,

@@ -25,7 +25,7 @@ use model::{cpu::yield_in_loop, label::Labels, select::Series};
 
 /// Returns how many series to evaluate per batch. For small batches, waking threads costs more than it saves; large
 /// ones fall out of the CPU cache before they are accumulated.
-pub(crate) fn batch_series(grid: Grid) -> usize {
+fn batch_series(grid: Grid) -> usize {
     (BATCH_CELLS / grid.count.max(1)).clamp(512, 4096)
 }
 
@@ -39,17 +39,17 @@ impl Evaluator<'_> {
         use AggregateOp as Op;
         match aggregate.op {
             Op::TopK | Op::BottomK | Op::LimitK | Op::LimitRatio => self.choose(aggregate, span, grid),
-            Op::CountValues => self.count_values(aggregate, grid),
+            Op::CountValues => self.count_values(aggregate, span, grid),
             Op::Quantile => self.quantile(aggregate, grid),
             Op::Avg | Op::Count | Op::Group | Op::Max | Op::Min | Op::StdDev | Op::StdVar | Op::Sum => {
-                self.accumulate(aggregate, grid)
+                self.accumulate(aggregate, span, grid)
             }
         }
     }
 
     #[inline(never)]
-    fn accumulate(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
-        let (mut groups, is_unordered) = match self.resume(aggregate, grid)? {
+    fn accumulate(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
+        let (mut groups, is_unordered) = match self.resume(span, grid)? {
             Some((State::Totals(groups), is_unordered)) => (*groups, is_unordered),
             _ => (Accumulation::new(&self.shared.budget, aggregate, grid)?, false),
         };

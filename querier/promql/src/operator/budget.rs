@@ -122,10 +122,10 @@ impl Budget {
         self.lease.iter().for_each(|lease| lease.release(bytes));
     }
 
-    /// Returns whether `bytes` are at most a quarter of each limit on the query's bytes.
-    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
-        let limits = self.pools.iter().map(|pool| pool.bytes.max()).chain([self.bytes.max()]);
-        (limits.chain(self.lease.iter().map(|lease| lease.bytes_max()))).all(|max| bytes <= max / 4)
+    /// Returns the tightest limit on the query's bytes.
+    pub(crate) fn bytes_max(&self) -> usize {
+        let shared = self.pools.iter().map(|pool| pool.bytes.max());
+        (shared.chain(self.lease.iter().map(|lease| lease.bytes_max()))).fold(self.bytes.max(), usize::min)
     }
 
     /// Fails if a grid of `steps` exceeds the sample limit or its working memory is unavailable.
@@ -234,6 +234,18 @@ impl Charge {
         match label_bytes(text_len) {
             0 => Ok(()),
             bytes => self.grow_working(bytes),
+        }
+    }
+
+    /// Moves up to `bytes` that [`Self::grow_bytes`] has charged into a charge of their own.
+    pub(crate) fn split_bytes(&mut self, bytes: usize) -> Self {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Self {
+            budget: self.budget.clone(),
+            samples: 0,
+            bytes,
+            working: 0,
         }
     }
 

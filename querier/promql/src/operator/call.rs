@@ -19,8 +19,8 @@ impl Evaluator<'_> {
         use Function as F;
         let args = call.args.as_slice();
         match (call.function, args) {
-            (F::Absent, _) => self.absent(call, grid),
-            (F::AbsentOverTime, _) => self.absent_over_time(call, grid),
+            (F::Absent, _) => self.absent(call, span, grid),
+            (F::AbsentOverTime, _) => self.absent_over_time(call, span, grid),
             (F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc, _) => self.sort(call, span, grid),
             (F::LabelReplace, _) => self.label_replace(args, grid),
             (F::LabelJoin, _) => self.label_join(args, grid),

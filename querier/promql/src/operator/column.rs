@@ -163,6 +163,11 @@ impl Cells {
         self.values.is_empty()
     }
 
+    /// Moves all values `steps` later.
+    pub(crate) fn delay(&mut self, steps: usize) {
+        self.first += steps;
+    }
+
     /// Returns the range of steps from the series' first value to its last.
     pub(crate) fn steps(&self) -> std::ops::Range<usize> {
         self.first..self.first + self.values.len()

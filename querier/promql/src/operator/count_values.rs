@@ -1,6 +1,7 @@
 //! `count_values`, which counts the series that have each value.
 
 use crate::{
+    ast::Span,
     format::{float_f, quote_bytes},
     operator::{
         Evaluator,
@@ -16,7 +17,7 @@ use model::label::Labels;
 use std::collections::BTreeMap;
 
 impl Evaluator<'_> {
-    pub(super) fn count_values(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Matrix, QueryError> {
+    pub(super) fn count_values(&mut self, aggregate: &Aggregate, span: Span, grid: Grid) -> Result<Matrix, QueryError> {
         let Some(param) = &aggregate.param else {
             return Err(QueryError::Internal("count_values without a label name".into()));
         };
@@ -33,16 +34,21 @@ impl Evaluator<'_> {
         // Every distinct value creates a group, so label text is the main memory cost.
         let mut charge = self.shared.budget.empty_charge();
         let mut working = self.shared.budget.empty_charge();
-        for column in &matrix.columns {
+        // The results of earlier batches have their final labels, and their values are counts.
+        let earlier = self.after_earlier(span, grid, Ok(Matrix::default()))?;
+        let inputs = matrix.columns.iter().map(|column| (column, false));
+        for (column, is_counted) in earlier.columns.iter().map(|column| (column, true)).chain(inputs) {
             let mut entries = 0;
             self.shared.cancel.check()?;
             for (step, cell) in column.cells.iter() {
-                let value = match cell {
-                    Cell::Float(value) => float_f(value),
-                    Cell::Histogram(histogram) => histogram.to_string(),
+                let group =
+                    |value: String| group_labels(&column.labels.with(target, &value), &grouping, aggregate.without);
+                let (labels, series) = match cell {
+                    Cell::Float(count) if is_counted => (column.labels.clone(), count),
+                    Cell::Float(value) => (group(float_f(value)), 1.0),
+                    Cell::Histogram(histogram) => (group(histogram.to_string()), 1.0),
                     Cell::Absent => continue,
                 };
-                let labels = group_labels(&column.labels.with(target, &value), &grouping, aggregate.without);
                 let (order, text) = (counts.len(), labels.text_len());
                 let counts = counts.entry(labels).or_insert_with(|| Counts {
                     order,
@@ -50,7 +56,7 @@ impl Evaluator<'_> {
                 });
                 let count = counts.steps.entry(step).or_default();
                 entries += usize::from(*count == 0.0);
-                *count += 1.0;
+                *count += series;
                 // Charge memory for the group only if this value has just created it.
                 if counts.order == order {
                     charge.grow_bytes(GROUP_BYTES + text)?;
@@ -61,7 +67,7 @@ impl Evaluator<'_> {
         }
         let mut counted: Vec<_> = counts.into_iter().collect();
         counted.sort_unstable_by_key(|(_, counts)| counts.order);
-        drop(matrix);
+        drop((matrix, earlier));
         let column = |(labels, counts): (Labels, Counts)| {
             let mut cells = Cells::default();
             counts

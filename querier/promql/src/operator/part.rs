@@ -33,6 +33,30 @@ pub(super) enum Share {
     Several(Accumulator),
 }
 
+impl Share {
+    /// Returns the accumulator, after converting a single series to one. `blank` is an empty accumulator.
+    pub(super) fn several(&mut self, blank: &Accumulator) -> &mut Accumulator {
+        if let Self::Series(cells) = self {
+            *self = Self::Several(Self::Series(std::mem::take(cells)).into_several(blank));
+        }
+        match self {
+            Self::Several(several) => several,
+            Self::Series(_) => unreachable!("it has just been converted"),
+        }
+    }
+
+    pub(super) fn into_several(self, blank: &Accumulator) -> Accumulator {
+        match self {
+            Self::Several(several) => several,
+            Self::Series(cells) => {
+                let mut several = blank.clone();
+                several.add_floats(&cells);
+                several
+            }
+        }
+    }
+}
+
 impl Part {
     /// Adds a series to the group `group_index`; `blank` is an empty accumulator. Returns the number of additional
     /// samples that the part holds.
@@ -57,16 +81,9 @@ impl Part {
             self.shares.push(Share::Series(cells));
             return weight;
         };
-        let (share, mut weight) = (&mut self.shares[known], 0);
-        if let Share::Series(first) = share {
-            weight = steps;
-            let mut several = blank.clone();
-            several.add_floats(first);
-            *share = Share::Several(several);
-        }
-        if let Share::Several(several) = share {
-            several.add_floats(&cells);
-        }
+        let share = &mut self.shares[known];
+        let weight = if matches!(share, Share::Series(_)) { steps } else { 0 };
+        share.several(blank).add_floats(&cells);
         weight
     }
 

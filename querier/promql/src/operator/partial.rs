@@ -1,323 +1,240 @@
-//! The state of a partly computed aggregation, and the format in which another process contributes to it.
-//!
-//! A partial result holds the series and sample counts, the metadata labels, the hashes of relabeled series and the
-//! notes. Then follow each group's labels, `drop_name` flag and per-step totals or, for a ranking, each candidate with
-//! its values. Float totals include their Kahan compensation terms, so merging them is as exact as a single sum.
+//! The result of a [`Reduction`] over some of its series. Those of batches, processes and periods are merged.
+
+mod wire;
 
 use crate::{
-    annotation::{Annotations, RenderedNote, Repair},
-    ast::Span,
+    annotation::Annotations,
+    ast::{AggregateOp, Span},
     operator::{
-        Evaluator, Selected, Settings, Shared,
+        Evaluator,
         accumulation::Accumulation,
         budget::{Budget, Charge},
-        column::{Cells, Column, Matrix, is_metadata, metadata},
+        column::{Matrix, is_metadata, join_same_labels, metadata, without_metadata},
         counts::Counts,
-        encoding::{Reader, Writer, malformed},
-        grouping::GroupFinder,
-        side::Side,
     },
-    plan::{Aggregate, Grid, Reduction, Selection},
-    query::{Cancel, QueryError},
+    plan::{Fold, Grid, Names, Reduction},
+    query::QueryError,
 };
 use hashbrown::HashSet;
-use model::{label::Labels, select::Series};
+use model::label::Labels;
 use std::sync::Arc;
-
-/// A partial aggregation result up to this size is always cheap enough to send, even if the series it replaces are
-/// smaller.
-const SMALL_BYTES: usize = 64 << 10;
-
-/// Maximum encoded size of one step of a group.
-const STEP_BYTES: usize = 32;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Estimated memory of one entry in the set of relabeled series' hashes.
 const HASH_BYTES: usize = 20;
 
-/// The state that an aggregation keeps for the series processed so far.
+/// The state that a reduction keeps for the series processed so far.
 pub(super) enum State {
     Totals(Box<Accumulation>),
-    /// For `topk` and `bottomk`, the best series of each batch so far, which are the candidates for the final result.
-    Candidates(Matrix),
+    /// The results of all batches, one after the other.
+    Columns(Matrix),
 }
 
-/// The state of an aggregation between batches of its series.
+/// The state of a reduction between batches of its series.
 pub(crate) struct Partial {
+    /// The position of the reduction in the query.
+    pub(super) span: Span,
     state: State,
     grid: Grid,
     notes: Annotations,
     counts: Counts,
-    /// Whether the series arrived in a nondeterministic order, so that the groups must be sorted.
+    /// Whether the series arrived in a nondeterministic order, so that the result must be sorted.
     pub(crate) is_unordered: bool,
     /// Number of series processed so far.
     pub(crate) series: usize,
-    /// Whether aggregating in batches is valid only if all series belong to one metric.
-    needs_one_metric: bool,
-    /// The metric name, type and unit labels of the first series processed.
+    names: Names,
+    /// The metric name, type and unit labels of the first series processed, for [`Names::OneMetric`].
     metric: Option<Labels>,
-    /// Hashes of the label sets that label functions have produced so far, used to detect collisions between batches.
+    /// Hashes of the new label sets that operators have produced so far, used to detect collisions between batches.
     relabeled: HashSet<u64, foldhash::fast::RandomState>,
     /// The memory charged for `relabeled`.
     charge: Charge,
-    /// Whether series of different batches may have ended up with the same labels. Checking that requires evaluating
-    /// all series together.
-    may_collide: bool,
+    /// Whether the result may differ from that of evaluating all series together, which is then necessary. The usual
+    /// cause is that series of different batches have ended up with the same labels.
+    pub(crate) is_inexact: bool,
+    /// See [`wire::has_histograms`].
+    has_histograms: bool,
 }
 
 impl Evaluator<'_> {
-    /// Takes the state that `aggregate` accumulated during loading, if any, and whether its series arrived in a
+    /// Takes the state that the node at `span` accumulated during loading, if any, and whether its series arrived in a
     /// nondeterministic order.
-    pub(super) fn resume(&mut self, aggregate: &Aggregate, grid: Grid) -> Result<Option<(State, bool)>, QueryError> {
-        let selection = aggregate.operand().map(|operand| operand.selection);
-        let Some(partial) = selection.and_then(|selection| self.partials.get_mut(selection)?.take()) else {
+    pub(super) fn resume(&mut self, span: Span, grid: Grid) -> Result<Option<(State, bool)>, QueryError> {
+        let Some(index) = self.partials.iter().position(|partial| partial.span == span) else {
             return Ok(None);
         };
+        let partial = self.partials.swap_remove(index);
         if partial.grid != grid {
-            return Err(QueryError::Internal("an aggregation began at other times".into()));
+            return Err(QueryError::Internal("an evaluation began at other times".into()));
         }
         self.notes.merge(partial.notes);
         (self.shared.counts).add(partial.counts.queryable(), partial.counts.read());
         Ok(Some((partial.state, partial.is_unordered)))
     }
+
+    /// Returns the columns that the node at `span` produced during loading, followed by those of `matrix`.
+    #[inline(never)]
+    pub(super) fn after_earlier(
+        &mut self,
+        span: Span,
+        grid: Grid,
+        matrix: Result<Matrix, QueryError>,
+    ) -> Result<Matrix, QueryError> {
+        let matrix = matrix?;
+        match self.resume(span, grid)? {
+            None => Ok(matrix),
+            Some((State::Columns(mut all), is_unordered)) => {
+                append(&mut all, matrix);
+                if is_unordered {
+                    all.columns.sort_by(|a, b| a.labels.cmp(&b.labels));
+                }
+                Ok(all)
+            }
+            Some((State::Totals(_), _)) => Err(QueryError::Internal("an aggregation was not resumed".into())),
+        }
+    }
+
+    /// Evaluates `reduction` over the selected series, which are one batch, and over any [`Self::partials`].
+    pub(crate) fn partial(&mut self, reduction: &Reduction<'_>) -> Result<Partial, QueryError> {
+        let mut partial = Partial::new(reduction, &self.shared.budget)?;
+        for earlier in &mut self.partials {
+            partial.take_checks(earlier)?;
+        }
+        let selected = self.shared.selected;
+        partial.check_names(selected[reduction.operand.selection].series.iter().map(|of| &of.labels))?;
+        if partial.is_inexact {
+            return Ok(partial);
+        }
+        self.relabeled = Some(Vec::new());
+        match (&mut partial.state, reduction.fold) {
+            (State::Totals(groups), Fold::Totals(aggregate)) => {
+                self.add_operand(aggregate, reduction.grid, groups)?;
+                groups.charge_groups()?;
+            }
+            (state, _) => {
+                let mut matrix = self.vector(reduction.node, reduction.grid)?;
+                // The charge of the series, which ends with the batch, has covered their labels so far.
+                let labels = matrix.columns.iter().map(|column| column.labels.text_len());
+                matrix.charge.grow_bytes(labels.sum())?;
+                *state = State::Columns(matrix);
+            }
+        }
+        (partial.counts, partial.notes) = (std::mem::take(&mut self.shared.counts), std::mem::take(&mut self.notes));
+        partial.add_relabeled(self.relabeled.take().unwrap_or_default())?;
+        Ok(partial)
+    }
+}
+
+fn append(all: &mut Matrix, mut more: Matrix) {
+    all.columns.append(&mut more.columns);
+    all.charge.join(more.charge);
 }
 
 impl Partial {
     pub(crate) fn new(reduction: &Reduction<'_>, budget: &Arc<Budget>) -> Result<Self, QueryError> {
         budget.reserve_steps(reduction.grid.count)?;
-        let state = match reduction.aggregate.ranked() {
-            Some(_) => State::Candidates(Matrix {
+        let state = match reduction.fold {
+            Fold::Totals(aggregate) => State::Totals(Box::new(Accumulation::new(budget, aggregate, reduction.grid)?)),
+            Fold::Series | Fold::Again(_) | Fold::Presence => State::Columns(Matrix {
                 columns: Vec::new(),
-                charge: budget.charge_samples(0)?,
+                charge: budget.empty_charge(),
             }),
-            None => State::Totals(Box::new(Accumulation::new(
-                budget,
-                reduction.aggregate,
-                reduction.grid,
-            )?)),
         };
         Ok(Self {
+            span: reduction.node.span,
             state,
             grid: reduction.grid,
             notes: Annotations::default(),
             counts: Counts::default(),
             is_unordered: false,
             series: 0,
-            needs_one_metric: reduction.operand.drops_name,
+            names: reduction.names,
             metric: None,
             relabeled: HashSet::default(),
             charge: budget.empty_charge(),
-            may_collide: false,
+            is_inexact: false,
+            has_histograms: wire::has_histograms(reduction.fold),
         })
     }
 
-    /// Checks the labels of a new batch of series, and returns whether the aggregation can still be computed in
-    /// batches. It cannot once different series may end up with the same labels, for example because they belong to
-    /// several metrics whose names are dropped.
-    pub(crate) fn admits<'l>(&mut self, labels: impl Iterator<Item = &'l Labels>) -> bool {
-        for labels in labels.filter(|_| self.needs_one_metric) {
+    /// Returns the number of columns that the batches have produced; 0 for running totals.
+    pub(crate) fn columns(&self) -> usize {
+        match &self.state {
+            State::Totals(_) => 0,
+            State::Columns(matrix) => matrix.columns.len(),
+        }
+    }
+
+    /// Counts the series with these `labels`, and checks that dropping their names keeps them apart.
+    fn check_names<'l>(&mut self, labels: impl ExactSizeIterator<Item = &'l Labels>) -> Result<(), QueryError> {
+        self.series += labels.len();
+        let hash = |labels: &Labels| xxh3_64(without_metadata(labels).raw().0.as_bytes());
+        match self.names {
+            Names::Kept => {}
+            Names::OneMetric => labels.for_each(|labels| self.check_metric(labels)),
+            Names::Several => self.add_relabeled(labels.map(hash).collect())?,
+        }
+        Ok(())
+    }
+
+    fn check_metric(&mut self, labels: &Labels) {
+        if self.names == Names::OneMetric {
             let metric = self.metric.get_or_insert_with(|| labels.filtered(is_metadata));
-            self.may_collide |= !metadata(labels).eq(metric.iter());
+            self.is_inexact |= !metadata(labels).eq(metric.iter());
         }
-        !self.may_collide
-    }
-
-    /// Returns whether sending a partial aggregation result is worthwhile for series with these `labels`: its estimated
-    /// size must be at most `chunk_bytes` (the size of their chunks) or `SMALL_BYTES`, whichever is larger.
-    pub(crate) fn pays_off<'l>(
-        reduction: &Reduction<'_>,
-        sides: &[Arc<Side>],
-        labels: impl Iterator<Item = &'l Labels>,
-        chunk_bytes: usize,
-    ) -> bool {
-        let per_group = reduction.aggregate.ranked().unwrap_or(1).saturating_mul(STEP_BYTES);
-        let groups_max = chunk_bytes.max(SMALL_BYTES) / reduction.grid.count.saturating_mul(per_group);
-        let mut finder = GroupFinder::new(&reduction.aggregate.grouping, reduction.aggregate.without);
-        // The labels that joins copy can split each group, at most into single series.
-        let joins = sides.iter().zip(&reduction.operand.joins);
-        let splits = joins
-            .map(|(side, join)| side.copied_groups(join, reduction.aggregate))
-            .fold(1, usize::saturating_mul);
-        let mut groups = 0;
-        labels.zip(1..).all(|(labels, series)| {
-            groups = (finder.group_index(labels) + 1).max(groups);
-            groups.saturating_mul(splits).min(series) <= groups_max
-        })
-    }
-
-    /// Evaluates a batch of series that passed [`Self::admits`], and adds them to their groups.
-    pub(crate) fn add_series(
-        &mut self,
-        (reduction, selection, sides): (&Reduction<'_>, &Selection, &[Arc<Side>]),
-        series: Vec<Series>,
-        (settings, budget, cancel): (Settings, &Arc<Budget>, &Cancel),
-    ) -> Result<(), QueryError> {
-        self.series += series.len();
-        let of = |series| Selected {
-            series,
-            range: selection.range,
-            stats_only: selection.stats_only,
-        };
-        let mut selected: Vec<Selected> = (0..reduction.operand.selection).map(|_| of(Vec::new())).collect();
-        selected.push(of(series));
-        let shared = Shared {
-            settings,
-            selected: &selected,
-            cancel,
-            budget: budget.clone(),
-            counts: std::mem::take(&mut self.counts),
-        };
-        let mut evaluator = Evaluator {
-            shared,
-            notes: std::mem::take(&mut self.notes),
-            partials: Vec::new(),
-            relabeled: Some(Vec::new()),
-            sides,
-        };
-        match &mut self.state {
-            State::Totals(groups) => {
-                evaluator.add_operand(reduction.aggregate, reduction.grid, groups)?;
-                groups.charge_groups()?;
-            }
-            State::Candidates(candidates) => {
-                let best = evaluator.choose(reduction.aggregate, reduction.span, reduction.grid)?;
-                candidates.columns.extend(best.columns);
-                candidates.charge.join(best.charge);
-            }
-        }
-        (self.counts, self.notes) = (evaluator.shared.counts, evaluator.notes);
-        self.add_relabeled(evaluator.relabeled.unwrap_or_default())
     }
 
     fn add_relabeled(&mut self, hashes: Vec<u64>) -> Result<(), QueryError> {
         self.charge.grow_working(hashes.len() * HASH_BYTES)?;
         for hash in hashes {
-            self.may_collide |= !self.relabeled.insert(hash);
+            self.is_inexact |= !self.relabeled.insert(hash);
         }
         Ok(())
     }
 
-    /// Encodes the partial result. Returns `None` if series may collide, histograms had incompatible schemas, or an
-    /// annotation has an occurrence count, which the format cannot carry.
-    pub(crate) fn encode(self) -> Option<Vec<u8>> {
-        let mut out = Writer::default();
-        for number in [self.series as u64, self.counts.queryable(), self.counts.read()] {
-            out.number(number);
-        }
-        out.labels(&self.metric.unwrap_or_default());
-        out.number(self.relabeled.len() as u64);
-        self.relabeled.into_iter().for_each(|hash| out.number(hash));
-        let notes = self.notes.into_rendered().filter(|_| !self.may_collide)?;
-        out.number(notes.len() as u64);
-        notes
-            .iter()
-            .for_each(|(note, repair)| write_note(&mut out, note, *repair));
-        match self.state {
-            State::Totals(groups) => groups.encode(&mut out)?,
-            State::Candidates(best) => best.columns.iter().for_each(|column| write_column(&mut out, column)),
-        }
-        Some(out.0)
+    /// Takes over the count of `other`'s series, and what is known about their labels.
+    fn take_checks(&mut self, other: &mut Self) -> Result<(), QueryError> {
+        self.series += std::mem::take(&mut other.series);
+        self.is_inexact |= other.is_inexact;
+        other.metric.iter().for_each(|metric| self.check_metric(metric));
+        self.add_relabeled(other.relabeled.drain().collect())
     }
 
-    /// Merges in a partial result that another process [encoded](Self::encode).
-    pub(crate) fn add_encoded(&mut self, bytes: &[u8]) -> Result<(), QueryError> {
-        let mut input = Reader(bytes);
-        let relabeled = self.add_header(&mut input).ok_or_else(malformed)?;
-        self.add_relabeled(relabeled)?;
-        match &mut self.state {
-            State::Totals(groups) => groups.add_encoded(&mut input),
-            State::Candidates(candidates) => {
-                while !input.is_empty() {
-                    let column = read_column(&mut input, self.grid).ok_or_else(malformed)?;
-                    candidates.charge.grow(column.cells.samples())?;
-                    candidates.charge.grow_working(column.bytes())?;
-                    candidates.columns.push(column);
+    /// Adds the result of other series at the same steps.
+    pub(crate) fn merge(&mut self, mut other: Self) -> Result<(), QueryError> {
+        self.take_checks(&mut other)?;
+        self.notes.merge(other.notes);
+        self.counts.add(other.counts.queryable(), other.counts.read());
+        match (&mut self.state, other.state) {
+            (State::Totals(groups), State::Totals(more)) => self.is_inexact |= !groups.merge(*more)?,
+            (State::Columns(all), State::Columns(more)) => append(all, more),
+            _ => unreachable!("both are results of one reduction"),
+        }
+        Ok(())
+    }
+
+    /// Adds the result of a period that starts at step `first`, and that no earlier one overlaps.
+    pub(crate) fn place(&mut self, mut period: Self, first: usize, fold: Fold<'_>) -> Result<(), QueryError> {
+        // The periods mostly have the same series.
+        self.series = self.series.max(std::mem::take(&mut period.series));
+        period.relabeled.clear();
+        self.take_checks(&mut period)?;
+        self.notes.merge(period.notes);
+        self.counts.add(period.counts.queryable(), period.counts.read());
+        match (&mut self.state, period.state) {
+            (State::Totals(groups), State::Totals(more)) => groups.place(*more, first)?,
+            (State::Columns(all), State::Columns(mut more)) => {
+                more.columns.iter_mut().for_each(|column| column.cells.delay(first));
+                append(all, more);
+                // Presence and counts are added up later, and may have several columns for a step.
+                let adds_up = matches!(fold, Fold::Presence)
+                    || matches!(fold, Fold::Again(of) if of.op == AggregateOp::CountValues);
+                if !adds_up && !self.is_inexact {
+                    all.columns = join_same_labels(std::mem::take(&mut all.columns))?;
                 }
-                Ok(())
             }
+            _ => unreachable!("both are results of one reduction"),
         }
+        Ok(())
     }
-
-    /// Reads the header of an encoded partial result and merges in its counts, metadata labels and notes. Returns the
-    /// header's hashes of relabeled series.
-    fn add_header(&mut self, input: &mut Reader<'_>) -> Option<Vec<u64>> {
-        self.series = self.series.saturating_add(input.number()?.try_into().ok()?);
-        self.counts.add(input.number()?, input.number()?);
-        self.admits([&input.labels()?].into_iter());
-        let relabeled = (0..input.number()?).map(|_| input.number()).collect::<Option<_>>()?;
-        for _ in 0..input.number()? {
-            match read_note(input)? {
-                (note, Some(repair)) => self.notes.add_repair(&note.text, note.span, repair),
-                (note, None) => self.notes.add_rendered(note),
-            }
-        }
-        Some(relabeled)
-    }
-}
-
-fn write_note(out: &mut Writer, note: &RenderedNote, repair: Option<Repair>) {
-    out.flag(note.is_warning);
-    out.text(&note.text);
-    out.number(note.span.start.into());
-    out.number(note.span.end.into());
-    out.flag(repair.is_some());
-    if let Some(Repair {
-        times,
-        bounds,
-        difference,
-        count,
-    }) = repair
-    {
-        for number in [times.0 as u64, times.1 as u64] {
-            out.number(number);
-        }
-        for value in [bounds.0, bounds.1, difference] {
-            out.float(value);
-        }
-        out.number(count as u64);
-    }
-}
-
-fn read_note(input: &mut Reader<'_>) -> Option<(RenderedNote, Option<Repair>)> {
-    let note = RenderedNote {
-        is_warning: input.flag()?,
-        text: input.text()?.to_owned(),
-        span: Span {
-            start: input.number()?.try_into().ok()?,
-            end: input.number()?.try_into().ok()?,
-        },
-    };
-    if !input.flag()? {
-        return Some((note, None));
-    }
-    let repair = Repair {
-        times: (input.number()? as i64, input.number()? as i64),
-        bounds: (input.float()?, input.float()?),
-        difference: input.float()?,
-        count: input.number()?.try_into().ok()?,
-    };
-    Some((note, Some(repair)))
-}
-
-/// Encodes a candidate series of `topk` or `bottomk`. Candidates never contain histograms.
-fn write_column(out: &mut Writer, column: &Column) {
-    out.labels(&column.labels);
-    out.flag(column.drop_name);
-    out.number(column.cells.floats().count() as u64);
-    for (step, value) in column.cells.floats() {
-        out.number(step as u64);
-        out.float(value);
-    }
-}
-
-fn read_column(input: &mut Reader<'_>, grid: Grid) -> Option<Column> {
-    let (labels, drop_name, mut cells) = (input.labels()?, input.flag()?, Cells::default());
-    for _ in 0..input.number()? {
-        let step = input.step(grid.count).filter(|step| *step >= cells.steps().end)?;
-        cells.push_float(step, input.float()?);
-    }
-    Some(Column {
-        labels,
-        drop_name,
-        cells,
-    })
 }

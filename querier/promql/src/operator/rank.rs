@@ -8,7 +8,6 @@ use crate::{
         Evaluator,
         column::{Cell, Cells, Column, Matrix},
         grouping::{Group, groups},
-        partial::State,
         scalar::Scalars,
         sort::by_number,
     },
@@ -31,8 +30,13 @@ impl Evaluator<'_> {
         };
         let params = self.scalar(param, grid)?;
         // Evaluate the operand even if nothing will be selected, so that its annotations are raised.
-        let mut matrix = self.vector(&aggregate.inner, grid)?;
-        self.add_candidates(aggregate, grid, &mut matrix)?;
+        let matrix = self.vector(&aggregate.inner, grid);
+        let is_batched = self.relabeled.is_some() || self.partials.iter().any(|partial| partial.span == span);
+        let mut matrix = self.after_earlier(span, grid, matrix)?;
+        if aggregate.op == AggregateOp::LimitK && is_batched {
+            // Take the first series by their labels, so that the choice does not depend on the batches.
+            matrix.columns.sort_by(|a, b| a.labels.cmp(&b.labels));
+        }
         if !self.check_param(aggregate.op, &params, param.span)? {
             return Ok(Matrix::default());
         }
@@ -78,20 +82,6 @@ impl Evaluator<'_> {
             _ => columns.into_iter().flatten().collect(),
         };
         self.matrix(columns)
-    }
-
-    /// Adds to `matrix` the `topk` or `bottomk` candidates that were kept from each batch while the selection loaded.
-    #[inline(never)]
-    fn add_candidates(&mut self, aggregate: &Aggregate, grid: Grid, matrix: &mut Matrix) -> Result<(), QueryError> {
-        if let Some((State::Candidates(mut candidates), is_unordered)) = self.resume(aggregate, grid)? {
-            candidates.columns.append(&mut matrix.columns);
-            matrix.columns = candidates.columns;
-            matrix.charge.join(candidates.charge);
-            if is_unordered {
-                matrix.columns.sort_by(|a, b| a.labels.cmp(&b.labels));
-            }
-        }
-        Ok(())
     }
 
     /// Rejects invalid parameters. Returns `false` if they select nothing at any step.

@@ -17,7 +17,7 @@ use crate::{
     plan::{Aggregate, Grid, Join, Node},
     query::QueryError,
 };
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 use tracing_mutex::stdsync::Mutex;
 
 /// An operand of a join that is already evaluated.
@@ -58,6 +58,29 @@ impl Evaluator<'_> {
 impl Side {
     pub(crate) fn series(&self) -> usize {
         self.matrix.columns.len()
+    }
+
+    /// Returns the side at some of its steps, counted from the first of them.
+    pub(crate) fn over(&self, steps: Range<usize>, budget: &Arc<Budget>) -> Result<Self, QueryError> {
+        let (mut columns, mut charge) = (Vec::new(), budget.empty_charge());
+        for column in &self.matrix.columns {
+            let mut part = Column::new(column.labels.clone(), Cells::default());
+            part.drop_name = column.drop_name;
+            for (index, step) in steps.clone().enumerate() {
+                if let Some(point) = column.cells.at(step).to_point() {
+                    part.cells.push(index, point);
+                }
+            }
+            if !part.cells.is_empty() {
+                charge.grow_working(part.bytes())?;
+                columns.push(part);
+            }
+        }
+        Ok(Self {
+            span: self.span,
+            matrix: Arc::new(Matrix { columns, charge }),
+            effects: Mutex::default(),
+        })
     }
 
     /// Returns how many groups of `aggregate` the labels form that `join` copies from this side; at least one.

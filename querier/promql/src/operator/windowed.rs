@@ -64,7 +64,8 @@ impl Shared<'_> {
         while first < grid.count {
             scratch.buffer.clear();
             let current = window(first);
-            let until = reader.read(current, reach.usage, &mut scratch.buffer);
+            let mut later = (first + 1..grid.count).map(window);
+            let until = reader.read_run(current, &mut later, reach.usage, &mut scratch.buffer);
             let run = Grid {
                 start: grid.at(first),
                 count: (grid.count - first).min(grid.within(until.saturating_sub(current.max))),

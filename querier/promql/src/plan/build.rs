@@ -61,6 +61,7 @@ pub(super) fn plan(expr: &Expr, grid: Grid, options: PlanOptions) -> Result<Plan
         value_type,
         grid,
         selections: builder.selections,
+        delayed_name_removal: options.delayed_name_removal,
     })
 }
 

@@ -1,71 +1,190 @@
-//! Finds reductions: aggregations that can consume their series in batches instead of holding them all.
+//! Finds reductions: the parts of a query that can consume their series in batches instead of holding them all.
 //!
-//! That is possible if the operand is computed series by series from one selection that nothing else uses. Each
-//! series may be joined with other expressions, which are then evaluated first.
+//! A reduction is an [`Operand`], usually with an aggregation above it. The other sides of its joins are evaluated first.
 
 use super::{
-    Aggregate, Binary, Grid, Kind, Node, Plan,
-    needed::{self, is_range_function},
+    Aggregate, Grid, Kind, Node, Plan, Selection, needed,
+    operand::{Operand, is_constant},
     subquery_grid,
 };
-use crate::ast::{AggregateOp, BinaryOp, Cardinality, Function, Matching, Span, ValueType};
-use model::{label::METRIC_NAME, matcher::MatchOp};
+use crate::ast::{AggregateOp, Function, Span};
+use model::{
+    label::METRIC_NAME,
+    matcher::MatchOp,
+    time::{TimeRange, Timestamp},
+};
+use std::ops::Range;
 
-const NOT_SERIES_WISE: &str = "the query does not aggregate this selector series by series, as sum(rate(...)) does";
-const DELAYED_NAMES: &str = "a histogram function needs all series when name removal is delayed";
-const SHARED: &str = "the query uses this selector more than once";
-const SEVERAL_NAMES: &str = "the selector may match several metrics, whose names the query drops";
-const NESTED_JOIN: &str = "the join is within the small side of another join";
+/// The shortest time that is worth a separate read at the end of a range query.
+const PERIOD_MIN_MS: i64 = 15 * 60_000;
 
-/// An aggregation that can consume the series of its one selection in batches, as they load.
-pub(crate) struct Reduction<'a> {
-    pub(crate) aggregate: &'a Aggregate,
-    /// Position of the aggregation in the query.
-    pub(crate) span: Span,
-    /// The steps at which the aggregation is evaluated.
-    pub(crate) grid: Grid,
-    pub(crate) operand: Operand<'a>,
+/// How a reduction combines the results of its batches.
+#[derive(Clone, Copy)]
+pub(crate) enum Fold<'a> {
+    /// Keeps every series.
+    Series,
+    /// Keeps a running total for each group.
+    Totals(&'a Aggregate),
+    /// Applies the aggregation again to the batches' results, as for `topk` and `count_values`.
+    Again(&'a Aggregate),
+    /// Keeps the steps at which there is any series, for `absent` and `absent_over_time`.
+    Presence,
 }
 
-impl Reduction<'_> {
+/// What must be checked across batches, because dropping metric names can make label sets equal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Names {
+    Kept,
+    /// The selector names one metric, so its series must only agree in type and unit.
+    OneMetric,
+    /// No two series may differ only in name, type and unit.
+    Several,
+}
+
+/// A part of the query that can consume the series of its one selection in batches, as they load.
+#[derive(Clone)]
+pub(crate) struct Reduction<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) fold: Fold<'a>,
+    /// The steps at which `node` is evaluated.
+    pub(crate) grid: Grid,
+    pub(crate) operand: Operand<'a>,
+    pub(crate) names: Names,
+    /// The time range of the samples that these steps need.
+    pub(crate) range: TimeRange,
+}
+
+impl<'a> Reduction<'a> {
     pub(crate) fn has_joins(&self) -> bool {
         !self.operand.joins.is_empty()
     }
+
+    /// Returns whether the result can be much smaller than the series, so that their holders should compute it.
+    pub(crate) fn shrinks(&self) -> bool {
+        let per_step = self.range.max.saturating_sub(self.range.min) / self.grid.count.max(1) as i64;
+        !matches!(self.fold, Fold::Series) || per_step >= PERIOD_MIN_MS
+    }
+
+    /// Returns the same reduction over some of its steps.
+    pub(crate) fn over(&self, steps: Range<usize>) -> Option<Self> {
+        if self.operand.is_pinned || self.names == Names::Several || steps.end > self.grid.count {
+            return None;
+        }
+        let grid = Grid {
+            start: self.grid.at(steps.start),
+            count: steps.len(),
+            ..self.grid
+        };
+        let (_, operand) = analyse(self.node, grid)?;
+        let (all, own) = (self.operand.grid.span(), operand.grid.span());
+        let min = self.range.min.saturating_add(own.first.saturating_sub(all.first));
+        let max = self.range.max.saturating_sub(all.last.saturating_sub(own.last));
+        Some(Self {
+            grid,
+            operand,
+            range: TimeRange::new(min, max),
+            ..*self
+        })
+    }
+
+    /// Divides the steps into periods, so that for each of the ascending `times` the later periods need no earlier
+    /// sample. Skips a time after which too little is left to pay for reading the windows' overlap twice.
+    pub(crate) fn periods(&self, times: &[Timestamp]) -> Option<Vec<Range<usize>>> {
+        let (span, step_ms) = (self.grid.span(), self.grid.step_ms);
+        let window_ms =
+            (self.range.max.saturating_sub(span.last)).saturating_sub(self.range.min.saturating_sub(span.first));
+        let (mut periods, mut end) = (Vec::new(), self.grid.count);
+        for &time in times.iter().rev() {
+            // Subqueries align their steps, so the first step is searched for and not computed.
+            let (mut first, mut last) = (0, end);
+            while first < last {
+                let middle = first.midpoint(last);
+                if self.over(middle..end)?.range.min < time {
+                    first = middle + 1;
+                } else {
+                    last = middle;
+                }
+            }
+            if first > 0 && ((end - first) as i64).saturating_mul(step_ms) >= PERIOD_MIN_MS.max(window_ms / 2) {
+                periods.push(first..std::mem::replace(&mut end, first));
+            }
+        }
+        periods.push(0..end);
+        periods.reverse();
+        (periods.len() > 1 && periods.iter().all(|steps| self.over(steps.clone()).is_some())).then_some(periods)
+    }
 }
 
-/// A binary operator that treats each series of one operand separately.
-pub(crate) struct Join<'a> {
-    /// The other operand.
-    pub(crate) side: &'a Node,
-    pub(crate) matching: &'a Matching,
-}
-
-/// An aggregated expression that can be evaluated for each series of its selection separately.
-pub(crate) struct Operand<'a> {
-    /// Index in [`Plan::selections`].
-    pub(crate) selection: usize,
-    /// Whether the aggregated expression drops metric names. Series of different metrics may then get the same labels,
-    /// which cannot be detected within a single batch.
-    pub(crate) drops_name: bool,
-    /// Whether the aggregated expression rewrites or matches labels, so that series of different batches may collide.
-    pub(crate) relabels: bool,
-    /// Whether the operand combines the buckets of classic histograms, which must then be evaluated together.
-    pub(crate) joins_buckets: bool,
-    pub(crate) joins: Vec<Join<'a>>,
+/// Returns how `node` can be computed in batches, if it can.
+fn analyse(node: &Node, grid: Grid) -> Option<(Fold<'_>, Operand<'_>)> {
+    use AggregateOp as Op;
+    let (fold, inner) = match &node.kind {
+        Kind::Aggregate(aggregate) if aggregate.param.iter().all(is_constant) => match aggregate.op {
+            Op::Avg | Op::Count | Op::Group | Op::Max | Op::Min | Op::StdDev | Op::StdVar | Op::Sum => {
+                (Fold::Totals(aggregate), &aggregate.inner)
+            }
+            Op::TopK | Op::BottomK | Op::LimitK | Op::LimitRatio | Op::CountValues => {
+                (Fold::Again(aggregate), &aggregate.inner)
+            }
+            Op::Quantile => return None,
+        },
+        Kind::Call(call) if matches!(call.function, Function::Absent | Function::AbsentOverTime) => {
+            (Fold::Presence, call.args.first()?)
+        }
+        Kind::Window(_) | Kind::Subquery(_) => return None,
+        // What lies above the base would not make the result smaller, so it waits for all series.
+        _ => {
+            let operand = Operand::of(node, grid)?;
+            return std::ptr::eq(operand.base.0, node).then_some((Fold::Series, operand));
+        }
+    };
+    Some((fold, Operand::of(inner, grid)?))
 }
 
 impl Plan {
-    /// Returns, for each selection, the aggregation that can consume its series in batches as they load, or why there is
-    /// none.
-    pub(crate) fn reductions(&self, delayed_name_removal: bool) -> Vec<Result<Reduction<'_>, &'static str>> {
-        let mut found: Vec<Result<Reduction<'_>, _>> = self.selections.iter().map(|_| Err(NOT_SERIES_WISE)).collect();
-        let mut uses = vec![0usize; self.selections.len()];
+    fn reduction<'a>(&self, node: &'a Node, grid: Grid) -> Option<Reduction<'a>> {
+        let (fold, operand) = analyse(node, grid)?;
+        let selection = &self.selections[operand.selection];
+        let names = if !operand.drops_name || self.delayed_name_removal {
+            Names::Kept
+        } else if selection.is_one_name() {
+            Names::OneMetric
+        } else {
+            Names::Several
+        };
+        Some(Reduction {
+            node,
+            fold,
+            grid,
+            operand,
+            names,
+            range: selection.range,
+        })
+    }
+
+    /// Returns the part of `reduction` below its joins, label functions and histogram functions.
+    pub(crate) fn base<'a>(&self, reduction: &Reduction<'a>) -> Option<Reduction<'a>> {
+        let (node, grid) = reduction.operand.base;
+        Some(Reduction {
+            range: reduction.range,
+            ..self.reduction(node, grid)?
+        })
+    }
+
+    /// Returns, for each selection, the reductions of all its uses. There are none if some use needs all its samples.
+    pub(crate) fn reductions(&self) -> Vec<Vec<Reduction<'_>>> {
+        let (mut found, mut held) = (vec![Vec::new(); self.selections.len()], Vec::new());
         let mut pending = vec![(&self.root, self.grid)];
         while let Some((node, grid)) = pending.pop() {
+            if let Some(reduction) = self.reduction(node, grid) {
+                pending.extend(reduction.operand.joins.iter().map(|join| (join.side, grid)));
+                found[reduction.operand.selection].push(reduction);
+                continue;
+            }
             match &node.kind {
                 Kind::Number(_) | Kind::Text(_) => {}
-                Kind::Instant(instant) => uses[instant.selection] += 1,
-                Kind::Window(window) => uses[window.selection] += 1,
+                Kind::Instant(instant) => held.push(instant.selection),
+                Kind::Window(window) => held.push(window.selection),
                 Kind::Subquery(subquery) => {
                     let ends = subquery.shift.apply_span(grid.span());
                     let inner = subquery_grid(ends, subquery.range_ms, subquery.step_ms);
@@ -73,20 +192,10 @@ impl Plan {
                 }
                 Kind::Call(call) => pending.extend(call.args.iter().map(|arg| (arg, grid))),
                 Kind::Info(info) => {
-                    uses[info.selection] += 1;
+                    held.push(info.selection);
                     pending.push((&info.base, grid));
                 }
                 Kind::Aggregate(aggregate) => {
-                    if let Some(mut operand) = aggregate.operand().filter(|_| grid.count > 0) {
-                        operand.drops_name &= !delayed_name_removal;
-                        let selection = operand.selection;
-                        found[selection] = Ok(Reduction {
-                            aggregate,
-                            span: node.span,
-                            grid,
-                            operand,
-                        });
-                    }
                     let children = aggregate.param.iter().chain([&aggregate.inner]);
                     pending.extend(children.map(|child| (child, grid)));
                 }
@@ -95,205 +204,57 @@ impl Plan {
                 Kind::Invariant(inner) => pending.push((inner, Grid::instant(grid.start))),
             }
         }
-        for ((reduction, uses), selection) in found.iter_mut().zip(uses).zip(&self.selections) {
-            // With delayed name removal, a histogram function merges the series of several metrics, so it cannot be
-            // evaluated in batches.
-            rule_out(reduction, DELAYED_NAMES, |of| {
-                of.operand.joins_buckets && delayed_name_removal
-            });
-            rule_out(reduction, SHARED, |_| uses > 1);
-            rule_out(reduction, SEVERAL_NAMES, |of| {
-                of.operand.drops_name && !selection.is_one_name()
-            });
-        }
-        // Loading has two phases, so a join within the side of another is evaluated whole.
+        held.into_iter().for_each(|selection| found[selection].clear());
         let joins = found.iter().flatten().flat_map(|reduction| &reduction.operand.joins);
         let sides = Vec::from_iter(joins.map(|join| join.side.span));
-        let is_in_side = |span: Span| sides.iter().any(|side| (side.start..side.end).contains(&span.start));
-        for reduction in &mut found {
-            rule_out(reduction, NESTED_JOIN, |of| of.has_joins() && is_in_side(of.span));
+        for uses in &mut found {
+            let is_shared = uses.len() > 1;
+            let usable = |of| self.usable(of, is_shared, &sides);
+            *uses = Option::from_iter(std::mem::take(uses).into_iter().map(usable)).unwrap_or_default();
         }
         found
     }
 
+    /// Returns `reduction`, or its base if the whole cannot be computed in batches. `sides` are those of all joins.
+    fn usable<'a>(&self, reduction: Reduction<'a>, is_shared: bool, sides: &[Span]) -> Option<Reduction<'a>> {
+        let (operand, start) = (&reduction.operand, reduction.node.span.start);
+        // Loading has two phases: the sides of joins, and then what is joined with them.
+        let is_in_side = || sides.iter().any(|side| (side.start..side.end).contains(&start));
+        let is_needed_early = reduction.has_joins() && (is_shared || is_in_side());
+        // Buckets of several metrics can form one histogram, and a label function may be what keeps metrics apart.
+        let mixes_metrics = reduction.names == Names::Several && (operand.relabels || operand.joins_buckets);
+        if is_needed_early || mixes_metrics || (operand.joins_buckets && (is_shared || self.delayed_name_removal)) {
+            return self.base(&reduction);
+        }
+        Some(reduction)
+    }
+
     /// For each aggregation that runs while its series load, restricts its selection to the labels that it needs, even
     /// if functions lie between the selector and the aggregation.
-    pub(super) fn project_reductions(&mut self, delayed_name_removal: bool) {
-        let project = |reduction: Reduction<'_>| {
-            let (aggregate, operand) = (reduction.aggregate, reduction.operand);
+    pub(super) fn project_reductions(&mut self) {
+        let project = |uses: &Vec<Reduction<'_>>| {
+            let [reduction] = &uses[..] else { return None };
+            let (Fold::Totals(aggregate), operand) = (reduction.fold, &reduction.operand) else {
+                return None;
+            };
             let needs_all =
-                aggregate.without || aggregate.ranked().is_some() || operand.relabels || operand.joins_buckets;
-            (!needs_all).then(|| (needed::with_metadata(&aggregate.grouping), operand.drops_name))
+                aggregate.without || operand.relabels || operand.joins_buckets || reduction.names == Names::Several;
+            let is_one_metric = reduction.names == Names::OneMetric;
+            (!needs_all).then(|| (needed::with_metadata(&aggregate.grouping), is_one_metric))
         };
-        let projections = self.reductions(delayed_name_removal).into_iter();
-        let projections = Vec::from_iter(projections.map(|reduction| project(reduction.ok()?)));
+        let projections = Vec::from_iter(self.reductions().iter().map(project));
         for (selection, projection) in self.selections.iter_mut().zip(projections) {
-            if let Some((names, one_metric)) = projection.filter(|_| selection.hints.labels.is_none()) {
+            if let (Some((names, one_metric)), None) = (projection, &selection.hints.labels) {
                 (selection.hints.labels, selection.one_metric) = (Some(names), one_metric);
             }
         }
     }
 }
 
-fn rule_out(
-    found: &mut Result<Reduction<'_>, &'static str>,
-    reason: &'static str,
-    applies: impl FnOnce(&Reduction<'_>) -> bool,
-) {
-    if found.as_ref().is_ok_and(applies) {
-        *found = Err(reason);
-    }
-}
-
-impl super::Selection {
+impl Selection {
     fn is_one_name(&self) -> bool {
         let mut matchers = self.matchers.iter();
         matchers.any(|matcher| &*matcher.name == METRIC_NAME && matcher.op == MatchOp::Equal)
-    }
-}
-
-impl Aggregate {
-    /// Returns the `k` of a `topk` or `bottomk`, if it is a constant of at least 1 and below 1e9.
-    pub(crate) fn ranked(&self) -> Option<usize> {
-        match (self.op, &self.param.as_ref()?.kind) {
-            (AggregateOp::TopK | AggregateOp::BottomK, Kind::Number(k)) if (1.0..1e9).contains(k) => Some(*k as usize),
-            _ => None,
-        }
-    }
-
-    /// Returns the operand, if the aggregation keeps a running total or ranking and the operand is computed series by
-    /// series.
-    pub(crate) fn operand(&self) -> Option<Operand<'_>> {
-        use AggregateOp as Op;
-        let keeps_total = matches!(
-            self.op,
-            Op::Avg | Op::Count | Op::Group | Op::Max | Op::Min | Op::StdDev | Op::StdVar | Op::Sum
-        );
-        let mut node = Some(&self.inner).filter(|_| keeps_total || self.ranked().is_some())?;
-        let (mut drops_name, mut relabels, mut joins_buckets) = (false, false, false);
-        let (mut joins, mut is_in_subquery) = (Vec::new(), false);
-        if let Kind::Binary(binary) = &node.kind
-            && binary.is_default()
-        {
-            (node, relabels) = (&binary.left, true);
-        }
-        loop {
-            let (inner, drops) = match &node.kind {
-                Kind::Instant(super::Instant { selection, .. }) | Kind::Window(super::Window { selection, .. }) => {
-                    let is_time = matches!(&node.kind, Kind::Instant(instant) if instant.yields != super::Yield::Value);
-                    return Some(Operand {
-                        selection: *selection,
-                        drops_name: drops_name || is_time,
-                        relabels,
-                        joins_buckets,
-                        joins,
-                    });
-                }
-                Kind::Subquery(subquery) => {
-                    is_in_subquery = true;
-                    (&subquery.inner, false)
-                }
-                Kind::Plus(inner) => (&**inner, false),
-                Kind::Negate(inner) => (&**inner, true),
-                Kind::Binary(binary) => {
-                    let drops = binary.return_bool || !binary.op.is_comparison();
-                    match binary.types {
-                        (ValueType::Vector, ValueType::Scalar) if is_constant(&binary.right) => (&binary.left, drops),
-                        (ValueType::Scalar, ValueType::Vector) if is_constant(&binary.left) => (&binary.right, drops),
-                        (ValueType::Vector, ValueType::Vector) if !joins_buckets && !is_in_subquery => {
-                            let ((inner, side), matching) = (binary.as_join()?, &binary.matching);
-                            joins.push(Join { side, matching });
-                            relabels = true;
-                            (inner, false)
-                        }
-                        _ => return None,
-                    }
-                }
-                // Do not batch a label function under a histogram function: its new label could turn series from
-                // different batches into buckets of one histogram.
-                Kind::Call(call) if matches!(call.function, Function::LabelReplace | Function::LabelJoin) => {
-                    let is_own_label =
-                        |target: &Node| matches!(&target.kind, Kind::Text(name) if !name.value.starts_with("__"));
-                    relabels = true;
-                    match &call.args[..] {
-                        [inner, target, ..] if is_own_label(target) && !joins_buckets => (inner, false),
-                        _ => return None,
-                    }
-                }
-                Kind::Call(call) if is_series_wise(call.function) || reads_buckets(call.function) => {
-                    joins_buckets |= reads_buckets(call.function);
-                    let mut variable = call.args.iter().filter(|arg| !is_constant(arg));
-                    let keeps = matches!(call.function, Function::LastOverTime | Function::FirstOverTime);
-                    let types = call.function.signature().args;
-                    let position = call.args.iter().position(|arg| !is_constant(arg))?;
-                    let is_series = matches!(types.get(position), Some(ValueType::Vector | ValueType::Matrix));
-                    match (variable.next(), variable.next()) {
-                        (Some(inner), None) if is_series => (inner, !keeps),
-                        _ => return None,
-                    }
-                }
-                _ => return None,
-            };
-            (node, drops_name) = (inner, drops_name || drops);
-        }
-    }
-}
-
-impl Binary {
-    /// Returns whether this is `… or vector(NUMBER)`.
-    fn is_default(&self) -> bool {
-        let right = match &self.right.kind {
-            Kind::Invariant(inner) => &inner.kind,
-            kind => kind,
-        };
-        let is_vector =
-            matches!(right, Kind::Call(call) if call.function == Function::Vector && call.args.iter().all(is_constant));
-        self.op == BinaryOp::Or && !self.matching.on && self.matching.labels.is_empty() && is_vector
-    }
-
-    /// Returns the operand whose series are treated separately, and the other. A comparison has none, because a pair
-    /// that it filters out can still be ambiguous.
-    fn as_join(&self) -> Option<(&Node, &Node)> {
-        use BinaryOp as Op;
-        let matching = &self.matching;
-        let is_plain = matches!(self.op, Op::Add | Op::Sub | Op::Mul | Op::Div)
-            && matching.fill_left.or(matching.fill_right).is_none()
-            && !matching.include.iter().any(|name| name.starts_with("__"));
-        match matching.cardinality {
-            // Without `on`, the other operand is usually as large.
-            _ if matches!(self.op, Op::And | Op::Unless) && matching.on => Some((&self.left, &self.right)),
-            Cardinality::ManyToOne if is_plain => Some((&self.left, &self.right)),
-            Cardinality::OneToMany if is_plain => Some((&self.right, &self.left)),
-            _ => None,
-        }
-    }
-}
-
-fn reads_buckets(function: Function) -> bool {
-    matches!(function, Function::HistogramQuantile | Function::HistogramFraction)
-}
-
-fn is_series_wise(function: Function) -> bool {
-    use Function as F;
-    is_range_function(function)
-        || matches!(
-            function,
-            F::Abs | F::Ceil | F::Floor | F::Sgn | F::Exp | F::Ln | F::Log2 | F::Log10 | F::Sqrt
-        )
-        || matches!(function, F::Round | F::Clamp | F::ClampMin | F::ClampMax)
-        || matches!(
-            function,
-            F::HistogramCount | F::HistogramSum | F::HistogramAvg | F::HistogramStddev | F::HistogramStdvar
-        )
-}
-
-/// Returns whether a node is a number, or arithmetic on numbers.
-fn is_constant(node: &Node) -> bool {
-    match &node.kind {
-        Kind::Number(_) => true,
-        Kind::Invariant(inner) | Kind::Negate(inner) => is_constant(inner),
-        Kind::Binary(binary) => is_constant(&binary.left) && is_constant(&binary.right),
-        _ => false,
     }
 }
 
@@ -302,53 +263,86 @@ mod tests {
     use super::*;
     use crate::{ast::ParserOptions, parse::parse, plan::PlanOptions};
 
-    fn count(query: &str) -> usize {
+    const MINUTE: i64 = 60_000;
+
+    /// Plans a query with a step at each minute of a day.
+    fn plan(query: &str) -> Plan {
         let options = PlanOptions {
-            lookback_ms: 300_000,
-            subquery_step_ms: 60_000,
-            step_ms: 0,
-            end: 0,
+            lookback_ms: 5 * MINUTE,
+            subquery_step_ms: MINUTE,
+            step_ms: MINUTE,
+            end: 1439 * MINUTE,
             delayed_name_removal: false,
         };
-        let expr = parse(query, ParserOptions::default()).unwrap();
-        let plan = Plan::new(&expr, Grid::instant(0), options).unwrap();
-        plan.reductions(false).iter().flatten().count()
+        let expr = parse(query, ParserOptions::ALL).unwrap();
+        Plan::new(&expr, Grid::range(0, options.end, MINUTE), options).unwrap()
     }
 
     #[test]
-    fn only_aggregations_over_per_series_operands_are_computed_in_batches() {
-        for (query, expected) in [
-            ("sum(a)", 1),
-            ("count({job=\"x\"} == 1)", 1),
-            ("sum without (pod) (rate(a[5m]) * (8 / 1024))", 1),
-            ("max(-clamp_min(a, 0)) / avg(quantile_over_time(0.5, b[1m]))", 2),
-            ("max_over_time(sum(a)[1h:])", 1),
-            ("topk(3, sum by (pod) (a))", 1),
-            ("topk(3, a)", 1),
-            ("bottomk by (job) (3, ln(rate(a[5m])))", 1),
-            ("topk(scalar(b), a)", 0),
-            ("topk(0, a)", 0),
-            ("max(histogram_quantile(0.9, rate(a[5m])))", 1),
-            (
-                "max(histogram_quantile(0.9, label_replace(a, \"le\", \"1\", \"y\", \"\")))",
-                0,
-            ),
-            ("sum(label_replace(a, \"__name__\", \"\", \"y\", \"\"))", 0),
-            ("sum(a * b)", 0),
-            ("sum(a * scalar(b))", 0),
-            ("sum(a) / sum(a)", 0),
-            ("sum(rate({job=\"x\"}[5m]))", 0),
-            ("sum(rate(a[5m:]))", 1),
-            ("sum(a or vector(0))", 1),
-            ("sum(a or on () vector(0))", 0),
-            ("sum(a * on (x) group_left max by (x) (b))", 2),
-            ("sum(a * on (x) group_left max by (x) (b * on (y) group_left c))", 1),
-            ("sum(a > on (x) group_left b)", 0),
-            ("sum(a and on (x) a)", 0),
-            ("sum(label_replace(a, \"x\", \"\", \"y\", \"\"))", 1),
-            ("sum(absent_over_time(a[5m]))", 0),
+    fn each_selector_is_computed_in_batches_up_to_the_first_operator_that_needs_all_series() {
+        for query in [
+            "sum(a)",
+            "count({job=\"x\"} == 1)",
+            "sum without (pod) (rate(a[5m]) * (8 / 1024))",
+            "topk(3, a)",
+            "bottomk by (job) (3, ln(rate(a[5m])))",
+            "count_values(\"v\", time() - a)",
+            "limitk(2, a)",
+            "absent_over_time(a[1h])",
+            "avg_over_time(a[30d]) * 24",
+            "max(histogram_quantile(0.9, rate(a[5m])))",
+            "sum(rate({job=\"x\"}[5m]))",
+            "sum(rate(a[5m:]))",
+            "sum(a or vector(0))",
+            "sum(label_replace(a, \"x\", \"\", \"y\", \"\"))",
         ] {
-            assert_eq!(count(query), expected, "{query}");
+            assert_eq!(parts(query), [query]);
         }
+        for (query, expected) in [
+            ("max_over_time(sum(a)[1h:])", &["sum(a)"][..]),
+            ("topk(3, sum by (pod) (a))", &["sum by (pod) (a)"]),
+            ("topk(scalar(b), a)", &["a", "b"]),
+            ("quantile(0.5, rate(a[5m]))", &["rate(a[5m])"]),
+            ("sum(label_replace(-a, \"__name__\", \"\", \"y\", \"\"))", &["-a"]),
+            ("sum(a * b)", &["a", "b"]),
+            ("sum(a) / sum(a)", &["sum(a)", "sum(a)"]),
+            ("sum(a or on () vector(0))", &["a"]),
+            ("sum(a and on (x) max(b))", &["max(b)", "sum(a and on (x) max(b))"]),
+            (
+                "sum(a and on (x) max(b and on (y) c))",
+                &["b", "c", "sum(a and on (x) max(b and on (y) c))"],
+            ),
+            ("sum(a > on (x) group_left b)", &["a", "b"]),
+            ("sum(a and on (x) a)", &["a", "a"]),
+            ("quantile_over_time(scalar(b), a[5m])", &["b"]),
+        ] {
+            assert_eq!(parts(query), expected, "{query}");
+        }
+    }
+
+    fn parts(query: &str) -> Vec<&str> {
+        let plan = plan(query);
+        let text = |of: Reduction<'_>| &query[of.node.span.start as usize..of.node.span.end as usize];
+        let mut parts = Vec::from_iter(plan.reductions().into_iter().flatten().map(text));
+        parts.sort_unstable();
+        parts
+    }
+
+    #[test]
+    fn later_period_starts_at_the_first_step_that_needs_no_earlier_sample() {
+        let starts = |query: &str, minutes: &[i64]| {
+            let (plan, times) = (
+                plan(query),
+                Vec::from_iter(minutes.iter().map(|minute| minute * MINUTE)),
+            );
+            let periods = plan.reductions()[0][0].periods(&times).unwrap_or_default();
+            Vec::from_iter(periods.iter().map(|steps| steps.start))
+        };
+        assert_eq!(starts("sum(rate(a[5m]))", &[600, 900]), [0, 605, 905]);
+        assert_eq!(starts("sum(rate(a[5m] offset 1h))", &[600]), [0, 665]);
+        assert_eq!(starts("sum(max_over_time(a[1h:7m]))", &[600]), [0, 662]);
+        assert_eq!(starts("sum(rate(a[5m]))", &[-60, 890, 900, 1430]), [0, 905]);
+        assert!(starts("sum(rate(a[1d]))", &[-300]).is_empty());
+        assert!(starts("sum(predict_linear(a[5m] @ 0, 1))", &[-1]).is_empty());
     }
 }

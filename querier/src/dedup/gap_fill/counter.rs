@@ -7,6 +7,7 @@
 use super::{
     gaps::{Pair, splice},
     point::{Decoded, Point},
+    run::Run,
 };
 use model::time::Timestamp;
 
@@ -21,32 +22,35 @@ const SAME_RESET_MS: i64 = 300_000;
 const BURST_FACTOR: f64 = 10.0;
 
 /// Merges two replicas of a counter inside a window.
-pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>) -> Vec<Point> {
+pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
     let (primary, other, fills) = (pair.primary.points, pair.other.points, pair.fills());
     if fills.is_empty() {
-        return primary.to_vec();
+        return run.extend(primary);
     }
     // Make the replica with more samples the primary, because it needs fewer switches to the other, usually none.
     if other.len() > primary.len() {
-        return merge(decoded, pair.swapped());
+        return merge(decoded, pair.swapped(), run);
     }
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
-    splice(primary, &fills, |merged, fill, after| {
+    splice(primary, &fills, run, |run, fill, after| {
         let gap = Gap {
             decoded,
-            before: merged,
+            before: run.chosen(),
             after,
             other,
             skew,
         };
         match [fill, gap.trim(fill)].into_iter().find(|fill| gap.accepts(fill)) {
-            Some(fill) => merged.extend_from_slice(fill),
+            Some(fill) => run.extend(fill),
             None => {
                 let rebased = gap.rebase(fill);
-                merged.extend(rebased);
+                if !rebased.is_empty() {
+                    run.close();
+                    run.extend(&rebased);
+                }
             }
         }
-    })
+    });
 }
 
 /// The points between `min` and `max`, and the nearest one at or beyond each.
@@ -192,7 +196,7 @@ impl Gap<'_> {
             };
             point.value = value;
         }
-        points.retain(|point| point.value.is_finite() && !point.is_histogram && !anchor.is_histogram);
+        points.retain(|point| point.value.is_finite() && !point.is_histogram() && !anchor.is_histogram());
         points.sort_by_key(|point| point.at);
         points
     }

@@ -2,6 +2,7 @@
 
 use super::{
     point::{Point, shared_times},
+    run::Run,
     spacing::Track,
 };
 use model::time::TimeRange;
@@ -148,20 +149,22 @@ fn without_duplicate_scrape<'a>(primary: &[Point], mut fill: Fill<'a>, interval:
     Some(fill).filter(|fill| !fill.points.is_empty())
 }
 
-/// Inserts `fills` into `primary`. For each fill, `append` gets the merged samples so far, the fill and the primary's
-/// later samples, and appends what should be kept.
+/// Appends `primary` with `fills` to `run`. `append` gets each fill and the primary's later samples, and appends what
+/// should be kept.
 pub(super) fn splice(
     primary: &[Point],
     fills: &[Fill<'_>],
-    append: impl Fn(&mut Vec<Point>, &[Point], &[Point]),
-) -> Vec<Point> {
-    let filled: usize = fills.iter().map(|fill| fill.points.len()).sum();
-    let (mut merged, mut copied) = (Vec::with_capacity(primary.len() + filled), 0);
+    run: &mut Run,
+    append: impl Fn(&mut Run, &[Point], &[Point]),
+) {
+    let mut copied = 0;
     for fill in fills {
-        merged.extend_from_slice(&primary[copied..fill.before]);
+        run.extend(&primary[copied..fill.before]);
+        if run.has_diverged() {
+            return;
+        }
         copied = fill.before;
-        append(&mut merged, fill.points, &primary[copied..]);
+        append(run, fill.points, &primary[copied..]);
     }
-    merged.extend_from_slice(&primary[copied..]);
-    merged
+    run.extend(&primary[copied..]);
 }

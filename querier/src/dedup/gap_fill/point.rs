@@ -12,13 +12,22 @@ pub(super) struct Point {
     pub(super) at: Timestamp,
     /// The float, or the count of the histogram.
     pub(super) value: f64,
-    pub(super) is_histogram: bool,
-    replica: u32,
-    /// Position among the floats or the histograms of its replica.
-    index: usize,
+    pub(super) replica: u32,
+    /// Position among the floats of its replica, or among its histograms if [`HISTOGRAM`] is set.
+    index: u32,
 }
 
+const HISTOGRAM: u32 = 1 << 31;
+
 impl Point {
+    pub(super) fn is_histogram(&self) -> bool {
+        self.index & HISTOGRAM != 0
+    }
+
+    fn index(&self) -> usize {
+        (self.index & !HISTOGRAM) as usize
+    }
+
     /// Milliseconds since `earlier`.
     pub(super) fn since(&self, earlier: &Point) -> i64 {
         self.at.saturating_sub(earlier.at)
@@ -45,9 +54,14 @@ pub(super) fn distances(points: &[Point]) -> impl DoubleEndedIterator<Item = i64
 pub(super) fn shared_times(a: &[Point], b: &[Point]) -> usize {
     let (mut left, mut right, mut shared) = (0, 0, 0);
     while let (Some(one), Some(other)) = (a.get(left), b.get(right)) {
-        shared += usize::from(one.at == other.at);
-        left += usize::from(one.at <= other.at);
-        right += usize::from(other.at <= one.at);
+        // Replicas mostly alternate, so these branches are predictable.
+        if one.at < other.at {
+            left += 1;
+        } else if other.at < one.at {
+            right += 1;
+        } else {
+            (left, right, shared) = (left + 1, right + 1, shared + 1);
+        }
     }
     shared
 }
@@ -68,36 +82,44 @@ impl Replica {
     }
 }
 
-/// The decoded samples of each replica, which a `Point` refers to by index.
+/// The start timestamps and histograms of each replica, which a `Point` refers to by index.
 #[derive(Default)]
 pub(super) struct Decoded(Vec<SampleBuffer>);
 
 impl Decoded {
-    /// Stores the decoded samples of the next replica, and returns the points that refer to them.
-    pub(super) fn add(&mut self, samples: SampleBuffer) -> Replica {
-        let (mut values, mut stale_markers) = (Vec::with_capacity(samples.len()), Vec::new());
+    /// Takes the decoded samples of the next replica out of `samples`, and returns the points that refer to them.
+    pub(super) fn add(&mut self, samples: &mut SampleBuffer) -> Replica {
         let replica = self.0.len() as u32;
-        let mut add = |index, at, value, is_histogram, stale: bool| {
-            let points = if stale { &mut stale_markers } else { &mut values };
-            points.push(Point {
-                at,
-                value,
-                is_histogram,
-                replica,
-                index,
-            });
+        let point = |index, at, value| Point {
+            at,
+            value,
+            replica,
+            index,
         };
-        for (index, (&at, &value)) in samples.timestamps.iter().zip(&samples.values).enumerate() {
-            add(index, at, value, false, is_stale(value));
+        let floats = samples.timestamps.iter().zip(&samples.values).enumerate();
+        let mut values = Vec::from_iter(floats.map(|(index, (at, value))| point(index as u32, *at, *value)));
+        let mut stale_markers = Vec::new();
+        if samples.values.iter().fold(false, |any, value| any | is_stale(*value)) {
+            stale_markers.extend(values.extract_if(.., |point| is_stale(point.value)));
         }
-        for (index, HistogramSample { at, histogram, .. }) in samples.histograms.iter().enumerate() {
-            add(index, *at, histogram.count, true, is_stale(histogram.sum));
+        for (index, HistogramSample { at, histogram, .. }) in (HISTOGRAM..).zip(&samples.histograms) {
+            let points = if is_stale(histogram.sum) {
+                &mut stale_markers
+            } else {
+                &mut values
+            };
+            points.push(point(index, *at, histogram.count));
         }
         if !samples.histograms.is_empty() {
             values.sort_by_key(|point| point.at);
             stale_markers.sort_by_key(|point| point.at);
         }
-        self.0.push(samples);
+        self.0.push(SampleBuffer {
+            starts: std::mem::take(&mut samples.starts),
+            histograms: std::mem::take(&mut samples.histograms),
+            ..SampleBuffer::default()
+        });
+        samples.clear();
         Replica { values, stale_markers }
     }
 
@@ -111,10 +133,10 @@ impl Decoded {
         }
         for point in points {
             let samples = &self.0[point.replica as usize];
-            if point.is_histogram {
-                buffer.push_histogram_of(&samples.histograms, point.index);
+            if point.is_histogram() {
+                buffer.push_histogram_of(&samples.histograms, point.index());
             } else {
-                let start = samples.starts.get(point.index).copied().unwrap_or(0);
+                let start = samples.starts.get(point.index()).copied().unwrap_or(0);
                 buffer.push_float_started(point.at, point.value, start);
             }
         }
@@ -122,10 +144,10 @@ impl Decoded {
 
     /// Whether PromQL sees a counter reset when `after` follows `before`.
     pub(super) fn is_reset(&self, before: &Point, after: &Point) -> bool {
-        if !(before.is_histogram && after.is_histogram) {
+        if !(before.is_histogram() && after.is_histogram()) {
             return after.value < before.value;
         }
-        let sample = |point: &Point| &self.0[point.replica as usize].histograms[point.index];
+        let sample = |point: &Point| &self.0[point.replica as usize].histograms[point.index()];
         let mut later = sample(after).clone();
         if (before.replica, before.index + 1) != (after.replica, after.index) {
             later.forget_reset();

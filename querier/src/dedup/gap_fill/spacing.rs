@@ -6,12 +6,19 @@ use model::time::TimeRange;
 /// The number of distances from which the usual one is taken.
 const SAMPLED: usize = 15;
 
+/// A distance that differs from the usual one by at most this fraction is jitter.
+const JITTER_DIVISOR: i64 = 8;
+
 /// The distances between the samples of one replica. It only speeds up the search: no result depends on `usual`.
 pub(super) struct Spacing {
     usual: i64,
-    shortest: i64,
-    /// The ascending positions of the samples whose distance from the previous one is not `usual`.
-    unusual: Vec<usize>,
+    /// The shortest distance, if there is any.
+    pub(super) shortest: Option<i64>,
+    /// The ascending positions of the samples whose distance from the previous one is below `usual`, above it, and
+    /// beyond its jitter.
+    shorter: Vec<u32>,
+    longer: Vec<u32>,
+    irregular: Vec<u32>,
 }
 
 fn median(distances: impl Iterator<Item = i64>) -> Option<i64> {
@@ -23,25 +30,33 @@ fn median(distances: impl Iterator<Item = i64>) -> Option<i64> {
 impl Spacing {
     pub(super) fn of(points: &[Point]) -> Self {
         let sampled = points.windows(2).step_by(1 + points.len() / SAMPLED);
-        let usual = median(sampled.flat_map(distances)).unwrap_or(i64::MAX);
-        let (mut shortest, mut unusual) = (usual, Vec::new());
-        for (position, distance) in (1..).zip(distances(points)).filter(|(_, distance)| *distance != usual) {
-            shortest = shortest.min(distance);
-            unusual.push(position);
-        }
-        Self {
-            usual,
+        let shortest = median(sampled.flat_map(distances));
+        let mut spacing = Self {
+            usual: shortest.unwrap_or(0),
             shortest,
-            unusual,
+            shorter: Vec::new(),
+            longer: Vec::new(),
+            irregular: Vec::new(),
+        };
+        let usual = spacing.usual;
+        for (position, distance) in (1..).zip(distances(points)).filter(|(_, distance)| *distance != usual) {
+            if distance < usual {
+                spacing.shortest = spacing.shortest.min(Some(distance));
+                spacing.shorter.push(position);
+            } else {
+                spacing.longer.push(position);
+            }
+            if (distance - usual).abs() > usual / JITTER_DIVISOR {
+                spacing.irregular.push(position);
+            }
         }
+        spacing
     }
 
     /// Returns the part of `points` inside `window`. They must be the samples that were indexed.
     pub(super) fn track<'a>(&'a self, points: &'a [Point], window: TimeRange) -> Track<'a> {
         let part = positions(points, window);
-        let unusual = &self.unusual[self.unusual.partition_point(|position| *position <= part.start)..];
         Track {
-            unusual: &unusual[..unusual.partition_point(|position| *position < part.end)],
             first: part.start,
             points: &points[part],
             spacing: self,
@@ -55,19 +70,34 @@ pub(super) struct Track<'a> {
     pub(super) points: &'a [Point],
     /// The position of the first of `points` in the whole series.
     first: usize,
-    /// The part of [`Spacing::unusual`] that is about two of `points`.
-    unusual: &'a [usize],
     spacing: &'a Spacing,
 }
 
-impl Track<'_> {
-    /// Returns a lower bound for the distances between the samples.
-    pub(super) fn distance_min(&self) -> i64 {
-        self.spacing.shortest
+impl<'a> Track<'a> {
+    /// Returns the indexes in `points` of those `positions` whose distance lies between two of them.
+    fn among(&self, positions: &'a [u32]) -> impl ExactSizeIterator<Item = usize> + use<'a> {
+        let (first, end) = (self.first, self.first + self.points.len());
+        let later = &positions[positions.partition_point(|position| *position as usize <= first)..];
+        let own = &later[..later.partition_point(|position| (*position as usize) < end)];
+        own.iter().map(move |position| *position as usize - first)
     }
 
+    fn distance(&self, index: usize) -> i64 {
+        self.points[index].since(&self.points[index - 1])
+    }
+
+    /// Returns a lower bound for the distances between the samples.
+    pub(super) fn distance_min(&self) -> i64 {
+        let Spacing { usual, irregular, .. } = self.spacing;
+        (self.among(irregular).map(|index| self.distance(index))).fold(usual - usual / JITTER_DIVISOR, i64::min)
+    }
+
+    /// Returns the median time between consecutive samples, the lower one of two.
     pub(super) fn median_distance(&self) -> Option<i64> {
-        if 2 * self.unusual.len() + 1 < self.points.len() {
+        let count = self.points.len().checked_sub(1)?;
+        let middle = count.checked_sub(1)? / 2;
+        let [shorter, longer] = [&self.spacing.shorter, &self.spacing.longer].map(|all| self.among(all).len());
+        if (shorter..count - longer).contains(&middle) {
             return Some(self.spacing.usual);
         }
         median(distances(self.points))
@@ -75,13 +105,14 @@ impl Track<'_> {
 
     /// Returns the ascending indexes of the samples that are more than `distance` after the previous one.
     pub(super) fn further_apart_than(&self, distance: i64) -> impl Iterator<Item = usize> {
-        let (all, unusual) = if self.spacing.usual > distance {
+        let Spacing { usual, irregular, .. } = self.spacing;
+        let (all, irregular) = if usual.saturating_add(usual / JITTER_DIVISOR) > distance {
             (1..self.points.len(), &[][..])
         } else {
-            (0..0, self.unusual)
+            (0..0, &irregular[..])
         };
-        let candidates = all.chain(unusual.iter().map(|position| position - self.first));
-        candidates.filter(move |index| self.points[*index].since(&self.points[index - 1]) > distance)
+        all.chain(self.among(irregular))
+            .filter(move |index| self.distance(*index) > distance)
     }
 }
 
@@ -102,7 +133,7 @@ mod tests {
                 at += step;
                 samples.push_float(at, 1.0);
             }
-            let replica = Decoded::default().add(samples);
+            let replica = Decoded::default().add(&mut samples);
             let spacing = Spacing::of(&replica.values);
             let track = spacing.track(&replica.values, TimeRange::new(min, min + width));
             let all = Vec::from_iter(distances(track.points));

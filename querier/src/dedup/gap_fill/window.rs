@@ -4,18 +4,21 @@ use super::{
     counter,
     gaps::{DEFAULT_INTERVAL_MS, Pair, splice, with_jitter},
     point::{Decoded, Point, Replica, distances, shared_times, within},
-    spacing::Spacing,
+    run::Run,
+    spacing::{Spacing, Track},
 };
 use model::{
     sample::SampleBuffer,
     select::{Samples, SelectError, WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
-use std::cell::OnceCell;
 
 /// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
 /// this time before it. It is Prometheus's default lookback.
 const LOOKBACK_MS: i64 = 300_000;
+
+/// The most windows in a run. The caller can be cancelled only between runs.
+const RUN_WINDOWS_MAX: usize = 256;
 
 /// The decoded replicas of one series, in order of preference.
 pub(super) struct Replicas {
@@ -26,17 +29,17 @@ pub(super) struct Replicas {
     steady_distance: Option<i64>,
     /// Whether any two replicas have a timestamp in common.
     share_times: bool,
-    /// The index of each replica, built for the first window that may have a gap.
-    spacings: OnceCell<Vec<Spacing>>,
+    /// The index of each replica.
+    spacings: Vec<Spacing>,
 }
 
 impl Replicas {
     pub(super) fn decode(parts: &[Box<dyn Samples>], range: TimeRange) -> Result<Self, SelectError> {
         let (mut decoded, mut replicas) = (Decoded::default(), Vec::with_capacity(parts.len()));
+        let mut samples = SampleBuffer::default();
         for part in parts {
-            let mut samples = SampleBuffer::default();
             part.read(range, &mut samples)?;
-            replicas.push(decoded.add(samples));
+            replicas.push(decoded.add(&mut samples));
         }
         let (mut share_times, mut are_incomplete_copies) = (false, false);
         for (index, later) in replicas.iter().enumerate() {
@@ -46,14 +49,12 @@ impl Replicas {
                 are_incomplete_copies |= (1..later.values.len()).contains(&shared);
             }
         }
-        let shortest = replicas
-            .iter()
-            .filter_map(|replica| distances(&replica.values).min())
-            .min();
+        let spacings = Vec::from_iter(replicas.iter().map(|replica| Spacing::of(&replica.values)));
+        let shortest = spacings.iter().filter_map(|spacing| spacing.shortest).min();
         Ok(Self {
             steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
             share_times,
-            spacings: OnceCell::new(),
+            spacings,
             decoded,
             replicas,
         })
@@ -66,7 +67,9 @@ impl Replicas {
             let lookback = TimeRange::new(marker.at.saturating_sub(LOOKBACK_MS), marker.at);
             self.replicas.iter().all(|replica| replica.live(lookback).is_none())
         };
-        let mut points = self.choose(range, usage);
+        let mut run = Run::default();
+        run.add(range, |run| self.choose(range, usage, run));
+        let mut points = run.into_points();
         points.extend(
             self.replicas
                 .iter()
@@ -80,49 +83,68 @@ impl Replicas {
 
     /// Chooses, from all replicas, the samples to evaluate for `window`. The choice depends only on samples inside
     /// `window`.
-    fn choose(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
+    fn choose(&self, window: TimeRange, usage: WindowUse, run: &mut Run) {
         let values = self.replicas.iter().map(|replica| within(&replica.values, window));
         let mut with_two = values.filter(|values| values.len() >= 2);
         match usage {
-            WindowUse::Newest => freshest(self.replicas.iter().filter_map(|replica| replica.live(window)), 1),
+            WindowUse::Newest => {
+                run.close();
+                run.extend(freshest(
+                    self.replicas.iter().filter_map(|replica| replica.live(window)),
+                    1,
+                ));
+            }
             // Take both samples from one replica. Samples of two replicas can be arbitrarily close in time, so their
             // difference would be noise.
-            WindowUse::NewestTwo => freshest(with_two, 2),
-            WindowUse::All => self.merge(window, usage),
-            _ => match (self.merge(window, usage), with_two.next()) {
-                (merged, Some(alone)) if merged.len() < 2 => alone.to_vec(),
-                (merged, _) => merged,
-            },
+            WindowUse::NewestTwo => {
+                run.close();
+                run.extend(freshest(with_two, 2));
+            }
+            WindowUse::All => self.merge(window, usage, run),
+            _ => {
+                self.merge(window, usage, run);
+                if run.chosen().len() < 2
+                    && let Some(alone) = with_two.next()
+                {
+                    run.restart();
+                    run.extend(alone);
+                }
+            }
         }
     }
 
+    fn tracks(&self, window: TimeRange) -> impl Iterator<Item = Track<'_>> {
+        (self.replicas.iter().zip(&self.spacings)).map(move |(replica, spacing)| spacing.track(&replica.values, window))
+    }
+
     /// Fills the gaps of the first replica that has samples in `window` from each of the later ones in turn.
-    fn merge(&self, window: TimeRange, usage: WindowUse) -> Vec<Point> {
-        let values = self.replicas.iter().map(|replica| &replica.values[..]);
-        let spacings = self.spacings.get_or_init(|| values.clone().map(Spacing::of).collect());
-        let tracks = values.zip(spacings).map(|(values, of)| of.track(values, window));
-        let mut tracks = tracks.filter(|track| !track.points.is_empty());
+    fn merge(&self, window: TimeRange, usage: WindowUse, run: &mut Run) {
+        let mut tracks = self.tracks(window).filter(|track| !track.points.is_empty());
         let (first, second) = match (tracks.next(), tracks.next()) {
             (Some(first), Some(second)) => (first, second),
-            (only, _) => return only.map_or_else(Vec::new, |only| only.points.to_vec()),
+            (only, _) => return run.extend(only.map_or(&[], |only| only.points)),
         };
-        let fill = |pair: Pair<'_>| match usage {
-            WindowUse::Counter => counter::merge(&self.decoded, pair),
-            _ => splice(pair.primary.points, &pair.fills(), |out, fill, _| out.extend(fill)),
+        let fill = |primary: Track<'_>, other: Track<'_>, run: &mut Run| {
+            let pair = Pair::new(primary, other, window, self.share_times);
+            match usage {
+                WindowUse::Counter => counter::merge(&self.decoded, pair, run),
+                _ => splice(primary.points, &pair.fills(), run, |run, fill, _| run.extend(fill)),
+            }
         };
-        let pair = Pair::new(first, second, window, self.share_times);
-        tracks.fold(fill(pair), |merged, other| {
-            let spacing = Spacing::of(&merged);
-            let primary = spacing.track(&merged, window);
-            fill(Pair::new(primary, other, window, self.share_times))
-        })
+        fill(first, second, run);
+        for other in tracks {
+            let merged = run.restart();
+            if !run.has_diverged() {
+                fill(Spacing::of(&merged).track(&merged, window), other, run);
+            }
+        }
     }
 
     /// A fast path for healthy replicas. If [`Self::choose`] would use a single replica from `window` on, returns that
     /// replica's samples and the time until which that holds.
     fn steady(&self, window: TimeRange) -> Option<(&[Point], Timestamp)> {
         let mut stretch = TimeRange::new(window.min, Timestamp::MAX);
-        for replica in &self.replicas {
+        for (replica, spacing) in self.replicas.iter().zip(&self.spacings) {
             let values = within(&replica.values, stretch);
             let Some(first) = values.first() else { continue };
             if first.at > window.max {
@@ -136,8 +158,8 @@ impl Replicas {
             if let Some(marker) = within(&replica.stale_markers, stretch).first() {
                 stretch.max = marker.at.saturating_sub(1);
             }
-            let values = within(values, stretch);
-            let last = values.get(distances(values).take_while(|distance| *distance <= limit).count())?;
+            let track = spacing.track(&replica.values, stretch);
+            let last = track.points[..track.further_apart_than(limit).next().unwrap_or(track.points.len())].last()?;
             stretch.max = stretch.max.min(last.at.saturating_add(limit));
             return (stretch.max >= window.max).then(|| (within(values, stretch), stretch.max));
         }
@@ -147,20 +169,38 @@ impl Replicas {
 
 impl WindowReader for Replicas {
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp {
+        self.read_run(window, &mut std::iter::empty(), usage, buffer)
+    }
+
+    fn read_run(
+        &self,
+        window: TimeRange,
+        later: &mut dyn Iterator<Item = TimeRange>,
+        usage: WindowUse,
+        buffer: &mut SampleBuffer,
+    ) -> Timestamp {
         if let Some((points, until)) = self.steady(window) {
             self.decoded.write(points, buffer);
             return until;
         }
-        self.decoded.write(&self.choose(window, usage), buffer);
-        window.max
+        let (mut run, mut until) = (Run::default(), window.max);
+        run.add(window, |run| self.choose(window, usage, run));
+        for next in later.take(RUN_WINDOWS_MAX) {
+            if next.max <= until || self.steady(next).is_some() || !run.add(next, |run| self.choose(next, usage, run)) {
+                break;
+            }
+            until = next.max;
+        }
+        self.decoded.write(&run.into_points(), buffer);
+        until
     }
 }
 
 /// Returns the newest `count` samples of the first replica in `candidates` that does not lag behind another. Each
 /// candidate must have at least `count` samples.
-fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> Vec<Point> {
+fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> &'a [Point] {
     let chosen = candidates.reduce(|chosen, other| if is_behind(chosen, other) { other } else { chosen });
-    chosen.map_or_else(Vec::new, |values| values[values.len() - count..].to_vec())
+    chosen.map_or(&[], |values| &values[values.len() - count..])
 }
 
 fn is_behind(ours: &[Point], theirs: &[Point]) -> bool {
@@ -180,4 +220,66 @@ fn is_behind(ours: &[Point], theirs: &[Point]) -> bool {
             && theirs.is_sorted_by(|a, b| a.value <= b.value)
     });
     their.since(our) > limit || is_longer_copy || would_step_back
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::sample::STALE_NAN_BITS;
+    use proptest::prelude::*;
+    use storage::chunk::{ChunkSamples, encode_samples};
+
+    /// Generates a replica of a counter that is scraped every 100 ms, with jitter, outages, resets and stale markers.
+    fn replica() -> impl Strategy<Value = SampleBuffer> {
+        let distance =
+            prop_oneof![20 => Just(100), 4 => 98..103_i64, 2 => (2..9_i64).prop_map(|n| 100 * n), 1 => 1..300_i64];
+        let base = prop_oneof![3 => Just(0), 1 => 0..90_000_i64];
+        (
+            prop_oneof![Just(0), 0..100_i64],
+            base,
+            prop::collection::vec((distance, 0..60), 0..80),
+        )
+            .prop_map(|(mut at, base, scrapes)| {
+                let mut samples = SampleBuffer::default();
+                for (distance, kind) in scrapes {
+                    at += distance;
+                    samples.push_float(
+                        at,
+                        if kind == 0 {
+                            f64::from_bits(STALE_NAN_BITS)
+                        } else {
+                            (base + at % 3000) as f64
+                        },
+                    );
+                }
+                samples
+            })
+    }
+
+    proptest! {
+        #[test]
+        fn run_has_the_samples_that_each_of_its_windows_chooses_alone(
+            replicas in prop::collection::vec(replica(), 2..4),
+            (width, step) in (1..4000_i64, 1..500_i64),
+            usage in prop::sample::select(vec![WindowUse::All, WindowUse::Counter, WindowUse::Trend]),
+        ) {
+            let part = |samples| Box::new(ChunkSamples::new(encode_samples(samples), "test".into())) as Box<dyn Samples>;
+            let reader = Replicas::decode(&Vec::from_iter(replicas.iter().map(part)), TimeRange::ALL).unwrap();
+            let windows = Vec::from_iter((0..80).map(|index| TimeRange::new(index * step - width, index * step)));
+            let (mut shared, mut until) = (SampleBuffer::default(), Timestamp::MIN);
+            for (index, window) in windows.iter().enumerate() {
+                if window.max > until {
+                    shared.clear();
+                    until = reader.read_run(*window, &mut windows[index + 1..].iter().copied(), usage, &mut shared);
+                }
+                let mut alone = SampleBuffer::default();
+                reader.read(*window, usage, &mut alone);
+                let inside = |of: &SampleBuffer| {
+                    let samples = of.timestamps.iter().copied().zip(of.values.iter().copied());
+                    Vec::from_iter(samples.filter(|(at, _)| window.contains(*at)))
+                };
+                prop_assert_eq!(inside(&shared), inside(&alone), "{:?}", window);
+            }
+        }
+    }
 }

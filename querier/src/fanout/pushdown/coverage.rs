@@ -30,7 +30,11 @@ impl Candidate {
         let mut parts = Vec::new();
         for copy in copies {
             let (holder, whole) = (&holders[copy.holder], copy.among(own)?);
-            if !holder.hashes_spans || holder.is_bucket || !copy.entry.is_plain || copy.entry.bytes > COPY_BYTES_MAX {
+            if !holder.abilities.hashes_spans
+                || holder.is_bucket
+                || !copy.entry.is_plain
+                || copy.entry.bytes > COPY_BYTES_MAX
+            {
                 return None;
             }
             parts.extend((whole.entry.digest != copy.entry.digest).then_some((*copy, whole.position)));

@@ -2,16 +2,17 @@
 
 use super::worker::{
     HeldScan,
-    packed::{Entry, accepting_short_entries, read_page, read_series},
+    packed::{Entry, accepting_short_entries, read_limit, read_page, read_series, write_limit},
 };
 use crate::fanout::{observed::Probe, obstacles};
 use bytes::{Buf as _, Bytes};
 use model::{
+    label::Labels,
     quota::Hold,
-    select::{SelectError, Series, Session},
+    select::{Estimates, SelectError, Series, Session},
 };
 use proto::thanos::session::{
-    Command, Fetch, Fetched, HashSpans, JoinSides, Page, Prefetch, Span, decode, encode, malformed,
+    Command, Fetch, Fetched, HashSpans, JoinSides, Page, Prefetch, Span, Supplement, decode, encode, malformed,
 };
 use std::{collections::VecDeque, sync::Arc};
 
@@ -61,6 +62,21 @@ impl SeriesCopy {
     }
 }
 
+/// How a source lists its series.
+pub(super) enum Order {
+    /// All by their hashes. Once a source with `Labels` takes part, they are looked up, and the field tells which have been.
+    Hashes(Vec<bool>),
+    /// One range of labels after the other, each by hashes. The field is the last series read, unless there are no more.
+    Labels(Option<Labels>),
+}
+
+/// What a source can do besides listing and sending series.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Abilities {
+    pub(super) hashes_spans: bool,
+    pub(super) takes_supplements: bool,
+}
+
 /// Where a scan runs.
 pub(super) enum Scan {
     Local(Box<HeldScan>),
@@ -74,8 +90,13 @@ pub(super) struct Holder {
     probe: Probe,
     /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
-    pub(super) hashes_spans: bool,
+    pub(super) abilities: Abilities,
     pub(super) is_other_process: bool,
+    pub(super) order: Order,
+    /// The warnings of the pages received so far, for the caller to take.
+    pub(super) warnings: Vec<String>,
+    /// The memory charge for the summaries, if they are looked up.
+    hold: Hold,
     /// The value of `position` at the last fetch.
     first_needed: u32,
     /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
@@ -100,12 +121,15 @@ pub(super) struct Delivery {
 }
 
 impl Holder {
-    pub(super) fn new(scan: Scan, is_bucket: bool, probe: Probe, first: Page) -> Result<Self, SelectError> {
-        let mut holder = Self {
+    pub(super) fn new(scan: Scan, is_bucket: bool, probe: Probe) -> Self {
+        Self {
             scan,
             probe,
             is_bucket,
-            hashes_spans: false,
+            abilities: Abilities::default(),
+            order: Order::Hashes(Vec::new()),
+            warnings: Vec::new(),
+            hold: Hold::current(),
             is_other_process: false,
             first_needed: 0,
             listed: VecDeque::new(),
@@ -115,14 +139,23 @@ impl Holder {
             offered_bytes: 0,
             has_sides: false,
             prefetched: None,
-        };
-        holder.add(first).map(|()| holder)
+        }
     }
 
-    fn add(&mut self, page: Page) -> Result<(), SelectError> {
-        if !page.entries.len().is_multiple_of(Entry::BYTES) || (page.entries.is_empty() && !page.is_last) {
+    /// Takes the next page of summaries. `frontier` is `Some` if that is one of a range of labels.
+    pub(super) fn add(&mut self, page: Page, frontier: Option<Option<Labels>>) -> Result<(), SelectError> {
+        let is_stuck = page.entries.is_empty() && !page.is_last && frontier.is_none();
+        if !page.entries.len().is_multiple_of(Entry::BYTES) || is_stuck {
             return Err(malformed());
         }
+        if let Some(frontier) = frontier {
+            (self.order, self.position) = (Order::Labels(frontier), 0);
+        }
+        self.warnings
+            .extend(page.warnings.into_iter().map(|warning| match &self.scan {
+                Scan::Remote(_, name) => format!("{name}: {warning}"),
+                Scan::Local(_) => warning,
+            }));
         self.is_listed = page.is_last;
         self.listed
             .extend(Some(page.entries).filter(|entries| !entries.is_empty()));
@@ -134,19 +167,115 @@ impl Holder {
         if self.is_listed || self.listed.iter().map(Bytes::len).sum::<usize>() >= REFILL_ENTRIES * Entry::BYTES {
             return Ok(());
         }
+        self.next_page().await
+    }
+
+    async fn next_page(&mut self) -> Result<(), SelectError> {
         let page = match &mut self.scan {
-            Scan::Local(scan) => scan.page()?,
+            Scan::Local(scan) => scan.page(),
             Scan::Remote(session, _) => {
                 let request = accepting_short_entries(Command::List(()).into_bytes());
                 received_page(self.probe.run(session.exchange(request)).await?, &self.probe)?
             }
         };
-        self.add(page)
+        self.add(page, None)
+    }
+
+    /// Returns whether the source lists ranges of labels and has series left.
+    pub(super) fn has_ranges(&self) -> bool {
+        matches!(self.order, Order::Labels(_)) && !(self.is_listed && self.listed.is_empty())
+    }
+
+    /// Returns the last series that the source has read, if it lists ranges of labels and has more to read.
+    pub(super) fn frontier(&self) -> Option<&Labels> {
+        match &self.order {
+            Order::Labels(frontier) => frontier.as_ref(),
+            Order::Hashes(_) => None,
+        }
+    }
+
+    /// Lists the series up to `limit`, if the source has ranges. Otherwise lists all, so that they can be looked up.
+    pub(super) async fn list_until(&mut self, limit: Option<&Labels>) -> Result<(), SelectError> {
+        match (&self.order, &mut self.scan) {
+            (Order::Labels(_), _) if self.is_listed => Ok(()),
+            (Order::Labels(_), Scan::Local(scan)) => {
+                let page = self.probe.run(Box::pin(scan.next_range(limit))).await?;
+                let frontier = scan.frontier().map(Option::<&Labels>::cloned);
+                self.add(page, frontier)
+            }
+            (Order::Labels(_), Scan::Remote(session, _)) => {
+                let request = [Command::List(()).into_bytes(), write_limit(limit)?].concat();
+                let response = session.exchange(accepting_short_entries(request.into()));
+                let response = self.probe.run(response).await?;
+                let frontier = read_limit(response.clone())?.ok_or_else(malformed)?;
+                self.add(received_page(response, &self.probe)?, Some(frontier))
+            }
+            (Order::Hashes(found), _) if !found.is_empty() => Ok(()),
+            (Order::Hashes(_), _) => self.list_all().await,
+        }
+    }
+
+    async fn list_all(&mut self) -> Result<(), SelectError> {
+        let mut count;
+        loop {
+            count = self.listed.iter().map(Bytes::len).sum::<usize>() / Entry::BYTES;
+            self.hold.set(count * (Entry::BYTES + 1))?;
+            if self.is_listed {
+                break;
+            }
+            self.next_page().await?;
+        }
+        if self.listed.len() > 1 {
+            let _copy = Hold::of(count * Entry::BYTES)?;
+            self.listed = [self.listed.make_contiguous().concat().into()].into();
+        }
+        self.order = Order::Hashes(vec![false; count]);
+        Ok(())
+    }
+
+    /// Moves the source's copies of the series in `group` to `copies`, as those of the source number `holder`. Unless
+    /// the summaries are looked up, no earlier group may be left.
+    pub(super) fn take_group(&mut self, group: u128, holder: usize, copies: &mut Vec<SeriesCopy>) {
+        let found = match &mut self.order {
+            Order::Hashes(found) if !found.is_empty() => found,
+            _ => {
+                while let Some(entry) = self.peek().filter(|entry| entry.group == group) {
+                    let position = self.advance();
+                    copies.push(SeriesCopy {
+                        entry,
+                        holder,
+                        position,
+                    });
+                }
+                return;
+            }
+        };
+        let Some(entries) = self.listed.front_mut() else { return };
+        let all = entries.as_chunks::<{ Entry::BYTES }>().0;
+        let first = all.partition_point(|entry| Entry::read(entry).is_some_and(|entry| entry.group < group));
+        let own = all[first..]
+            .iter()
+            .map_while(|entry| Entry::read(entry).filter(|entry| entry.group == group));
+        for (position, entry) in (self.position + first as u32..).zip(own) {
+            found[position as usize] = true;
+            copies.push(SeriesCopy {
+                entry,
+                holder,
+                position,
+            });
+        }
+        let skipped = found[self.position as usize..]
+            .iter()
+            .take_while(|is_found| **is_found)
+            .count();
+        entries.advance(skipped * Entry::BYTES);
+        self.position += skipped as u32;
+        self.listed.pop_front_if(|entries| entries.is_empty());
     }
 
     /// Returns whether all series summaries received so far are consumed, and the source has more to send.
     pub(super) fn needs_page(&self) -> bool {
-        self.listed.is_empty() && !self.is_listed
+        self.listed.is_empty() && !self.is_listed && matches!(self.order, Order::Hashes(_))
     }
 
     /// Returns why this source would send series that it is asked to aggregate; `None` if they are in this process.
@@ -166,7 +295,7 @@ impl Holder {
     /// Moves past the series summary that [`Self::peek`] returned, and returns its position in the source's list of
     /// series.
     #[inline]
-    pub(super) fn advance(&mut self) -> u32 {
+    fn advance(&mut self) -> u32 {
         if let Some(entries) = self.listed.front_mut() {
             entries.advance(Entry::BYTES);
             self.listed.pop_front_if(|entries| entries.is_empty());
@@ -194,7 +323,12 @@ impl Holder {
     }
 
     /// Fetches from the source the series and the partial aggregation that [`wanted`](Self::wanted) asks for.
-    pub(super) async fn fetch(&mut self, sides: &[u8]) -> Result<Delivery, SelectError> {
+    pub(super) async fn fetch(
+        &mut self,
+        sides: &[u8],
+        supplement: &Supplement,
+        estimates: Option<&dyn Estimates>,
+    ) -> Result<Delivery, SelectError> {
         self.first_needed = self.position;
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
@@ -212,7 +346,9 @@ impl Holder {
                 (series.collect(), all.partial)
             }
             (Scan::Remote(session, name), None) if sent + aggregated > 0 => {
-                let mut request = Command::Fetch(wanted).into_bytes();
+                let mut request: Bytes = [Command::Fetch(wanted).into_bytes(), encode(supplement)]
+                    .concat()
+                    .into();
                 let is_worthwhile =
                     aggregated > 0 && (1..SMALL_SIDES_BYTES.max(self.offered_bytes)).contains(&sides.len());
                 let mut sending = Hold::current();
@@ -221,7 +357,11 @@ impl Holder {
                     appended.encoded = Bytes::copy_from_slice(sides);
                     (request, self.has_sides) = ([request, encode(&appended)].concat().into(), true);
                 }
-                let fetched: Fetched = decode(self.probe.run(session.exchange(request)).await?)?;
+                let response = self.probe.run(session.exchange(request)).await?;
+                estimates
+                    .iter()
+                    .try_for_each(|estimates| estimates.add(response.clone()))?;
+                let fetched: Fetched = decode(response)?;
                 let series = read_series(&fetched.series, name).ok_or_else(malformed)?;
                 (series, fetched.partial)
             }

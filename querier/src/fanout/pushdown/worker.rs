@@ -4,10 +4,13 @@
 //! querier then names the series that the process should load, and whether to send or aggregate them.
 
 pub(super) mod packed;
+mod copies;
 mod loaded;
+mod ordered;
 mod held;
 mod service;
 
-pub(super) use held::{HeldScan, held_bytes_max};
+pub(super) use copies::{Place, merge_copies};
+pub(super) use held::HeldScan;
 pub(super) use loaded::Replicas;
 pub use service::Scans;

@@ -1,12 +1,17 @@
 //! The state that a source keeps between the requests of a push-down: a summary of each series, and for each head or
-//! block a `SeriesListing` from which the series can be loaded.
+//! block a `SeriesListing` from which the series can be loaded. For any other source, that is one range of its series.
 
-use super::{loaded::Loaded, packed::Entry};
+use super::{
+    loaded::Loaded,
+    ordered::{Ordered, SERIES_BYTES, bytes_of},
+    packed::Entry,
+};
 use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
-    error::ErrorKind,
-    quota,
+    env::Clock,
+    identity::Identity,
+    label::Labels,
     sample::SampleBuffer,
     select::{
         Account, Contents, IdentifiedSet, Listing, Origin, Select, SelectError, SelectRequest, Series, SeriesListing,
@@ -16,7 +21,11 @@ use model::{
 };
 use promql::engine::{Claim, Pool};
 use proto::thanos::session::{HashSpans, Page, Span, malformed};
-use std::{collections::BTreeMap, mem::take, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    mem::take,
+    sync::Arc,
+};
 use storage::{chunk::digest, merge::select_identified};
 use tokio::task::yield_now;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -40,21 +49,9 @@ const PREFETCH_AHEAD: usize = 16;
 /// block's inventory.
 const PART_BYTES: usize = size_of::<Part>() + 24;
 
-/// The memory of a loaded series besides its labels and chunks.
-const SERIES_BYTES: usize = 160;
-
 /// The memory charged for each open scan (a source's side of a push-down), whatever its size. This lets the memory
 /// quota bound the number of idle sessions.
 const SCAN_BYTES: usize = 32 << 10;
-
-/// A read with a larger series is streamed in label order instead.
-const SERIES_BYTES_MAX: u32 = 4 << 20;
-
-/// Returns how many bytes of series from the bucket or another process a push-down may hold per source, before it is
-/// streamed instead.
-pub(in crate::fanout) fn held_bytes_max() -> usize {
-    quota::current().map_or(0, |lease| lease.bytes_max() / 4).max(64 << 20)
-}
 
 /// The portion of a series that is in one head or block.
 struct Part {
@@ -81,16 +78,16 @@ pub(in crate::fanout) struct HeldScan {
     account: Arc<dyn Account>,
     /// The bytes charged to `account` for the series that were loaded last.
     loaded_bytes: usize,
-    key: u64,
+    listing: Listing,
+    /// The source of the later ranges, if it has no inventories.
+    ordered: Option<Ordered>,
+    /// The bytes charged to `account` for the current range.
+    range_bytes: usize,
     /// The series whose samples were hashed, by position, and their charge. A fetch gets exactly what was compared.
     hashed: BTreeMap<u32, Series>,
     hashed_bytes: usize,
     /// Whether each series can be loaded more than once.
     is_reloadable: bool,
-}
-
-fn too_large() -> SelectError {
-    SelectError::Limit(ErrorKind::TooLargeToHold.to_string())
 }
 
 impl HeldScan {
@@ -99,43 +96,99 @@ impl HeldScan {
         source: &dyn Select,
         mut request: SelectRequest,
         (key, replica_labels): (u64, &[String]),
-        pool: Arc<Pool>,
+        (pool, clock): (Arc<Pool>, Arc<dyn Clock>),
     ) -> Result<Self, SelectError> {
         let account: Arc<dyn Account> = Arc::new(ClaimAccount::new(Claim::new(vec![pool])));
         account.hold(SCAN_BYTES)?;
         request.account = Some(account.clone());
-        let listing = Listing {
-            key,
-            replica_labels: replica_labels.into(),
-            shown: request.hints.labels.clone(),
-        };
-        let mut set = select_identified(source, &request, key).await?;
         let mut scan = Self {
             inventories: Vec::new(),
-            // Reserve capacity up front. Unused capacity is never touched, so it takes no physical memory.
-            parts: Vec::with_capacity(set.series_max().min(ROOM_PARTS_MAX)),
+            parts: Vec::new(),
             order: Vec::new(),
             starts: vec![0],
             blocks: Vec::new(),
             warnings: Vec::new(),
             account,
             loaded_bytes: 0,
-            key,
+            listing: Listing {
+                key,
+                replica_labels: replica_labels.into(),
+                shown: request.hints.labels.clone(),
+            },
+            ordered: None,
+            range_bytes: 0,
             hashed: BTreeMap::new(),
             hashed_bytes: 0,
             is_reloadable: false,
         };
-        for inventory in set.inventories(&listing) {
-            scan.list(inventory).await?;
+        if request.origin() == Some(Origin::Local) {
+            scan.list_local(select_identified(source, &request, key).await?).await?;
+            return Ok(scan);
         }
-        let is_local = request.origin() == Some(Origin::Local);
-        let bytes_max = if is_local { usize::MAX } else { held_bytes_max() };
-        let held = HeldSeries::read(&mut *set, &listing, &*scan.account, bytes_max).await?;
-        scan.is_reloadable = held.series.is_empty();
-        scan.list(Box::new(held)).await?;
-        (scan.blocks, scan.warnings) = (set.blocks(), set.warnings());
-        scan.sort();
+        (request.sorted, request.hints.labels) = (true, None);
+        let mut ordered = Ordered::new(source.select(request).await?, replica_labels, clock);
+        ordered.read(None, &*scan.account).await?;
+        (scan.blocks, scan.warnings) = (ordered.set.blocks(), ordered.set.warnings());
+        if ordered.frontier.is_none() {
+            scan.list_range(ordered.take(None)).await?;
+        } else {
+            scan.ordered = Some(ordered);
+        }
         Ok(scan)
+    }
+
+    async fn list_local(&mut self, mut set: Box<dyn IdentifiedSet>) -> Result<(), SelectError> {
+        // Unused capacity is never touched, so it takes no physical memory.
+        self.parts.reserve(set.series_max().min(ROOM_PARTS_MAX));
+        for inventory in set.inventories(&self.listing) {
+            self.list(inventory).await?;
+        }
+        let mut held = HeldSeries::default();
+        while let Some(batch) = set.next().await.transpose()? {
+            self.account
+                .hold(batch.iter().map(|(_, series)| bytes_of(series)).sum())?;
+            (batch.into_iter()).try_for_each(|(identity, series)| held.add(identity, series, &self.listing))?;
+        }
+        self.is_reloadable = held.series.is_empty();
+        self.list(Box::new(held)).await?;
+        (self.blocks, self.warnings) = (set.blocks(), set.warnings());
+        self.sort();
+        Ok(())
+    }
+
+    /// Replaces the listed series with those of the next range.
+    async fn list_range(&mut self, series: Vec<Series>) -> Result<(), SelectError> {
+        (self.inventories, self.starts) = (Vec::new(), vec![0]);
+        self.account
+            .release(self.range_bytes + take(&mut self.parts).len() * PART_BYTES);
+        self.range_bytes = series.iter().map(bytes_of).sum();
+        let mut held = HeldSeries::default();
+        for (count, series) in (1..).zip(series) {
+            held.add(Identity::of(&series.labels, self.listing.key), series, &self.listing)?;
+            if count % LOAD_PARTS == 0 {
+                yield_now().await;
+            }
+        }
+        self.list(Box::new(held)).await?;
+        self.sort();
+        Ok(())
+    }
+
+    /// Returns `Some` if the scan is listed by [`Self::next_range`], with the last series read unless there are no more.
+    pub(in crate::fanout) fn frontier(&self) -> Option<Option<&Labels>> {
+        self.ordered.as_ref().map(|ordered| ordered.frontier.as_ref())
+    }
+
+    /// Releases the listed series, lists the complete groups before `limit`, and reads on.
+    pub(in crate::fanout) async fn next_range(&mut self, limit: Option<&Labels>) -> Result<Page, SelectError> {
+        let mut ordered = self.ordered.take().ok_or_else(malformed)?;
+        self.list_range(ordered.take(limit)).await?;
+        ordered.read(limit, &*self.account).await?;
+        if ordered.is_exhausted() {
+            self.warnings = ordered.set.warnings();
+        }
+        self.ordered = Some(ordered);
+        Ok(self.page())
     }
 
     async fn list(&mut self, mut inventory: Box<dyn SeriesListing>) -> Result<(), SelectError> {
@@ -156,7 +209,7 @@ impl HeldScan {
             }
             yield_now().await;
         }
-        let end = u32::try_from(self.parts.len()).map_err(|_| too_large())?;
+        let end = u32::try_from(self.parts.len()).map_err(|_| malformed())?;
         self.inventories.push((inventory, end));
         Ok(())
     }
@@ -174,7 +227,7 @@ impl HeldScan {
     }
 
     /// Returns the next page of series summaries for the querier.
-    pub(in crate::fanout) fn page(&mut self) -> Result<Page, SelectError> {
+    pub(in crate::fanout) fn page(&mut self) -> Page {
         let mut start = self.starts.last().map_or(0, |start| *start as usize);
         let (rest, part) = (&self.order[start..], |number: &u32| &self.parts[*number as usize]);
         let mut entries = Vec::with_capacity(rest.len().min(PAGE_ENTRIES) * Entry::BYTES);
@@ -187,31 +240,29 @@ impl HeldScan {
             }
             let [high, low, member] = part(&numbers[0]).key;
             let group = u128::from(high) << 64 | u128::from(low);
-            if last_group.replace(group) != Some(group) && entries.len() >= PAGE_ENTRIES * Entry::BYTES {
+            let is_full = entries.len() >= PAGE_ENTRIES * Entry::BYTES && self.ordered.is_none();
+            if last_group.replace(group) != Some(group) && is_full {
                 break;
             }
             let mut contents = Contents::default();
             numbers.iter().for_each(|number| contents.add(part(number).contents));
-            if contents.bytes > SERIES_BYTES_MAX {
-                return Err(too_large());
-            }
             let entry = Entry {
                 group,
                 member,
                 digest: contents.digest,
-                bytes: contents.bytes,
+                bytes: contents.bytes.min(i32::MAX.cast_unsigned()),
                 is_plain: !contents.has_other_than_floats,
             };
             entry.write(&mut entries);
             start += numbers.len();
             self.starts.push(start as u32);
         }
-        Ok(Page {
+        Page {
             entries: entries.into(),
-            is_last: start == self.order.len(),
+            is_last: start == self.order.len() && self.ordered.as_ref().is_none_or(Ordered::is_exhausted),
             blocks: take(&mut self.blocks),
             warnings: take(&mut self.warnings),
-        })
+        }
     }
 
     /// Returns the positions of the listed series, if the scan is small and loading it does not prevent a later fetch.
@@ -264,7 +315,7 @@ impl HeldScan {
                     *span = Span::new(span.position, TimeRange::new(*first, *last));
                 }
                 span.digest =
-                    (samples.histograms.is_empty()).then(|| xxh3_64_with_seed(words.as_flattened(), self.key));
+                    (samples.histograms.is_empty()).then(|| xxh3_64_with_seed(words.as_flattened(), self.listing.key));
             }
             yield_now().await;
         }
@@ -296,7 +347,8 @@ impl HeldScan {
             has_other_than_floats: wanted.iter().any(|word| contents(word).has_other_than_floats),
         };
         self.account.release(take(&mut self.loaded_bytes));
-        let bytes = loaded.bytes + wanted.len() * SERIES_BYTES;
+        // The series of a range are charged until the next one.
+        let bytes = (loaded.bytes + wanted.len() * SERIES_BYTES).saturating_sub(self.range_bytes);
         self.account.hold(bytes)?;
         self.loaded_bytes = bytes;
         if !self.hashed.is_empty() {
@@ -339,60 +391,41 @@ impl HeldScan {
     }
 }
 
-/// A fallback for a source that cannot load series on demand through a `SeriesListing` of its own. It holds all selected
-/// series in memory.
+/// Series that are held in memory, because their source cannot load them on demand.
+#[derive(Default)]
 struct HeldSeries {
-    summaries: std::vec::IntoIter<Summary>,
+    summaries: VecDeque<Summary>,
     /// The series by part number. An entry becomes `None` once it has been loaded.
     series: Vec<Option<Series>>,
 }
 
 impl HeldSeries {
-    async fn read(
-        set: &mut dyn IdentifiedSet,
-        listing: &Listing,
-        account: &dyn Account,
-        bytes_max: usize,
-    ) -> Result<Self, SelectError> {
-        let (mut summaries, mut all, mut held) = (Vec::new(), Vec::new(), 0);
-        while let Some(batch) = set.next().await {
-            let mut bytes = 0;
-            for (identity, mut series) in batch? {
-                // Remove the labels that were not requested, because a source that does not compute series identities
-                // returns all labels.
-                if let Some(shown) = &listing.shown {
-                    let is_shown = |name: &str| shown.iter().any(|label| label == name);
-                    if !series.labels.iter().all(|(name, _)| is_shown(name)) {
-                        series.labels = series.labels.filtered(is_shown);
-                    }
-                }
-                let labels = listing.describe(&series.labels, identity);
-                let contents = digest::of_samples(&*series.samples, listing.key)?;
-                bytes += SERIES_BYTES + labels.shown_bytes + contents.bytes as usize;
-                summaries.push(Summary { labels, contents });
-                all.push(Some(series));
-            }
-            account.hold(bytes)?;
-            held += bytes;
-            if held > bytes_max {
-                return Err(too_large());
-            }
+    fn add(&mut self, identity: Identity, mut series: Series, listing: &Listing) -> Result<(), SelectError> {
+        if let Some(shown) = &listing.shown {
+            let is_shown = |name: &str| shown.iter().any(|label| label == name);
+            let wanted = || series.labels.iter().filter(|(name, _)| is_shown(name));
+            // Consecutive series mostly have the same requested labels.
+            series.labels = match self.series.last() {
+                Some(Some(last)) if wanted().eq(last.labels.iter()) => last.labels.clone(),
+                _ => series.labels.filtered(is_shown),
+            };
         }
-        Ok(Self {
-            summaries: summaries.into_iter(),
-            series: all,
-        })
+        self.summaries.push_back(Summary {
+            labels: listing.describe(&series.labels, identity),
+            contents: digest::of_samples(&*series.samples, listing.key)?,
+        });
+        self.series.push(Some(series));
+        Ok(())
     }
 }
 
 impl SeriesListing for HeldSeries {
     fn list(&mut self, out: &mut Vec<Summary>) -> Result<bool, SelectError> {
-        out.extend(self.summaries.by_ref().take(LOAD_PARTS));
-        if self.summaries.len() == 0 {
-            // All summaries have been listed, so free their buffer.
-            self.summaries = Default::default();
+        out.extend(self.summaries.drain(..self.summaries.len().min(LOAD_PARTS)));
+        if self.summaries.is_empty() {
+            self.summaries.shrink_to_fit();
         }
-        Ok(self.summaries.len() > 0)
+        Ok(!self.summaries.is_empty())
     }
 
     fn load(&mut self, numbers: &[u32], out: &mut Vec<Series>) -> Result<(), SelectError> {

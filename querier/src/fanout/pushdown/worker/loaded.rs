@@ -102,12 +102,21 @@ impl Replicas {
         }
     }
 
-    /// Joins the replicas in `members`, which must not be empty, and appends the resulting series to `out`.
-    pub(in crate::fanout) fn join_group(
-        &mut self,
+    /// Moves the series of one group to `out`, and joins them if there are `replicas`.
+    pub(in crate::fanout) fn end_group(
+        replicas: Option<&mut Self>,
         members: &mut Vec<Series>,
         out: &mut Vec<Series>,
     ) -> Result<(), SelectError> {
+        match replicas {
+            Some(replicas) => replicas.join_group(members, out)?,
+            None => out.append(members),
+        }
+        Ok(())
+    }
+
+    /// Joins the replicas in `members`, which must not be empty, and appends the resulting series to `out`.
+    fn join_group(&mut self, members: &mut Vec<Series>, out: &mut Vec<Series>) -> Result<(), SelectError> {
         if let Some(name) = self.inseparable.clone() {
             members.sort_by(|a, b| a.labels.get(&name).cmp(&b.labels.get(&name)));
             while let Some(last) = members.last() {

@@ -5,10 +5,12 @@ use bytes::Bytes;
 use model::{
     label::Labels,
     select::{Chunk, SelectError, Series},
+    time::TimeRange,
 };
-use proto::thanos::session::{Page, ShortEntries, decode, encode, malformed};
+use proto::thanos::session::{LabelRanges, Page, ShortEntries, decode, encode, malformed};
 use std::{ops::Range, sync::Arc};
 use storage::{
+    bucket::remove_intervals,
     chunk::{ChunkSamples, Chunks},
     cursor::{Cursor, put_uvarint, put_varint},
 };
@@ -124,6 +126,54 @@ pub(in crate::fanout) fn write_series(all: &[Series]) -> Result<Bytes, SelectErr
         out.push(0);
     }
     Ok(out.into())
+}
+
+/// Encodes [`LabelRanges`] with `limit`.
+pub(in crate::fanout) fn write_limit(limit: Option<&Labels>) -> Result<Bytes, SelectError> {
+    let series = limit.map(|labels| Series {
+        labels: labels.clone(),
+        samples: ChunkSamples::none(),
+    });
+    let mut ranges = LabelRanges::default();
+    (ranges.is_used, ranges.limit) = (true, write_series(series.as_slice())?);
+    Ok(encode(&ranges))
+}
+
+/// Returns the limit of the [`LabelRanges`] in `message`, or `None` if they are not used.
+pub(in crate::fanout) fn read_limit(message: Bytes) -> Result<Option<Option<Labels>>, SelectError> {
+    let ranges = decode::<LabelRanges>(message)?;
+    if !ranges.is_used {
+        return Ok(None);
+    }
+    let mut series = read_series(&ranges.limit, &Arc::default()).ok_or_else(malformed)?;
+    Ok(Some(series.pop().map(|series| series.labels)))
+}
+
+/// Re-encodes the chunks of raw floats that lie mostly outside `range`.
+pub(super) fn trim(series: &mut Series, range: TimeRange) -> Result<(), SelectError> {
+    let length = |min: i64, max: i64| max.saturating_sub(min);
+    let is_wasteful = |chunk: &Chunk| {
+        length(chunk.min_time.max(range.min), chunk.max_time.min(range.max))
+            < length(chunk.min_time, chunk.max_time) / 2
+    };
+    let mut chunks = series.samples.chunks()?;
+    if !chunks.iter().any(is_wasteful) {
+        return Ok(());
+    }
+    let before = range.min.checked_sub(1).map(|max| TimeRange::new(i64::MIN, max));
+    let after = range.max.checked_add(1).map(|min| TimeRange::new(min, i64::MAX));
+    let outside = Vec::from_iter(before.into_iter().chain(after));
+    for chunk in std::mem::take(&mut chunks) {
+        let removed = remove_intervals(
+            chunk.clone(),
+            if is_wasteful(&chunk) { &outside } else { &[] },
+            &mut chunks,
+        );
+        // Damage is reported by the process that evaluates the chunk.
+        chunks.extend(removed.is_err().then_some(chunk));
+    }
+    series.samples = Box::new(ChunkSamples::new(chunks, Arc::default()));
+    Ok(())
 }
 
 /// Unpacks series. Their chunks point into `bytes`; `origin` names the sender in errors.

@@ -1,28 +1,37 @@
 //! Answers the requests that a querier sends in a read session, such as for the list of blocks or for a push-down.
 
 use super::{
-    HeldScan, Replicas,
-    packed::{write_page, write_series},
+    HeldScan, Place, Replicas,
+    loaded::Loaded,
+    merge_copies,
+    ordered::SERIES_BYTES,
+    packed::{read_limit, read_series, trim, write_limit, write_page, write_series},
 };
-use crate::{dedup::gap_fill::join_replicas, guards::CancelOnDrop, settings::Dedup};
+use crate::{
+    dedup::{Downsampling, gap_fill::join_replicas},
+    guards::CancelOnDrop,
+    settings::Dedup,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env},
+    error::ErrorKind,
     matcher::compiles_quickly,
     quota::{self, Hold},
-    select::{Resolution, SelectError, SelectRequest, SelectTenants, Series, Session},
+    select::{Hints, Resolution, SelectError, SelectRequest, SelectTenants, Series, Session},
     tenant::Tenant,
+    time::TimeRange,
     trace::BucketUsage,
 };
 use prometheus_client::{
     metrics::{counter::Counter, family::Family},
     registry::Registry,
 };
-use promql::engine::{Cancel, PartialAggregation, Pool};
+use promql::engine::{Cancel, PartialAggregation, Pool, Runner};
 use proto::thanos::session::{
-    CatalogResponse, Command, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Prefetch, Read, Request, decode,
-    encode, malformed, with_usage,
+    CatalogResponse, Command, Downsampled, Fetch, Fetched, HashSpans, JoinSides, Open, Page, Prefetch, Read, Request,
+    Supplement, decode, encode, malformed, with_usage,
 };
 use std::sync::Arc;
 
@@ -32,7 +41,7 @@ const HISTOGRAM_WEIGHT: usize = 32;
 /// The memory pool, hash seed and metrics that all push-downs of a process share.
 pub struct Scans {
     env: Env,
-    pub(in crate::fanout) pool: Arc<Pool>,
+    pool: Arc<Pool>,
     /// The seed with which sources hash label sets for the push-downs that this process coordinates.
     pub(in crate::fanout) key: u64,
     sent: Counter,
@@ -64,6 +73,11 @@ impl Scans {
 
     pub(in crate::fanout) fn clock(&self) -> &dyn Clock {
         &*self.env.clock
+    }
+
+    /// Returns the memory pool and the clock for a scan.
+    pub(in crate::fanout) fn resources(&self) -> (Arc<Pool>, Arc<dyn Clock>) {
+        (self.pool.clone(), self.env.clock.clone())
     }
 
     async fn compile(&self, read: Read) -> Result<(SelectRequest, Resolution), SelectError> {
@@ -107,6 +121,10 @@ struct OpenScan {
     /// The aggregation to evaluate here. `None` if none was requested or its version is unknown; the series are then
     /// sent.
     aggregation: Option<Arc<PartialAggregation>>,
+    /// How to evaluate downsampled series; `None` if the querier must do that.
+    downsampling: Option<Arc<Downsampling>>,
+    /// The selector's hints and time range.
+    selector: (Hints, TimeRange),
     /// The memory charge for the sides of its joins.
     sides: Hold,
 }
@@ -140,8 +158,15 @@ impl Served {
                 ))
             }
             (Command::Open(open), None) => {
-                let (page, mut announcement) = (self.open(open).await?, HashSpans::default());
-                announcement.is_supported = true;
+                let page = self.open(open, decode(request.clone())?).await?;
+                let (mut hashes, mut supplements) = (HashSpans::default(), Supplement::default());
+                (hashes.is_supported, supplements.is_supported) = (true, true);
+                let frontier = self.open.as_ref().and_then(|scan| scan.held.frontier());
+                let ranges = frontier.map(write_limit).transpose()?;
+                if ranges.is_some() && read_limit(request.clone())?.is_none() {
+                    // A querier of an earlier release reads in label order instead.
+                    return Err(SelectError::Limit(ErrorKind::TooLargeToHold.to_string()));
+                }
                 let mut prefetch = decode::<Prefetch>(request.clone())?;
                 if let Some(scan) = self.open.as_mut().filter(|_| page.is_last)
                     && let Some(aggregate) = scan.held.positions_within(prefetch.bytes_max)
@@ -154,17 +179,38 @@ impl Served {
                     prefetch.fetched = scan.fetch(&fetch, request.clone(), &self.scans).await.ok();
                 }
                 let mut response = write_page(page, request)?;
-                response.extend_from_slice(&encode(&announcement));
-                response.extend_from_slice(&encode(&prefetch));
+                for part in [encode(&hashes), encode(&supplements), encode(&prefetch)]
+                    .iter()
+                    .chain(&ranges)
+                {
+                    response.extend_from_slice(part);
+                }
                 response.into()
             }
-            (Command::List(()), Some(scan)) => write_page(scan.held.page()?, request)?.into(),
-            (Command::Fetch(fetch), Some(scan)) => encode(&scan.fetch(&fetch, request, &self.scans).await?),
+            (Command::List(()), Some(scan)) => match read_limit(request.clone())? {
+                Some(limit) => {
+                    let mut response = write_page(scan.held.next_range(limit.as_ref()).await?, request)?;
+                    response.extend_from_slice(&write_limit(scan.held.frontier().flatten())?);
+                    response.into()
+                }
+                None => write_page(scan.held.page(), request)?.into(),
+            },
+            (Command::Fetch(fetch), Some(scan)) => {
+                let response = encode(&scan.fetch(&fetch, request, &self.scans).await?);
+                match scan
+                    .downsampling
+                    .as_ref()
+                    .map(|downsampling| downsampling.encountered())
+                {
+                    Some(encountered) if !encountered.is_empty() => [response, encountered].concat().into(),
+                    _ => response,
+                }
+            }
             _ => return Err(malformed()),
         })
     }
 
-    async fn open(&mut self, open: Open) -> Result<Page, SelectError> {
+    async fn open(&mut self, open: Open, downsampled: Downsampled) -> Result<Page, SelectError> {
         let (request, resolution) = self.scans.compile(open.read).await?;
         let (source, pool) = (self.data.tenant_at(&self.tenant, resolution), &self.scans.pool);
         let (is_quick, task_pool) = (compiles_quickly(&String::from_utf8_lossy(&open.task)), pool.clone());
@@ -178,20 +224,37 @@ impl Served {
             _ if inseparable.is_some() => return Err(malformed()),
             _ => &open.replica_labels,
         };
-        let mut replicas = None;
+        let downsampling = downsampled.lookback_ms;
+        let downsampling =
+            downsampling.map(|lookback_ms| Downsampling::new(resolution, lookback_ms, downsampled.uses_starts));
+        let (mut replicas, selector) = (None, (request.hints.clone(), request.range));
         if !replica_labels.is_empty() {
-            let (dedup, hints) = (Dedup::named(&open.deduplication), request.hints.clone());
-            let dedup = dedup.ok_or_else(malformed)?;
-            let join = Arc::new(move |parts| join_replicas(parts, dedup, &hints));
+            let dedup = Dedup::named(&open.deduplication).ok_or_else(malformed)?;
+            let ((hints, mut range), downsampling) = (selector.clone(), downsampling.clone());
+            if dedup == Dedup::Penalty {
+                // The querier has extended the selector's range by the lead.
+                range.min = range.min.saturating_add(hints.lead_ms);
+            }
+            let join = Arc::new(move |parts| match &downsampling {
+                Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
+                None => join_replicas(parts, dedup, &hints),
+            });
             replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }
-        let scan = HeldScan::open(&*source, request, (open.key, &open.replica_labels), pool.clone());
+        let scan = HeldScan::open(
+            &*source,
+            request,
+            (open.key, &open.replica_labels),
+            self.scans.resources(),
+        );
         let mut held = model::select::replicas::scope(replica_labels.into(), scan).await?;
-        let page = held.page()?;
+        let page = held.page();
         self.open = Some(OpenScan {
             held,
             replicas,
             aggregation,
+            downsampling,
+            selector,
             sides: Hold::current(),
         });
         Ok(page)
@@ -199,34 +262,36 @@ impl Served {
 }
 
 impl OpenScan {
-    /// `request` is the whole message, to which the sides of joins may be appended.
+    /// `request` is the whole message, to which the sides of joins and a supplement may be appended.
     async fn fetch(&mut self, fetch: &Fetch, request: Bytes, scans: &Scans) -> Result<Fetched, SelectError> {
-        let sides = decode::<JoinSides>(request)?.encoded;
+        let (sides, supplement) = (
+            decode::<JoinSides>(request.clone())?.encoded,
+            decode::<Supplement>(request)?,
+        );
         self.sides.grow(sides.len())?;
         self.aggregation.iter().for_each(|task| task.add_sides(&sides));
         let mut series = self.held.load(&fetch.send).await?.into_requested();
+        if supplement.trims {
+            series.iter_mut().try_for_each(|series| trim(series, self.selector.1))?;
+        }
+        let _supplied = Hold::of(supplement.series.len() + supplement.layout.len() * SERIES_BYTES)?;
+        let supplied = read_series(&supplement.series, &"the querier".into()).ok_or_else(malformed)?;
         let loaded = self.held.load(&fetch.aggregate).await?;
+        let is_downsampled = |series: &Series| series.samples.resolution() > 0;
+        let has_windows = (loaded.has_other_than_floats && loaded.series.iter().any(is_downsampled))
+            || supplied.iter().any(is_downsampled);
+        let has_histograms = loaded.has_other_than_floats && !has_windows;
+        let bytes = loaded.bytes / if has_histograms { HISTOGRAM_WEIGHT } else { 1 };
+        let can_evaluate = !fetch.aggregate.is_empty() && (!has_windows || self.downsampling.is_some());
         let labels = loaded.series.iter().map(|series| &series.labels);
-        // Only the querier can choose among the aggregates of downsampled chunks.
-        let is_raw =
-            !loaded.has_other_than_floats || loaded.series.iter().all(|series| series.samples.resolution() == 0);
-        let aggregation = self
-            .aggregation
-            .clone()
-            .filter(|_| !fetch.aggregate.is_empty() && is_raw);
-        let bytes = loaded.bytes
-            / if loaded.has_other_than_floats {
-                HISTOGRAM_WEIGHT
-            } else {
-                1
-            };
-        let partial = match aggregation.filter(|aggregation| aggregation.pays_off(labels, bytes)) {
+        let partial = match (self.aggregation.clone()).filter(|task| can_evaluate && task.pays_off(labels, bytes)) {
             Some(aggregation) => {
-                let joined = match &mut self.replicas {
-                    Some(replicas) => loaded.into_joined(self.held.group_sizes(&fetch.aggregate), replicas)?,
-                    None => loaded.series,
-                };
-                let partial = evaluate(aggregation, joined, &scans.env).await?;
+                let mut joined = self.join(loaded, &fetch.aggregate, (&supplement, supplied))?;
+                if let (Some(downsampling), None, true) = (&self.downsampling, &self.replicas, has_windows) {
+                    let project = |series| downsampling.project(series, (&self.selector.0, self.selector.1));
+                    joined = joined.into_iter().map(project).collect();
+                }
+                let partial = evaluate(&aggregation, joined, &scans.env).await?;
                 scans.aggregated.inc_by(fetch.aggregate.len() as u64);
                 Some(partial.into())
             }
@@ -239,20 +304,38 @@ impl OpenScan {
         let series = write_series(&series)?;
         Ok(Fetched { series, partial })
     }
+
+    /// Merges the series that were loaded from `positions` with the supplied copies, and then with their HA replicas.
+    fn join(
+        &mut self,
+        loaded: Loaded,
+        positions: &[u32],
+        (supplement, supplied): (&Supplement, Vec<Series>),
+    ) -> Result<Vec<Series>, SelectError> {
+        if supplement.layout.is_empty() {
+            return match &mut self.replicas {
+                Some(replicas) => loaded.into_joined(self.held.group_sizes(positions), replicas),
+                None => Ok(loaded.series),
+            };
+        }
+        let (places, mut out) = (supplement.layout.iter().copied().map(Place::decode), Vec::new());
+        let end_group = |members: &mut Vec<Series>| Replicas::end_group(self.replicas.as_mut(), members, &mut out);
+        let votes = supplement.bucket_votes as usize;
+        merge_copies(places, (loaded.into_requested(), supplied), votes, end_group)?;
+        Ok(out)
+    }
 }
 
-/// Evaluates a partial aggregation on a blocking thread. Any error becomes `Unavailable`, so that the querier evaluates
+/// Evaluates a partial aggregation on blocking threads. Any error becomes `Unavailable`, so that the querier evaluates
 /// the series itself and reports query errors in the usual way.
-async fn evaluate(
-    aggregation: Arc<PartialAggregation>,
-    series: Vec<Series>,
-    env: &Env,
-) -> Result<Vec<u8>, SelectError> {
-    let cancel = Cancel::never();
+async fn evaluate(aggregation: &PartialAggregation, series: Vec<Series>, env: &Env) -> Result<Vec<u8>, SelectError> {
+    let (cancel, spawn) = (Cancel::never(), env.spawn.clone());
     let _cancel_on_drop = CancelOnDrop(cancel.clone());
-    let work = move || aggregation.evaluate(series, &cancel);
-    let result = quota::offload(&*env.spawn, "partial aggregation", work).await;
-    let result = result.ok_or_else(|| "the evaluation panicked".to_owned());
-    let result = result.and_then(|result| result.map_err(|error| error.to_string()));
-    result.map_err(SelectError::Unavailable)
+    let runner = Runner::new(cancel, move |work| {
+        let spawn = spawn.clone();
+        // The engine notices a panic by the missing result.
+        Box::pin(async move { quota::offload(&*spawn, "partial aggregation", work).await.unwrap_or(()) })
+    });
+    let result = aggregation.evaluate_on(series, &runner).await;
+    result.map_err(|error| SelectError::Unavailable(error.to_string()))
 }

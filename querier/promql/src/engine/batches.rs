@@ -1,0 +1,316 @@
+//! Divides a stream of series into batches, evaluates these in parallel, and merges their results in order.
+//!
+//! The batches depend only on the series and on the query's memory limit. Floats are therefore added in the same order
+//! with any number of threads.
+
+use super::{Prepared, Runner};
+use crate::{
+    operator::{
+        Evaluator, Selected, Shared,
+        budget::{Budget, Charge},
+        partial::Partial,
+        side::Side,
+    },
+    plan::{Fold, Reduction},
+    query::{Cancel, QueryError},
+};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use model::select::Series;
+use std::{
+    collections::VecDeque,
+    mem::take,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+/// Estimated memory of a selected series apart from its labels and chunks: the `Series` value and the sample source it
+/// points to.
+const SERIES_BYTES: usize = 160;
+
+/// A batch ends at this size, or when its series have this many steps together. It then fits the CPU cache, and is
+/// still worth handing to another thread.
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_CELLS: usize = 1 << 18;
+
+/// The share of the query's memory limit that one batch may take, and that of all running batches of a selector.
+const BATCH_SHARE: usize = 32;
+const RUNNING_SHARE: usize = 8;
+
+/// About how many times larger a series becomes when it is decoded.
+const DECODED_FACTOR: usize = 16;
+
+/// The number of batches of all queries that wait for a thread or have one.
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+
+/// Counts one batch in [`RUNNING`].
+struct Counted;
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        RUNNING.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Which reductions of a selection are evaluated during loading.
+#[derive(Clone)]
+pub(super) enum Extent {
+    /// Those of the plan.
+    Whole,
+    /// The only one, at some of its steps.
+    Period(Range<usize>),
+    /// The base of the only one.
+    Base,
+    /// None: all series are held.
+    Nothing,
+}
+
+/// The work on one selection.
+#[derive(Clone)]
+pub(super) struct Job {
+    pub(super) prepared: Arc<Prepared>,
+    /// Index in the plan's selections.
+    pub(super) selection: usize,
+    pub(super) extent: Extent,
+    /// The sides of the joins, at the steps of `extent`.
+    pub(super) sides: Vec<Arc<Side>>,
+    pub(super) budget: Arc<Budget>,
+}
+
+impl Job {
+    pub(super) fn reductions(&self) -> Vec<Reduction<'_>> {
+        let all = self.prepared.reductions().swap_remove(self.selection);
+        match &self.extent {
+            Extent::Whole => all,
+            Extent::Period(steps) => all.iter().filter_map(|of| of.over(steps.clone())).collect(),
+            Extent::Base => all.iter().filter_map(|of| self.prepared.plan.base(of)).collect(),
+            Extent::Nothing => Vec::new(),
+        }
+    }
+
+    /// Evaluates `reductions` over `series`, and over the `earlier` results of the same nodes or of their bases.
+    fn evaluate(
+        &self,
+        reductions: &[Reduction<'_>],
+        (series, earlier): (Vec<Series>, Vec<Partial>),
+        is_serial: bool,
+        cancel: &Cancel,
+    ) -> Result<Vec<Partial>, QueryError> {
+        let selection = &self.prepared.plan.selections[self.selection];
+        let of = |series| Selected {
+            series,
+            range: reductions.first().map_or(selection.range, |first| first.range),
+            stats_only: selection.stats_only,
+        };
+        let selected = Vec::from_iter((0..self.selection).map(|_| of(Vec::new())).chain([of(series)]));
+        let mut evaluator = Evaluator {
+            shared: Shared {
+                settings: self.prepared.settings,
+                selected: &selected,
+                cancel,
+                budget: self.budget.clone(),
+                counts: Default::default(),
+            },
+            notes: Default::default(),
+            partials: earlier,
+            is_serial,
+            relabeled: None,
+            sides: &self.sides,
+        };
+        reductions.iter().map(|of| evaluator.partial(of)).collect()
+    }
+
+    /// Evaluates one batch. It may have only some buckets of a classic histogram, so histogram functions are left to
+    /// [`Batches::finish`].
+    fn evaluate_batch(
+        &self,
+        series: Vec<Series>,
+        is_serial: bool,
+        cancel: &Cancel,
+    ) -> Result<Vec<Partial>, QueryError> {
+        let mut reductions = self.reductions();
+        for reduction in reductions.iter_mut().filter(|of| of.operand.joins_buckets) {
+            let base = self.prepared.plan.base(reduction);
+            *reduction = Reduction {
+                names: reduction.names,
+                ..base.ok_or_else(|| QueryError::Internal("a histogram function has no operand".into()))?
+            };
+        }
+        self.evaluate(&reductions, (series, Vec::new()), is_serial, cancel)
+    }
+}
+
+/// The series of a selection, on their way from the source to the results of its reductions.
+pub(super) struct Batches<'a> {
+    job: &'a Job,
+    reductions: &'a [Reduction<'a>],
+    runner: &'a Runner,
+    series_max: usize,
+    bytes_max: usize,
+    /// The series of the next batch, their size, and the size of the largest.
+    series: Vec<Series>,
+    bytes: usize,
+    largest: usize,
+    charge: Charge,
+    running: FuturesOrdered<BoxFuture<'static, Result<Vec<Partial>, QueryError>>>,
+    /// The estimated peak memory of each running batch.
+    peaks: VecDeque<usize>,
+    /// For each reduction, the merged result of the finished batches, and its columns after it was last condensed.
+    results: Vec<(Partial, usize)>,
+}
+
+fn bytes_of(series: &Series) -> usize {
+    SERIES_BYTES + series.labels.text_len() + series.samples.held_bytes()
+}
+
+impl<'a> Batches<'a> {
+    /// `reductions` must be those of `job`.
+    pub(super) fn new(job: &'a Job, reductions: &'a [Reduction<'a>], runner: &'a Runner) -> Self {
+        let steps = reductions
+            .iter()
+            .map(|of| of.grid.count.max(of.operand.grid.count))
+            .max();
+        // Each batch indexes the sides of joins again, so it grows with them.
+        let joined = 4 * job.sides.iter().map(|side| side.series()).sum::<usize>();
+        let size = |steps: usize| {
+            let bytes = BATCH_BYTES.max(joined << 10).min(job.budget.bytes_max() / BATCH_SHARE);
+            ((BATCH_CELLS / steps).clamp(32, 4096).max(joined.min(8192)), bytes)
+        };
+        let (series_max, bytes_max) = steps.map_or((usize::MAX, usize::MAX), size);
+        Self {
+            job,
+            reductions,
+            runner,
+            series_max,
+            bytes_max,
+            series: Vec::new(),
+            bytes: 0,
+            largest: 0,
+            charge: job.budget.empty_charge(),
+            running: FuturesOrdered::new(),
+            peaks: VecDeque::new(),
+            results: Vec::new(),
+        }
+    }
+
+    /// Whether any batch has been started.
+    pub(super) fn has_begun(&self) -> bool {
+        !self.running.is_empty() || !self.results.is_empty()
+    }
+
+    /// See [`Partial::is_inexact`].
+    pub(super) fn is_inexact(&self) -> bool {
+        self.results.iter().any(|(partial, _)| partial.is_inexact)
+    }
+
+    /// Adds series. They are charged on arrival, so an oversized selection fails before it is fully loaded.
+    pub(super) async fn extend(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
+        let sizes = Vec::from_iter(series.iter().map(bytes_of));
+        self.charge.grow_bytes(sizes.iter().sum())?;
+        self.add(series, sizes).await
+    }
+
+    /// Adds series that the caller has charged until the evaluation ends.
+    pub(super) async fn extend_charged(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
+        let sizes = Vec::from_iter(series.iter().map(bytes_of));
+        self.add(series, sizes).await
+    }
+
+    async fn add(&mut self, series: Vec<Series>, sizes: Vec<usize>) -> Result<(), QueryError> {
+        self.series.reserve(series.len().min(self.series_max));
+        for (series, bytes) in series.into_iter().zip(sizes) {
+            if self.series.len() >= self.series_max || (self.bytes > 0 && self.bytes >= self.bytes_max) {
+                self.start().await?;
+            }
+            self.series.push(series);
+            (self.bytes, self.largest) = (self.bytes + bytes, self.largest.max(bytes));
+        }
+        Ok(())
+    }
+
+    /// Starts the next batch, once there is a core and memory for it. One batch may always run.
+    async fn start(&mut self) -> Result<(), QueryError> {
+        let (threads, peak) = (rayon::current_num_threads(), self.bytes + DECODED_FACTOR * self.largest);
+        while !self.running.is_empty() {
+            let fits = self.peaks.iter().sum::<usize>() + peak <= self.job.budget.bytes_max() / RUNNING_SHARE;
+            let may_start = fits && self.running.len() < 2 * threads && RUNNING.load(Relaxed) <= threads;
+            let finished = match self.running.next().now_or_never() {
+                Some(finished) => finished,
+                None if may_start => break,
+                None => self.running.next().await,
+            };
+            self.merge(finished.transpose()?.unwrap_or_default()).await?;
+        }
+        // A batch that runs alone may be the only one of its query, and then needs the pool to use all cores.
+        let (is_serial, counted) = (RUNNING.fetch_add(1, Relaxed) + 1 >= threads, Counted);
+        let capacity = self.series.len();
+        let series = std::mem::replace(&mut self.series, Vec::with_capacity(capacity));
+        let (job, charge) = (self.job.clone(), self.charge.split_bytes(take(&mut self.bytes)));
+        self.largest = 0;
+        self.peaks.push_back(peak);
+        self.running.push_back(self.runner.run(move |cancel| {
+            let _until_done = (charge, counted);
+            job.evaluate_batch(series, is_serial, cancel)
+        }));
+        Ok(())
+    }
+
+    /// Adds the results of the oldest running batch.
+    async fn merge(&mut self, partials: Vec<Partial>) -> Result<(), QueryError> {
+        self.peaks.pop_front();
+        if self.results.is_empty() {
+            self.results = partials.into_iter().map(|partial| (partial, 0)).collect();
+            return Ok(());
+        }
+        for (index, partial) in partials.into_iter().enumerate() {
+            let ((all, condensed), reduction) = (&mut self.results[index], &self.reductions[index]);
+            all.merge(partial)?;
+            let condenses =
+                matches!(reduction.fold, Fold::Again(_) | Fold::Presence) && !reduction.operand.joins_buckets;
+            if condenses && all.columns() > 2 * *condensed + 64 {
+                let (all, _) = self.results.remove(index);
+                let all = self.evaluate_again(index, all).await?;
+                let columns = all.columns();
+                self.results.insert(index, (all, columns));
+            }
+        }
+        Ok(())
+    }
+
+    /// Evaluates a reduction over the results of its batches.
+    async fn evaluate_again(&mut self, index: usize, earlier: Partial) -> Result<Partial, QueryError> {
+        let job = self.job.clone();
+        let work = move |cancel: &Cancel| {
+            let input = (Vec::new(), vec![earlier]);
+            Ok(job
+                .evaluate(&job.reductions()[index..=index], input, false, cancel)?
+                .remove(0))
+        };
+        self.runner.run(work).await
+    }
+
+    /// Returns the series, if no batch has begun.
+    pub(super) fn into_series(self) -> (Vec<Series>, Charge) {
+        (self.series, self.charge)
+    }
+
+    /// Evaluates the remaining series. Returns the result of each reduction, or none if there were no series.
+    pub(super) async fn finish(mut self) -> Result<Vec<Partial>, QueryError> {
+        if !self.series.is_empty() {
+            self.start().await?;
+        }
+        while let Some(finished) = self.running.next().await {
+            self.merge(finished?).await?;
+        }
+        let mut partials = Vec::new();
+        for (index, (mut partial, _)) in take(&mut self.results).into_iter().enumerate() {
+            if self.reductions[index].operand.joins_buckets {
+                partial = self.evaluate_again(index, partial).await?;
+            }
+            partials.push(partial);
+        }
+        Ok(partials)
+    }
+}
