@@ -7,6 +7,7 @@ mod deployment;
 pub(crate) mod bucket;
 pub(crate) mod cluster;
 pub(crate) mod dashboards;
+pub(crate) mod history;
 pub mod html;
 pub mod suite;
 pub mod markdown;

@@ -8,3 +8,4 @@ pub mod template;
 pub mod late;
 pub mod queries;
 pub(crate) mod panels;
+pub(crate) mod requests;

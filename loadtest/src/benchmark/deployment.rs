@@ -195,6 +195,15 @@ impl<'a> Deployment<'a> {
         })
     }
 
+    /// Returns the bytes of series and partial results that the querier gets from its sources for a PromQL request.
+    pub(super) fn received_bytes(&self, request: &str) -> anyhow::Result<f64> {
+        let body: Value = serde_json::from_slice(&self.send(&format!("{request}&stats=all"))?)?;
+        let selectors = body["data"]["stats"]["selectors"]
+            .as_array()
+            .context("the response has no statistics")?;
+        Ok(selectors.iter().filter_map(|selector| selector["bytes"].as_f64()).sum())
+    }
+
     /// The CPU time of all processes for one request, as the mean of `repeats`.
     pub(super) fn cpu_ms(&self, request: &str, repeats: u32) -> anyhow::Result<f64> {
         let before = self.cpu()?;

@@ -5,7 +5,7 @@ use crate::{
     benchmark::{
         bucket, cluster,
         compare::{Extent, Row, contest, contest_thanos, queries_table, table},
-        dashboards,
+        dashboards, history,
         html::{page, suite_page},
         markdown::{benchmarks, contents},
         suite,
@@ -68,6 +68,10 @@ pub struct CompareArguments {
     /// Measure dashboard queries on one node, on a ring and on that ring after a rolling restart, beside VictoriaMetrics.
     #[arg(long, conflicts_with_all = ["cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "replicas", "tenants", "late"])]
     dashboards: bool,
+    /// Measure graphs and SLO rules over a month of history on one node and on a ring, beside VictoriaMetrics and
+    /// Prometheus. It has a load of its own.
+    #[arg(long, conflicts_with_all = ["dashboards", "bucket", "cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "thanos", "json", "replicas", "tenants", "late", "churn", "jitter", "scrapes", "step", "series"])]
+    history: bool,
     /// Measure cold queries over one block of a day in a bucket with 30 ms of latency, beside Thanos. The block is kept in
     /// --dir for the next run, and takes 4 kB for each series.
     #[arg(long, requires = "thanos", conflicts_with_all = ["dashboards", "cluster", "suite", "servers", "rounds", "questions", "mixed", "html", "json", "replicas", "tenants", "late", "churn", "jitter", "scrapes", "step"])]
@@ -92,6 +96,14 @@ impl CompareArguments {
         }
         if let Some(thanos) = self.thanos.as_ref().filter(|_| self.bucket) {
             println!("{}", bucket::run(&self.dir, self.load.series, thanos)?);
+            return Ok(true);
+        }
+        if self.history {
+            let peers = [Contestant::VictoriaMetrics, Contestant::Prometheus];
+            if let Some(why) = peers.iter().find_map(|peer| peer.missing(&binaries)) {
+                bail!("{why}");
+            }
+            println!("{}", history::run(&self.dir, &binaries)?);
             return Ok(true);
         }
         let now = now_ms();

@@ -3,6 +3,7 @@
 
 mod calls;
 mod cluster;
+mod history;
 mod inventory;
 mod joins;
 

@@ -2,6 +2,7 @@
 
 mod shared;
 mod anything;
+mod batches;
 mod corpus;
 mod depth;
 mod engine;

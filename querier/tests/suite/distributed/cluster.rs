@@ -213,7 +213,7 @@ impl Select for Part {
             catalog.bucket_blocks = Vec::from_iter(node.bucket.iter().map(|(id, window, _)| CatalogBlock {
                 id: id.clone(),
                 stream: 0,
-                range: TimeRange::new(window * 7_200_000, window * 7_200_000 + 1),
+                range: TimeRange::new(window * 7_200_000, (window + 1) * 7_200_000 - 1),
             }));
         }
         Box::pin(std::future::ready(Ok(Some(catalog))))
