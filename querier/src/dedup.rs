@@ -14,8 +14,8 @@ use model::{
     matcher::Matcher,
     metadata::Metadata,
     select::{
-        Chunk, Deduplication, ExemplarSeries, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown, Regroup,
-        Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap, map_batches,
+        Chunk, Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown,
+        Regroup, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap,
     },
     time::TimeRange,
 };
@@ -93,9 +93,7 @@ impl Read {
         let Some(downsampling) = self.downsampling.clone() else {
             return set;
         };
-        let (hints, range) = (request.hints.clone(), request.range);
-        let project = move |series| downsampling.project(series, (&hints, range));
-        map_batches(set, move |batch| Ok(batch.into_iter().map(&project).collect()))
+        Projected(downsampling, request.hints.clone(), request.range).around(set)
     }
 
     /// Adapts `request` so that it reads the individual replicas that deduplication needs.
@@ -212,10 +210,25 @@ impl Layer for Read {
     }
 }
 
+/// Projects downsampled series for the selector with these hints and this range.
+struct Projected(Arc<Downsampling>, Hints, TimeRange);
+
+impl SetLayer for Projected {
+    const PERMITS_DEFERRING: bool = true;
+
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        let batch = inner.next().await?;
+        let project = |series| self.0.project(series, (&self.1, self.2));
+        Some(batch.map(|batch| batch.into_iter().map(project).collect()))
+    }
+}
+
 /// Ends a series set with an error if it warns of missing samples.
 struct Strict;
 
 impl SetLayer for Strict {
+    const PERMITS_DEFERRING: bool = true;
+
     async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
         if let Some(batch) = inner.next().await {
             return Some(batch);

@@ -54,6 +54,14 @@ impl Selection {
         slots
     }
 
+    /// Returns an empty selection that can still [resolve](Self::resolve) the candidates of this one.
+    pub(crate) fn without_slots(&self) -> Self {
+        Self {
+            slots: RoaringBitmap::new(),
+            ..*self
+        }
+    }
+
     /// Keeps only the series that count against limits, as of the last census.
     pub(crate) fn keep_active(&mut self, head: &Head) {
         self.slots = head.filter(&self.slots, |shard, row| shard.hot[row].marks & MARK_INACTIVE == 0);

@@ -231,6 +231,36 @@ impl HeadSeries {
         })
     }
 
+    /// Moves the next `count` candidates to a stream of their own, without identities. Returns `None` if there are none,
+    /// or if resolved series must come first.
+    pub(super) fn split_off(&mut self, count: usize) -> Option<Self> {
+        if self.scan.candidates.len() == 0 || !self.found.is_empty() || !self.ready.is_empty() {
+            return None;
+        }
+        let candidates = Vec::from_iter(self.scan.candidates.by_ref().take(count));
+        Some(self.with_scan(HeadScan {
+            core: self.core.clone(),
+            selection: self.scan.selection.without_slots(),
+            candidates: candidates.into_iter(),
+            projection: self.scan.projection.without_identities(),
+            hold: Hold::default(),
+        }))
+    }
+
+    /// Returns a stream for the same request that reads the series of `scan`.
+    fn with_scan(&self, scan: HeadScan) -> Self {
+        Self {
+            core: self.core.clone(),
+            scan,
+            wanted: self.wanted.clone(),
+            found: VecDeque::new(),
+            sorting: Hold::default(),
+            ready: VecDeque::new(),
+            identities: Vec::new(),
+            pin: self.pin.clone(),
+        }
+    }
+
     /// Returns an upper bound on the number of remaining series.
     pub(super) fn series_max(&self) -> usize {
         self.scan.candidates.len() + self.found.len()

@@ -3,7 +3,7 @@
 use super::{damaged, head::HeadSeries};
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
-use model::select::{Select as _, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer};
+use model::select::{Deferred, Select as _, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer};
 use std::sync::Arc;
 use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
@@ -66,6 +66,17 @@ impl SeriesSet for HeadSet {
             self.left -= batch.len();
             (!batch.is_empty()).then_some(Ok(batch))
         })
+    }
+
+    fn defer(&mut self, count: usize) -> Option<Deferred> {
+        let mut part = (self.left >= self.head.series_max()).then(|| self.head.split_off(count))??;
+        Some(Box::new(move || {
+            let mut series = Vec::with_capacity(part.series_max());
+            while part.series_max() > 0 {
+                series.extend(part.take());
+            }
+            series
+        }))
     }
 
     fn series_max(&self) -> usize {

@@ -226,10 +226,19 @@ pub struct Series {
     pub samples: Box<dyn Samples>,
 }
 
+/// A batch of series with raw samples, which is selected by the thread that calls it.
+pub type Deferred = Box<dyn FnOnce() -> Vec<Series> + Send>;
+
 /// A response that streams series in batches to bound memory use.
 pub trait SeriesSet: Send {
     /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>>;
+
+    /// Takes up to `count` of the next series out of the response, without the work of selecting them. After `None`, the
+    /// caller goes on with [`Self::next`].
+    fn defer(&mut self, _count: usize) -> Option<Deferred> {
+        None
+    }
 
     /// Returns an upper bound on the number of remaining series, for preallocation, or 0 if unknown.
     fn series_max(&self) -> usize {

@@ -49,10 +49,12 @@ impl TenantFanout {
     /// Merges all matching series of every source, without dividing blocks among the sources.
     pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
         let failures = self.failures_of(&request.matchers, request.range)?;
-        match self.topology.can_join(request) {
-            true => self.merge_unless_alone(request, failures).await,
-            false => (self.merge(request, &Assignment::everything(&self.topology), failures)).await,
+        let everything = Assignment::everything(&self.topology);
+        // Only the full merge knows that store gateways have no vote beside a receiver.
+        if self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
+            return self.merge_unless_alone(request, failures).await;
         }
+        self.merge(request, &everything, failures).await
     }
 
     /// Repeats the read after `error`. If fetching the catalogs again shows a failed source, such as a gateway that
@@ -212,6 +214,8 @@ impl SetLayer for Peeked {
 struct FirstSource(Failures);
 
 impl SetLayer for FirstSource {
+    const PERMITS_DEFERRING: bool = true;
+
     async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
         match inner.next().await? {
             Ok(batch) => Some(Ok(batch)),

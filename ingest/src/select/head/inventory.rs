@@ -10,7 +10,7 @@ use crate::{
     select::BATCH_SERIES,
 };
 use model::select::{Contents, Listing, SelectError, Series, SeriesListing, Summary};
-use std::{collections::VecDeque, convert::Infallible, mem::take, sync::Arc};
+use std::{convert::Infallible, mem::take, sync::Arc};
 use storage::{chunk::digest, index::Describer};
 
 pub(in crate::select) struct HeadInventory {
@@ -31,24 +31,15 @@ pub(in crate::select) struct HeadInventory {
 impl HeadInventory {
     /// Takes over the series of `of`, which must not have been read yet.
     pub(in crate::select) fn new(of: &mut HeadSeries, listing: &Listing) -> Self {
-        let series = HeadSeries {
+        let scan = HeadScan {
             core: of.core.clone(),
-            scan: HeadScan {
-                core: of.core.clone(),
-                selection: take(&mut of.scan.selection),
-                candidates: take(&mut of.scan.candidates),
-                projection: Projection::new(Some(Arc::default())),
-                hold: take(&mut of.scan.hold),
-            },
-            wanted: of.wanted.clone(),
-            found: VecDeque::new(),
-            sorting: take(&mut of.sorting),
-            ready: VecDeque::new(),
-            identities: Vec::new(),
-            pin: of.pin.clone(),
+            selection: take(&mut of.scan.selection),
+            candidates: take(&mut of.scan.candidates),
+            projection: Projection::new(Some(Arc::default())),
+            hold: take(&mut of.scan.hold),
         };
         Self {
-            series,
+            series: of.with_scan(scan),
             projection: Some(of.scan.projection.without_identities()),
             describer: Describer::new(listing),
             dropped: 0,

@@ -113,6 +113,9 @@ impl<L: Layer> Select for L {
 
 /// A wrapper around a [`SeriesSet`]. For one that only checks or changes batches, use [`map_batches`].
 pub trait SetLayer: Send + Sized + 'static {
+    /// Whether series with raw samples pass through unseen, so that they can be [deferred](SeriesSet::defer).
+    const PERMITS_DEFERRING: bool = false;
+
     /// Returns the next batch, or `None` at the end. An empty batch is skipped.
     fn on_next(
         &mut self,
@@ -157,6 +160,10 @@ impl<L: SetLayer> SeriesSet for Layered<L> {
                 }
             }
         })
+    }
+
+    fn defer(&mut self, count: usize) -> Option<super::Deferred> {
+        L::PERMITS_DEFERRING.then(|| self.inner.defer(count))?
     }
 
     fn series_max(&self) -> usize {

@@ -4,7 +4,7 @@
 //! their prefixes are, and sorted input never returns to an earlier prefix. So only series whose prefix can still recur
 //! are buffered. They are charged to the query's memory account.
 
-use super::{Account, Samples, SelectError, SelectRequest, Series, SeriesSet};
+use super::{Account, Deferred, Samples, SelectError, SelectRequest, Series, SeriesSet};
 use crate::label::{Labels, sort_by_labels};
 use futures::future::BoxFuture;
 use std::{collections::VecDeque, sync::Arc};
@@ -23,7 +23,7 @@ type Join = Box<dyn Fn(Parts) -> Box<dyn Samples> + Send>;
 
 /// A label change to apply to a [`SeriesSet`].
 pub struct Regroup {
-    relabel: Box<dyn Fn(Labels) -> Labels + Send>,
+    relabel: Arc<dyn Fn(Labels) -> Labels + Send + Sync>,
     /// The first label name, in sort order, that the change affects. Series are buffered in groups that agree on all
     /// labels before this name. If it is the empty string, all series form one group.
     pivot: String,
@@ -44,7 +44,7 @@ impl Regroup {
             keeps_order: false,
             join: None,
             description: format!("without {}", names.join(", ")),
-            relabel: Box::new(move |labels| {
+            relabel: Arc::new(move |labels| {
                 let is_removed = |name: &str| names.iter().any(|removed| removed == name);
                 match labels.iter().any(|(name, _)| is_removed(name)) {
                     true => labels.without(is_removed),
@@ -72,7 +72,7 @@ impl Regroup {
             keeps_order: false,
             join: None,
             description: format!("with {added}"),
-            relabel: Box::new(move |labels| labels.overridden_by(&added)),
+            relabel: Arc::new(move |labels| labels.overridden_by(&added)),
         }
     }
 
@@ -93,6 +93,7 @@ impl Regroup {
             open: Vec::new(),
             ready: VecDeque::new(),
             left: if request.limit == 0 { usize::MAX } else { request.limit },
+            is_unlimited: request.limit == 0,
             account: request.account.clone(),
             held: 0,
         })
@@ -120,6 +121,7 @@ struct Regrouped {
     ready: VecDeque<Charged>,
     /// Number of series that may still be returned before the request's limit is reached.
     left: usize,
+    is_unlimited: bool,
     account: Option<Arc<dyn Account>>,
     held: usize,
 }
@@ -233,6 +235,19 @@ impl SeriesSet for Regrouped {
             self.release(self.ready.iter().take(count).map(|(_, bytes)| bytes).sum());
             (count > 0).then(|| Ok(self.ready.drain(..count).map(|(series, _)| series).collect()))
         })
+    }
+
+    fn defer(&mut self, count: usize) -> Option<Deferred> {
+        let is_unbuffered = self.change.keeps_order && self.change.pivot.is_empty() && self.ready.is_empty();
+        let batch = (is_unbuffered && self.is_unlimited).then(|| self.input.defer(count))??;
+        let relabel = self.change.relabel.clone();
+        Some(Box::new(move || {
+            let change = |Series { labels, samples }| Series {
+                labels: relabel(labels),
+                samples,
+            };
+            batch().into_iter().map(change).collect()
+        }))
     }
 
     fn warnings(&self) -> Vec<String> {

@@ -15,7 +15,7 @@ use crate::{
     query::{Cancel, QueryError},
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
-use model::select::Series;
+use model::select::{Deferred, Series, SeriesSet};
 use std::{
     collections::VecDeque,
     mem::take,
@@ -154,6 +154,8 @@ pub(super) struct Batches<'a> {
     bytes: usize,
     largest: usize,
     charge: Charge,
+    /// The number of series and the estimated peak memory of the first batch, which deferred ones are expected to match.
+    first: Option<(usize, usize)>,
     running: FuturesOrdered<BoxFuture<'static, Result<Vec<Partial>, QueryError>>>,
     /// The estimated peak memory of each running batch.
     peaks: VecDeque<usize>,
@@ -189,6 +191,7 @@ impl<'a> Batches<'a> {
             bytes: 0,
             largest: 0,
             charge: job.budget.empty_charge(),
+            first: None,
             running: FuturesOrdered::new(),
             peaks: VecDeque::new(),
             results: Vec::new(),
@@ -200,13 +203,25 @@ impl<'a> Batches<'a> {
         !self.running.is_empty() || !self.results.is_empty()
     }
 
-    /// See [`Partial::is_inexact`].
-    pub(super) fn is_inexact(&self) -> bool {
-        self.results.iter().any(|(partial, _)| partial.is_inexact)
+    /// Reads `set` to its end, or until a result [is inexact](Partial::is_inexact). Returns its warnings.
+    pub(super) async fn drain(&mut self, mut set: Box<dyn SeriesSet>) -> Result<Vec<String>, QueryError> {
+        while !self.results.iter().any(|(partial, _)| partial.is_inexact) {
+            if let Some((count, peak)) = self.first
+                && let Some(deferred) = set.defer(count)
+            {
+                self.flush().await?;
+                self.start(deferred, None, peak).await?;
+            } else if let Some(series) = set.next().await {
+                self.extend(series?).await?;
+            } else {
+                break;
+            }
+        }
+        Ok(set.warnings())
     }
 
     /// Adds series. They are charged on arrival, so an oversized selection fails before it is fully loaded.
-    pub(super) async fn extend(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
+    async fn extend(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
         let sizes = Vec::from_iter(series.iter().map(bytes_of));
         self.charge.grow_bytes(sizes.iter().sum())?;
         self.add(series, sizes).await
@@ -222,7 +237,7 @@ impl<'a> Batches<'a> {
         self.series.reserve(series.len().min(self.series_max));
         for (series, bytes) in series.into_iter().zip(sizes) {
             if self.series.len() >= self.series_max || (self.bytes > 0 && self.bytes >= self.bytes_max) {
-                self.start().await?;
+                self.flush().await?;
             }
             self.series.push(series);
             (self.bytes, self.largest) = (self.bytes + bytes, self.largest.max(bytes));
@@ -230,9 +245,22 @@ impl<'a> Batches<'a> {
         Ok(())
     }
 
-    /// Starts the next batch, once there is a core and memory for it. One batch may always run.
-    async fn start(&mut self) -> Result<(), QueryError> {
-        let (threads, peak) = (rayon::current_num_threads(), self.bytes + DECODED_FACTOR * self.largest);
+    /// Starts a batch of the series added so far, if there are any.
+    async fn flush(&mut self) -> Result<(), QueryError> {
+        if self.series.is_empty() {
+            return Ok(());
+        }
+        let (bytes, count) = (take(&mut self.bytes), self.series.len());
+        let peak = bytes + DECODED_FACTOR * take(&mut self.largest);
+        self.first.get_or_insert((count, peak));
+        let (series, charge) = (take(&mut self.series), self.charge.split_bytes(bytes));
+        self.start(Box::new(|| series), Some(charge), peak).await
+    }
+
+    /// Starts a batch, once there is a core and `peak` bytes of memory for it. One batch may always run. Without a
+    /// `charge`, its series are charged when they have been selected.
+    async fn start(&mut self, batch: Deferred, charge: Option<Charge>, peak: usize) -> Result<(), QueryError> {
+        let threads = rayon::current_num_threads();
         while !self.running.is_empty() {
             let fits = self.peaks.iter().sum::<usize>() + peak <= self.job.budget.bytes_max() / RUNNING_SHARE;
             let may_start = fits && self.running.len() < 2 * threads && RUNNING.load(Relaxed) <= threads;
@@ -245,13 +273,15 @@ impl<'a> Batches<'a> {
         }
         // A batch that runs alone may be the only one of its query, and then needs the pool to use all cores.
         let (is_serial, counted) = (RUNNING.fetch_add(1, Relaxed) + 1 >= threads, Counted);
-        let capacity = self.series.len();
-        let series = std::mem::replace(&mut self.series, Vec::with_capacity(capacity));
-        let (job, charge) = (self.job.clone(), self.charge.split_bytes(take(&mut self.bytes)));
-        self.largest = 0;
+        let job = self.job.clone();
         self.peaks.push_back(peak);
         self.running.push_back(self.runner.run(move |cancel| {
-            let _until_done = (charge, counted);
+            cancel.check()?;
+            let (series, mut late) = (batch(), job.budget.empty_charge());
+            if charge.is_none() {
+                late.grow_bytes(series.iter().map(bytes_of).sum())?;
+            }
+            let _until_done = (charge, late, counted);
             job.evaluate_batch(series, is_serial, cancel)
         }));
         Ok(())
@@ -298,9 +328,7 @@ impl<'a> Batches<'a> {
 
     /// Evaluates the remaining series. Returns the result of each reduction, or none if there were no series.
     pub(super) async fn finish(mut self) -> Result<Vec<Partial>, QueryError> {
-        if !self.series.is_empty() {
-            self.start().await?;
-        }
+        self.flush().await?;
         while let Some(finished) = self.running.next().await {
             self.merge(finished?).await?;
         }

@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::{
-    select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series, SeriesSet},
+    select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series},
     time::Timestamp,
 };
 use std::{
@@ -146,7 +146,7 @@ impl Loader<'_> {
             Err(error) => return Err(error),
         }
         let mut batches = Batches::new(job, reductions, self.runner);
-        let warnings = drain(self.source.select(request.clone()).await?, &mut batches).await?;
+        let warnings = batches.drain(self.source.select(request.clone()).await?).await?;
         let mut part = Part {
             warnings,
             ..Part::default()
@@ -180,7 +180,7 @@ impl Loader<'_> {
             return Box::pin(self.read_periods(job, &reductions[0], request, periods)).await;
         }
         let mut batches = Batches::new(job, reductions, self.runner);
-        let warnings = drain(set, &mut batches).await?;
+        let warnings = batches.drain(set).await?;
         let mut part = Part {
             warnings,
             ..Part::default()
@@ -254,14 +254,4 @@ impl Loader<'_> {
             self.push_down(&job, &reductions, &request, work).await
         })
     }
-}
-
-/// Reads `set` to its end, or until `batches` is of no use. Returns its warnings.
-async fn drain(mut set: Box<dyn SeriesSet>, batches: &mut Batches<'_>) -> Result<Vec<String>, QueryError> {
-    while !batches.is_inexact()
-        && let Some(series) = set.next().await
-    {
-        batches.extend(series?).await?;
-    }
-    Ok(set.warnings())
 }

@@ -699,7 +699,7 @@ fn loading_continues_during_an_aggregation_and_changes_no_result() {
     assert_eq!(loaded.evaluate(&Cancel::never()).unwrap().value, whole.value);
     let meanwhile = meanwhile.lock().unwrap();
     assert!(
-        meanwhile.len() == 7 && meanwhile.iter().all(|batches| *batches > 0),
+        meanwhile.len() == 8 && meanwhile[..7].iter().all(|batches| *batches > 0),
         "{meanwhile:?}"
     );
 }

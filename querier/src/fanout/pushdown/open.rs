@@ -31,8 +31,8 @@ use promql::engine::PartialAggregation;
 use proto::thanos::session::{Command, HashSpans, Open, Prefetch, Read, Supplement, decode, malformed};
 use std::sync::Arc;
 
-/// An aggregation over a longer time is likely to need the bucket, and so to be divided before any scan is opened.
-const UNDIVIDED_MS: i64 = 4 * 3_600_000;
+/// An aggregation over a longer time is likely to need the bucket, so members are not asked to begin it in advance.
+const LONG_MS: i64 = 4 * 3_600_000;
 
 impl TenantFanout {
     /// Starts a push-down, or returns `None` if that fails. If `work` is `None`, the read is a series lookup, and its
@@ -71,9 +71,7 @@ impl TenantFanout {
         let (work, scans) = work.zip(self.options.scans.as_ref())?;
         let remote = &self.topology.peers[self.topology.local_count..];
         let is_ring = remote.iter().all(|peer| peer.is_replica || peer.is_store);
-        let length = read.request.range.max.saturating_sub(read.request.range.min);
-        let may_divide = read.aggregated.is_some() && work.whole_range.is_none() && length > UNDIVIDED_MS;
-        if !is_ring || may_divide || read.resolution.preferred_ms() > 0 || self.trace.is_plan_only() {
+        if !is_ring || is_long(read.request, work) || read.resolution.preferred_ms() > 0 || self.trace.is_plan_only() {
             return None;
         }
         let mut request = read.request.clone();
@@ -131,7 +129,11 @@ impl TenantFanout {
         let scans = self.options.scans.as_ref().ok_or_else(malformed)?;
         let (shares, mut voters): (Vec<_>, Vec<_>) = assignment.inputs.iter().partition(|input| input.is_share);
         voters.sort_by_cached_key(|input| self.preference(input.source, &request.matchers));
-        let preferred = self.preferred_replicas(&request.matchers);
+        let mut preferred = self.preferred_replicas(&request.matchers);
+        if !shares.is_empty() && is_long(request, work) {
+            // A member's partial result is of no use where a gateway has more of the same series.
+            preferred.fill(false);
+        }
         // A source's first request reuses the session over which its list of blocks was fetched.
         let mut open = |input| {
             let &Input { source, is_share, .. } = input;
@@ -250,6 +252,12 @@ impl TenantFanout {
         holder.abilities.hashes_spans = true;
         holder.add(page, frontier).map(|()| holder)
     }
+}
+
+/// Returns whether `work` is an aggregation over a long time, or a period of one.
+fn is_long(request: &SelectRequest, work: &PushDown) -> bool {
+    let range = work.whole_range.unwrap_or(request.range);
+    aggregation(work).is_some() && range.max.saturating_sub(range.min) > LONG_MS
 }
 
 /// Asks the caller to divide its read at `boundaries`, and returns whether it will.
