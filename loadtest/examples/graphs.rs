@@ -330,13 +330,17 @@ fn cold_requests(server: &Server) -> Result<u64> {
     Ok(count()? - before)
 }
 
-fn querier(bucket: &Path, dir: &Path) -> Result<Server> {
+fn querier_launch(bucket: &Path, dir: &Path) -> Result<Launch> {
     let mut launch = Launch::narthex(dir)?
         .with(&flag(bucket))
         .with("--query-range.cache-bytes=0")
         .with("--query-range.split-interval=0s");
     launch.arguments.insert(0, "query".to_owned());
-    let server = launch.start()?;
+    Ok(launch)
+}
+
+fn querier(bucket: &Path, dir: &Path) -> Result<Server> {
+    let server = querier_launch(bucket, dir)?.start()?;
     wait_until_idle(&server).map(|()| server)
 }
 
@@ -378,7 +382,10 @@ fn measure_raw_year() -> Result<()> {
             .or_insert_with(|| encode(&RAW_YEAR, History::sample, series % 2, scrapes))
             .clone())
     })?;
-    let server = querier(bucket.path(), dir.path())?;
+    let server = querier_launch(bucket.path(), dir.path())?
+        .with("--memory.limit=256MiB")
+        .start()?;
+    wait_until_idle(&server)?;
     let mut api = Api::new(&server.launch().url, &[], Duration::from_secs(600)).with("max_source_resolution", "0s");
     let before = cpu_time(server.pid())?;
     for query in queries(12) {

@@ -7,7 +7,12 @@ pub(crate) mod rules;
 
 pub(crate) use projecting::Downsampling;
 
-use crate::{merge::exemplar, settings::Dedup};
+use crate::{
+    groups::{Group, Groups},
+    merge::exemplar,
+    settings::Dedup,
+};
+use futures::future::BoxFuture;
 use gap_fill::join_replicas;
 use model::{
     error::compat::is_substitution,
@@ -126,10 +131,12 @@ impl Read {
             sorted: true,
             ..self.replicas_of(&request)
         };
-        let (set, join) = (
-            self.of_any_replica(self.inner.select(replicas)).await?,
-            self.join(&request),
-        );
+        let join = self.join(&request);
+        if !request.sorted && request.limit == 0 {
+            let groups = Groups::open(self.inner.clone(), replicas, &self.replica_labels);
+            return Ok(Box::new(Joined(self.of_any_replica(groups).await?, join)));
+        }
+        let set = self.of_any_replica(self.inner.select(replicas)).await?;
         let change = Regroup::without(&self.replica_labels, request.sorted);
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
@@ -207,6 +214,31 @@ impl Layer for Read {
 
     async fn on_metadata(&self, family: Option<String>) -> SelectResult<Listed<Metadata>> {
         self.checked(self.of_any_replica(self.inner.metadata(family)).await?)
+    }
+}
+
+/// One series for each group of HA replicas.
+struct Joined(Groups, JoinReplicas);
+
+impl SeriesSet for Joined {
+    fn next(&mut self) -> BoxFuture<'_, Option<SelectResult<Vec<Series>>>> {
+        Box::pin(async {
+            let groups = self.0.next().await;
+            let join = |Group { key, members }| Series {
+                labels: key,
+                samples: (self.1)(members.into_iter().map(|member| member.samples).collect()),
+            };
+            let batch = groups.map(|groups| Vec::from_iter(groups.into_iter().map(join)));
+            Some(batch).filter(|batch| !batch.as_ref().is_ok_and(Vec::is_empty))
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.0.warnings()
+    }
+
+    fn blocks(&self) -> Vec<String> {
+        self.0.blocks()
     }
 }
 

@@ -9,6 +9,7 @@ pub mod metrics;
 pub mod status;
 mod guards;
 pub mod merge;
+mod groups;
 mod downsampled;
 pub mod raw_only;
 pub mod dedup;

@@ -45,6 +45,11 @@ pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, hints: 
         let covered = catalogs()
             .filter_map(|catalog| catalog.bucket.as_ref()?.covered_since)
             .max();
+        // Where they may not, as after their first start, they still have all samples of the blocks that they hold.
+        let held = HashSet::<&str>::from_iter(catalogs().flat_map(|catalog| &catalog.local_blocks).map(String::as_str));
+        let blocks = catalogs().flat_map(|catalog| &catalog.bucket_blocks);
+        let both = blocks.filter(|block| assigned.contains(&*block.id) && held.contains(&*block.id));
+        times.extend(both.map(|block| block.range.min).min());
         times.extend([end, covered.map_or(end, |covered| covered.min(end))]);
     }
     times.into_iter().collect()

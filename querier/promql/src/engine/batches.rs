@@ -149,6 +149,8 @@ pub(super) struct Batches<'a> {
     runner: &'a Runner,
     series_max: usize,
     bytes_max: usize,
+    /// The most bytes that the results of one series take, for as long as holding the series is no larger; otherwise 0.
+    result_bytes: usize,
     /// The series of the next batch, their size, and the size of the largest.
     series: Vec<Series>,
     bytes: usize,
@@ -181,7 +183,15 @@ impl<'a> Batches<'a> {
             ((BATCH_CELLS / steps).clamp(32, 4096).max(joined.min(8192)), bytes)
         };
         let (series_max, bytes_max) = steps.map_or((usize::MAX, usize::MAX), size);
+        // Operators free their operands one after the other, but the results of all selectors are held at once.
+        let is_one_of_several = job.prepared.plan.selections.len() > 1 || reductions.len() > 1;
+        let unaggregated = reductions
+            .iter()
+            .filter(|of| is_one_of_several && matches!(of.fold, Fold::Series));
         Self {
+            result_bytes: unaggregated
+                .map(|of| of.grid.count.saturating_mul(size_of::<f64>()))
+                .fold(0, usize::saturating_add),
             job,
             reductions,
             runner,
@@ -222,20 +232,36 @@ impl<'a> Batches<'a> {
 
     /// Adds series. They are charged on arrival, so an oversized selection fails before it is fully loaded.
     async fn extend(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
-        let sizes = Vec::from_iter(series.iter().map(bytes_of));
-        self.charge.grow_bytes(sizes.iter().sum())?;
-        self.add(series, sizes).await
+        let bytes = series.iter().map(bytes_of).sum();
+        self.charge.grow_bytes(bytes)?;
+        if self.result_bytes == 0 {
+            return self.extend_charged(series).await;
+        }
+        self.series.extend(series);
+        self.bytes += bytes;
+        if self.bytes
+            > self
+                .result_bytes
+                .saturating_add(SERIES_BYTES)
+                .saturating_mul(self.series.len())
+        {
+            self.release_held().await?;
+        }
+        Ok(())
     }
 
-    /// Adds series that the caller has charged until the evaluation ends.
+    /// Divides the series that were held in place of their results into batches, like all later ones.
+    async fn release_held(&mut self) -> Result<(), QueryError> {
+        let held = take(&mut self.series);
+        (self.result_bytes, self.bytes, self.largest) = (0, 0, 0);
+        self.extend_charged(held).await
+    }
+
+    /// Adds series that the caller has charged.
     pub(super) async fn extend_charged(&mut self, series: Vec<Series>) -> Result<(), QueryError> {
-        let sizes = Vec::from_iter(series.iter().map(bytes_of));
-        self.add(series, sizes).await
-    }
-
-    async fn add(&mut self, series: Vec<Series>, sizes: Vec<usize>) -> Result<(), QueryError> {
         self.series.reserve(series.len().min(self.series_max));
-        for (series, bytes) in series.into_iter().zip(sizes) {
+        for series in series {
+            let bytes = bytes_of(&series);
             if self.series.len() >= self.series_max || (self.bytes > 0 && self.bytes >= self.bytes_max) {
                 self.flush().await?;
             }
@@ -328,6 +354,7 @@ impl<'a> Batches<'a> {
 
     /// Evaluates the remaining series. Returns the result of each reduction, or none if there were no series.
     pub(super) async fn finish(mut self) -> Result<Vec<Partial>, QueryError> {
+        self.release_held().await?;
         self.flush().await?;
         while let Some(finished) = self.running.next().await {
             self.merge(finished?).await?;

@@ -9,11 +9,11 @@ use crate::{
         Evaluator,
         accumulation::Accumulation,
         budget::{Budget, Charge},
-        column::{Matrix, is_metadata, join_same_labels, metadata, without_metadata},
+        column::{Column, Matrix, is_metadata, join_same_labels, metadata, without_metadata},
         counts::Counts,
     },
     plan::{Fold, Grid, Names, Reduction},
-    query::QueryError,
+    query::{QueryError, SAMPLE_BYTES},
 };
 use hashbrown::HashSet;
 use model::label::Labels;
@@ -84,6 +84,8 @@ impl Evaluator<'_> {
         match self.resume(span, grid)? {
             None => Ok(matrix),
             Some((State::Columns(mut all), is_unordered)) => {
+                drop(all.charge);
+                all = self.matrix(all.columns)?;
                 append(&mut all, matrix);
                 if is_unordered {
                     all.columns.sort_by(|a, b| a.labels.cmp(&b.labels));
@@ -113,9 +115,10 @@ impl Evaluator<'_> {
             }
             (state, _) => {
                 let mut matrix = self.vector(reduction.node, reduction.grid)?;
-                // The charge of the series, which ends with the batch, has covered their labels so far.
-                let labels = matrix.columns.iter().map(|column| column.labels.text_len());
-                matrix.charge.grow_bytes(labels.sum())?;
+                // Until its node is evaluated, the result only stands in for the series. It is charged in bytes like them,
+                // or the results of all selectors would count against the limit on samples at once.
+                matrix.charge = self.shared.budget.empty_charge();
+                matrix.charge.grow_bytes(matrix.columns.iter().map(held_bytes).sum())?;
                 *state = State::Columns(matrix);
             }
         }
@@ -123,6 +126,15 @@ impl Evaluator<'_> {
         partial.add_relabeled(self.relabeled.take().unwrap_or_default())?;
         Ok(partial)
     }
+}
+
+fn held_bytes(column: &Column) -> usize {
+    let histograms = if column.cells.has_histograms() {
+        column.cells.samples()
+    } else {
+        0
+    };
+    column.bytes() + histograms * SAMPLE_BYTES
 }
 
 fn append(all: &mut Matrix, mut more: Matrix) {

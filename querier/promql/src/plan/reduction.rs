@@ -185,6 +185,7 @@ impl Plan {
                 Kind::Number(_) | Kind::Text(_) => {}
                 Kind::Instant(instant) => held.push(instant.selection),
                 Kind::Window(window) => held.push(window.selection),
+                Kind::Subquery(subquery) if grid.count == 0 => pending.push((&subquery.inner, grid)),
                 Kind::Subquery(subquery) => {
                     let ends = subquery.shift.apply_span(grid.span());
                     let inner = subquery_grid(ends, subquery.range_ms, subquery.step_ms);
@@ -201,6 +202,7 @@ impl Plan {
                 }
                 Kind::Binary(binary) => pending.extend([(&binary.left, grid), (&binary.right, grid)]),
                 Kind::Negate(inner) | Kind::Plus(inner) => pending.push((inner, grid)),
+                Kind::Invariant(inner) if grid.count == 0 => pending.push((inner, grid)),
                 Kind::Invariant(inner) => pending.push((inner, Grid::instant(grid.start))),
             }
         }
@@ -315,6 +317,8 @@ mod tests {
             ("sum(a > on (x) group_left b)", &["a", "b"]),
             ("sum(a and on (x) a)", &["a", "a"]),
             ("quantile_over_time(scalar(b), a[5m])", &["b"]),
+            ("max_over_time(sum(a @ 0)[1m:1h] @ 600)", &[]),
+            ("max_over_time(max_over_time(a[1h:1m])[1m:1h] @ 600)", &[]),
         ] {
             assert_eq!(parts(query), expected, "{query}");
         }

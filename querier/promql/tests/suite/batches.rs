@@ -180,6 +180,17 @@ fn functions_and_aggregations_need_memory_for_their_result_only() {
 }
 
 #[test]
+fn results_of_several_selectors_do_not_count_against_the_sample_limit_at_once() {
+    let text = Vec::from_iter((0..8).map(|minutes| format!("quantile(0.5, m offset {minutes}m)"))).join(" + ");
+    let query = Query {
+        samples_max: Some(200 * 20 * 3),
+        ..graph(&text)
+    };
+    let loaded = block_on(Engine::default().prepare(&query).unwrap().load(&source())).unwrap();
+    assert_eq!(loaded.evaluate(&Cancel::never()).unwrap().stats.series, 8 * 200);
+}
+
+#[test]
 #[expect(clippy::disallowed_methods, reason = "batches must finish in any order")]
 fn result_does_not_depend_on_the_number_of_threads() {
     let (engine, source) = (Engine::default(), source());

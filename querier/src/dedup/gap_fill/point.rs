@@ -54,14 +54,15 @@ pub(super) fn distances(points: &[Point]) -> impl DoubleEndedIterator<Item = i64
 pub(super) fn shared_times(a: &[Point], b: &[Point]) -> usize {
     let (mut left, mut right, mut shared) = (0, 0, 0);
     while let (Some(one), Some(other)) = (a.get(left), b.get(right)) {
-        // Replicas mostly alternate, so these branches are predictable.
-        if one.at < other.at {
-            left += 1;
-        } else if other.at < one.at {
-            right += 1;
-        } else {
-            (left, right, shared) = (left + 1, right + 1, shared + 1);
-        }
+        shared += usize::from(one.at == other.at);
+        left += usize::from(one.at <= other.at);
+        right += usize::from(other.at <= one.at);
+        // Replicas mostly alternate, which is faster to check than to merge.
+        let pairs = a[left..].windows(2).zip(&b[right..]);
+        let alternating = pairs
+            .take_while(|(own, other)| own[0].at < other.at && other.at < own[1].at)
+            .count();
+        (left, right) = (left + alternating, right + alternating);
     }
     shared
 }

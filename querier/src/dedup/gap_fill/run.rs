@@ -50,6 +50,17 @@ impl Run {
         true
     }
 
+    /// Adds a window that is known to agree with the previous one, and to go on with the replica of its last sample.
+    /// `later` returns the samples of `window` that follow that one. Returns `false` if the run is closed.
+    pub(super) fn advance<'a>(&mut self, window: TimeRange, later: impl FnOnce(&Point) -> &'a [Point]) -> bool {
+        let (State::Open, Some(last)) = (self.state, self.points.last()) else {
+            return false;
+        };
+        self.points.extend_from_slice(later(last));
+        self.settled = Some((window.max, self.points.len()));
+        true
+    }
+
     pub(super) fn has_diverged(&self) -> bool {
         self.state == State::Diverged
     }

@@ -9,15 +9,17 @@ const SAMPLED: usize = 15;
 /// A distance that differs from the usual one by at most this fraction is jitter.
 const JITTER_DIVISOR: i64 = 8;
 
+/// The number of distances that are counted together.
+const BLOCK: usize = 64;
+
 /// The distances between the samples of one replica. It only speeds up the search: no result depends on `usual`.
 pub(super) struct Spacing {
     usual: i64,
     /// The shortest distance, if there is any.
     pub(super) shortest: Option<i64>,
-    /// The ascending positions of the samples whose distance from the previous one is below `usual`, above it, and
-    /// beyond its jitter.
-    shorter: Vec<u32>,
-    longer: Vec<u32>,
+    /// The numbers of distances below and above `usual` that come before each block of [`BLOCK`], and in all.
+    counts: Vec<[u32; 2]>,
+    /// The ascending positions of the samples whose distance from the previous one is beyond the jitter of `usual`.
     irregular: Vec<u32>,
 }
 
@@ -30,27 +32,41 @@ fn median(distances: impl Iterator<Item = i64>) -> Option<i64> {
 impl Spacing {
     pub(super) fn of(points: &[Point]) -> Self {
         let sampled = points.windows(2).step_by(1 + points.len() / SAMPLED);
-        let shortest = median(sampled.flat_map(distances));
-        let mut spacing = Self {
-            usual: shortest.unwrap_or(0),
-            shortest,
-            shorter: Vec::new(),
-            longer: Vec::new(),
-            irregular: Vec::new(),
-        };
-        let usual = spacing.usual;
-        for (position, distance) in (1..).zip(distances(points)).filter(|(_, distance)| *distance != usual) {
-            if distance < usual {
-                spacing.shortest = spacing.shortest.min(Some(distance));
-                spacing.shorter.push(position);
-            } else {
-                spacing.longer.push(position);
+        let usual = median(sampled.flat_map(distances)).unwrap_or(0);
+        let is_irregular = |distance: i64| distance.abs_diff(usual) > (usual / JITTER_DIVISOR).cast_unsigned();
+        let (mut counts, mut irregular, mut shortest) = (vec![[0, 0]], Vec::new(), i64::MAX);
+        for first in (0..points.len().saturating_sub(1)).step_by(BLOCK) {
+            let block = &points[first..points.len().min(first + BLOCK + 1)];
+            let ([mut shorter, mut longer], mut least, mut most) = (counts[counts.len() - 1], usual, usual);
+            // Jitter is unpredictable, so this loop has no branch.
+            for distance in block.windows(2).map(|pair| pair[1].at.wrapping_sub(pair[0].at)) {
+                (shorter, longer) = (
+                    shorter + u32::from(distance < usual),
+                    longer + u32::from(distance > usual),
+                );
+                (least, most) = (least.min(distance), most.max(distance));
             }
-            if (distance - usual).abs() > usual / JITTER_DIVISOR {
-                spacing.irregular.push(position);
+            if is_irregular(least) || is_irregular(most) {
+                let all = (first as u32 + 1..).zip(distances(block));
+                irregular.extend(
+                    all.filter(|(_, distance)| is_irregular(*distance))
+                        .map(|(position, _)| position),
+                );
             }
+            counts.push([shorter, longer]);
+            shortest = shortest.min(least);
         }
-        spacing
+        Self {
+            usual,
+            shortest: (points.len() > 1).then_some(shortest),
+            counts,
+            irregular,
+        }
+    }
+
+    /// Returns the longest distance that is not irregular.
+    pub(super) fn regular_max(&self) -> i64 {
+        self.usual.saturating_add(self.usual / JITTER_DIVISOR)
     }
 
     /// Returns the part of `points` inside `window`. They must be the samples that were indexed.
@@ -74,12 +90,26 @@ pub(super) struct Track<'a> {
 }
 
 impl<'a> Track<'a> {
-    /// Returns the indexes in `points` of those `positions` whose distance lies between two of them.
-    fn among(&self, positions: &'a [u32]) -> impl ExactSizeIterator<Item = usize> + use<'a> {
-        let (first, end) = (self.first, self.first + self.points.len());
-        let later = &positions[positions.partition_point(|position| *position as usize <= first)..];
-        let own = &later[..later.partition_point(|position| (*position as usize) < end)];
-        own.iter().map(move |position| *position as usize - first)
+    /// Returns the positions in the whole series of the samples that follow an irregular distance within `points`.
+    pub(super) fn irregular(&self) -> &'a [u32] {
+        let (all, end) = (&self.spacing.irregular, self.first + self.points.len());
+        let later = &all[all.partition_point(|position| *position as usize <= self.first)..];
+        &later[..later.partition_point(|position| (*position as usize) < end)]
+    }
+
+    fn irregular_indexes(&self) -> impl DoubleEndedIterator<Item = usize> + use<'a> {
+        let first = self.first;
+        self.irregular().iter().map(move |position| *position as usize - first)
+    }
+
+    /// Returns whether the samples reach both edges of `window` within `distance`, and are regular for `margin` there.
+    pub(super) fn has_regular_edges(&self, window: TimeRange, distance: i64, margin: i64) -> bool {
+        let is_within = |min: i64, max: i64, limit: i64| max.saturating_sub(min) <= limit;
+        let (first, last) = (self.irregular_indexes().next(), self.irregular_indexes().next_back());
+        (self.points.first()).is_some_and(|first| is_within(window.min, first.at, distance))
+            && (self.points.last()).is_some_and(|last| is_within(last.at, window.max, distance))
+            && first.is_none_or(|index| !is_within(window.min, self.points[index - 1].at, margin))
+            && last.is_none_or(|index| !is_within(self.points[index].at, window.max, margin))
     }
 
     fn distance(&self, index: usize) -> i64 {
@@ -88,16 +118,19 @@ impl<'a> Track<'a> {
 
     /// Returns a lower bound for the distances between the samples.
     pub(super) fn distance_min(&self) -> i64 {
-        let Spacing { usual, irregular, .. } = self.spacing;
-        (self.among(irregular).map(|index| self.distance(index))).fold(usual - usual / JITTER_DIVISOR, i64::min)
+        let regular_min = self.spacing.usual - self.spacing.usual / JITTER_DIVISOR;
+        (self.irregular_indexes().map(|index| self.distance(index))).fold(regular_min, i64::min)
     }
 
     /// Returns the median time between consecutive samples, the lower one of two.
     pub(super) fn median_distance(&self) -> Option<i64> {
         let count = self.points.len().checked_sub(1)?;
         let middle = count.checked_sub(1)? / 2;
-        let [shorter, longer] = [&self.spacing.shorter, &self.spacing.longer].map(|all| self.among(all).len());
-        if (shorter..count - longer).contains(&middle) {
+        // These are upper bounds, since they count whole blocks.
+        let [before, until] =
+            [self.first / BLOCK, (self.first + count).div_ceil(BLOCK)].map(|block| self.spacing.counts[block]);
+        let [shorter, longer] = [0, 1].map(|side| (until[side] - before[side]) as usize);
+        if (shorter..count.saturating_sub(longer)).contains(&middle) {
             return Some(self.spacing.usual);
         }
         median(distances(self.points))
@@ -105,13 +138,10 @@ impl<'a> Track<'a> {
 
     /// Returns the ascending indexes of the samples that are more than `distance` after the previous one.
     pub(super) fn further_apart_than(&self, distance: i64) -> impl Iterator<Item = usize> {
-        let Spacing { usual, irregular, .. } = self.spacing;
-        let (all, irregular) = if usual.saturating_add(usual / JITTER_DIVISOR) > distance {
-            (1..self.points.len(), &[][..])
-        } else {
-            (0..0, &irregular[..])
-        };
-        all.chain(self.among(irregular))
+        let is_regular_enough = self.spacing.regular_max() <= distance;
+        let all = if is_regular_enough { 0..0 } else { 1..self.points.len() };
+        let irregular = is_regular_enough.then(|| self.irregular_indexes());
+        all.chain(irregular.into_iter().flatten())
             .filter(move |index| self.distance(*index) > distance)
     }
 }
@@ -125,8 +155,8 @@ mod tests {
     proptest! {
         #[test]
         fn index_gives_the_results_of_examining_the_window(
-            steps in prop::collection::vec(prop_oneof![3 => Just(10), 2 => 1..40_i64], 0..60),
-            (min, width, limit) in (0..600_i64, 0..600_i64, 0..40_i64),
+            steps in prop::collection::vec(prop_oneof![3 => Just(10), 2 => 1..40_i64], 0..200),
+            (min, width, limit) in (0..2000_i64, 0..2000_i64, 0..40_i64),
         ) {
             let (mut samples, mut at) = (SampleBuffer::default(), 0);
             for step in steps {

@@ -33,6 +33,17 @@ pub(super) struct Replicas {
     spacings: Vec<Spacing>,
 }
 
+/// All that decides how the gaps of a pair are filled in a window whose edges are far from any. Windows with equal ones
+/// agree where they overlap.
+#[derive(PartialEq)]
+struct Interior<'a> {
+    /// For each replica, the first and last position of [`Track::irregular`].
+    irregular: [[Option<&'a u32>; 2]; 2],
+    interval: i64,
+    /// Whether a counter follows the second replica.
+    is_swapped: bool,
+}
+
 impl Replicas {
     pub(super) fn decode(parts: &[Box<dyn Samples>], range: TimeRange) -> Result<Self, SelectError> {
         let (mut decoded, mut replicas) = (Decoded::default(), Vec::with_capacity(parts.len()));
@@ -140,6 +151,25 @@ impl Replicas {
         }
     }
 
+    fn interior(&self, window: TimeRange, usage: WindowUse) -> Option<Interior<'_>> {
+        let (distance, [_, _], false) = (self.steady_distance?, &self.replicas[..], self.share_times) else {
+            return None;
+        };
+        let mut tracks = self.tracks(window);
+        let pair = Pair::new(tracks.next()?, tracks.next()?, window, false);
+        let (tracks, margin) = ([pair.primary, pair.other], counter::reach(pair.interval, distance));
+        let is_interior = self.spacings.iter().all(|spacing| spacing.regular_max() <= distance)
+            && tracks
+                .iter()
+                .all(|track| track.has_regular_edges(window, distance, margin))
+            && tracks.iter().any(|track| !track.irregular().is_empty());
+        is_interior.then(|| Interior {
+            irregular: tracks.map(|track| [track.irregular().first(), track.irregular().last()]),
+            interval: pair.interval,
+            is_swapped: usage == WindowUse::Counter && pair.other.points.len() > pair.primary.points.len(),
+        })
+    }
+
     /// A fast path for healthy replicas. If [`Self::choose`] would use a single replica from `window` on, returns that
     /// replica's samples and the time until which that holds.
     fn steady(&self, window: TimeRange) -> Option<(&[Point], Timestamp)> {
@@ -185,11 +215,19 @@ impl WindowReader for Replicas {
         }
         let (mut run, mut until) = (Run::default(), window.max);
         run.add(window, |run| self.choose(window, usage, run));
-        for next in later.take(RUN_WINDOWS_MAX) {
-            if next.max <= until || self.steady(next).is_some() || !run.add(next, |run| self.choose(next, usage, run)) {
+        let mut previous = None;
+        for next in later.take(RUN_WINDOWS_MAX).take_while(|next| next.max > window.max) {
+            let interior = self.interior(next, usage);
+            let is_added = if interior.is_some() && interior == previous {
+                let values = |last: &Point| &self.replicas[last.replica as usize].values;
+                run.advance(next, |last| within(values(last), TimeRange::new(last.at + 1, next.max)))
+            } else {
+                self.steady(next).is_none() && run.add(next, |run| self.choose(next, usage, run))
+            };
+            if !is_added {
                 break;
             }
-            until = next.max;
+            (until, previous) = (next.max, interior);
         }
         self.decoded.write(&run.into_points(), buffer);
         until
@@ -229,38 +267,43 @@ mod tests {
     use proptest::prelude::*;
     use storage::chunk::{ChunkSamples, encode_samples};
 
-    /// Generates a replica of a counter that is scraped every 100 ms, with jitter, outages, resets and stale markers.
+    /// Generates a replica of a counter that is scraped every 100 s, with jitter, outages, resets and stale markers.
     fn replica() -> impl Strategy<Value = SampleBuffer> {
-        let distance =
-            prop_oneof![20 => Just(100), 4 => 98..103_i64, 2 => (2..9_i64).prop_map(|n| 100 * n), 1 => 1..300_i64];
         let base = prop_oneof![3 => Just(0), 1 => 0..90_000_i64];
-        (
-            prop_oneof![Just(0), 0..100_i64],
-            base,
-            prop::collection::vec((distance, 0..60), 0..80),
-        )
-            .prop_map(|(mut at, base, scrapes)| {
-                let mut samples = SampleBuffer::default();
-                for (distance, kind) in scrapes {
-                    at += distance;
-                    samples.push_float(
-                        at,
-                        if kind == 0 {
-                            f64::from_bits(STALE_NAN_BITS)
-                        } else {
-                            (base + at % 3000) as f64
-                        },
-                    );
-                }
-                samples
-            })
+        let scrapes = prop::sample::select(vec![10, 100]).prop_flat_map(|regular| {
+            let distance = prop_oneof![
+                4 * regular => Just(100_000),
+                regular => 99_990..100_010_i64,
+                8 => (2..9_i64).prop_map(|missed| 100_000 * missed),
+                100 / regular - 1 => 1..300_000_i64,
+            ];
+            prop::collection::vec((distance, 0..200), 0..160)
+        });
+        (prop_oneof![Just(0), 0..100_000_i64], base, scrapes).prop_map(|(mut at, base, scrapes)| {
+            let mut samples = SampleBuffer::default();
+            for (distance, kind) in scrapes {
+                at += distance;
+                let value = (base + at / 1000 % 3000) as f64;
+                samples.push_float(
+                    at,
+                    if kind == 0 {
+                        f64::from_bits(STALE_NAN_BITS)
+                    } else {
+                        value
+                    },
+                );
+            }
+            samples
+        })
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(1000))]
+
         #[test]
         fn run_has_the_samples_that_each_of_its_windows_chooses_alone(
-            replicas in prop::collection::vec(replica(), 2..4),
-            (width, step) in (1..4000_i64, 1..500_i64),
+            replicas in prop_oneof![3 => prop::collection::vec(replica(), 2), 1 => prop::collection::vec(replica(), 3)],
+            (width, step) in (1..8_000_000_i64, 1..400_000_i64),
             usage in prop::sample::select(vec![WindowUse::All, WindowUse::Counter, WindowUse::Trend]),
         ) {
             let part = |samples| Box::new(ChunkSamples::new(encode_samples(samples), "test".into())) as Box<dyn Samples>;

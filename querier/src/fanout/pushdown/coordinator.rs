@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     fanout::{failures::Failures, obstacles, stored_bytes},
+    groups::order,
     merge::OnFailure as _,
 };
 use futures::future::{BoxFuture, try_join_all};
@@ -86,7 +87,12 @@ impl PushDownSet {
             .iter()
             .any(|holder| holder.has_ranges() && holder.peek().is_some())
         {
-            let limit = self.holders.iter().filter_map(Holder::frontier).min().cloned();
+            let limit = self
+                .holders
+                .iter()
+                .filter_map(Holder::frontier)
+                .min_by(|a, b| order(a, b))
+                .cloned();
             let lists = Vec::from_iter(self.holders.iter_mut().map(|holder| holder.list_until(limit.as_ref())));
             try_join_all(lists).await?;
         }

@@ -1,7 +1,8 @@
 //! Finds out whether one source's copy of a series contains all samples of the others.
 //!
 //! After a series has moved, its former owner has its beginning and its new owner its end, so the digests of their
-//! chunks differ from those of the owners that have all of it. Each such part is hashed by its samples, and the whole copy
+//! chunks differ from those of the owners that have all of it. So does the bucket's copy of a block
+//! that receivers still hold. Each such part is hashed by its samples, and the whole copy
 //! is hashed over the same time span.
 
 use super::holder::{Holder, SeriesCopy};
@@ -30,11 +31,7 @@ impl Candidate {
         let mut parts = Vec::new();
         for copy in copies {
             let (holder, whole) = (&holders[copy.holder], copy.among(own)?);
-            if !holder.abilities.hashes_spans
-                || holder.is_bucket
-                || !copy.entry.is_plain
-                || copy.entry.bytes > COPY_BYTES_MAX
-            {
+            if !holder.abilities.hashes_spans || !copy.entry.is_plain || copy.entry.bytes > COPY_BYTES_MAX {
                 return None;
             }
             parts.extend((whole.entry.digest != copy.entry.digest).then_some((*copy, whole.position)));

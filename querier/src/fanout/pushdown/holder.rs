@@ -66,7 +66,7 @@ impl SeriesCopy {
 pub(super) enum Order {
     /// All by their hashes. Once a source with `Labels` takes part, they are looked up, and the field tells which have been.
     Hashes(Vec<bool>),
-    /// One range of labels after the other, each by hashes. The field is the last series read, unless there are no more.
+    /// One range of labels after the other, each by hashes. The field is the key of the last group read, unless there are no more.
     Labels(Option<Labels>),
 }
 
@@ -97,7 +97,7 @@ pub(super) struct Holder {
     pub(super) warnings: Vec<String>,
     /// The memory charge for the summaries, if they are looked up.
     hold: Hold,
-    /// The value of `position` at the last fetch.
+    /// The position from which the source must keep the series that it has hashed: all of this window, and no earlier.
     first_needed: u32,
     /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
     listed: VecDeque<Bytes>,
@@ -131,7 +131,7 @@ impl Holder {
             warnings: Vec::new(),
             hold: Hold::current(),
             is_other_process: false,
-            first_needed: 0,
+            first_needed: u32::MAX,
             listed: VecDeque::new(),
             is_listed: false,
             position: 0,
@@ -186,7 +186,7 @@ impl Holder {
         matches!(self.order, Order::Labels(_)) && !(self.is_listed && self.listed.is_empty())
     }
 
-    /// Returns the last series that the source has read, if it lists ranges of labels and has more to read.
+    /// Returns the key of the last group that the source has read, if it lists ranges of labels and has more to read.
     pub(super) fn frontier(&self) -> Option<&Labels> {
         match &self.order {
             Order::Labels(frontier) => frontier.as_ref(),
@@ -310,7 +310,7 @@ impl Holder {
         (request.spans, request.first_needed) = (spans, self.first_needed);
         if count > 0 {
             // A fetch must return exactly what was compared.
-            self.prefetched = None;
+            (self.prefetched, self.first_needed) = (None, 0);
         }
         let response = match &mut self.scan {
             _ if count == 0 => request,
@@ -329,7 +329,7 @@ impl Holder {
         supplement: &Supplement,
         estimates: Option<&dyn Estimates>,
     ) -> Result<Delivery, SelectError> {
-        self.first_needed = self.position;
+        self.first_needed = u32::MAX;
         let wanted = std::mem::take(&mut self.wanted);
         let (sent, aggregated) = (wanted.send.len(), wanted.aggregate.len());
         let is_whole = self.listed.is_empty() && aggregated == self.position as usize;

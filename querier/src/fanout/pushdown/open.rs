@@ -240,7 +240,7 @@ impl TenantFanout {
         work: &PushDown,
         scans: &Scans,
     ) -> Result<Holder, SelectError> {
-        let (select, labels) = (&*self.selects[input.source], grouped_labels(work));
+        let (select, labels) = (self.selects[input.source].clone(), grouped_labels(work));
         let mut scan = HeldScan::open(select, request, (scans.key, &labels), scans.resources()).await?;
         let (page, frontier) = (scan.page(), scan.frontier().map(Option::<&Labels>::cloned));
         input.verify(&page.blocks)?;
@@ -262,7 +262,11 @@ fn is_long(request: &SelectRequest, work: &PushDown) -> bool {
 
 /// Asks the caller to divide its read at `boundaries`, and returns whether it will.
 pub(in crate::fanout) fn divide(work: &PushDown, boundaries: &[Timestamp]) -> bool {
-    !boundaries.is_empty() && !uses_penalty(work) && aggregation(work).is_some_and(|it| it.divide(boundaries))
+    // Periods overlap, so they would count more against a limit on bytes than the undivided read.
+    !boundaries.is_empty()
+        && !uses_penalty(work)
+        && work.count_bytes.is_none()
+        && aggregation(work).is_some_and(|it| it.divide(boundaries))
 }
 
 /// Returns whether the result depends on where the read starts, and on the chunks that it gets.

@@ -113,7 +113,6 @@ impl Window {
             } else if let Some(evaluator) = evaluator(&copies, holders) {
                 window.request(&mut copies, Some(evaluator), holders);
             } else if !purpose.depends_on_chunks
-                && !has_ranges
                 && let Some(candidate) = Candidate::new(&copies, holders)
             {
                 (candidate_bytes, candidate_series) =

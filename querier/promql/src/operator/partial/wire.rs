@@ -4,7 +4,7 @@
 //! each group's labels, `drop_name` flag and per-step totals, or else each column with its values. Float totals include
 //! their Kahan compensation terms, so merging them is as exact as a single sum.
 
-use super::{Partial, State};
+use super::{Partial, State, held_bytes};
 use crate::{
     annotation::{RenderedNote, Repair},
     ast::{AggregateOp, Span},
@@ -113,8 +113,7 @@ impl Partial {
             State::Columns(matrix) => {
                 while !input.is_empty() {
                     let column = read_column(&mut input, self.grid, self.has_histograms).ok_or_else(malformed)?;
-                    matrix.charge.grow(column.cells.samples())?;
-                    matrix.charge.grow_working(column.bytes())?;
+                    matrix.charge.grow_bytes(held_bytes(&column))?;
                     matrix.columns.push(column);
                 }
                 Ok(())

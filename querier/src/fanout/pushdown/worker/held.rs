@@ -1,12 +1,11 @@
 //! The state that a source keeps between the requests of a push-down: a summary of each series, and for each head or
 //! block a `SeriesListing` from which the series can be loaded. For any other source, that is one range of its series.
 
-use super::{
-    loaded::Loaded,
-    ordered::{Ordered, SERIES_BYTES, bytes_of},
-    packed::Entry,
+use super::{loaded::Loaded, ordered::Ordered, packed::Entry};
+use crate::{
+    groups::{Groups, SERIES_BYTES, bytes_of},
+    guards::ClaimAccount,
 };
-use crate::guards::ClaimAccount;
 use model::{
     cpu::prefetch::prefetch,
     env::Clock,
@@ -93,7 +92,7 @@ pub(in crate::fanout) struct HeldScan {
 impl HeldScan {
     /// Selects the series and charges them to `pool`. If this fails, the querier can still fall back to a sorted merge.
     pub(in crate::fanout) async fn open(
-        source: &dyn Select,
+        source: Arc<dyn Select>,
         mut request: SelectRequest,
         (key, replica_labels): (u64, &[String]),
         (pool, clock): (Arc<Pool>, Arc<dyn Clock>),
@@ -122,14 +121,15 @@ impl HeldScan {
             is_reloadable: false,
         };
         if request.origin() == Some(Origin::Local) {
-            scan.list_local(select_identified(source, &request, key).await?).await?;
+            scan.list_local(select_identified(&*source, &request, key).await?)
+                .await?;
             return Ok(scan);
         }
-        (request.sorted, request.hints.labels) = (true, None);
-        let mut ordered = Ordered::new(source.select(request).await?, replica_labels, clock);
-        ordered.read(None, &*scan.account).await?;
-        (scan.blocks, scan.warnings) = (ordered.set.blocks(), ordered.set.warnings());
-        if ordered.frontier.is_none() {
+        request.hints.labels = None;
+        let mut ordered = Ordered::new(Groups::open(source, request, replica_labels).await?, clock);
+        ordered.read(&*scan.account).await?;
+        (scan.blocks, scan.warnings) = (ordered.groups.blocks(), ordered.groups.warnings());
+        if ordered.frontier().is_none() {
             scan.list_range(ordered.take(None)).await?;
         } else {
             scan.ordered = Some(ordered);
@@ -158,7 +158,7 @@ impl HeldScan {
 
     /// Replaces the listed series with those of the next range.
     async fn list_range(&mut self, series: Vec<Series>) -> Result<(), SelectError> {
-        (self.inventories, self.starts) = (Vec::new(), vec![0]);
+        (self.inventories, self.starts, self.hashed) = (Vec::new(), vec![0], BTreeMap::new());
         self.account
             .release(self.range_bytes + take(&mut self.parts).len() * PART_BYTES);
         self.range_bytes = series.iter().map(bytes_of).sum();
@@ -174,18 +174,18 @@ impl HeldScan {
         Ok(())
     }
 
-    /// Returns `Some` if the scan is listed by [`Self::next_range`], with the last series read unless there are no more.
+    /// Returns `Some` if the scan is listed by [`Self::next_range`], with the key of the last group read unless there are no more.
     pub(in crate::fanout) fn frontier(&self) -> Option<Option<&Labels>> {
-        self.ordered.as_ref().map(|ordered| ordered.frontier.as_ref())
+        self.ordered.as_ref().map(Ordered::frontier)
     }
 
-    /// Releases the listed series, lists the complete groups before `limit`, and reads on.
+    /// Releases the listed series, lists the groups up to the key `limit`, and reads on.
     pub(in crate::fanout) async fn next_range(&mut self, limit: Option<&Labels>) -> Result<Page, SelectError> {
         let mut ordered = self.ordered.take().ok_or_else(malformed)?;
         self.list_range(ordered.take(limit)).await?;
-        ordered.read(limit, &*self.account).await?;
+        ordered.read(&*self.account).await?;
         if ordered.is_exhausted() {
-            self.warnings = ordered.set.warnings();
+            self.warnings = ordered.groups.warnings();
         }
         self.ordered = Some(ordered);
         Ok(self.page())

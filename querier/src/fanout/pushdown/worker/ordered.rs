@@ -1,18 +1,13 @@
 //! Reads a source that cannot load series on demand, such as the bucket or another site, one range of labels at a time.
-//!
-//! The series of a group, such as HA replicas, share the labels that sort before the first label in which they differ.
-//! Once a series without that prefix has been read, the group is complete.
 
+use crate::groups::{Group, Groups, bytes_of, order};
 use model::{
     env::Clock,
     label::Labels,
     quota,
-    select::{Account, SelectError, Series, SeriesSet},
+    select::{Account, SelectError, Series},
 };
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
-
-/// The memory of a series besides its labels and chunks.
-pub(super) const SERIES_BYTES: usize = 160;
 
 /// The size of a range, and the share of the read's memory limit that decides it within those bounds.
 const RANGE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
@@ -21,65 +16,68 @@ const RANGE_SHARE: usize = 32;
 /// A range ends with the first batch after this time, so that a slow source stays within the endpoint's timeout.
 const RANGE_DURATION: Duration = Duration::from_secs(3);
 
-pub(super) fn bytes_of(series: &Series) -> usize {
-    SERIES_BYTES + series.labels.text_len() + series.samples.held_bytes()
+/// How far a source has been read.
+#[derive(Clone, PartialEq, Eq)]
+enum Progress {
+    Start,
+    /// Up to the group with this key.
+    Until(Labels),
+    End,
 }
 
-/// A source's series in label order, with those that are read but not yet taken.
+/// A source's groups of series, with those that are read but not yet taken.
 pub(super) struct Ordered {
-    pub(super) set: Box<dyn SeriesSet>,
-    /// The first label name in which the series of a group may differ.
-    pivot: Option<String>,
-    buffered: Vec<Series>,
-    /// The last series that was read; `None` once the source has ended.
-    pub(super) frontier: Option<Labels>,
+    pub(super) groups: Groups,
+    buffered: Vec<Group>,
+    progress: Progress,
     clock: Arc<dyn Clock>,
 }
 
+fn size(groups: &[Group]) -> usize {
+    groups.iter().flat_map(|group| &group.members).map(bytes_of).sum()
+}
+
 impl Ordered {
-    pub(super) fn new(set: Box<dyn SeriesSet>, grouped_labels: &[String], clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(groups: Groups, clock: Arc<dyn Clock>) -> Self {
         Self {
-            set,
-            pivot: grouped_labels.iter().min().cloned(),
+            groups,
             buffered: Vec::new(),
-            frontier: Some(Labels::empty()),
+            progress: Progress::Start,
             clock,
         }
     }
 
-    pub(super) fn is_exhausted(&self) -> bool {
-        self.frontier.is_none() && self.buffered.is_empty()
+    /// Returns the key of the last group that was read, unless the source has ended.
+    pub(super) fn frontier(&self) -> Option<&Labels> {
+        match &self.progress {
+            Progress::Until(key) => Some(key),
+            Progress::Start | Progress::End => None,
+        }
     }
 
-    /// Reads the next range and charges it to `account`. What is buffered counts towards it, unless all sources have
-    /// been `taken` up to this one's frontier and so wait for it.
-    pub(super) async fn read(&mut self, taken: Option<&Labels>, account: &dyn Account) -> Result<(), SelectError> {
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.progress == Progress::End && self.buffered.is_empty()
+    }
+
+    /// Reads until a range is buffered, and charges it to `account`.
+    pub(super) async fn read(&mut self, account: &dyn Account) -> Result<(), SelectError> {
         let share = quota::current().map_or(usize::MAX, |lease| lease.bytes_max() / RANGE_SHARE);
         let (bytes_max, started) = (
             share.clamp(*RANGE_BYTES.start(), *RANGE_BYTES.end()),
             self.clock.monotonic(),
         );
-        let mut bytes = 0;
-        if taken != self.frontier.as_ref() {
-            bytes = self.buffered.iter().map(bytes_of).sum();
-        }
-        while bytes < bytes_max
-            && let Some(frontier) = &mut self.frontier
-        {
-            let Some(batch) = self.set.next().await.transpose()? else {
-                self.frontier = None;
-                break;
-            };
-            let size = batch.iter().map(bytes_of).sum();
-            account.hold(size)?;
-            bytes += size;
-            if !std::iter::once(&*frontier)
-                .chain(batch.iter().map(|series| &series.labels))
-                .is_sorted()
-            {
+        let mut bytes = size(&self.buffered);
+        while bytes < bytes_max && self.progress != Progress::End {
+            let batch = self.groups.next().await?;
+            account.hold(size(&batch))?;
+            bytes += size(&batch);
+            let keys = self.frontier().into_iter().chain(batch.iter().map(|group| &group.key));
+            if !keys.is_sorted_by(|a, b| order(a, b).is_lt()) {
                 return Err(SelectError::Unavailable("the series are not sorted".to_owned()));
             }
-            batch.last().inspect(|last| frontier.clone_from(&last.labels));
+            self.progress = batch
+                .last()
+                .map_or(Progress::End, |last| Progress::Until(last.key.clone()));
             self.buffered.extend(batch);
             if self.clock.monotonic().saturating_sub(started) >= RANGE_DURATION {
                 break;
@@ -88,22 +86,9 @@ impl Ordered {
         Ok(())
     }
 
-    /// Takes the groups that are complete in every source that has been read up to `limit`, or all if that is `None`.
-    /// They stay charged.
+    /// Takes the series of the groups up to the key `limit`, or all if that is `None`. They stay charged.
     pub(super) fn take(&mut self, limit: Option<&Labels>) -> Vec<Series> {
-        let Some(limit) = limit else {
-            return std::mem::take(&mut self.buffered);
-        };
-        let (end, pivot) = (
-            self.buffered.partition_point(|series| series.labels < *limit),
-            &self.pivot,
-        );
-        let is_complete = |series: &mut Series| {
-            let Some(pivot) = pivot else { return true };
-            let mut others = limit.iter();
-            let mut prefix = series.labels.iter().take_while(|(name, _)| *name < pivot.as_str());
-            prefix.any(|label| others.next() != Some(label))
-        };
-        self.buffered.extract_if(..end, is_complete).collect()
+        let end = (self.buffered).partition_point(|group| limit.is_none_or(|limit| order(&group.key, limit).is_le()));
+        self.buffered.drain(..end).flat_map(|group| group.members).collect()
     }
 }

@@ -4,11 +4,11 @@ use super::{
     HeldScan, Place, Replicas,
     loaded::Loaded,
     merge_copies,
-    ordered::SERIES_BYTES,
     packed::{read_limit, read_series, trim, write_limit, write_page, write_series},
 };
 use crate::{
     dedup::{Downsampling, gap_fill::join_replicas},
+    groups::SERIES_BYTES,
     guards::CancelOnDrop,
     settings::Dedup,
 };
@@ -242,7 +242,7 @@ impl Served {
             replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }
         let scan = HeldScan::open(
-            &*source,
+            source,
             request,
             (open.key, &open.replica_labels),
             self.scans.resources(),
