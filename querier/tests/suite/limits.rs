@@ -331,6 +331,15 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
         )
     });
     let process = Process::querier(pods.shared(), QuerierSettings::default());
+    // An evaluation thread may release its memory just after the response is sent, so wait for that.
+    let assert_all_is_released = async || {
+        for _ in 0..1000 {
+            if process.budget.used() > 0 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+        assert_eq!(process.budget.used(), 0);
+    };
     let subquery = |step: &str| instant(&format!("max_over_time(sum by (pod) (busy)[200s:{step}])"));
     process.api.get(&subquery("100ms")).await.data();
     let reply = process.api.get(&subquery("1ms")).await;
@@ -338,6 +347,7 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
         (reply.status.as_u16(), reply.text().contains("--memory.limit")),
         (422, true)
     );
+    assert_all_is_released().await;
 
     let noisy = process.quota.lease(&Tenant::new("noisy").unwrap());
     noisy.hold(16 * MIB).unwrap();
@@ -355,13 +365,7 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
         .await
         .fails(503, "unavailable", text);
     drop(noisy);
-    // An evaluation thread may release its memory just after the response is sent, so wait for that.
-    for _ in 0..1000 {
-        if process.budget.used() > 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    }
-    assert_eq!(process.budget.used(), 0);
+    assert_all_is_released().await;
 }
 
 #[tokio::test]

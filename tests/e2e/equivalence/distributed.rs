@@ -176,10 +176,12 @@ fn byte_limit_counts_series_that_are_pushed_down_and_obstacles_are_explained() -
     }
     for (query, obstacle) in [
         ("quantile(0.5, near)", "series by series"),
-        (r#"sum(-{__name__=~"ne.*"})"#, "several metrics"),
+        ("sum(near) / count(near)", "more than once"),
     ] {
         let read = read(query, 0)?;
         ensure!(read["notPushedDown"][0].to_string().contains(obstacle), "{read}");
     }
+    let any_metric = read(r#"sum(-{__name__=~"ne.*"})"#, 0)?;
+    ensure!(any_metric["seriesPushedDown"] == 200, "{any_metric}");
     Ok(())
 }

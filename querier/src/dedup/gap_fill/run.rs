@@ -31,6 +31,13 @@ pub(super) struct Run {
 }
 
 impl Run {
+    pub(super) fn with_capacity(points: usize) -> Self {
+        Self {
+            points: Vec::with_capacity(points),
+            ..Self::default()
+        }
+    }
+
     /// Adds a window, whose samples `choose` appends. Returns `false`, and adds nothing, if it does not fit the run.
     pub(super) fn add(&mut self, window: TimeRange, choose: impl FnOnce(&mut Self)) -> bool {
         if self.state != State::Open {

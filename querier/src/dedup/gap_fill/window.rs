@@ -213,7 +213,9 @@ impl WindowReader for Replicas {
             self.decoded.write(points, buffer);
             return until;
         }
-        let (mut run, mut until) = (Run::default(), window.max);
+        // Growing the run would copy its samples again. It has room for two windows of the fullest replica.
+        let counts = self.replicas.iter().map(|of| within(&of.values, window).len());
+        let (mut run, mut until) = (Run::with_capacity(2 * counts.max().unwrap_or(0)), window.max);
         run.add(window, |run| self.choose(window, usage, run));
         let mut previous = None;
         for next in later.take(RUN_WINDOWS_MAX).take_while(|next| next.max > window.max) {
