@@ -175,13 +175,15 @@ fn byte_limit_counts_series_that_are_pushed_down_and_obstacles_are_explained() -
         );
     }
     for (query, obstacle) in [
-        ("quantile(0.5, near)", "series by series"),
-        ("sum(near) / count(near)", "more than once"),
+        ("count_over_time(near[2m])", "series by series"),
+        ("sum(near) / sum(near)", "more than once"),
     ] {
         let read = read(query, 0)?;
         ensure!(read["notPushedDown"][0].to_string().contains(obstacle), "{read}");
     }
-    let any_metric = read(r#"sum(-{__name__=~"ne.*"})"#, 0)?;
-    ensure!(any_metric["seriesPushedDown"] == 200, "{any_metric}");
+    for query in ["quantile(0.5, near)", r#"sum(-{__name__=~"ne.*"})"#] {
+        let read = read(query, 0)?;
+        ensure!(read["seriesPushedDown"] == 200, "{read}");
+    }
     Ok(())
 }
