@@ -134,7 +134,12 @@ impl BlockCursor {
     pub(super) fn entry_bytes(&self) -> u64 {
         // Count two entries per series: the following entry is also read, to find where the last chunk ends.
         let entries = self.ids.len().saturating_mul(2).min(self.index.series_count());
-        entries as u64 * (self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES)
+        entries as u64 * self.bytes_per_entry()
+    }
+
+    /// Estimates the memory that one fetched index entry takes.
+    pub(super) fn bytes_per_entry(&self) -> u64 {
+        self.index.entry_bytes_mean() + ENTRY_OVERHEAD_BYTES
     }
 
     /// Returns an upper bound on the number of remaining series.

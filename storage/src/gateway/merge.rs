@@ -23,8 +23,9 @@ const WINDOWS_BYTES: u64 = 4 << 20;
 /// Maximum number of blocks whose entries one query reads concurrently.
 const READS_IN_FLIGHT: usize = 64;
 
-/// Total number of series, over all blocks, that are decoded ahead of the merge.
-const READY_SERIES: usize = 4096;
+/// Bytes of index entries, over all blocks, that are decoded ahead of the merge. Decoding makes them about four times
+/// larger.
+const READY_BYTES: u64 = 512 << 10;
 
 /// Thresholds for admission control, which applies to a query over at least `LARGE_BLOCKS` blocks with more than
 /// `LARGE_SERIES` candidate series (counted once per block). A query over fewer blocks can instead shrink its buffers
@@ -117,10 +118,11 @@ impl CursorMerge {
         let capacity = shared.cache.capacity(entry_bytes / candidates.max(1) as u64);
         // A large query leaves half of the cache to the others.
         let capacity = if lease.is_some() { capacity / 2 } else { capacity };
+        let series_bytes: u64 = cursors.iter().map(BlockCursor::bytes_per_entry).sum();
         let windows = Windows {
             bytes: bytes / count as u64,
             reads_ahead,
-            step: (READY_SERIES / count).clamp(4, 256),
+            step: (READY_BYTES / series_bytes.max(1)).clamp(4, 256) as usize,
             candidates,
             caching: match candidates as u64 > capacity && request.limit == 0 {
                 true => Caching::Bypass,
