@@ -55,7 +55,8 @@ impl Receiver {
 }
 
 impl Replicator {
-    /// Stale markers are not counted; [`Self::take_missed_writes`] names the owners that may lack some.
+    /// Returns an empty map, because undelivered stale markers are not counted. [`Self::take_missed_writes`] names the
+    /// owners that may lack some.
     #[doc(hidden)]
     pub fn take_undelivered(&self) -> BTreeMap<(Tenant, String), u64> {
         BTreeMap::new()

@@ -68,7 +68,8 @@ pub(crate) struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// Keeps half of each burst for other requests, and limits the size so that a few requests cannot overdraw that.
+    /// Reserves half of each burst for other requests, and limits the samples per request so that a few requests cannot
+    /// use up the reserve.
     pub(crate) fn lower_priority(&mut self) {
         for rate in [&mut self.rate, &mut self.process_rate].into_iter().flatten() {
             rate.reserved = rate.burst / 2.0;

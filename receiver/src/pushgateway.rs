@@ -115,8 +115,8 @@ pub struct Pushgateway {
     process: u64,
     /// Timestamp of the latest write interval that any member has announced, whose periodic samples it may be writing.
     claimed: AtomicI64,
-    /// Whether this node has seen every change that was acknowledged before it became a member or started. A node
-    /// without groups also clears it when a peer has some.
+    /// Whether this node has seen every change that was acknowledged before it became a member or started. A node that
+    /// has no groups also clears the flag when a peer has groups.
     is_caught_up: AtomicBool,
     /// Whether this node's last sync with its peers succeeded. Only then does it write its share of the periodic
     /// samples.

@@ -2,8 +2,8 @@
 //!
 //! [`Replicator`] implements [`Push`], like the ingester behind it, so callers cannot tell them apart. In a single-node
 //! ring it forwards batches unchanged. Otherwise it splits them by owner (`round`), counts the votes (`ballot`, by the
-//! rule in [`quorum`]) and caches each node's series references (`catalog`). A [`Relay`] in front of it leaves the series of
-//! other replica groups to a member of those.
+//! rule in [`quorum`]) and caches each node's series references (`catalog`). A [`Relay`] in front of it forwards the
+//! series of each other replica group to a member of that group.
 
 mod ballot;
 mod catalog;
@@ -62,7 +62,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// the cause.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Members of earlier releases begin some explanations of a refusal with this text. It has no effect.
+/// Members of earlier releases begin some explanations of a refusal with this text. This release does not use it.
 #[doc(hidden)]
 pub const UNCERTAIN_REFUSAL: &str = "a member at a series limit may have missed stale markers";
 

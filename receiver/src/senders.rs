@@ -35,7 +35,8 @@ pub struct Senders {
     admitted: Mutex<Table>,
     /// Senders with a tenant that are refused before the receiver, and failing ones for which `admitted` has no room.
     refused: Mutex<Table>,
-    /// Senders without a tenant that are refused before the receiver. Any caller can add to these.
+    /// Senders without a tenant that are refused before the receiver. Any caller, even without credentials, can add
+    /// entries to this table.
     unattributed: Mutex<Table>,
     refusals: Family<[(&'static str, &'static str); 1], Counter>,
 }

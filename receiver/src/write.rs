@@ -128,7 +128,7 @@ pub struct Ingested {
     pub rejected_points: u64,
     /// Whether all data points were rejected.
     pub(crate) is_all_rejected: bool,
-    /// Whether samples were rejected, and only because their timestamps have other values.
+    /// Whether samples were rejected, all because a different value is already stored at their timestamp.
     pub(crate) lacks_only_duplicates: bool,
     /// A warning for an OTLP sender about samples that were stored.
     pub(crate) warning: Option<String>,
@@ -667,7 +667,8 @@ impl Receiver {
             }
             tally.settle(&again, &outcome, request);
             self.learn(&again, &outcome, cache);
-            // A series that was relayed or refused has no new reference, and would be sent twice in every request.
+            // A series that was relayed or refused gets no new reference. Remove its stale one from the cache, or the
+            // series would be sent twice in every request.
             if outcome.refs.len() < again.origins.len() {
                 let mut stale = Vec::from_iter(again.origins.iter().map(|origin| Some(origin.key)));
                 for (series, _) in &outcome.refs {

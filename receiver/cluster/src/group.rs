@@ -53,7 +53,8 @@ const SNAPSHOT_AFTER: u64 = 1000;
 /// Number of entries kept in the log after a snapshot, for slightly lagging members.
 const ENTRIES_KEPT: u64 = 500;
 
-/// Log entries per message, at most about 128 KiB. A message must arrive within a heartbeat, and retries do not shrink it.
+/// Log entries per message, at most about 128 KiB. A message must arrive within a heartbeat interval, and a retry does
+/// not make the message smaller.
 const ENTRIES_PER_MESSAGE: u64 = 4;
 
 /// Snapshot bytes per message. The JSON encoding is about four times as large.

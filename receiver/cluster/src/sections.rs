@@ -1,8 +1,8 @@
 //! The part of the ring document that can grow: named sections of versioned JSON entries.
 //!
-//! The group replicates and stores sections without interpreting them, so a member keeps those that only a later
-//! release knows. Releases up to 0.3.0 drop them. So that those agree on everything else, an edit travels as an extra
-//! field of a [`Command`] and does not advance the epoch.
+//! The group replicates and stores sections without interpreting them, so a member keeps sections that only a later
+//! release knows. Releases up to 0.3.0 drop all sections. An edit is an extra field of a [`Command`] and does not
+//! advance the epoch, so that those releases still agree on the rest of the document.
 
 use crate::document::{Command, DOCUMENT_BYTES_MAX, Document, DocumentError};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,8 @@ pub struct Edit {
 }
 
 impl Edit {
-    /// Replaces an entry. `version` is raised above the entry's if needed, so the order of commits decides.
+    /// Replaces an entry. If needed, `version` is raised above the entry's version, so the edit that is committed last
+    /// wins.
     pub fn set(section: &str, key: &str, version: Version, value: Value) -> Self {
         Self {
             section: section.to_owned(),
@@ -134,8 +135,8 @@ pub(crate) struct Replicated {
 }
 
 impl Replicated {
-    /// Applies the command and, unless that is rejected, the edits. Returns the epoch. Edits that do not fit are
-    /// rejected without undoing the command, since earlier releases apply it.
+    /// Applies the command and, unless the command is rejected, the edits. Returns the epoch. Edits that exceed the
+    /// size limit are rejected without undoing the command, since earlier releases apply the command in any case.
     pub(crate) fn apply(&mut self, Proposal { command, edits }: Proposal) -> Result<u64, DocumentError> {
         if command != NO_COMMAND || edits.is_empty() {
             self.document = Arc::new(self.document.apply(&command)?);

@@ -17,7 +17,7 @@ impl Membership {
         self.handlers.prefixed.serve(prefix, Arc::new(handler));
     }
 
-    /// [`Self::follow`] shares the limits.
+    /// Does nothing, because [`Self::follow`] already shares the limits.
     #[doc(hidden)]
     pub fn share_limits(self: &Arc<Self>, _: Arc<dyn Peers>, _: CancellationToken) {}
 

@@ -1,4 +1,5 @@
-//! Deletions without an id, as releases up to 0.2.0 forward them. This release sends those of [`crate::deletions`].
+//! Deletions without an id, as releases up to 0.2.0 forward them. This release sends deletions with an id; see
+//! [`crate::deletions`].
 //!
 //! A member that is unreachable or refuses keeps its copies; the response names that member, and the request can be
 //! repeated. A member that uses a different bucket than the caller also deletes the series from that bucket.

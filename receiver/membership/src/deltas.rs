@@ -43,7 +43,7 @@ use tracing_mutex::parkinglot::Mutex;
 const ADD: Method = Method::new("deltas-add");
 const LOOK_UP: Method = Method::new("deltas-look-up");
 
-/// Timeout for looking up totals. Together with that of [`ADD`], it is below the 10 s after which SDKs give up.
+/// Timeout for looking up totals. Its sum with the timeout of [`ADD`] is below the 10 s after which SDKs give up.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a lookup waits for the remaining members once enough have responded.

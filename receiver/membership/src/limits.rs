@@ -77,8 +77,8 @@ impl LimitBook {
         files.follow("limits", move |env| reload::read(env, &path), apply)
     }
 
-    /// Uses the ring's limits as the fallback for those not set in the file, and its placement for this node's
-    /// part of them. The other parameters are not used.
+    /// Uses the ring's limits as the fallback for limits that the file does not set, and the ring's placement to
+    /// compute this node's part of each limit. The other parameters are not used.
     pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, _: &Path, _: &Env, _: CancellationToken) {
         // This runs once at startup, so `shared` and `ring` are not set yet and setting them cannot fail.
         let _ = ring.shared_limits().map(|shared| self.shared.set(shared));

@@ -361,8 +361,8 @@ impl Membership {
             .or((self.gate.held.load(Ordering::Acquire) && self.ingester.is_ready()).then_some(UNCHECKED))
     }
 
-    /// Like [`Self::unavailable_reason`], for an operation that must reach every member. It first asks them for the
-    /// current ring, because others may have joined while this one was stalled.
+    /// Like [`Self::unavailable_reason`], for an operation that must reach every member. First asks the members for the
+    /// current ring, because others may have joined while this member was stalled.
     pub async fn confirm_ring(&self) -> Result<(), &'static str> {
         if let Some(current) = &self.current {
             current.poll(&[], usize::MAX).await;
@@ -437,7 +437,7 @@ impl Membership {
         })
     }
 
-    /// Returns whether this node may count series that have ended, or take established ones for young.
+    /// Returns whether this node may still count series that have ended, or mistake established series for new ones.
     pub(crate) fn may_miscount(&self) -> bool {
         self.gate.may_miscount(self.monotonic())
     }
@@ -533,7 +533,8 @@ impl Membership {
     }
 }
 
-/// A new member replays the ring's history, so a document that does not list it yet may be of any age.
+/// Returns whether `document` may be outdated. A new member replays the ring's history, so a document that does not
+/// list the member yet may be of any age.
 fn may_be_outdated(document: &Document, member: Option<MemberId>) -> bool {
     document.epoch == 0 || member.is_some_and(|id| document.member(id).is_none())
 }

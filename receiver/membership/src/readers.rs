@@ -28,7 +28,8 @@ use tracing_mutex::parkinglot::RwLock;
 /// Interval between refreshes of the members' zones and repair state.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest interval between probes of a ring with shards, whose members rely on readers noticing a partition.
+/// The longest interval between probes of a ring with shards. Its members rely on readers to detect a network partition
+/// promptly.
 const SHARDED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a reader has derived from the disk records.
@@ -88,7 +89,8 @@ pub fn follow(
             // Any ring change after this point triggers another iteration of the loop, however long this one takes.
             changes.mark_unchanged();
             let members = ring.update(&set, &fanout, &fetched.read());
-            // A querier announces the time ranges of all members, and a member must notice a partition early.
+            // Probe all members in a querier, which announces all their time ranges, and in a member with an
+            // unreachable peer, which must detect a network partition early.
             let probes = match &ring {
                 Ring::Own(member) if member.unreachable_count() == 0 => set.probe_some().boxed(),
                 _ => set.probe_all().boxed(),
@@ -254,8 +256,8 @@ impl Ring {
         }
     }
 
-    /// Periodically updates the fan-out's zones, `shards` and `promises` from the members' disk records. A process outside the ring first
-    /// fetches those records from a member.
+    /// Periodically updates the fan-out's zones, `shards` and `promises` from the members' disk records. A process
+    /// outside the ring first fetches those records from a member.
     async fn follow_history(
         self,
         fanout: Arc<Fanout>,
@@ -310,7 +312,7 @@ impl Ring {
     }
 
     /// Returns the members that a read of `tenant` may leave out. There are none if the ring may have changed: a member
-    /// has reported a later epoch, or half of them are unreachable.
+    /// has reported a later epoch, or half of the members are unreachable.
     fn uninvolved(&self, shards: &Shards, set: &EndpointSet, tenant: &Tenant) -> Option<BTreeSet<String>> {
         let uninvolved = Some(shards.uninvolved(tenant)).filter(|members| !members.is_empty())?;
         let (document, members) = (self.document()?, set.endpoints());
@@ -385,7 +387,7 @@ impl Ring {
 
     /// Returns the reasons why this member's bucket may lack samples even after the `others` have uploaded their heads.
     pub async fn upload_gaps(&self, others: BTreeSet<String>) -> Vec<String> {
-        // The members have just responded, but the uploads may have left them and the bucket slow.
+        // Retry: the members have just responded, but they and the bucket may be slow after the uploads.
         const ATTEMPTS: usize = 8;
         let Ring::Own(membership) = self else {
             return Vec::new();

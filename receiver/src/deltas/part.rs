@@ -46,8 +46,8 @@ impl Part {
     }
 
     /// Adds the exceptions of `outcome` to `merged`, with their indices translated to those of the original batch
-    /// `whole`. A total may be preceded by a baseline or a marker. The verdict on a series' last sample is
-    /// reported for the original sample, and a verdict on another is dropped.
+    /// `whole`. A total may be preceded by a baseline or a marker. The verdict on a series' last sample is reported for
+    /// the original sample, and verdicts on its other samples are dropped.
     pub(super) fn translate(&self, whole: &WriteBatch, outcome: &WriteOutcome, merged: &mut WriteOutcome) {
         for exception in &outcome.exceptions {
             let Some(&series) = self.origins.get(exception.series as usize) else {

@@ -95,7 +95,8 @@ impl Drop for Locks<'_> {
     }
 }
 
-/// Maps a table slot to the stored samples of its series, for each series whose newest cached one is not enough.
+/// Maps a table slot to the stored samples of its series, for each series whose deltas cannot be added using only the
+/// newest cached sample.
 type Histories = HashMap<u32, Vec<Sample>>;
 
 impl Round<'_> {
@@ -114,7 +115,8 @@ impl Round<'_> {
         }
     }
 
-    /// Samples added during a pause would prevent this, but would distort the rates of senders that are merely late.
+    /// Logs a rate-limited warning that pauses in deltas distort `increase` and `rate`. Adding samples during a pause
+    /// would prevent the distortion, but would distort the rates of senders that are merely late.
     #[cold]
     fn warn_of_pause(&self, labels: &Labels) {
         let mut warned_at = self.tenant.warned_of_pause_at.lock();
@@ -222,8 +224,8 @@ impl Round<'_> {
         hashes.iter().map(|hash| (generation, term(hash))).collect()
     }
 
-    /// Returns the samples of each series whose newest cached one is not enough to add its deltas. They are read from
-    /// storage if the cached ones are missing, may be outdated, or do not reach back far enough.
+    /// Returns the samples of each series whose deltas cannot be added using only the newest cached sample. The samples
+    /// are read from storage if the cached ones are missing, may be outdated, or do not reach back far enough.
     async fn histories(&self, deltas: &[Delta], tenures: &[Tenure]) -> Result<Histories, PushError> {
         let (mut histories, mut unknown) = (Histories::new(), HashSet::new());
         let mut wanted = WriteBatch {
@@ -241,8 +243,9 @@ impl Round<'_> {
                 let last = |total: &Total| before.flatten().unwrap_or(total.sample.at);
                 let current = entry.total.as_ref().filter(|total| match tenure {
                     (_, Some(_)) => total.tenure == *tenure,
-                    // Another coordinator is then ruled out only if this delta directly follows the previous one from the
-                    // series' only source, and is so recent that no later delta can have been processed elsewhere.
+                    // Without a term, another coordinator is ruled out only if this delta directly follows the previous
+                    // one from the series' only source, and is so recent that no later delta can have been processed
+                    // elsewhere.
                     (generation, None) => {
                         let is_recent =
                             self.now.abs_diff(sample.at) <= (sample.at.abs_diff(last(total)) / 2).min(RECENT_MS);
@@ -350,7 +353,8 @@ impl Round<'_> {
                 }
             };
             if let Some(first) = &first {
-                // A new series counts too, because a pause longer than the lookback leaves no trace.
+                // Warn for a new series too, because it looks the same as one that has paused for longer than the
+                // lookback.
                 if first.at > last {
                     self.warn_of_pause(&entry.labels);
                 }

@@ -42,7 +42,8 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
         .and_then(|last| Some((last, last.value.plus(&delta.value)?)))
         .unzip();
     let start = base.map_or(delta.start, |base| base.start);
-    // The start itself is the timestamp of the preceding delta, which may still arrive.
+    // The baseline goes just after the delta's start. The start itself is the timestamp of the preceding delta, which
+    // may still arrive.
     let at = delta.at
         - match delta.at.saturating_sub(delta.start) {
             ..=2 => DEFAULT_INTERVAL_MS - 1,
@@ -59,8 +60,9 @@ pub(super) fn next_total(last: Option<&Sample>, delta: &Sample) -> (Option<Sampl
     (baseline, Sample { at, start, value })
 }
 
-/// Returns copies of `baseline` if the sender has left out two exports since the sample at `last`, or there is none.
-/// `increase` extrapolates by the mean distance of samples, so from only two it would double the event.
+/// Returns copies of `baseline` if the sender has skipped two exports since the sample at `last`, or the series has no
+/// earlier sample. `increase` extrapolates by the mean distance between samples, so with only two samples it would
+/// report twice the delta.
 pub(super) fn copies(baseline: &Sample, last: Timestamp, total: &Sample) -> impl Iterator<Item = Sample> {
     let interval = total.at - baseline.at;
     let is_due = interval > 2 * COPIES && baseline.at.saturating_sub(last) > interval * 3 / 2;
@@ -72,7 +74,8 @@ pub(super) fn copies(baseline: &Sample, last: Timestamp, total: &Sample) -> impl
 }
 
 /// Decides how to apply `delta` to a series. `history` is in time order and contains at least the samples that
-/// [`relevant`] selects. Unless the delta `is_new` for certain, it is a retry if the history has its increase.
+/// [`relevant`] selects. `is_new` means that the delta is certainly not a retry. Otherwise it counts as a retry if the
+/// history already has its increase.
 pub(super) fn step(history: &[Sample], delta: &Sample, is_new: bool) -> Step {
     let (before, rest) = history.split_at(history.partition_point(|sample| sample.at < delta.at));
     let (baseline, total) = next_total(before.last(), delta);
@@ -96,7 +99,7 @@ pub(super) fn step(history: &[Sample], delta: &Sample, is_new: bool) -> Step {
         if let Some(pair) = adjustments.clone().find(adds_delta) {
             return Step::Repeat(Some(next.clone()), pair[1].clone());
         }
-        // Without the sample before it or all adjustments, a retry cannot be ruled out.
+        // A retry cannot be ruled out if the history lacks the sample before the delta, or may lack some adjustments.
         if (before.is_empty() && !next.value.matches(&base)) || adjustments.count() >= ADJUSTMENTS_MAX {
             return Step::Reject(Reason::DuplicateTimestamp);
         }

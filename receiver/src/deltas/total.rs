@@ -42,7 +42,7 @@ impl Run {
         }
     }
 
-    /// Whether they share more time than a sender's inexact timestamps explain.
+    /// Whether the two runs overlap by more than a sender's inexact timestamps can explain.
     fn overlaps(&self, new: &Self) -> bool {
         self.at.min(new.at) - self.start.max(new.start) > (new.at - new.start) / 10
     }
@@ -54,17 +54,19 @@ pub(super) struct Total {
     pub(super) tenure: Tenure,
     /// Every added delta with a later timestamp is in a run.
     known_after: Timestamp,
-    /// Up to this time, each delta is a run of its own, because workers with one resource have overlapped.
+    /// Up to this time, each delta forms a separate run, because deltas from several workers with the same resource
+    /// have overlapped.
     shared_until: Timestamp,
     latest: Run,
     /// The runs before `latest`. It is empty for a single source that sends in order without pauses.
     runs: Vec<Run>,
-    /// The samples just before `sample`, which spare a late delta the lookup. It is empty while `runs` is.
+    /// The samples just before `sample`, cached so that a late delta needs no lookup. Empty while `runs` is empty.
     earlier: Vec<Sample>,
 }
 
 impl Total {
-    /// The total `sample` that `delta` has made of a series whose newest sample was at `known_after`.
+    /// Creates the total `sample`, which results from adding `delta` to a series whose newest sample was at
+    /// `known_after`.
     pub(super) fn new(
         sample: Sample,
         (delta, fingerprint): (&Sample, Fingerprint),

@@ -223,7 +223,7 @@ impl Pushgateway {
         if !is_due {
             return Ok(());
         }
-        // A ring without groups stays silent. A member that has one reveals it by its own sync.
+        // Skip the sync while this node has no groups. A member that has a group announces it in its own sync.
         if self.store.is_empty() && self.is_caught_up.load(SeqCst) {
             self.is_writing.store(false, SeqCst);
             return self.store.note_sync(at, !view.peers.is_empty()).await;

@@ -1,8 +1,8 @@
 //! Counts the replicas' votes on one batch and derives its outcome. Pure, like the quorum rule.
 //!
 //! Nearly all replicas write nearly all samples, so votes are counted per series. Only samples that some replica
-//! rejected or reported as duplicates are counted individually. A refusal at a series limit is no vote on the samples:
-//! the round decides what it means.
+//! rejected or reported as duplicates are counted individually. A refusal at a series limit does not count as a vote on
+//! the samples; the round handles it separately.
 
 use super::quorum::{Decision, Rule, Votes};
 use model::{
@@ -41,7 +41,7 @@ enum State {
     Decided,
     /// The caller must resend the series with labels, so its votes are ignored.
     Unknown,
-    /// The series does not fit a limit.
+    /// A series limit refuses the series.
     Refused,
     /// Other nodes have decided the series, so its votes are ignored.
     HandedOver,
@@ -90,7 +90,7 @@ impl Ballot {
         self.set_state(series, State::Unknown);
     }
 
-    /// Refuses a series for good.
+    /// Marks a series as finally refused.
     pub(crate) fn set_refused(&mut self, series: u32) {
         self.set_state(series, State::Refused);
     }
@@ -135,7 +135,7 @@ impl Ballot {
         self.series[series as usize].judged > 0
     }
 
-    /// Returns whether a replica has refused the series, and a write quorum has responded about it.
+    /// Returns whether a replica has refused the series, and a write quorum has voted on it or refused it.
     pub(crate) fn may_refuse(&self, series: u32) -> bool {
         let SeriesVotes { judged, refused, .. } = self.series[series as usize];
         refused > 0 && judged + refused >= self.rule.accept_at()
@@ -151,7 +151,7 @@ impl Ballot {
         self.series[series as usize].pending > 0
     }
 
-    /// Returns the series that are refused for good.
+    /// Returns the series whose refusal is final.
     pub(crate) fn refused(&self) -> impl Iterator<Item = u32> {
         let all = (0..).zip(&self.series);
         all.filter_map(|(index, votes)| (votes.state == State::Refused).then_some(index))
@@ -203,7 +203,7 @@ impl Ballot {
         self.add_failure(series);
     }
 
-    /// Records that a replica that refused the series is sent it again.
+    /// Withdraws a replica's refusal, because the series is sent to that replica again.
     pub(crate) fn withdraw_refusal(&mut self, series: u32) {
         self.series[series as usize].refused -= 1;
         self.add_pending(series);
@@ -274,7 +274,7 @@ impl Ballot {
                 Decision::Accepted(_) | Decision::Rejected(_) => {}
             }
         }
-        // A pending replica may admit the series, and those that refused it are then asked again.
+        // A pending replica may admit the series, which is then resent to the replicas that refused it.
         let may_turn = whole == Decision::Unavailable && refused > 0 && pending > 0;
         (whole != Decision::Open && !may_turn).then_some(whole)
     }

@@ -210,7 +210,7 @@ pub(crate) struct Catalog {
     stride: AtomicUsize,
     /// When [`Self::expire`] last started a generation, or was first called.
     expired_at: AtomicI64,
-    /// The budget's [reference epoch](Budget::reference_epoch) at that time.
+    /// The budget's [reference epoch](Budget::reference_epoch) when the current generation began.
     epoch: AtomicU64,
     /// The grouping under which the entries' ring hashes were computed.
     pub(super) grouping: RwLock<Grouping>,
@@ -329,7 +329,8 @@ impl Catalog {
         let mut next = 0;
         let entry = |key| {
             let young = young?;
-            // Senders repeat their series in the same order, and the next entry costs no cache miss.
+            // Senders repeat their series in the same order, so try the next entry first, which avoids a CPU cache
+            // miss.
             let is_next = young.keys.get(next as usize) == Some(&key);
             let index = if is_next { next } else { young.find(key)? };
             next = index + 1;

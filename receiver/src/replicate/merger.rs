@@ -1,7 +1,7 @@
 //! Merges a tenant's concurrent batches for one sink, because a message costs as much as hundreds of samples.
 //!
-//! A batch waits until as many have gathered as were recently in progress at once. So a lone sender never waits, and a
-//! few senders that wait for their responses are released as soon as all have arrived.
+//! Batches wait until their number reaches the recent peak of concurrent batches. So a single sender never waits, and
+//! the batches of a few synchronous senders are sent as soon as all have arrived.
 
 use super::{retryable_error, shared::Shared};
 use futures::channel::oneshot;
@@ -19,8 +19,8 @@ use tracing_mutex::parkinglot::Mutex;
 /// A merged batch is sent once it has this many samples. A batch of half as many is sent by itself.
 const SAMPLES_MAX: usize = 2048;
 
-/// Batches that were received in one of this many milliseconds are not merged, by any member. Owners need some requests
-/// as they were sent, to notice series that differ only in a replica label but come from one sender.
+/// A batch whose receive time in milliseconds is a multiple of this is not merged, by any member. Owners need some
+/// unmerged requests to detect series that differ only in a replica label but come from one sender.
 const UNMERGED_ONE_IN: Timestamp = 61;
 
 /// How long a tenant without batches is remembered.
@@ -31,7 +31,7 @@ type Outcome = Result<WriteOutcome, PushError>;
 /// The result of a batch, and how it was sent.
 pub(super) enum Sent {
     Alone(Outcome),
-    /// An error may have been caused by another batch.
+    /// The batch was merged with others, so an error may have been caused by another batch.
     Merged(Outcome),
 }
 
@@ -59,13 +59,13 @@ struct State {
 /// The batches of one tenant.
 #[derive(Default)]
 struct Traffic {
-    /// How many have arrived and have no result yet.
+    /// The number of batches that have arrived and have no result yet.
     in_progress: usize,
-    /// How many are gathered before they are sent.
+    /// The number of batches to collect before sending them.
     expected: usize,
-    /// The monotonic time at which one last got its result.
+    /// The monotonic time at which a batch last got its result.
     ended_at: Duration,
-    /// Those that wait, and the channel to the task that will send them.
+    /// The waiting batches, and the channel to the task that will send them.
     waiting: Option<(Merged, oneshot::Sender<Merged>)>,
 }
 
@@ -111,7 +111,7 @@ impl Merger {
         }
     }
 
-    /// Adds `batch` to those that wait. Returns `None` if it need not wait.
+    /// Adds `batch` to the waiting batches. Returns `None` if it need not wait.
     fn join(
         self: &Arc<Self>,
         sink: &Arc<dyn Push>,
@@ -157,7 +157,8 @@ impl Merger {
         }
     }
 
-    /// Takes the batches whose delay has passed. Fewer have come than expected, so fewer are expected from now on.
+    /// Takes the batches whose delay has passed. Fewer have arrived than expected, so this also lowers the expected
+    /// number.
     fn expire(&self, tenant: &Tenant, released: &mut oneshot::Receiver<Merged>) -> Option<Merged> {
         let mut state = self.state.lock();
         if let Some(merged) = released.try_recv().ok()? {

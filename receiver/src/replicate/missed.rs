@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 /// Further tenants are recorded as [`Tenant::all`].
 const TENANTS_MAX: usize = 64;
 
-/// Whose writes lack a copy, and where.
+/// The tenants and nodes of the writes that lack a copy.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MissedWrites {
-    /// The tenants of the writes. Many are reported as [`Tenant::all`].
+    /// The tenants of the writes. If there are too many, [`Tenant::all`] stands for the rest.
     pub tenants: BTreeSet<Tenant>,
-    /// The addresses of the nodes that may lack them, or whose copy went to a stand-in.
+    /// The addresses of the owners that may lack the writes, or whose copy went to a stand-in.
     pub owners: BTreeSet<String>,
-    /// The addresses of the members of the other replica groups that have taken some of them.
+    /// The addresses of the members of other replica groups that have stored some of the writes.
     pub stand_ins: BTreeSet<String>,
 }
 

@@ -1,8 +1,8 @@
 //! Passes the series of other replica groups to one member of each, so that a member caches only the series it stores.
 //!
-//! The *entry* is the member that received the request. It sends those series with their labels to a *middle* member,
-//! which replicates them and returns the verdicts of the quorum. If that member fails or is slow, the entry replicates
-//! them itself. Both steps merge concurrent batches.
+//! The *entry* is the member that received the request. It sends the series of other groups with their labels to a
+//! *middle* member, which replicates them and returns the verdicts of the quorum. If that member fails or is slow, the
+//! entry replicates them itself. Both steps merge concurrent batches.
 
 mod metadata;
 mod routes;
@@ -33,8 +33,8 @@ use std::{
 };
 use tracing_mutex::parkinglot::RwLock;
 
-/// The longest that a batch waits for others before it is replicated. With the wait before it is relayed, that is
-/// less than 50 ms.
+/// The longest that a batch waits for others before it is replicated. Together with the merge delay before relaying,
+/// the total is less than 50 ms.
 const MERGE_DELAY: Duration = Duration::from_millis(25);
 
 /// How long the entry waits for a middle member before it also replicates the batch itself.
@@ -42,7 +42,8 @@ const BYPASS_DELAY: Duration = Duration::from_millis(800);
 
 type Outcome = Result<WriteOutcome, PushError>;
 
-/// The sink for the requests that a member receives from senders. Without replica groups it is the replicator's.
+/// The sink for the requests that a member receives from senders. Without replica groups, it passes them straight to
+/// the replicator.
 pub struct Relay {
     replicator: Arc<Replicator>,
     /// The routes under the latest view that had a write.
@@ -73,7 +74,7 @@ impl Relay {
         self.check_running().map(|()| without_refs(outcome))
     }
 
-    /// Acknowledges no more relayed batches, so that [`Replicator::is_idle`] covers all acknowledged ones.
+    /// Stops acknowledging relayed batches, so that [`Replicator::is_idle`] covers every batch that was acknowledged.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
     }
@@ -120,7 +121,7 @@ impl Relay {
             part(&own),
             Vec::from_iter(relayed.iter().map(|(_, series)| part(series))),
         );
-        // Readers ask all members for metadata, so one part takes it.
+        // Readers query all members for metadata, so it suffices to attach the metadata to one part.
         let recent = self.metadata.get_or_init(|| RecentMetadata::new(shared.env.memory()));
         let (metadata, keys) = recent.select_new(batch, shared.env.clock.monotonic());
         match parts.first_mut() {
@@ -198,7 +199,7 @@ impl Relay {
                 Either::Right((Err(error), relayed)) => return relayed.await.ok_or(error),
             },
         };
-        // The group has accepted what the middle member did not deliver, so the fault is that member's.
+        // The group has accepted the batch directly, so the middle member is at fault.
         middle.link.set(Standing::Avoided, clock.monotonic());
         Ok(without_refs(outcome))
     }

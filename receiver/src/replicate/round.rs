@@ -257,7 +257,8 @@ impl<'a> Round<'a> {
             let replaced = nodes().filter_map(|(index, node)| (!self.availability.is_prompt(index)).then_some(node));
             let mut missed = self.shared.missed.lock();
             missed.note_owners(replaced);
-            // Another group keeps the series until its next cut, which the repair brings forward.
+            // The other group keeps the series in memory until its next cut. Report the write as missed, so that a
+            // repair triggers that cut early.
             if everyone.is_none() && self.view.placement.partners(0).is_some() {
                 missed.note(&self.batch.tenant, []);
                 let stand_ins = nodes().filter(|(index, _)| stand_ins.contains(index));
@@ -454,7 +455,7 @@ impl<'a> Round<'a> {
     /// Hands over the series that a remote node has not responded about yet.
     fn hedge(&mut self) {
         self.is_hedged = true;
-        // Parts that are resent now are not late.
+        // Take the late parts first, so that the parts that `settle_refusals` resends do not count as late.
         let late = self.in_flight.clone();
         self.settle_refusals();
         if self.availability.attempt != Attempt::First {

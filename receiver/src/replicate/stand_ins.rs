@@ -1,8 +1,8 @@
 //! Decides which nodes a series is sent to: its owners, or other nodes where those are not enough.
 //!
-//! With replica groups that is another whole group, and otherwise a stand-in for each missing owner. Those add the series
-//! to their heads, which takes memory until the next cut. So while a write quorum of owners responds, an owner that
-//! restarts or stalls is not replaced, and hole filling and repair make up for what it misses.
+//! The other nodes are another whole replica group or, without groups, a stand-in for each missing owner. They add the
+//! series to their heads, which takes memory until the next cut. So while a write quorum of owners responds, an owner
+//! that restarts or stalls is not replaced, and hole filling and repair make up for what it misses.
 
 use super::{
     shared::Shared,
@@ -12,8 +12,8 @@ use crate::ring::{NodeIndex, Owners, TenantPlacement};
 use model::memory::Consumer;
 use std::{sync::atomic::Ordering, time::Duration};
 
-/// With several copies, how long an owner may be slow before it no longer counts towards a quorum. Owners are often
-/// slow together, when they are busy, and stand-ins would add to that.
+/// With several copies, how long an owner may be slow before it no longer counts towards a quorum. Under load, owners
+/// are often slow at the same time, and writing to stand-ins would add more load.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// How long an owner must be down before a stand-in takes its copy although the other owners are a quorum.
@@ -58,7 +58,8 @@ impl Availability {
         } else {
             Duration::ZERO
         };
-        // Members are alike, so this node's memory shows whether another can hold twice its series.
+        // Assume that all members have similar memory and load, so this node's usage shows whether a stand-in has room
+        // for twice its series.
         let budget = shared.env.memory();
         let has_room = || budget.charged(Consumer::Series) < budget.share(Consumer::Series) / 2;
         let health = view.replicas.iter().zip(&view.troubled_since).map(|(replica, since)| {
@@ -108,7 +109,7 @@ impl Availability {
         }
     }
 
-    /// Returns whether one of the targets of a series is sent it.
+    /// Returns whether `node`, one of the targets of a series, is actually sent the series.
     #[inline]
     pub(super) fn contacts(&self, placement: &TenantPlacement<'_>, hash: u64, node: NodeIndex) -> bool {
         self.is_usable(node) && (self.takes_any[node as usize] || placement.owners(hash).contains(&node))
@@ -155,7 +156,8 @@ impl Availability {
         group.unwrap_or_else(|| self.with_stand_ins(placement, hash, owners))
     }
 
-    /// Chooses a group with a write quorum. While a member is gone, another group gives the series all its copies.
+    /// Chooses a group with a write quorum. While a member of the `own` group is [gone](Health::Gone), prefers a
+    /// complete other group, so that the series gets all its copies.
     fn group(&self, own: Owners, mut others: impl Iterator<Item = Owners> + Clone) -> Option<Owners> {
         let prompt = |group: &Owners| group.iter().filter(|node| self.is_prompt(**node)).count();
         if self.attempt == Attempt::First && prompt(&own) >= self.quorum {

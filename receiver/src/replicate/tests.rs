@@ -758,7 +758,7 @@ async fn owners_at_a_limit_store_a_series_on_a_quorum_or_refuse_it_in_every_comb
     enum Owner {
         Admits,
         AtLimit,
-        /// Out of memory, or of an earlier release.
+        /// The owner is out of memory, or runs an earlier release.
         Full,
         Down,
         Hangs,
@@ -767,7 +767,7 @@ async fn owners_at_a_limit_store_a_series_on_a_quorum_or_refuse_it_in_every_comb
     let all = [Admits, AtLimit, Full, Down, Hangs];
     for owners in (0..125).map(|n| [all[n % 5], all[n / 5 % 5], all[n / 25]]) {
         let (cluster, count) = (cluster(3, 3), |kind| owners.iter().filter(|of| **of == kind).count());
-        // Real peers time out in these cases, which the test's never do.
+        // These cases end only when a peer times out, and the test's peers never do.
         if count(Hangs) > 0 && (count(Hangs) + count(Down) > 1 || (count(Admits) > 0 && count(Full) > 0)) {
             continue;
         }

@@ -1,7 +1,7 @@
 //! Placement by replica groups: the hash ring maps a series to a fixed group of members, which are all its owners.
 //!
-//! A [`GroupTable`] is derived from the previous one, so that a change of the ring moves few series. Nodes need not agree
-//! on it: each push names the [partners](Partners) that its sender assumes for the recipient.
+//! A [`GroupTable`] is derived from the previous one, so that a change of the ring moves few series. Nodes need not
+//! agree on the table: each push names the [partners](Partners) that its sender assumes for the recipient.
 
 mod shares;
 mod arcs;
@@ -88,7 +88,7 @@ impl GroupTable {
     }
 
     /// Returns the table for a `shard` of the active members. It depends on no earlier table, so that every node and
-    /// reader derives the same from the document.
+    /// reader derives the same table from the document.
     pub(super) fn of_shard(shard: &[NodeIndex], document: &Document) -> Self {
         let members = (0..).zip(document.active()).filter(|(node, _)| shard.contains(node));
         Self::default().adapted(&Document {
@@ -138,11 +138,12 @@ impl GroupTable {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Partners {
-    /// Those members, and the one itself.
+    /// The partners, including the member itself.
     pub members: BTreeSet<MemberId>,
-    /// The [shards](sharding_of), whose tenants have other groups.
+    /// A [hash of the ring's sharding](sharding_of), because tenants with a shard have different groups.
     pub sharding: u64,
-    /// A hash of both, which is the [fencing token](model::push::Push::push_fenced) of pushes to the member. Never 0.
+    /// A hash of `members`, `sharding` and the replication factor. It is the [fencing
+    /// token](model::push::Push::push_fenced) of pushes to the member, and is never 0.
     pub token: u64,
 }
 
@@ -157,7 +158,7 @@ pub(super) struct Groups {
     members: Vec<Owners>,
     /// Whether every write quorum must lie within one group.
     pub(super) is_binding: bool,
-    /// By node. Empty unless the groups are binding.
+    /// The partners of each node. Empty unless the groups are binding.
     pub(super) partners: BTreeMap<NodeIndex, Partners>,
 }
 
@@ -170,7 +171,8 @@ impl Groups {
     pub(super) fn new(table: &GroupTable, step: u8, document: &Document, nodes: &[Node]) -> Self {
         let (table, sharding) = (table.adapted(document), sharding_of(document));
         let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
-        // If a group can have a quorum in one zone, the loss of that zone and one more member could leave no group with one.
+        // Groups are not binding if one zone can hold a group's quorum: the loss of that zone and one more member could
+        // then leave no group with a quorum.
         let (copies, zones) = (
             document.replication_factor as usize,
             BTreeSet::from_iter(nodes.iter().map(|node| &node.zone)),
@@ -224,8 +226,9 @@ impl Groups {
         hash_of(&(&self.table, self.step))
     }
 
-    /// Whether the series with this hash has changed over. The hash's high bits choose the group, and its lowest byte
-    /// the steps of this changeover and of the grouping of histograms.
+    /// Whether the series with this hash is already placed by replica groups. The hash's high bits choose the group.
+    /// Its lowest byte chooses the step at which the series moves, both in this changeover and in the grouping of
+    /// histograms.
     #[inline]
     pub(super) fn places(&self, hash: u64) -> bool {
         hash as u8 / GROUPING_STEPS < self.step
@@ -242,7 +245,8 @@ impl Groups {
         self.members[self.group_of(hash)]
     }
 
-    /// Returns the members of a series' group. Each is the first for an equal part of the group's series.
+    /// Returns the members of a series' group, primary first. Each member is the primary for an equal part of the
+    /// group's series.
     #[inline]
     pub(super) fn owners(&self, hash: u64) -> Owners {
         let mut owners = self.members_of(hash);
@@ -250,7 +254,8 @@ impl Groups {
         owners
     }
 
-    /// Returns the other groups, in the order in which they take a series. Those of one group spread over all others.
+    /// Returns the other groups, in the order in which they stand in for the group of a series. The order depends on
+    /// the hash, so the series of one group spread over all other groups.
     pub(super) fn others(&self, hash: u64) -> impl Iterator<Item = Owners> + Clone {
         let (own, count) = (self.group_of(hash), self.members.len() - 1);
         let first = (hash >> 16) as u16 as usize;

@@ -56,7 +56,8 @@ pub struct Ring {
     stride: usize,
     pub(super) grouping: Grouping,
     pub(super) groups: Option<Arc<Groups>>,
-    /// The groups within the shards that are in use. A ring must stay unwind-safe, and no panic can leave a wrong entry.
+    /// A cache of the groups within the shards that are in use. `Ring` must stay unwind-safe; the assertion holds
+    /// because no panic can leave a wrong entry.
     shard_groups: Arc<AssertUnwindSafe<Mutex<ShardGroups>>>,
 }
 

@@ -88,10 +88,10 @@ fn hash_after<N: AsRef<[u8]>, V: AsRef<[u8]>>(
 
 /// Like [`hash_after`], without the `ignored` labels. Every relayed sample passes through here.
 fn hash_without(input: &mut Vec<u8>, prefix: usize, labels: &Labels, ignored: &[String]) -> u64 {
-    /// Most names and values are no longer, and a copy of a fixed size needs no call.
+    /// Most names and values fit in this many bytes, and a fixed-size copy needs no call to `memcpy`.
     const SHORT: usize = 32;
     let (text, ends) = labels.raw();
-    // The text is copied behind the hashed input, where it can be followed by padding.
+    // Copy the label text to the end of `input` with padding, so that the fixed-size copies stay in bounds.
     let hashed_max = prefix + text.len() + ends.len() + SHORT;
     if input.len() < hashed_max + text.len() + SHORT {
         input.resize(hashed_max + text.len() + SHORT, 0);

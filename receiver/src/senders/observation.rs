@@ -17,7 +17,7 @@ pub(crate) const OVERLAPPING_DELTAS: &str = "overlapping_deltas";
 /// The reason of the warning that a text body is empty or may be incomplete.
 pub(crate) const DOUBTFUL_BODY: &str = "doubtful_body";
 
-/// The headers that identify a sender. Access control sets the last, to the names of the credentials.
+/// The headers that identify a sender. Access control sets the last header to the names of the sender's credentials.
 pub(crate) const SENDER_HEADERS: [HeaderName; 3] = [
     header::USER_AGENT,
     HeaderName::from_static("x-forwarded-for"),

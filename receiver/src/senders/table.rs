@@ -127,9 +127,9 @@ impl Tracked {
 /// What a full table does when a new sender arrives.
 #[derive(Clone, Copy)]
 pub(super) enum WhenFull {
-    /// It keeps all senders that are not idle, and may leave the new one out.
+    /// The table keeps all senders that are not idle, and may not track the new sender.
     Keep,
-    /// It evicts a sender.
+    /// The table evicts a sender.
     Evict,
 }
 

@@ -85,8 +85,8 @@ impl Receiver {
         }
     }
 
-    /// Records one series of each resource by its labels. A relayed series has no reference, and recording all of them
-    /// in every request would displace the other records.
+    /// Records one series of each resource by its labels. A relayed series has no reference, and recording every such
+    /// series in every request would displace the other records.
     fn note_relayed_resources(
         &self,
         slice: &Slice,

@@ -47,7 +47,7 @@ impl Inner {
         }
     }
 
-    /// Panics if Raft's core task has. Openraft spawns that task itself, so only the caller can be supervised.
+    /// Panics if Raft's core task has panicked. Openraft spawns that task itself, so only the caller can be supervised.
     pub(super) async fn propagate_panic(&self) {
         if let Ok(raft) = self.raft()
             && raft.metrics().has_changed().is_err()

@@ -1,8 +1,9 @@
 //! Tells a coordinator whether its cached totals are current, at the cost of one small request.
 //!
-//! Before it adds deltas, a coordinator claims their source at a majority of the source's owners. Each owner replies with
-//! a number that changes with the claimant. Two majorities share an owner, so the same replies mean that no other node
-//! has coordinated in between. An owner may forget any source, which only makes its coordinator read the totals again.
+//! Before it adds deltas, a coordinator claims their source at a majority of the source's owners. Each owner replies
+//! with a *term*: a number that changes whenever the claimant does. Any two majorities share an owner, so unchanged
+//! terms mean that no other node has coordinated the source in between. An owner may forget any source, which only
+//! makes the coordinator read the totals again.
 
 use crate::member::Membership;
 use futures::future::join_all;
@@ -20,7 +21,7 @@ use std::{
 };
 use tracing_mutex::parkinglot::Mutex;
 
-/// Memory for each source that the map has room for.
+/// The memory charged per slot of the map of granted terms.
 const SOURCE_BYTES: usize = 32;
 
 #[derive(Serialize, Deserialize)]

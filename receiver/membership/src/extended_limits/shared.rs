@@ -169,7 +169,7 @@ impl SharedLimits {
         self.exchange(members, entries).await
     }
 
-    /// Applies the entries of the ring document, except those of which it holds only the version.
+    /// Applies the entries of the ring document, except oversized ones, of which the document holds only the version.
     pub(crate) fn adopt(&self, sections: &Sections) {
         for (key, &sections::Entry { version, ref value, .. }) in sections.entries(SECTION) {
             if self.version(key) < Some(version)
@@ -181,8 +181,8 @@ impl SharedLimits {
         self.save_or_log();
     }
 
-    /// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. Of an entry that is
-    /// too large for one, only the version is stored.
+    /// Returns edits for the entries that the ring document lacks, as many as fit in one proposal. If an entry is too
+    /// large for a proposal, its edit holds only the version.
     pub(crate) fn missing_from(&self, sections: &Sections) -> Vec<Edit> {
         let (mut edits, mut bytes) = (Vec::new(), 0);
         for (key, entry) in &self.state.read().entries {

@@ -24,8 +24,9 @@ pub(super) fn part_of(limit: u64, fraction: f64, group_size: u32) -> u64 {
     limit.min((expected + DEVIATIONS * variance.sqrt()).ceil() as u64)
 }
 
-/// The multiple of its even part of a limit that a member may reach, and the multiple up to which one whose count may be
-/// wrong admits series by itself. The rest is for the series that other owners have admitted.
+/// A member may hold at most `ALLOWANCE_MAX` times its even part of a limit. While its series count may be wrong, it
+/// admits series on its own up to `ALLOWANCE_IN_DOUBT` times that part. The difference is reserved for series that
+/// other owners have admitted.
 const ALLOWANCE_MAX: f64 = 2.0;
 const ALLOWANCE_IN_DOUBT: f64 = 1.5;
 
@@ -33,7 +34,7 @@ const ALLOWANCE_IN_DOUBT: f64 = 1.5;
 pub(super) fn allowance(ring: &Membership) -> f64 {
     match (ring.may_miscount(), ring.copies_and_nodes().0) {
         (false, _) => 1.0,
-        // No other owner is certain to have the stale markers that this one missed.
+        // With fewer than three copies, no other owner is certain to have the stale markers that this node missed.
         (true, ..3) => ALLOWANCE_MAX,
         (true, _) => ALLOWANCE_IN_DOUBT,
     }

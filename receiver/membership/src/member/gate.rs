@@ -23,7 +23,8 @@ use std::{
 };
 use tracing_mutex::parkinglot::Mutex;
 
-/// How long after a missed write this node may count series that have ended: five minutes, and as long for late senders.
+/// How long after a missed write this node may still count series that have ended: five minutes until they become
+/// inactive, plus five for late senders.
 const MISCOUNTED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// Admits or rejects writes to the ingester. It is closed when this node drains, so that no write arrives after its
@@ -117,7 +118,7 @@ impl Push for Gate {
         if let Some(reason) = self.refusal() {
             return Box::pin(async move { refused(reason) });
         }
-        // Any member may keep metadata, because readers ask all for it.
+        // Any member may store metadata, whatever the tenant's shard, because readers query all members for metadata.
         let Some(confinement) = self.confinement.as_ref().filter(|_| !batch.series.is_empty()) else {
             return self.ingester.push_from(origin, batch, received);
         };
@@ -151,7 +152,7 @@ impl Push for Gate {
 /// The sink for writes from other nodes: counts their samples per tenant and forwards them through `Gate` to the
 /// ingester.
 pub(super) struct CountingSink {
-    /// Takes the writes instead, if they are relayed.
+    /// If set, writes go to this relay instead.
     pub(super) relay: Option<Arc<Relay>>,
     pub(super) gate: Arc<Gate>,
     pub(super) usage: Arc<Usage>,

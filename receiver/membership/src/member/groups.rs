@@ -1,4 +1,4 @@
-//! Replica groups: which table the ring uses, and what lets readers rely on it.
+//! Replica groups: which group table the ring uses, and the promises that let readers rely on the groups.
 
 pub(crate) mod fence;
 pub(crate) mod readers;

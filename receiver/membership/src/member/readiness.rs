@@ -1,6 +1,6 @@
-//! Decides whether this node reports ready for writes: its disk must respond, and it must reach a write quorum.
-//! A restarted member first waits until its peers reach it, and in a rollout until none is down, so that the next one may
-//! be restarted once it is ready.
+//! Decides whether this node reports ready for writes: its disk must respond, and it must reach a write quorum. A
+//! restarted member reports ready only once its peers reach it and, during a rollout, no member is down. It is then
+//! safe to restart the next member.
 //!
 //! Orchestrators start a node, or publish its name, only once others are ready. So a node without a quorum still
 //! reports ready when being unready could keep the missing members from ever starting.
@@ -45,7 +45,8 @@ const ROLLOUT_PAUSED: &str = "a member is down, so the rollout must not restart 
 /// How often a member that pauses a rollout asks its peers.
 const ROLLOUT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Asks a member whether it is ready with another revision than this one, so that a rollout has yet to restart it.
+/// Asks a member whether it is ready and runs a revision other than the given one, which means that the rollout has yet
+/// to restart it.
 #[derive(Serialize, Deserialize)]
 struct IsOutdated(String);
 
@@ -159,8 +160,8 @@ impl Membership {
         self.readiness.revision.get_or_init(|| revision.to_owned());
     }
 
-    /// Waits while a member is down and a ready one has another revision. That one takes this member's senders, so the
-    /// wait never leaves the ring without a ready member.
+    /// Waits while some member is down and a ready member still runs another revision. That ready member serves this
+    /// member's senders, so the wait never leaves the ring without a ready member.
     async fn pause_rollout(&self) {
         let Some(request) = self.readiness.revision.get().cloned().map(IsOutdated) else {
             return;
@@ -184,7 +185,7 @@ impl Membership {
         }
         let (request, mut waiting) = (Reaches(self.replicator.process()), self.peer_addresses());
         let ask = async {
-            // Members write only to owners, and one that is down cannot be waited for.
+            // Wait only while this member is an owner, since peers write only to owners. Skip the peers that are down.
             while self.replicator.own_placement().is_some() {
                 let peers = self.replicator.peers();
                 waiting.retain(|address| peers.iter().any(|(peer, is_up)| peer == address && *is_up));

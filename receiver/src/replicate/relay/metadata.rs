@@ -1,5 +1,5 @@
-//! Remembers the metadata that a member has passed on. Most protocols attach it to each series with labels, which for
-//! a relayed series is every time.
+//! Remembers the metadata that a member has forwarded recently. Most protocols attach metadata whenever a series is
+//! sent with its labels, and a relayed series always is.
 
 use model::{
     memory::{Budget, Charge, Consumer},

@@ -18,20 +18,21 @@ use tracing_mutex::parkinglot::Mutex;
 /// The longest that a batch waits for others before it is relayed.
 const MERGE_DELAY: Duration = Duration::from_millis(20);
 
-/// How long the result of a bypass applies to its middle member.
+/// How long a middle member keeps the [`Standing`] that a bypass gave it.
 const STANDING_LASTS: Duration = Duration::from_secs(10);
 
-/// How long after a change of the ring moved series go through a former owner. It is the time for which a series counts
-/// as active without a sample.
+/// How long after a ring change moved series are relayed through a former owner. It equals the time for which a series
+/// counts as active without a sample.
 const MOVING: Duration = Duration::from_secs(5 * 60);
 
 /// What the last bypass has shown about a middle member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     Trusted,
-    /// It was slow, but bypassing it was slower. While it keeps responding, bypasses would only add to its group's load.
+    /// The member was slow, but the bypass was slower. While the member keeps responding, bypasses would only add to
+    /// its group's load.
     Busy,
-    /// It was slower than the bypass, or failed. It is used only if its group has no other member.
+    /// The member failed or was slower than the bypass. It is used only if its group has no other usable member.
     Avoided,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct Link {
     pub(super) merger: Arc<Merger>,
     /// The standing, and the monotonic time until which it applies.
     standing: Mutex<(Standing, Duration)>,
-    /// The monotonic time at which it last delivered a batch.
+    /// The monotonic time at which the member last replicated a relayed batch successfully.
     pub(super) delivered_at: Mutex<Duration>,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct Middle<'a> {
 pub(super) struct Division<'a> {
     pub(super) own: Vec<u32>,
     pub(super) relayed: Vec<(Middle<'a>, Vec<u32>)>,
-    /// Those that would be relayed if they had labels.
+    /// The series that must be relayed, but were sent as references without labels.
     pub(super) unknown: Vec<u32>,
 }
 
@@ -81,11 +82,11 @@ struct Layout {
 pub(super) struct Routes {
     pub(super) version: u64,
     layout: Layout,
-    /// By node.
+    /// The link to each node, by node index.
     links: Vec<Link>,
     /// The layout before the latest changes, and the monotonic time until which it is used.
     former: Option<(Layout, Duration)>,
-    /// The present index of each node of that layout.
+    /// For each node of the former layout, its index in the current one.
     former_nodes: Vec<Option<NodeIndex>>,
 }
 
@@ -122,7 +123,8 @@ impl Routes {
         (now < *until).then_some(former)
     }
 
-    /// Divides a batch. Whatever cannot be relayed is left to this member's replicator, which knows the right error.
+    /// Divides a batch by middle member. Series that cannot be relayed are left to this member's replicator, which
+    /// reports the appropriate error.
     pub(super) fn divide(&self, shared: &Shared, view: &View, batch: &WriteBatch) -> Division<'_> {
         let mut division = Division::default();
         let Some((entry, placement)) = self.layout.entry.zip(view.placement.tenant(&batch.tenant).ok()) else {
@@ -192,11 +194,12 @@ struct Chooser<'a> {
     placement: TenantPlacement<'a>,
     former: Option<(TenantPlacement<'a>, Option<NodeIndex>)>,
     availability: Availability,
-    /// By node.
+    /// The standing of each node, by node index.
     standings: Vec<Standing>,
     /// By node, whether it is in the entry's zone.
     is_near: Vec<bool>,
-    /// By group, the latest choice and the former group that it was made for.
+    /// A cache by replica group: the series' former group, and the middle member that was chosen for that pair of
+    /// groups.
     chosen: Vec<Option<(usize, Option<NodeIndex>)>>,
 }
 
@@ -205,7 +208,7 @@ impl Chooser<'_> {
     #[inline]
     fn middle(&mut self, hash: u64) -> Option<NodeIndex> {
         let former = self.former.as_ref().map_or(Some(0), |(former, _)| former.group(hash));
-        // Stand-ins are chosen by series. Without them, only the groups decide.
+        // Cache the choice by group only while all nodes are prompt, because stand-ins are chosen per series.
         let (true, Some(group), Some(former)) = (self.availability.is_all_prompt, self.placement.group(hash), former)
         else {
             return self.choose(hash);
@@ -235,8 +238,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Returns the nodes that replicated a series whose owners have all changed. Only their catalogs show that it is
-    /// not new, which a series limit must be told.
+    /// If all owners of a series have changed, returns the nodes that replicated it before. Only their catalogs show
+    /// that the series is not new, and the new owners need to know that to admit it at a series limit.
     fn former_owners(&self, hash: u64) -> Option<Owners> {
         let (former, entry) = self.former.as_ref()?;
         let present = |node: &NodeIndex| self.routes.former_nodes[usize::from(*node)];
@@ -251,7 +254,8 @@ impl Chooser<'_> {
         self.availability.is_prompt(node) && self.standings[usize::from(node)] != Standing::Avoided
     }
 
-    /// Returns the best of the `nodes`. Entries choose differently among equal ones, but each always the same.
+    /// Returns the best middle member among `nodes`. Ties are broken by the entry's index, so that each entry is
+    /// consistent and different entries spread the load.
     fn best(&self, nodes: &Owners) -> Option<NodeIndex> {
         let rank = |node: NodeIndex| (!self.is_trusted(node), !self.is_near[usize::from(node)]);
         let usable = (nodes.iter().copied()).filter(|node| self.availability.is_usable(*node));

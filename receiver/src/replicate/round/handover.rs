@@ -1,7 +1,7 @@
 //! Hands the series that lack a quorum over to other nodes.
 //!
-//! A handover is a round of its own, so its votes never add to those of the first nodes, and a quorum lies within one
-//! group. Slow nodes keep their chance: whichever round decides a series first settles it.
+//! A handover is a separate round, so its votes never add to those of the first nodes, and a quorum lies within one
+//! group. The first round keeps waiting for its slow nodes: whichever round decides a series first settles it.
 
 use super::{NoQuorum, Round, labels_of};
 use crate::replicate::stand_ins::{Attempt, Availability};
@@ -21,7 +21,7 @@ pub(super) type Ended = (Vec<u32>, Result<WriteOutcome, String>);
 #[derive(Default)]
 pub(super) struct Handovers<'a> {
     running: Vec<BoxFuture<'a, Ended>>,
-    /// The series of those.
+    /// The series of the running handovers.
     series: HashSet<u32>,
     /// The verdicts on the series that handovers have settled.
     pub(super) exceptions: Vec<Exception>,
@@ -44,7 +44,8 @@ impl Handovers<'_> {
 }
 
 impl<'a> Round<'a> {
-    /// Starts a round without the excluded nodes, for those of the undecided `series` that a further node would get.
+    /// Starts a round without the excluded nodes. It includes each undecided one of `series` that can still reach a
+    /// quorum and would go to a node that was not tried yet.
     #[cold]
     pub(super) fn hand_over(&mut self, mut series: Vec<u32>, attempt: Attempt) {
         let availability = self.availability.without(&self.excluded, attempt);
@@ -93,7 +94,7 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Settles the series that a handover has decided. Fails if one of the others can no longer reach a quorum.
+    /// Settles the series that a handover has decided. Fails if one of its other series can no longer reach a quorum.
     pub(super) fn record_handover(&mut self, (series, result): Ended) -> Result<(), NoQuorum> {
         series.iter().for_each(|index| _ = self.handovers.series.remove(index));
         match result {
@@ -104,7 +105,7 @@ impl<'a> Round<'a> {
                 let exceptions = outcome.exceptions.into_iter();
                 (self.handovers.exceptions).extend(exceptions.filter(|one| taken.contains(&one.series)));
                 taken.into_iter().for_each(|index| self.ballot.set_handed_over(index));
-                // The other nodes need the labels of these.
+                // The handover's nodes need the labels of these series.
                 for index in unknown {
                     if !self.ballot.is_decidable(index) {
                         self.ballot.set_unknown(index);

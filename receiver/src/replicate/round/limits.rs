@@ -1,11 +1,11 @@
 //! Makes the owners of a series agree at a series limit.
 //!
 //! Owners count different series, so one may admit what another refuses. The admission prevails: an owner that refused
-//! is sent the series once more, as [`Origin::Admitted`]. A series is refused for good if a write quorum has refused it
+//! is sent the series once more, as [`Origin::Admitted`]. A refusal is final if a write quorum has refused the series
 //! and no replica has admitted it, or if it lacks a quorum even after the second attempt.
 //!
-//! After a change of the ring, only one owner may know that a series is old. If an owner then does not respond, an
-//! earlier admission stands for its vote.
+//! After a ring change, possibly only one owner knows that a series is established. If an owner does not respond during
+//! that time, an earlier admission that the catalog records counts in place of its vote.
 
 use super::{Round, reference_for};
 use crate::{
@@ -24,16 +24,16 @@ const REFUSED: Verdict = Verdict::Rejected(Reason::SeriesLimit);
 /// How long after a change of the ring new owners are told which series have moved to them.
 const MOVING: Duration = Duration::from_secs(10 * 60);
 
-/// How long a new owner takes every series for young, and so may close it.
+/// How long a new owner treats every series as new, and so may stop accepting its samples at a limit.
 const AGES_UNKNOWN: Duration = Duration::from_millis(ESTABLISHED_MS as u64);
 
 /// The refusals of one batch's series.
 #[derive(Default)]
 pub(super) struct Refusals {
-    /// The series that each response refused, until their node is asked again.
+    /// For each first response, the node and the series that it refused. A series is removed when it is resent.
     first: Vec<(NodeIndex, Vec<u32>)>,
     all: BTreeSet<u32>,
-    /// The nodes that have refused any.
+    /// The nodes that have refused a series.
     pub(super) nodes: BTreeSet<NodeIndex>,
     is_explained: bool,
 }
@@ -50,7 +50,8 @@ impl Round<'_> {
         self.view.version > 0 && self.shared.env.clock.monotonic() < self.view.since + time
     }
 
-    /// Puts the series whose owners have all changed into parts of their own. No owner could vouch for them otherwise.
+    /// Puts the series whose owners have all changed into separate parts, marked [`Origin::Moved`]. Otherwise every
+    /// owner would treat them as new at a series limit.
     pub(super) fn separate_moved(&self, parts: &mut Vec<Part>) {
         if !self.has_ring_changed_within(MOVING) {
             return;
@@ -103,7 +104,8 @@ impl Round<'_> {
         }
     }
 
-    /// Resends the refused series that another replica has admitted, and refuses those for good that none will.
+    /// Resends the refused series that another replica has admitted, and finalises the refusal of series that no
+    /// replica will admit.
     pub(super) fn settle_refusals(&mut self) {
         let earlier = self.admitted_earlier();
         for (node, mut series) in mem::take(&mut self.refusals.first) {
@@ -142,7 +144,7 @@ impl Round<'_> {
         series
     }
 
-    /// Adds a rejection for each sample of the series that are refused for good.
+    /// Adds a rejection for each sample of the series whose refusal is final.
     pub(super) fn add_refused_samples(&self, outcome: &mut WriteOutcome) {
         if !self.refusals.exist() {
             return;

@@ -1,8 +1,8 @@
 //! Keeps stand-ins at a series limit from refusing a series that its owners store.
 //!
-//! To another replica group every series is new. So before its refusal is final, the reachable owners are sent the
-//! labels without samples. That creates no series, and returns a reference for each open one that the owner has. Those
-//! series are sent to the stand-ins again, as [`Origin::Moved`].
+//! Another replica group sees every series as new. So before its refusal becomes final, the reachable owners are sent
+//! the labels without samples. This lookup creates no series, and returns a reference for each series that the owner
+//! has and still accepts samples for. Those series are resent to the stand-ins as [`Origin::Moved`].
 
 use super::{NoQuorum, Round};
 use crate::{
@@ -45,7 +45,8 @@ impl<'a> Round<'a> {
                 stored.extend(found);
             }
         }
-        // With fewer than three copies, two failures can leave no owner. They must not block all writes of the tenant.
+        // With fewer than three copies, two failures can leave a series without an owner. The refusal then stands, so
+        // that the failures do not block all writes of the tenant.
         if !unconfirmed.is_empty() && self.view.rule.copies() >= 3 {
             let reason = "stand-ins are at the tenant's series limit, and no owner can confirm that a series is new";
             return Err(Some(reason.to_owned()));

@@ -87,7 +87,8 @@ async fn another_group_gives_all_copies_once_a_member_is_gone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_group_at_a_limit_refuses_only_series_that_an_owner_confirms_as_new() {
-    // Two members that panic fail during the write. One that is down for ten minutes leaves its group a quorum.
+    // The cases: two members are down; two fail during the write; one is down for ten minutes, and its group still has
+    // a quorum.
     let faults: [fn(&Node) -> &AtomicBool; 2] = [|node| &node.up, |node| &node.panics];
     for (failed, fault, seconds) in [(2, faults[0], 0), (2, faults[1], 0), (1, faults[0], 600)] {
         let cluster = cluster(6, 3);

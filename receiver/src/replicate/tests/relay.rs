@@ -280,13 +280,13 @@ async fn batches_wait_only_for_as_many_as_were_concurrent_and_of_the_same_tenant
     assert_eq!(join_all([push("a", 0..1), push("a", 1..3)]).await, [1, 2]);
     assert_eq!(take_pushes(), [(Origin::Merged, 5), (Origin::Merged, 3)]);
 
-    // Owners get some requests as they were sent, however busy the link is.
+    // Some requests reach the owners unmerged, however busy the link is.
     let small = new_series(2, NOW);
     let sampled = merger.push(sink.clone(), (Origin::New, &small), NOW - NOW % 61);
     assert!(matches!(sampled.now_or_never(), Some(Sent::Alone(Ok(_)))));
     assert_eq!(take_pushes(), [(Origin::New, 2)]);
 
-    // The second sender has stopped. After one timeout the first waits no more.
+    // The second sender has stopped. After one timeout, the first sender's batches no longer wait.
     for delay in [20, 0, 0] {
         cluster.world.instant_sleep_ms.store(delay, Ordering::Relaxed);
         assert_eq!((push("a", 0..1).await, take_pushes()), (1, vec![(Origin::New, 1)]));

@@ -8,14 +8,15 @@ pub(super) const SLICES: u32 = 1 << 16;
 /// Consecutive slices: their number, and the index of their group.
 pub(super) type Arc = (u32, usize);
 
-/// Returns arcs that cover the ring. `former` has the remaining members of each group of the arcs `before`.
+/// Returns arcs that cover the ring. `before` has the previous arcs, and `former` has, for each of their groups, the
+/// members that are still in the ring.
 pub(super) fn assign(groups: &[Share], former: &[Vec<usize>], before: &[Arc]) -> Vec<Arc> {
     let mut quotas = quotas(groups);
     // Each former arc, with the slices that are still free and the arcs that were cut from it.
     let mut pieces = Vec::from_iter(before.iter().map(|(len, _)| (*len, Vec::new())));
     let mut arcs_of = vec![Vec::new(); former.len()];
     (before.iter().enumerate()).for_each(|(index, (_, group))| arcs_of[*group].push(index));
-    // A group keeps its longest arcs, which limits their number.
+    // A group keeps its longest arcs, which limits the number of arcs.
     (arcs_of.iter_mut()).for_each(|arcs| arcs.sort_by_key(|index| std::cmp::Reverse(before[*index].0)));
     let mut moves = Vec::from_iter((0..former.len()).flat_map(|from| (0..groups.len()).map(move |to| (from, to))));
     moves.sort_by_cached_key(|(from, to)| groups[*to].0.iter().filter(|new| !former[*from].contains(new)).count());

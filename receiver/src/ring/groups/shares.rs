@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// Loads closer than this are equal.
 const EPSILON: f64 = 1e-9;
 
-/// How many groups more than the replication factor a member of the lowest load may belong to.
+/// A member with the lowest load may belong to this many groups more than the replication factor.
 const EXTRA_GROUPS: usize = 2;
 
 const FITTING_ROUNDS: usize = 100;
@@ -41,7 +41,8 @@ pub(super) fn choose(members: &[Member], size: usize, former: &[Vec<usize>]) -> 
             }
         }
     }
-    // Each group exhausts a member, or makes a member or a zone part of all later ones.
+    // This bound suffices: each group either uses up a member's load, or forces a member or a zone into all later
+    // groups.
     for _ in 0..2 * members.len() {
         if rest.total > EPSILON {
             take(&mut rest, &[]);
@@ -57,7 +58,7 @@ pub(super) fn choose(members: &[Member], size: usize, former: &[Vec<usize>]) -> 
 /// The least and the most members that a group has in one zone.
 type Bounds = (usize, usize);
 
-/// What the groups that are not chosen yet must store.
+/// The load that remains for the groups that are not chosen yet.
 struct Rest<'a> {
     members: &'a [Member],
     size: usize,
@@ -94,7 +95,8 @@ impl<'a> Rest<'a> {
 
     /// Chooses the next group, with as many `preferred` members as possible.
     fn take(&mut self, preferred: &[usize]) -> Share {
-        // How much of the total each zone can still be at its lower bound, and at its upper one.
+        // For each zone, the total share of the remaining groups that can have its fewest members, and the total share
+        // that can have its most.
         let mut room = Vec::from_iter(
             (self.zones.iter()).map(|(least, most)| (*most as f64 * self.total, -(*least as f64) * self.total)),
         );
@@ -155,8 +157,8 @@ fn divide(total: f64, claims: &[(f64, Bounds)]) -> Vec<f64> {
     parts(high).collect()
 }
 
-/// Drops the smallest groups of the members that have too many, such as the only new member of a large ring, which would
-/// relieve all others of its zone. Returns whether there were any.
+/// Drops the smallest groups of each member that is in too many groups. An example is the only new member of a large
+/// ring, which would take load from every other member of its zone. Returns whether any group was dropped.
 fn drop_smallest(groups: &mut Vec<Share>, loads: &[f64], size: usize) -> bool {
     let lowest = loads.iter().copied().fold(1.0, f64::min);
     let most = |member: usize| (size + EXTRA_GROUPS) * (loads[member] / lowest).round() as usize;

@@ -25,7 +25,8 @@ use tokio::sync::watch;
 /// Asks whether the recipient's bucket holds this marker.
 #[derive(Serialize, Deserialize)]
 struct HoldsMark {
-    /// Names the marker. It is new for each check, because an uploader may not replace or delete objects.
+    /// A random id that names the marker. Each check uses a new one, because an uploader may lack permission to replace
+    /// or delete objects.
     member: MemberId,
     mark: String,
 }
@@ -161,7 +162,7 @@ impl OwnBucket {
             .map(drop)
     }
 
-    /// Deletes a marker if it can. One that stays has no effect.
+    /// Tries to delete a marker. A marker that is left behind is harmless.
     async fn delete_mark(&self, mark: &HoldsMark) {
         within(&*self.env.clock, TIMEOUT, self.bucket.delete(&marker_path(mark.member))).await;
     }

@@ -11,14 +11,16 @@ use tokio::sync::{Mutex, oneshot};
 
 const RETRY_DELAY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// How long a request waits for a listing. It grows with each attempt, since earlier releases then abandon the listing.
+/// How long a request waits for a listing. The timeout grows with each attempt, because earlier releases abandon the
+/// listing when the request times out.
 const LISTING_TIMEOUT: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(1800));
 
-/// The number of sync intervals for which a member that does not respond is waited for. If it is down, it lists the
-/// bucket when it starts.
+/// How many sync intervals to wait for a member that does not respond. A member that is down lists the bucket when it
+/// starts.
 const SILENT_INTERVALS: u32 = 3;
 
-/// Makes the recipient list its bucket. It replies once it serves the blocks of that listing, or with the reason why not.
+/// Makes the recipient list its bucket. The recipient responds once it serves the listed blocks, or else with the
+/// error.
 #[derive(Serialize, Deserialize)]
 struct ListBucket {
     timeout: Duration,
@@ -34,9 +36,9 @@ struct ListBucket {
 enum Lister {
     #[default]
     Itself,
-    /// Its own, and it replies with the ID of the listing. A sender of an earlier release could not read that reply.
+    /// The member's own listing, whose ID it returns. A sender of an earlier release could not decode that response.
     ItselfForAll,
-    /// Its own, or this one from the bucket's index.
+    /// The member's own listing, or the listing with this ID from the block index.
     Any(ListingId),
 }
 
@@ -53,7 +55,8 @@ impl Membership {
             .serve(gateway, move |gateway, ListBucket { timeout, age, lister }| {
                 let (env, turns) = (env.clone(), Arc::clone(&turns));
                 let (clock, since) = (Arc::clone(&env.clock), env.clock.monotonic().saturating_sub(age));
-                // A request that times out gives up its turn. One listing outlives it, so that the next finds it done.
+                // Listings run one at a time. A request that times out leaves the queue, but a listing that has started
+                // continues, so that a retry finds it done.
                 let listed = async move {
                     let (turn, (sender, receiver)) = (turns.lock_owned().await, oneshot::channel());
                     let listing = async move {
@@ -90,8 +93,8 @@ impl Membership {
             }
         });
         join_all(listings).await;
-        // Separate store gateways and earlier releases cannot be asked. In this time they list the bucket, or read the
-        // index that a member has just written.
+        // Separate store gateways and earlier releases cannot be asked to list the bucket. Within one sync interval
+        // they list it anyway, or read the index that a member has just written.
         self.env.clock.sleep(sync_interval).await;
     }
 

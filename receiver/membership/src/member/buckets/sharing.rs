@@ -106,8 +106,8 @@ impl Membership {
     }
 
     async fn watch_buckets(&self) {
-        // For each member address: the id of the process that was last checked there, when the next check is due,
-        // and the pause after that one if it fails.
+        // For each member address: the id of the process that was last checked there, the time of the next check, and
+        // the retry delay if that check fails.
         let mut checked = BTreeMap::<String, (Option<u64>, Duration, Duration)>::new();
         loop {
             self.env.clock.sleep(INTERVAL).await;
@@ -131,7 +131,7 @@ impl Membership {
                     due.push(address);
                 }
             }
-            // One marker serves all members, if their checks are due together.
+            // Align the next check to a common time, so that one marker serves all members.
             let recheck = Duration::from_secs((now.as_secs() + 1).next_multiple_of(RECHECK_AFTER.as_secs()));
             let mut separate = self.sharing.separate.lock().clone();
             separate.retain(|address| checked.contains_key(address));

@@ -1,8 +1,9 @@
 //! Finds other rings that write the same streams (tenant and visible external labels) to this node's bucket.
 //!
-//! Each member keeps a *claim* with the hashes of its streams in the bucket. Only a claim that was written after this
-//! process's first one counts, so a ring that takes over a bucket from a stopped one does not warn. A member answers
-//! a rival's claim with a new one, so claims need frequent renewal only while there is a rival.
+//! Each member keeps a *claim* with the hashes of its streams in the bucket. A claim of another ring, a *rival*, counts
+//! only if it was written after this process's first claim, so a ring that takes over a bucket from a stopped ring does
+//! not warn. A member that finds a rival's claim renews its own, so claims need frequent renewal only while there is a
+//! rival.
 
 use crate::member::Membership;
 use futures::TryStreamExt as _;
@@ -22,7 +23,7 @@ const DIR: &str = "narthex-writers";
 
 const RENEW_MS: i64 = 10 * 60_000;
 
-/// The interval of renewal without a rival, which keeps the claim from being deleted.
+/// How often a claim is renewed while there is no rival, to keep it from being deleted as old.
 const QUIET_RENEW_MS: i64 = DELETE_MS / 2;
 
 /// Claim files older than this are ignored, because a rival would have renewed them.
@@ -76,8 +77,8 @@ pub(crate) struct Writers {
     attempted: BTreeSet<u64>,
     /// The time at which this process first wrote its claim file to the bucket.
     since: Option<Timestamp>,
-    /// The name of this process's current claim file and the streams in it that have been written ever since; `None`
-    /// when the claim must be renewed.
+    /// The name of this process's current claim file, and the streams in that file that the process has written
+    /// continuously since then. `None` if the claim must be renewed.
     own: Option<(Name, BTreeSet<u64>)>,
     /// When the claims of others were last compared.
     compared: Timestamp,
@@ -164,7 +165,7 @@ impl Writers {
         is_ours: impl Fn(Name) -> bool,
     ) -> object_store::Result<Rivals> {
         let age = |name: &Name| own.written.saturating_sub(name.written);
-        // After a longer pause, this node may have missed a rival's claim.
+        // If the last comparison is older than `EXPIRY_MS`, this node may have missed a rival's claim.
         let is_quiet = self.rivals.is_empty() && own.written.saturating_sub(self.compared) < EXPIRY_MS;
         let renewal = if is_quiet { QUIET_RENEW_MS } else { RENEW_MS };
         let current = self.own.as_ref().filter(|(name, claimed)| {
@@ -270,7 +271,7 @@ mod tests {
         assert_eq!(rivals(0, 2 * DELETE_MS).await, "");
         assert_eq!(bucket.list(None).try_collect::<Vec<_>>().await.unwrap().len(), 1);
 
-        // A ring that has been alone for hours has not written, and still finds a newcomer and is found.
+        // A ring that has had no rival for hours has not renewed its claim. It and a new rival still detect each other.
         let (start, minute) = (2 * DELETE_MS, 60_000);
         for minutes in 1..300 {
             assert_eq!(rivals(0, start + minutes * minute).await, "");

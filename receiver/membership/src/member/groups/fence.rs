@@ -1,4 +1,5 @@
-//! Keeps writes whose quorum could include other members than this one's partners out, while readers rely on that.
+//! Blocks writes whose quorum could include members other than this member's partners, for as long as readers rely on
+//! its promise to form quorums only with those partners.
 
 use model::env::{Clock, within};
 use std::{
@@ -13,7 +14,7 @@ use tokio::sync::{Notify, watch};
 /// How long a write waits for the fence to open.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Each write that the open fence has admitted holds one of these until it ends.
+/// A reference count of the writes in progress that the open fence has admitted. Each holds a clone until it ends.
 pub(crate) type Admitted = Arc<()>;
 
 enum State {
@@ -26,9 +27,9 @@ pub(crate) struct GroupFence {
     state: watch::Sender<State>,
     /// The fencing token under this member's placement. It does not change while readers may rely on a promise.
     expected: AtomicU64,
-    /// Whether a write has had another token.
+    /// Whether a write has arrived with an unexpected token.
     has_mismatch: AtomicBool,
-    /// Signals that such a write waits.
+    /// Notified when a write with an unexpected token waits at the closed fence.
     pub(super) challenged: Notify,
 }
 
@@ -81,7 +82,7 @@ impl GroupFence {
         }
     }
 
-    /// Closes the fence, and returns what the writes in progress hold.
+    /// Closes the fence, and returns the reference count of the writes that are still in progress.
     pub(super) fn close(&self) -> Admitted {
         match self.state.send_replace(State::Closed) {
             State::Open(admitted) => admitted,
@@ -89,7 +90,7 @@ impl GroupFence {
         }
     }
 
-    /// Opens the fence. `admitted` is what earlier writes may still hold.
+    /// Opens the fence. `admitted` is the reference count that earlier writes may still hold.
     pub(super) fn open(&self, admitted: Admitted) {
         self.state.send_replace(State::Open(admitted));
     }

@@ -1,7 +1,8 @@
 //! Makes and withdraws this member's [`GroupPromise`].
 //!
-//! The fence closes, and that is saved, before the promise is published. It opens only after enough partners have saved
-//! the withdrawal that a read which does without this member needs a response from one of them.
+//! The member closes the fence and saves the promise before it publishes the promise. It reopens the fence only after
+//! enough partners have saved the withdrawal, so that every read that succeeds without this member gets a response from
+//! one of those partners.
 
 use super::fence::{Admitted, GroupFence};
 use crate::member::{Membership, records::disks::GroupPromise, tenants::shards::has_shards};
@@ -17,7 +18,7 @@ use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The least time between two reviews, which every waiting write asks for.
+/// The minimum interval between two reviews of the promise. Every write that waits at the fence requests a review.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// How long all writes must have had the right token before a withdrawn promise is renewed. A sender with an outdated
@@ -38,11 +39,11 @@ pub(crate) struct Keeper<'a> {
     state: State,
     /// This member's partners under its placement.
     partners: Option<Partners>,
-    /// How often a write has ended a promise for them, and when one last had another token.
+    /// How often an unexpected token has ended a promise for these partners, and when such a token last arrived.
     withdrawals: u32,
     mismatch_at: Option<Duration>,
     promised_at: Duration,
-    /// Ends when readers find the uploaded samples from before the promise.
+    /// Completes when readers have listed the blocks with the samples from before the promise.
     listing: Option<BoxFuture<'a, ()>>,
     has_bucket: bool,
     /// How long readers take to list a new block.
@@ -74,7 +75,7 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Keeps the promise in step with the placement and the writes. The WAL must be replayed.
+    /// Keeps the promise consistent with the placement and the writes. Call this only after WAL replay.
     pub(crate) async fn run(mut self) {
         let (node, mut changes) = (self.node, self.node.changes());
         loop {
@@ -97,7 +98,7 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Ends a promise that no longer fits the placement or the writes.
+    /// Starts to withdraw the promise if the partners have changed or a write had an unexpected token.
     fn review(&mut self) {
         let fence = &self.node.gate.groups;
         let (partners, has_mismatch) = (self.node.partners(), fence.take_mismatch());
@@ -139,7 +140,7 @@ impl<'a> Keeper<'a> {
         (self.node.gate.groups).expect(self.partners.as_ref().map_or(0, |partners| partners.token));
     }
 
-    /// Moves towards a promise, if one is due.
+    /// Closes the fence if a promise is due, and saves the promise once the earlier writes have ended.
     async fn promise(&mut self) {
         let (node, fence) = (self.node, &self.node.gate.groups);
         if let State::Open = self.state {
@@ -167,7 +168,8 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Publishes the promise. Once the samples from before it are in the bucket, has the partners list them.
+    /// Publishes the promise. Once the samples from before the promise are in the bucket, asks the partners to list the
+    /// bucket.
     fn publish(&mut self) {
         let (node, State::Promised(promise)) = (self.node, &self.state) else {
             return;
@@ -185,7 +187,8 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// Saves that readers find the samples from before the promise in the bucket, so that a restart needs no listings.
+    /// Records in the saved promise that readers find the earlier samples in the bucket, so that the listings need not
+    /// be repeated after a restart.
     async fn record_upload(&mut self) {
         self.listing = None;
         if let State::Promised(promise) = &mut self.state {
@@ -212,8 +215,8 @@ impl Membership {
         (partners.members.len() < placement.nodes().len()).then(|| partners.clone())
     }
 
-    /// Returns the addresses of members of which one responds to every complete read that does without this member.
-    /// Those are its `partners`, but shards have other groups.
+    /// Returns the addresses of a set of members, at least one of which responds to every complete read that lacks this
+    /// member. These are the `partners`, or all other members if the ring has shards, which have their own groups.
     fn witnesses(&self, partners: &Partners) -> Vec<String> {
         let Some(document) = self.document() else {
             return Vec::new();
@@ -223,8 +226,9 @@ impl Membership {
         others.filter(is_witness).map(|one| one.address.clone()).collect()
     }
 
-    /// Sends this member's record to its former `partners`. Returns true as soon as no read can do without this member
-    /// and all those that have saved it. Partners that have left the ring are not needed.
+    /// Sends this member's disk record to its former `partners`. Returns true as soon as so many have saved the record
+    /// that every read needs a response from one of them or from this member. Partners that have left the ring are not
+    /// needed.
     async fn tell_partners(&self, partners: &Partners) -> bool {
         let Some(document) = self.document() else { return false };
         let is_zoned = self

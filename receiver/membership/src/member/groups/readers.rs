@@ -26,7 +26,7 @@ pub(crate) struct Promises {
     /// The digest that a member reports if it knows the same promises.
     pub(crate) digest: u64,
     by_member: BTreeMap<MemberId, GroupPromise>,
-    /// The partners for the tenants that have been read. The key `None` stands for all without a shard.
+    /// The cached partners by tenant. The key `None` stands for all tenants without a shard.
     by_tenant: Mutex<BTreeMap<Option<Tenant>, Option<ByAddress>>>,
 }
 
@@ -47,8 +47,8 @@ impl Promises {
         })
     }
 
-    /// Returns the members' partners for a tenant, by address, unless the ring has left `epoch`. `shards` is a placement of
-    /// the ring, if it has shards.
+    /// Returns each member's partners for a tenant, by address, or `None` if the ring's epoch is not `epoch`. `shards`
+    /// is the ring's placement, if the ring has shards.
     pub(crate) fn partners(&self, tenant: &Tenant, epoch: u64, shards: Option<&Placement>) -> Option<ByAddress> {
         if epoch != self.document.epoch || (tenant.is_all() && has_shards(&self.document)) {
             return None;
@@ -65,9 +65,11 @@ impl Promises {
         known.entry(key).or_insert_with(derive).clone()
     }
 
-    /// Returns the partners under the groups of a `shard`, or else those that the members have named.
+    /// Returns each member's partners according to the group table of `shard`, or without a shard according to the
+    /// member's promise.
     fn by_address(&self, shard: Option<GroupTable>) -> Option<ByAddress> {
-        // Promises outlast a change of members unless a shard has several groups, so they say nothing about other shards.
+        // Promises do not apply to a shard that is a single group: they can outlast a change of its members, because
+        // the token covers the members only if a shard has several groups.
         if shard.as_ref().is_some_and(|table| table.groups().count() == 1) {
             return None;
         }

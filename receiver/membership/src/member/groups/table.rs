@@ -1,7 +1,7 @@
 //! When a consensus ring changes over to replica groups, and which table it uses.
 //!
 //! Each node adapts its table to a new document at once. Nodes that have seen different documents may get different
-//! results, so the Raft leader publishes its own in its disk record, and all take that.
+//! results, so the Raft leader publishes its table in its disk record, and all nodes adopt that table.
 
 use crate::member::{
     Membership,
@@ -39,7 +39,8 @@ impl Membership {
         Some((table.or(newest).cloned().unwrap_or_default(), step))
     }
 
-    /// Whether the placement of `document` lacks a later step or the leader's table.
+    /// Whether the placement of `document` must be rebuilt, because the changeover has advanced a step or the leader
+    /// has published a different table.
     pub(crate) fn has_outdated_groups(&self, document: &Document) -> bool {
         let placement = self.replicator.placement().filter(|of| !of.nodes().is_empty());
         let wanted = self.replica_groups(document);

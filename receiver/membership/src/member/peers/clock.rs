@@ -4,7 +4,7 @@ use prometheus_client::{metrics::gauge::Gauge, registry::Registry};
 use std::{collections::BTreeMap, sync::atomic::AtomicU64, time::Duration};
 use tracing_mutex::parkinglot::Mutex;
 
-/// How long a comparison with a peer counts.
+/// How long a peer's measured clock offset stays in the estimate.
 const COUNTS_FOR: Duration = Duration::from_secs(120);
 
 pub(crate) struct ClockOffset {
@@ -27,7 +27,8 @@ impl ClockOffset {
         peers.retain(|_, (at, _)| now < *at + COUNTS_FOR);
         let mut offsets = Vec::from_iter(peers.values().map(|(_, ahead_ms)| *ahead_ms));
         offsets.sort_unstable();
-        // Of two middle values take the smaller, so that one wrong clock in three does not make the others look wrong.
+        // Of two middle offsets take the one closer to zero, so that one wrong clock in three does not make the others
+        // look wrong.
         let [lower, upper] = [(offsets.len() - 1) / 2, offsets.len() / 2].map(|middle| offsets[middle]);
         let median = std::cmp::min_by_key(lower, upper, |offset| offset.unsigned_abs());
         self.seconds.set(median as f64 / 1000.0);

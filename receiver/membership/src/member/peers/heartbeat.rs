@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tracing_mutex::parkinglot::Mutex;
 
 /// A behaviour that a ring may rely on only once [all members have it](Membership::all_members_have). A new request
-/// needs none, because a member that lacks it responds that it is not supported.
+/// type needs no capability, because a member that lacks it responds that it is not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Capability {
@@ -118,11 +118,11 @@ pub(crate) struct Saved {
     seen: BTreeMap<u64, Lineage>,
     /// Whether the last run shut down with no copy of a write in flight.
     pub(crate) was_idle: bool,
-    /// The writes that may lack a copy, if it did and could list them.
+    /// The writes that may lack a copy, if the last run shut down idle and could list them.
     pub(crate) stopped: Option<MissedScope>,
     /// A placement's version and grouping step, and the time after which all samples on this disk were stored under them.
     pub(crate) settled: Option<((u64, u8), Timestamp)>,
-    /// The promise that peers may have from this disk.
+    /// The replica group promise that peers may have received from this disk.
     pub(crate) group_promise: Option<GroupPromise>,
 }
 
@@ -156,7 +156,8 @@ pub(crate) struct State {
 pub(crate) struct Heartbeats {
     pub(crate) state: Mutex<State>,
     pub(crate) admission: watch::Sender<Admission>,
-    /// Held while the file is written. It is true from the start of a write until its success is known.
+    /// Locked while the file is written. The flag is true from the start of a write until the write is known to have
+    /// succeeded.
     saving: Arc<tokio::sync::Mutex<bool>>,
     clock_offset: ClockOffset,
     path: PathBuf,

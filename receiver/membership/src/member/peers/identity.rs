@@ -1,7 +1,8 @@
 //! The identity that a node sends with every gRPC response, and its check by callers.
 //!
-//! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its
-//! [position in the file](crate::member::records::file_identity). Older versions send no identity, and confirm their id in a second call.
+//! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its [position in the
+//! file](crate::member::records::file_identity). Older versions send no identity, and confirm their id in a second
+//! call.
 
 use crate::member::{
     Membership,
@@ -42,8 +43,8 @@ const READ_SERVICES: [&str; 5] = [
     "/thanos.Metadata/",
 ];
 
-/// How long a read waits for a node that is joining. The other members list it before it has the ring itself, and would
-/// count several that join together as too many failures.
+/// How long a read waits for this node to finish joining. Other members list a joining node before it has the ring
+/// itself, so if reads failed at once, several nodes that join together would exceed the tolerated failures.
 const JOIN_WAIT: Duration = Duration::from_secs(5);
 
 /// A node's identity, sent as JSON in a header of each gRPC response.
@@ -73,8 +74,8 @@ impl Identity {
 }
 
 impl Membership {
-    /// Adds this node's identity to all responses of the gRPC `services`. While a ring member cannot serve its
-    /// samples, reads fail at once, so that the caller uses the other copies. Only one that is joining lets them wait.
+    /// Adds this node's identity to all responses of the gRPC `services`. While a ring member cannot serve its samples,
+    /// reads fail at once, so that the caller uses the other copies. Reads wait only while the member is joining.
     pub fn identify(self: &Arc<Self>, services: Router) -> Router {
         let node = Arc::clone(self);
         services.layer(from_fn(move |request: Request, next: Next| {

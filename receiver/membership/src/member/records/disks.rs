@@ -75,7 +75,8 @@ impl Disk {
         self.missing_since.map(|_| self.version).or(self.repair.missed_at)
     }
 
-    /// Like [`Self::report`], but only for missed copies whose owners are not told directly.
+    /// Like [`Self::report`], but only for reports that every member must act on, because the owners that missed the
+    /// copies are not notified directly.
     pub(crate) fn report_for_all(&self) -> Option<i64> {
         match self.repair.notifies_owners && self.missing_since.is_none() {
             true => self.repair.crashed_at,
@@ -104,7 +105,8 @@ impl Disk {
     }
 }
 
-/// Since when, and by which labels, a ring places HA pairs and classic histograms together. The least value applies.
+/// Since when, and by which labels, a ring places HA pairs and classic histograms together. If members publish
+/// different values, the smallest applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Grouping {
     pub(crate) since: Timestamp,
@@ -123,17 +125,17 @@ pub(crate) struct GroupRecord {
     pub(crate) promise: Option<GroupPromise>,
 }
 
-/// States that a disk forms write quorums only with its `partners`, and has done so for all samples from `since` on. It
-/// stays true while the member is down.
+/// States that a disk forms write quorums only with its `partners`, and has done so for all samples from `since` on.
+/// The promise stays true while the member is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupPromise {
     pub(crate) partners: Partners,
     pub(crate) since: Timestamp,
-    /// Whether the earlier samples are in the bucket.
+    /// Whether the samples from before `since` are in the bucket.
     pub(crate) is_uploaded: bool,
 }
 
-/// Returns the promises of the disks that readers reach, each with its member.
+/// Returns the promises of the disks that are neither lost nor drained, each with its member.
 pub(crate) fn promises(records: &Records) -> impl Iterator<Item = (&str, &GroupPromise)> {
     let live = records
         .values()
@@ -150,7 +152,8 @@ pub(crate) fn promises_digest(records: &Records) -> u64 {
     promises(records).map(hash).fold(0, u64::wrapping_add)
 }
 
-/// States that while the ring is at `epoch`, a disk has only the tenants whose shard its member is in, and `exceptions`.
+/// States that while the ring is at `epoch`, a disk holds only the tenants whose shard includes its member, and the
+/// tenants in `exceptions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
     pub(crate) epoch: u64,
@@ -165,7 +168,8 @@ pub(crate) struct Promise {
 pub(crate) struct Progress {
     /// When the member last noticed that some replica may have missed a write.
     pub(crate) missed_at: Option<Timestamp>,
-    /// Which writes those were, since all members last completed a repair; `None` if they may have been any.
+    /// The writes that may have been missed since all members last completed a repair; `None` if any write may have
+    /// been.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
     /// Whether the member tells the owners that lack those writes. Earlier releases do not.
@@ -180,7 +184,7 @@ pub(crate) struct Progress {
     /// The missed writes and lost disks that the member's last completed upload covers, as known when that upload
     /// began.
     pub(crate) uploaded: Uploaded,
-    /// When that upload began, on the scale of the record's versions. Earlier releases do not say.
+    /// When that upload began, by the same clock as the record's versions. Earlier releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) repaired_until: Option<Timestamp>,
     /// Whether the member's last upload attempt failed.
@@ -190,12 +194,13 @@ pub(crate) struct Progress {
 /// The writes that may lack a copy, as far as one member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MissedScope {
-    /// The [keys](Self::key) of the tenants whose writes it could not deliver to every owner.
+    /// The [keys](Self::key) of the tenants whose writes the member could not deliver to every owner.
     pub(crate) tenants: BTreeSet<u32>,
-    /// The members that those writes did not reach, and those that stood in; `None` if they may be any.
+    /// The members that those writes did not reach, and their stand-ins; `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) members: Option<BTreeSet<MemberId>>,
-    /// The ring's epoch when it shut down. It then missed the writes of its shards, which routers do not report.
+    /// The ring's epoch when the member shut down. While down, the member missed the writes to its shards, and routers
+    /// do not report those.
     pub(crate) stopped_at_epoch: Option<u64>,
 }
 

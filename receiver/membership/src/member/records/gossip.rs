@@ -41,11 +41,11 @@ pub(crate) struct Report {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<FileIdentity>,
     disks: Records,
-    /// The [digest](Disks::digest) of the sender's records, which `disks` may then omit. A member's request without
-    /// one makes the responder publish its own record anew. Releases up to 0.3.0 send none.
+    /// The [digest](Disks::digest) of the sender's records. If it is set, `disks` may omit records. A member's request
+    /// without a digest makes the responder republish its own record. Releases up to 0.3.0 send no digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     digest: Option<u64>,
-    /// The [digest](Disk::digest) of each of the sender's records, so that it is sent only the others.
+    /// The [digest](Disk::digest) of each of the sender's records, so that the peer sends only the records that differ.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     known: Option<BTreeSet<u64>>,
     /// Whether the request must fail unless the responder has saved its records.
@@ -58,7 +58,7 @@ enum Detail {
     Digest,
     /// The digest of each record.
     List,
-    /// That list, and the records that are not in this one.
+    /// The digest of each record, and the records whose digests are not in this set.
     Except(BTreeSet<u64>),
     All,
 }
@@ -204,7 +204,7 @@ impl Gossip {
         }
     }
 
-    /// Sends this node's record to `member` at `address`, and returns whether that has saved it.
+    /// Sends this node's record to `member` at `address`, and returns whether that member has saved the record.
     pub(crate) async fn tell(&self, member: MemberId, address: &str, founder: Option<MemberId>) -> bool {
         let request = Report {
             is_durable: true,
@@ -284,7 +284,7 @@ impl Gossip {
 
     fn report(&self, founder: Option<MemberId>, detail: Detail) -> Report {
         let (file, disks) = (self.file_identity(), self.disks.read());
-        // The receiver judges the other records by the sender's own.
+        // Any records include the sender's own, which the recipient needs to decide whether to accept the others.
         let is_sent = |(id, disk): &(&u64, &Disk)| match &detail {
             Detail::Digest => false,
             Detail::List => **id == self.id(),
@@ -332,7 +332,8 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// Returns whether at most limits have changed since the fetch. Those must not make a reader forget the zones.
+    /// Returns whether the ring is unchanged since the fetch, apart from limits. A change of limits must not make a
+    /// reader forget the zones.
     fn describes(&self, now: &Document) -> bool {
         self.ring.as_ref().is_some_and(|then| {
             (&then.members, then.replication_factor, then.thin) == (&now.members, now.replication_factor, now.thin)

@@ -1,5 +1,5 @@
-//! Decides whether a report of missed copies concerns this member, so that a restart or an outage makes only those
-//! members upload their heads that share a replica group or a shard with it.
+//! Decides whether a report of missed copies concerns this member. After a member's restart or outage, only the members
+//! that share a replica group or a shard with it upload their heads.
 
 use crate::member::{
     Membership,
@@ -18,7 +18,8 @@ fn shares(placement: &Placement, tenants: &[Tenant], is_node: impl Fn(&Node) -> 
     (tenants.iter()).any(|tenant| !placement.outside_shard(tenant).into_iter().any(&is_node))
 }
 
-/// Returns the members that have the other copies of all samples that this one has not uploaded, if its `promise` says so.
+/// Returns the members that hold the other copies of all samples that this member has not uploaded, or `None` if its
+/// `promise` does not guarantee such a set.
 fn partners<'a>(
     promise: &'a GroupPromise,
     placement: &Placement,
@@ -40,7 +41,7 @@ fn is_concerned(
 ) -> bool {
     let mut news = (records.iter()).filter(|(id, disk)| disk.report().is_some_and(|at| handled.get(id) != Some(&at)));
     news.any(|(_, disk)| {
-        // Nobody knows for certain what a lost disk held.
+        // The contents of a lost disk are not known for certain, so its loss concerns every member.
         let Some(scope) = disk.repair.scope.as_ref().filter(|_| disk.missing_since.is_none()) else {
             return true;
         };

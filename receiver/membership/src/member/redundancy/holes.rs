@@ -158,8 +158,9 @@ impl Membership {
         self.env.spawn.service("ring-holes", Box::pin(task));
     }
 
-    /// Compares the series with conflicting values. A member that kept a value which the quorum refused has itself
-    /// refused the acknowledged one, unless it missed that write.
+    /// Compares the series with conflicting values with the other owners. Checking only these suffices: a member that
+    /// stored a value that the quorum rejected has also rejected the acknowledged value as a conflict, unless it missed
+    /// that write.
     async fn repair_conflicts(self: &Arc<Self>) {
         let (mut conflicts, mut failures) = (Conflicts::default(), 0);
         loop {

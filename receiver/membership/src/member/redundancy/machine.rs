@@ -44,7 +44,7 @@ pub(super) struct Ring {
 
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The ring was looked at, which happens several times a second.
+    /// The current state of the ring, which is polled several times a second.
     Observed(Ring),
     /// This member may have missed a write.
     Missed,
@@ -93,7 +93,7 @@ pub(super) struct Machine {
     comparison: Task,
     /// The number of comparisons since the last missed write.
     comparisons: u32,
-    /// Whether the last comparison lacked a member, so that its return calls for another.
+    /// Whether a member was missing from the last comparison, which must then be repeated when a member returns.
     was_incomplete: bool,
 }
 
@@ -115,7 +115,8 @@ impl Machine {
                 (self.upload.running_since, self.upload.not_before) = (None, now + UPLOAD_RETRY);
                 self.upload.schedule_by(now);
             }
-            // The first is repeated, because a Thanos router skips a member for some seconds without telling it.
+            // If the first comparison copied samples, repeat it: a Thanos router skips a member for some seconds
+            // without notifying the member.
             Event::Compared(samples) => self.end_comparison(samples > 0 && self.comparisons == 1, now),
             Event::ComparisonFailed => self.end_comparison(true, now),
         }

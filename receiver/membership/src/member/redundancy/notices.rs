@@ -1,4 +1,5 @@
-//! Tells owners that writes did not reach them, so that only they [fill holes](super::holes) and raise their limits.
+//! Notifies owners that writes did not reach them, so that only those owners [fill holes](super::holes) and relax their
+//! series limits.
 //!
 //! Members and routers both send these notices. A notice waits while its owner is unreachable, and is lost if the sender
 //! stops meanwhile. That costs only query time, because the repair does not depend on it. A router also passes

@@ -41,7 +41,8 @@ pub(crate) struct Repair {
     pub(super) progress: Mutex<Progress>,
     /// See [`Disk::uploaded_thin`](crate::member::records::disks::Disk::uploaded_thin).
     pub(super) uploaded_thin: Mutex<Option<UnderReplication>>,
-    /// The monotonic time at which the last upload of the whole head began, once readers have listed its blocks.
+    /// The monotonic time at which the last upload of the whole head began. It is set only once readers have listed the
+    /// uploaded blocks.
     pub(crate) head_uploaded_at: Mutex<Option<Duration>>,
     /// The reports that the last upload covered.
     handled: Mutex<Handled>,
@@ -93,7 +94,7 @@ pub(crate) fn start(membership: &Arc<Membership>, settings: &RingSettings, stop:
     membership.env.spawn.service("ring-repair", Box::pin(task));
 }
 
-/// The signs of writes that this member missed without being told.
+/// Evidence that this member may have missed writes for which it gets no notice.
 #[derive(Default, PartialEq)]
 struct Signs {
     /// The reports of crashed processes and earlier releases, and lost disks.
@@ -122,7 +123,7 @@ impl Membership {
         }
     }
 
-    /// Passes on the copies that this node could not deliver, and returns what the machine must know.
+    /// Reports the copies that this node could not deliver, and returns the events for the state machine.
     fn observe(&self, signs: &mut Signs) -> Vec<Event> {
         let missed = self.replicator.take_missed_writes();
         let members = self.members_of(&missed);
@@ -190,7 +191,7 @@ impl Membership {
         (progress.scope, progress.notifies_owners) = (scope, true);
     }
 
-    /// Returns what this member has reported and not all members have repaired yet.
+    /// Returns the missed writes that this member has reported and that some member has not repaired yet.
     fn open_scope(&self) -> Option<MissedScope> {
         let progress = self.repair.progress.lock().clone();
         let is_published = (self.gossip.own()).is_some_and(|own| own.repair.missed_at == progress.missed_at);
@@ -200,7 +201,7 @@ impl Membership {
         }
     }
 
-    /// Saves which writes may lack a copy. Without that record, the next start has to assume that any may.
+    /// Saves which writes may lack a copy. Without that record, the next start has to assume that any write may.
     pub(crate) async fn record_shutdown(&self) {
         let record = async {
             let placement = self.replicator.placement();

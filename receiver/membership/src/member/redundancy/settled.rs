@@ -1,7 +1,7 @@
 //! Tracks which of this member's samples were stored under the current placement.
 //!
-//! Only for those does the agreement of the other owners show that the ring refused this member's value. An older one
-//! may have been acknowledged together with a former owner.
+//! Only for these samples does agreement among the other owners prove that the ring rejected this member's value. An
+//! older sample may have been acknowledged by a quorum that included a former owner.
 
 use super::machine::PROPAGATION;
 use crate::member::Membership;
@@ -37,7 +37,8 @@ impl Membership {
                 };
                 let nodes = placement.nodes().len();
                 let before = self.repair.settled.lock().replace((placement, after));
-                // Series may return to this member, whose stale markers went to the one that has left.
+                // Series may return to this member while it still counts them as active, because their stale markers
+                // went to the member that has left.
                 if before.is_some_and(|(before, _)| before.nodes().len() > nodes) {
                     self.gate.expect_miscount(self.monotonic());
                 }

@@ -18,10 +18,11 @@ impl Membership {
         is_under_replication_repaired(&self.gossip.disks.read().records, document)
     }
 
-    /// Returns the members that keep the ring from being repaired, now or `until` the given times.
+    /// Returns a message for each member that keeps the ring from being repaired. Copies that were missed after `until`
+    /// do not count.
     pub(super) fn unrepaired(&self, until: Option<&Versions>) -> Vec<String> {
         let mut reasons = self.gossip.disks.read().unrepaired(until);
-        // Such a member misses writes, and may be the only one that knows of copies that others have missed.
+        // An unreachable member misses writes, and may be the only one that knows of copies that others have missed.
         if self.copies_and_nodes().0 > 1 && self.unreachable_count() > 0 {
             let down = self.replicator.peers().into_iter().filter(|(_, is_up)| !is_up);
             reasons.extend(down.map(|(address, _)| format!("member {address} is unreachable")));
@@ -48,13 +49,14 @@ impl Membership {
         self.share_disks(usize::MAX).await?;
         let before = self.gossip.disks.read().versions();
         let earlier = self.under_replicated(until.as_ref());
-        // Each exchange makes the members renew their records once, and `before` may have the first renewal.
+        // Each exchange makes the members republish their records once. `before` may already contain the versions from
+        // the first exchange, so another is needed.
         self.share_disks(usize::MAX).await?;
         self.env.clock.sleep(HEARTBEAT_WAIT).await;
         self.share_disks(usize::MAX).await?;
         let after = self.gossip.disks.read().versions();
         let mut absent = self.absent_members(&before, &after);
-        // Request a repair only if all members are present. Otherwise each new write would need another.
+        // Request a repair only if all members are present. Otherwise each new write would need another repair.
         if !absent.is_empty() {
             absent.extend(self.under_replicated(None));
             return Ok((absent, None));

@@ -17,7 +17,7 @@ use tracing_mutex::parkinglot::RwLock;
 /// The time between two steps. It lets the series of a step end on their former owners, which can then cut them.
 const STEP_MS: i64 = 15 * 60_000;
 
-/// The assumed sizes of a group: an HA pair of plain series, and of wide histograms.
+/// The assumed number of series that share a hash: for an HA pair of plain series, and for a pair of wide histograms.
 const PAIR_SERIES: u32 = 2;
 const HISTOGRAM_SERIES: u32 = 64;
 
@@ -73,7 +73,8 @@ impl Membership {
 
     /// Returns the starting time of a changeover to another placement, if all members have its `capability`.
     pub(crate) fn changeover_start(&self, capability: Capability) -> Option<Timestamp> {
-        // While every member has every series, nothing moves. The founder's time still comes first.
+        // If every member has every series, no series moves, so all steps apply at once. Adding 1 lets the founder's
+        // `Timestamp::MIN` take precedence.
         let (copies, nodes) = self.copies_and_nodes();
         let since = if nodes <= copies {
             Timestamp::MIN + 1
@@ -89,7 +90,7 @@ impl Membership {
         self.known_grouping().map(current).unwrap_or_default()
     }
 
-    /// Returns the replica labels that the ring does not hash, or would not if it grouped series.
+    /// Returns the replica labels that the ring omits from series hashes, or will omit once it groups series.
     pub(crate) fn unhashed_labels(&self) -> Vec<String> {
         let grouping = self.known_grouping();
         grouping.unwrap_or_else(|| self.own_grouping(0)).replica_labels

@@ -1,6 +1,6 @@
 //! Keeps the extended limits in the ring document.
 //!
-//! While a member runs a release that drops sections, or this one is cut off from consensus, members send changes to
+//! While a member runs a release that drops sections, or this member is cut off from consensus, members send changes to
 //! each other. Afterwards the leader proposes the entries that the document lacks, so none is lost in an upgrade.
 
 use crate::extended_limits::{
@@ -45,8 +45,8 @@ impl Membership {
         Ok((is_usable && !current.limits.stays_unset(key, spec)).then_some(edit))
     }
 
-    /// Completes a change after its proposal, with `edit`, was committed. Returns the addresses of the members that had
-    /// to be sent the change and did not store it.
+    /// Completes a change of limits after its proposal was committed. Returns the addresses of the members that were
+    /// sent the change directly and did not store it.
     pub(crate) async fn finish_limits(
         &self,
         current: &Current,

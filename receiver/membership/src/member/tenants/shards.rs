@@ -1,7 +1,7 @@
 //! Lets a read leave out the members that are outside its tenant's shard.
 //!
-//! For each epoch of the ring, a member publishes a [`Promise`]: it holds no tenant whose shard it is not in, except
-//! those that it names, and will accept none. A promise stays true while its member is down.
+//! For each epoch of the ring, a member publishes a [`Promise`]: it neither holds nor accepts a tenant whose shard
+//! excludes it, except for the tenants that the promise lists. A promise stays true while its member is down.
 
 use crate::member::{
     Membership,
@@ -28,13 +28,14 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check whether the others know a new epoch, and whether the writes in progress have ended.
 const DRAIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// The time within which a reader that is cut off from most members notices it, and stops leaving members out.
+/// The time within which a reader that is cut off from most members detects the partition, and resumes querying all
+/// members.
 const PARTITION_NOTICED: Duration = Duration::from_secs(30);
 
 /// How long a write waits for this member to enter its tenant's shard.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A member that would have to name more tenants makes no promise, which keeps the disk records small.
+/// A member with more exceptions than this makes no promise, which keeps the disk records small.
 const EXCEPTIONS_MAX: usize = 256;
 
 pub(crate) fn has_shards(document: &Document) -> bool {
@@ -77,7 +78,7 @@ impl Fence {
     }
 }
 
-/// A member's promise, and the fence that keeps it.
+/// A member's promise, and the fence that enforces it.
 pub(crate) struct Confinement {
     fence: watch::Sender<Arc<Fence>>,
     promise: Mutex<Option<Promise>>,
@@ -100,7 +101,8 @@ impl Confinement {
         Some(self.fence.borrow().clone()).filter(|fence| fence.admits(tenant))
     }
 
-    /// Waits for a fence that admits `tenant`, since its writer may know a newer ring. Returns false on timeout.
+    /// Waits for a fence that admits `tenant`, since the writer may know a newer ring than this member. Returns false
+    /// on timeout.
     pub(crate) async fn wait_for_entry(&self, tenant: &Tenant) -> bool {
         let mut fences = self.fence.subscribe();
         let admitted = async { fences.wait_for(|fence| fence.admits(tenant)).await.is_ok() };
@@ -109,8 +111,8 @@ impl Confinement {
 }
 
 impl Membership {
-    /// Sets the check of whether this member can serve every block of its bucket now. Only such members are left out of
-    /// reads, and only in favour of each other.
+    /// Sets the function that checks whether this member can serve every block of its bucket now. A read omits a member
+    /// only if that member and all members of the tenant's shard pass the check.
     pub fn set_bucket_check(&self, check: impl Fn() -> bool + Send + Sync + 'static) {
         if let Some(confinement) = &self.gate.confinement {
             confinement.serves_whole_bucket.get_or_init(|| Box::new(check));
@@ -134,7 +136,7 @@ impl Membership {
         check.is_some_and(|check| check()) && self.shares_bucket()
     }
 
-    /// Keeps the fence and the promise in step with the ring. The WAL must be replayed.
+    /// Keeps the fence and the promise consistent with the ring. Call this only after WAL replay.
     pub(crate) async fn confine_tenants(&self) {
         let Some(own) = &self.gate.confinement else { return };
         let (mut changes, clock) = (self.changes(), &*self.env.clock);
@@ -213,8 +215,8 @@ impl Shards {
         }
     }
 
-    /// Keeps earlier promises valid if no shard has changed since `before`, because a member that is down cannot renew its
-    /// own. An epoch that this process missed may have changed one.
+    /// Keeps earlier promises valid if no shard has changed since `before`, because a member that is down cannot renew
+    /// its promise. If this process has missed an epoch, a shard may have changed.
     pub(crate) fn continue_from(&mut self, before: &Self) {
         let layout = |shards: &Self| {
             let Placement::Document(ring) = &*shards.placement else {
@@ -242,7 +244,8 @@ impl Shards {
     pub(crate) fn uninvolved(&self, tenant: &Tenant) -> BTreeSet<String> {
         let promise = |node: &Node| self.promises.get(&node.id?);
         let outside = self.placement.outside_shard(tenant);
-        // The shard must also serve the blocks that the others have uploaded.
+        // The shard's members must serve the blocks that the omitted members have uploaded. Only a promise shows that a
+        // member can.
         let mut silent = self.placement.nodes().iter().filter(|node| promise(node).is_none());
         if tenant.is_all() || silent.any(|node| outside.iter().all(|other| other.id != node.id)) {
             return BTreeSet::new();
