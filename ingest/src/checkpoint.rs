@@ -140,7 +140,7 @@ pub(crate) struct CheckpointSeries<'a> {
     pub(crate) last_bits: u64,
     /// Whether the newest sample is a histogram.
     pub(crate) histogram: bool,
-    /// With `histogram`: whether the newest sample is a stale marker or was deleted.
+    /// If `histogram` is set, whether the newest sample is a stale marker or was deleted.
     pub(crate) is_gone: bool,
     pub(crate) chunks: Vec<CheckpointChunk<'a>>,
 }
@@ -199,7 +199,7 @@ pub(crate) fn decode_series(payload: &[u8], mut visit: impl FnMut(CheckpointSeri
 /// chunks in files is locked for one series at a time instead.
 const SERIES_PER_LOCK: usize = 16;
 
-/// The fewest shards that are worth a second thread.
+/// The minimum number of shards that justifies a second thread.
 const HELPED_SHARDS_MIN: usize = 8;
 
 /// Writes checkpoint records to a file and computes their parity.

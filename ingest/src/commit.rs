@@ -1,8 +1,9 @@
 //! The commit turns an accepted batch into per-sample verdicts. It is the only code that changes both WAL and head.
 //!
 //! Labels are looked up first. One pass under one short lock then creates the new series, checks each sample, and
-//! appends it to the head and the WAL buffer. The order in the WAL therefore equals the order in the head. The buffer is not durable yet, so the caller
-//! waits for it before responding: a client sees a verdict only after everything it depends on is on disk.
+//! appends it to the head and the WAL buffer. The order in the WAL therefore equals the order in the head. The buffer
+//! is not durable yet, so the caller waits for it before responding: a client sees a verdict only after everything it
+//! depends on is on disk.
 
 mod order;
 mod floats;
@@ -52,7 +53,8 @@ pub(crate) struct Committed {
     pub(crate) ooo: u64,
     /// Whether some samples were refused for now and can be retried. The rest of the batch is still stored.
     pub(crate) refused: bool,
-    /// Why some series were not admitted for now, if so. The rest of the batch is still stored.
+    /// If some series were not admitted for now, the reason why the sender must retry. The rest of the batch is still
+    /// stored.
     pub(crate) retry: Option<&'static str>,
     /// The keys of the admitted histograms and summaries that may have been refused before.
     retry_keys: Vec<u64>,

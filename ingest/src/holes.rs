@@ -2,8 +2,9 @@
 //!
 //! Series are compared a page at a time by the digests of their chunks, and peers return the chunks that differ. A
 //! sample is inserted only if a write quorum of the peers have it with the same value. It is then durable without this
-//! replica, and inserting it cannot change which value has the majority. If those peers are a majority,
-//! their value also replaces a different one, unless a [stand-in may have that too](disputes). No series is created.
+//! replica, and inserting it cannot change which value has the majority. If those peers are a majority, their value
+//! also replaces a different local value, unless a [stand-in may hold the local value too](disputes). No series is
+//! created.
 
 pub(crate) mod messages;
 pub(crate) mod disputes;
@@ -74,7 +75,7 @@ pub trait Replicas: Send + Sync {
     }
 }
 
-/// Series that refused a second value for a timestamp, and so may hold another value than their replicas.
+/// Series that rejected a second value for a timestamp, and so may hold a different value than their replicas.
 #[derive(Debug, Default)]
 pub struct Conflicts(pub(crate) BTreeMap<Tenant, RoaringBitmap>);
 
@@ -89,7 +90,7 @@ impl Conflicts {
 pub(crate) struct Page {
     tenant: Tenant,
     quorum: usize,
-    /// The time from which the value of the peers may replace another.
+    /// The time from which the peers' value may replace a different local value.
     replaces_from: Timestamp,
     pub(crate) cleared: Cleared,
     series: Vec<Compared>,
@@ -380,7 +381,7 @@ impl<'a> Filler<'a> {
         }
     }
 
-    /// Returns the last time at which the series kept another value.
+    /// Inserts the `missed` samples. Returns the latest timestamp at which the series kept its own, different value.
     fn insert(
         &mut self,
         series: &Compared,

@@ -104,9 +104,10 @@ pub struct ReplayProgress {
 pub struct IngesterParts {
     /// The external labels of individual tenants.
     pub tenant_labels: TenantLabels,
-    /// Whether it is a ring member. Members cut equal samples into equal chunks, so a querier reads only one of them.
+    /// Whether the ingester is a ring member. Members cut equal samples into equal chunks, so a querier reads only one
+    /// of them.
     pub is_replica: bool,
-    /// The Thanos component that it replaces.
+    /// The Thanos component that the ingester replaces.
     pub thanos: Option<ThanosRole>,
     /// How long the bucket keeps any of a tenant's samples, at any resolution; `None` is for ever. Older backfill is
     /// rejected, and older local data is neither queried nor uploaded a second time.
@@ -118,7 +119,8 @@ pub struct IngesterParts {
     pub prepare_starts: Option<Box<Prepare>>,
     /// Whether to add a sample of zero at each start timestamp that is newer than the newest sample of its series.
     pub adds_zeros: bool,
-    /// Returns the most bits that a partition has among the bucket's blocks of a tenant that end after a time.
+    /// Returns the largest number of partition bits among a tenant's blocks in the bucket that end after the given
+    /// time.
     pub partition_bits: Option<Box<PartitionBits>>,
 }
 
@@ -418,7 +420,8 @@ impl Ingester {
             )));
         }
         self.count(batch, &committed);
-        // A merged batch, or a part of one that is sent again, may have the series of both replicas of an HA pair.
+        // Sample only original requests: a merged batch, or a resent part of one, may have the series of both replicas
+        // of an HA pair.
         if origin == Origin::New
             && let Some(requests) = &mut *self.requests.lock()
         {

@@ -16,7 +16,8 @@ pub(crate) use tracing_mutex::stdsync::MutexGuard;
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T> {
     value: tracing_mutex::stdsync::Mutex<T>,
-    /// Held by a waiter until it has acquired `value`. Its order follows from that of `value`, so it is not traced.
+    /// Held by a waiter until it has acquired `value`. Its place in the lock order follows from that of `value`, so it
+    /// is not traced.
     waiting: std::sync::Mutex<()>,
 }
 

@@ -1,9 +1,10 @@
 //! Decides which new series the head accepts.
 //!
 //! Limits apply per selector, per tenant, per process and by the memory budget. They count *active* series: those that
-//! this node owns and that have not ended. A new series is refused for good only when active series fill a limit and no
-//! larger pair of job and metric can make room, or when a tenant's churn exceeds its bound. If other series take the
-//! memory, the sender retries while an early cut removes them. Far from every limit, series are admitted in bulk.
+//! this node owns and that have not ended. A new series is refused permanently only when active series fill a limit and
+//! no larger pair of job and metric can give up series for it, or when a tenant's churn exceeds its bound. If inactive
+//! series take the memory, the sender retries while an early cut removes them. Far from every limit, series are
+//! admitted in bulk.
 //!
 //! Locks are taken in this order: the commit lock, the ledger, the index, a shard.
 
@@ -83,7 +84,7 @@ pub(crate) struct SeriesAdmission {
     /// Notified when a census, or the saving of the state, should not wait for the next round.
     pub(crate) attention: Arc<Notify>,
     wants_census: AtomicBool,
-    /// The state as it was last saved, by its hash.
+    /// The hash of the state that was last saved.
     saved: Mutex<u64>,
     refusals: Refusals,
     dropped_metadata: Counter,
@@ -138,7 +139,7 @@ impl SeriesAdmission {
         self.wants_census.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the bytes in use apart from reads, writes, backfill and caches, which give their memory back soon.
+    /// Returns the bytes in use, excluding reads, writes, backfill and caches, which release their memory soon.
     pub(crate) fn lasting_bytes(&self) -> usize {
         let budget = self.budget();
         let passing = [Consumer::Reads, Consumer::Writes, Consumer::Backfill, Consumer::Caches];

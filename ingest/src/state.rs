@@ -181,8 +181,8 @@ pub(crate) struct TenantState {
     /// Milliseconds by which the tenant's timestamps lag behind the clock; see [`TenantState::update_lag`]. `None`
     /// until the tenant's first write since startup.
     lag_ms: Option<i64>,
-    /// How old the tenant's newest sample was when it arrived, or 0 if it was history. Series are active or ended by
-    /// the clock minus this delay, so limits also hold for a sender that is behind.
+    /// How old the tenant's newest sample was when it arrived, or 0 if it was historical data. Whether a series is
+    /// active is judged at the clock time minus this delay, so limits also hold for a sender that is behind.
     pub(crate) delay_ms: i64,
     /// The highest [`Acceptable::min`] so far. While backfill is enabled, it keeps that bound from decreasing. See
     /// [`TenantState::advance`].
@@ -268,14 +268,14 @@ impl TenantState {
         self.delay_ms = delay_of(lag_ms);
     }
 
-    /// Returns how far the tenant's newest sample is behind the clock, given one at `at` that arrives at `now`. A request
-    /// that is retried after an outage is thus no later than those before it.
+    /// Returns how far the tenant's newest sample is behind the clock, once a sample at `at` arrives at `now`. An older
+    /// sample, such as one that is retried after an outage, leaves the newest sample unchanged and so adds no delay.
     pub(crate) fn delay_with(&self, at: Timestamp, now: Timestamp) -> i64 {
         delay_of(clamp_time(now) - clamp_time(at.max(self.newest)))
     }
 
-    /// Makes samples before `at` take the path of backfill, which needs no memory of the series that left the head.
-    /// Returns false if the tenant may not write backfill.
+    /// Routes samples before `at` through backfill, which needs no records of the series that left the head. Returns
+    /// false if the tenant may not write backfill.
     pub(crate) fn treat_as_backfill(&mut self, at: Timestamp, now: Timestamp, settings: &IngestSettings) -> bool {
         let is_allowed = self.acceptable(now, settings).backfill_from < at;
         if is_allowed {

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The number of admitted series that are created at once.
 const CREATED_AT_ONCE: usize = 256;
 
-/// The entries of the batch that make up a unit.
+/// The entries of the batch that make up one [`Unit`].
 type Entries<'a> = Vec<Missing<'a>>;
 
 impl<'s> Step<'s> {
@@ -64,7 +64,8 @@ impl<'s> Step<'s> {
         self.refuse_closed(gate, creation.resolved, committed);
     }
 
-    /// Ends the warnings about the refused histograms that this batch repeats, if it stored all that was admitted.
+    /// Withdraws the query warnings about refused histograms that this batch retries, provided that every admitted
+    /// sample was stored.
     #[cold]
     pub(super) fn withdraw_warnings(&self, committed: &Committed) {
         let is_lost = |verdict| matches!(verdict, Verdict::Rejected(reason) if reason != Reason::SeriesLimit);

@@ -7,7 +7,7 @@ use model::{
 };
 
 /// The number of series that are looked up per acquisition of the index lock. A commit that creates series waits for
-/// these.
+/// one such step.
 const STEP: usize = 64;
 
 /// A series given by labels that is not in the head, or is closed.
@@ -17,7 +17,7 @@ pub(super) struct Missing<'a> {
     pub(super) position: usize,
     pub(super) hash: u64,
     pub(super) labels: &'a Labels,
-    /// Whether this entry of the batch is a reason to create or reopen the series.
+    /// Whether this entry of the batch justifies creating or reopening the series.
     pub(super) is_wanted: bool,
 }
 
@@ -84,8 +84,8 @@ impl<'a> Lookup<'a> {
         })
     }
 
-    /// Repeats the lookup unless its slots still hold the same series. The commit lock must be held, under which no
-    /// series is dropped, and the index must have the tenant.
+    /// Repeats the lookup if a series was dropped since, because its slot may have been reused. The caller must hold
+    /// the commit lock, which prevents further drops, and the index must have the tenant.
     pub(super) fn confirm(self, head: &Head, batch: &'a WriteBatch) -> Option<Self> {
         let dropped = head.index.read().dropped();
         if self.dropped == Some(dropped) {

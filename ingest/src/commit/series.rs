@@ -27,7 +27,7 @@ const GROUP_SERIES: usize = 256;
 /// these labels until they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
-/// What creating series changes.
+/// The state that creating series modifies.
 pub(super) struct Creation<'a> {
     pub(super) committer: &'a mut Committer,
     log: &'a mut Log,
@@ -66,8 +66,8 @@ impl<'s> Step<'s> {
         committer.resolved = resolved;
     }
 
-    /// Creates or reopens the series in `all`: group by group while the whole batch is clear of every limit, and one by
-    /// one from then on.
+    /// Creates or reopens the series in `all`. Admits them in groups while the whole batch stays well below every
+    /// limit, and one by one from then on.
     fn resolve_missing(
         &self,
         origin: Origin,

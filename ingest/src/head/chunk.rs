@@ -47,7 +47,7 @@ pub(crate) const FLAG_HISTOGRAM: u8 = 2;
 pub(crate) const FLAG_OPEN_HISTOGRAMS: u8 = 4;
 /// The open chunk has start timestamps, which are stored in its shard.
 pub(crate) const FLAG_STARTS: u8 = 8;
-/// The series gave its place under a limit to another, and takes no sample until it is admitted again.
+/// The series was closed to make room under a series limit, and accepts no samples until it is admitted again.
 pub(crate) const FLAG_CLOSED: u8 = 16;
 
 // Unlike flags, marks do not keep a series off the fast path.
@@ -63,7 +63,7 @@ pub(crate) const MARK_ENDED: u8 = 4;
 pub(crate) const MARK_STAND_IN: u8 = 8;
 /// [`MARK_STAND_IN`] is up to date.
 pub(crate) const MARK_PLACED: u8 = 16;
-/// The marks with which a series does not count against limits.
+/// A series with any of these marks does not count against limits.
 pub(crate) const MARK_INACTIVE: u8 = MARK_ENDED | MARK_STAND_IN;
 
 /// The per-series state that a commit touches for every sample.

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 /// Maximum length of an exemplar's label set in characters, as specified by OpenMetrics.
 const EXEMPLAR_LABELS_MAX: usize = 128;
 
-/// How many of a tenant's newest exemplars stay in the head although a block has them, so that retries are recognised.
+/// How many of a tenant's newest exemplars stay in the head after they were written to a block, so that retries are
+/// recognised.
 const SAVED_MAX: usize = 10_000;
 
 /// An exemplar and its series.
@@ -83,12 +84,13 @@ impl Extras {
         own + bytes <= share / 32 && self.bytes + bytes <= share / 8
     }
 
-    /// Evicts exemplars until the tenant has room for `exemplar`, if series may use `share` bytes. When all tenants
-    /// together have too many, the largest gives way. Exemplars leave some room for metadata.
+    /// Evicts exemplars until the tenant has room for `exemplar`. `share` is the memory budget's share for series. If
+    /// all tenants together exceed their limit, exemplars are evicted from the tenant that uses the most. The limit
+    /// leaves some room for metadata.
     pub(crate) fn make_room(&mut self, tenant: u32, exemplar: &Exemplar, share: usize) {
         let (bytes, all_max) = (exemplar_bytes(exemplar), share / 9);
         let own = self.tenants.entry(tenant).or_default().bytes + bytes;
-        // Metadata can exceed `all_max`, so more is not freed than the exemplar takes.
+        // Metadata alone can exceed `all_max`, so free no more than the size of the new exemplar.
         let excess = (self.bytes + bytes).saturating_sub(all_max).min(bytes);
         if own > share / 12 || (excess > 0 && own > all_max / 2) {
             self.evict(tenant, bytes);
@@ -232,7 +234,7 @@ impl Extras {
         }
     }
 
-    /// Frees the tenant's older exemplars that a block has.
+    /// Frees the tenant's older exemplars that are already in a block.
     pub(crate) fn release_saved(&mut self, tenant: u32) {
         let Some(extras) = self
             .tenants

@@ -473,7 +473,8 @@ fn spans(labels: &Labels) -> impl Iterator<Item = (Range<usize>, Range<usize>)> 
     })
 }
 
-/// Removes a LEB128 number from the start of `bytes`. Names and frequent values are old symbols, so most are short.
+/// Removes a LEB128 number from the start of `bytes`. Most are short, because names and frequent values are interned
+/// early and get small numbers.
 #[inline(always)]
 fn take_symbol(bytes: &mut &[u8]) -> Option<u32> {
     let low = |byte: u8| u32::from(byte & 0x7f);

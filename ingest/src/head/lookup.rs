@@ -144,7 +144,7 @@ impl Selection {
                     true => self.value_of(&index, *key, name),
                     false => postings.occurs((name, *key), &slots).then_some(*key),
                 };
-                // Separate passes let the cache misses of each overlap.
+                // Use separate passes, so that the cache misses within each pass overlap.
                 let values = Vec::from_iter(step.iter().filter_map(value));
                 values.iter().for_each(|value| prefetch(index.text(*value)));
                 texts.set(values.iter().map(|value| index.text(*value)));

@@ -62,7 +62,7 @@ pub(crate) fn shard_of(slot: u32) -> usize {
 struct Cold {
     /// The first 64-byte memory block of the series' open chunk, if it has one.
     first_block: u32,
-    /// The Unix minute of the series' first sample once that has left the head; 0 before.
+    /// The Unix minute of the series' first sample, set when that sample leaves the head; 0 until then.
     began_minute: u32,
     /// Sealed chunks, ascending by time.
     sealed: Vec<Sealed>,

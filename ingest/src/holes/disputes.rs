@@ -1,8 +1,8 @@
-//! Decides whether a value that the other owners contradict can have been acknowledged.
+//! Decides whether a local value that the other owners contradict may have been acknowledged.
 //!
-//! That would have taken a stand-in. So the rest of the tenant's shard reports the newest sample of the series that it
-//! may have, and only later values are replaced. A request holds the tenant and the labels of each series, and a response
-//! one time for each.
+//! Such a value could have reached a quorum only with a stand-in. So each other member of the tenant's shard reports
+//! the time of the newest sample that it may have of the series, and only later values are replaced. A request holds
+//! the tenant and the labels of each series; a response holds one timestamp per series.
 
 use super::messages::find_chunks;
 use crate::{
@@ -18,7 +18,7 @@ use model::{
 };
 use std::collections::BTreeMap;
 
-/// A series for which a quorum of the other `owners` has another value, most recently `at` this time.
+/// A series for which a quorum of the other `owners` has a different value. `at` is the latest such timestamp.
 pub(crate) struct Dispute {
     pub(crate) labels: Labels,
     pub(crate) owners: Vec<usize>,
@@ -46,7 +46,8 @@ pub(crate) fn respond(core: &Core, request: &[u8]) -> Result<Vec<u8>, Damage> {
         let chunks = id.and_then(|id| find_chunks(core, id, &labels, Timestamp::MIN));
         in_head.push(chunks.and_then(|chunks| chunks.iter().map(|chunk| chunk.max_time).max()));
     }
-    // Any block may have the series. Blocks are read after the head, since samples move that way.
+    // Assume that any block may have the series. Read the blocks after the head, so that samples that a cut moves
+    // meanwhile are not missed.
     let blocks = core.blocks.of(&tenant, TimeRange::ALL);
     let in_blocks = blocks.iter().map(|block| block.range().max).max();
     let committer = core.committer.lock_fair();

@@ -58,7 +58,7 @@ impl Ingester {
         conflicts.entry(batch.tenant.clone()).or_default().extend(slots);
     }
 
-    /// Compares the given slots of each tenant, or all its series if there are none.
+    /// Compares the given slots of each tenant, or all its series if the slots are `None`.
     async fn fill_tenants(
         &self,
         tenants: Vec<(Tenant, Option<&RoaringBitmap>)>,
@@ -123,7 +123,8 @@ impl Ingester {
         Ok(samples)
     }
 
-    /// Tells a replica that is about to replace values how new this node's samples of those series can be.
+    /// Returns the time of the newest sample that this node may have of each requested series. A replica asks for this
+    /// before it replaces conflicting values.
     pub async fn newest_held(&self, request: Bytes) -> Result<Vec<u8>, String> {
         self.core.serving_wal().ok_or_else(|| self.core.not_ready())?;
         let charge = self.core.env.memory().charge(Consumer::Reads);

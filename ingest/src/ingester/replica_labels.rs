@@ -23,7 +23,7 @@ const COMPARED_MAX: usize = 250_000;
 const SAMPLED_TENANT_MAX: usize = 16_384;
 const SAMPLED_MAX: usize = 250_000;
 
-/// A request whose first sample is older copies history, which may be that of both replicas.
+/// A request whose first sample is older than this is not sampled. It copies history, which may include both replicas.
 const SAMPLED_AGE_MAX_MS: i64 = 5 * 60_000;
 
 /// The series of the first write requests of a round.
@@ -91,10 +91,13 @@ impl Ingester {
         *self.requests.lock() = Some(Requests::default());
     }
 
-    /// Returns each tenant and each of the `labels` that does not tell its scrapers apart, with a metric. Two series
-    /// differ only in the label, or one lacks it, and one request had both, or one of the `scraper_labels` shows that
-    /// the same scraper collects both, or they have different values at the same time. It blocks while it visits the
-    /// series with the labels, of which each `round` takes another part if they are many.
+    /// Finds the `labels` that an exporter sets itself, so that they do not distinguish HA replicas. Returns the
+    /// tenant, the label and an example metric for each.
+    ///
+    /// The evidence is two series that differ only in the label's value or presence, and that arrived in one request,
+    /// have the same scraper according to `scraper_labels`, or have different values at the same time.
+    ///
+    /// Blocks while it visits the series with these labels. If there are many, each `round` visits a different part.
     pub fn metrics_with_own_label(
         &self,
         labels: &[String],
@@ -139,8 +142,9 @@ fn metric_with_own_label(
 ) -> Option<String> {
     let has_label = Matcher::not_equal(label, "");
     let slots = head.find(tenant, std::slice::from_ref(&has_label)).exact(head).0;
-    // The replicas of a pair evaluate rules at the same times. They are known by the value that `up` has: that of the
-    // series' own instance, or of any for a series without one.
+    // Collect the label values that identify scrapers, to skip their series: HA replicas evaluate rules at the same
+    // times, so their values can differ at one timestamp. A value identifies a scraper if `up` has it for the series'
+    // instance, or for any instance if the series has none.
     let (mut scrapers, hasher) = (HashSet::new(), foldhash::quality::RandomState::default());
     let up = [Matcher::equal(METRIC_NAME, "up"), has_label];
     let up = head.find(tenant, &up).exact(head).0;

@@ -40,7 +40,7 @@ impl Ingester {
     }
 }
 
-/// Spawns the task that does this until the ingester closes.
+/// Spawns the task that keeps the state of series limits up to date until the ingester closes.
 pub(super) fn follow_head(core: &Arc<Core>) {
     let (weak, clock, mut closing) = (
         Arc::downgrade(core),

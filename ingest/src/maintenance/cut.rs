@@ -218,10 +218,10 @@ pub(crate) struct Marking {
     begin: Duration,
     mark: u32,
     windows: Vec<(Timestamp, Window)>,
-    /// The mark that the chunks have until the block is written. Another than `mark` if the cut was divided.
+    /// The mark that the chunks have until the block is written. It differs from `mark` if the cut was divided.
     undivided_mark: u32,
     partition: Partition,
-    /// Whether the cut was divided into several blocks, and more of them are concluded after this one.
+    /// Whether the cut was divided into several blocks, and this block is not the last to be concluded.
     has_more: bool,
     /// The series with marked chunks, and the time range of those chunks.
     slots: Vec<u32>,
@@ -321,7 +321,7 @@ fn write_parts(
 /// Writes the blocks of a two-hour window, unless the window turns out to be empty.
 pub(crate) fn write(core: &Core, job: &Job, marking: Marking, workspace: &mut Workspace) -> Result<(), String> {
     let mut written = write_parts(core, job, marking, workspace, core.blocks.folder());
-    // The window counts as cut if the last block does, so failures come last.
+    // Concluding the last block marks the window as cut, so sort failures last to prevent that.
     written.sort_by_key(|(_, ulid)| ulid.is_err());
     let (count, mut result) = (written.len(), Ok(()));
     for (number, (mut marking, ulid)) in (1..).zip(written) {

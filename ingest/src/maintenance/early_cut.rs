@@ -14,10 +14,10 @@ use model::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// The use of the memory limit above which large chunks are cut.
+/// The percentage of the memory limit in use above which large chunks cause an early cut.
 const SHORT_PERCENT: usize = 70;
 
-/// Returns whether memory is short even after subtracting what is given back soon, and a cut would free a large amount.
+/// Returns whether memory is short even without counting short-lived allocations, and a cut would free a large amount.
 pub(super) fn is_due(core: &Core) -> bool {
     let budget = core.env.memory();
     if core.series_admission.lasting_bytes() <= budget.limit() / 100 * SHORT_PERCENT {
@@ -35,9 +35,9 @@ struct Ended {
     old: usize,
 }
 
-/// Returns the tenants to cut so that their ended series can leave the head. That is done once those are an eighth of
-/// the head, if memory is short or they belong to other nodes. The tenants with the most are chosen, until they have
-/// three quarters of them, so that a cut makes few blocks.
+/// Returns the tenants to cut so that their ended series can leave the head. A cut is due once ended series take an
+/// eighth of the head, and either memory is short or other nodes own those series. To keep the number of blocks low,
+/// the tenants with the most ended series are chosen until they cover three quarters of all ended series.
 pub(super) fn for_ended_series(core: &Core) -> BTreeMap<Tenant, Urgency> {
     let (needs_room, series) = (core.needs_room(), core.head.index.read().len());
     if !(core.series_admission.ledger.lock()).is_reclaimable(series as u64) || !(needs_room || core.is_replica) {

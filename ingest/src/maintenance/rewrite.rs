@@ -62,8 +62,8 @@ pub(super) fn rewrite_with_hint(core: &Core, local: &LocalBlock, hint: Option<St
     replaced.map_err(|error| format!("replace block {}: {error}", local.ulid))
 }
 
-/// Replaces `local` with a block that also has the `deleted` samples again. The new block stands in for its upload.
-/// Returns `false`, and changes nothing, if `local` is damaged.
+/// Replaces `local` with a block that also contains the `deleted` samples. The new block takes the place of the
+/// uploaded one in local reads. Returns `false`, and changes nothing, if `local` is damaged.
 pub(super) fn refill(core: &Core, local: &LocalBlock, deleted: &Block) -> Result<bool, String> {
     let ulid = new_ulid(core);
     let replace = || -> Result<bool, Box<dyn Error>> {

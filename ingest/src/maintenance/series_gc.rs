@@ -56,7 +56,8 @@ pub(crate) fn drop_idle_series(core: &Core, after_cut: bool) {
     }
 }
 
-/// Halves what is remembered of the tenant with the most ended series, if that takes much of the memory for series.
+/// If the records of ended series take over an eighth of the memory for series, lets the older half of the largest
+/// tenant's records expire.
 fn shorten_memory_of_ends(core: &Core) {
     let (now, mut committer) = (core.env.clock.now(), core.committer.lock());
     let bytes: usize = committer.tenants.iter().map(|tenant| tenant.ends.memory()).sum();
@@ -86,7 +87,7 @@ fn drop_series(core: &Core, after_cut: bool, all_of: Option<&Tenant>) {
             true => Some(ended_before(core, tenant, now)),
             false => None,
         };
-        // Entries expire in bulk, because removing any copies all.
+        // Expire entries in bulk, because removing any entry copies all the others.
         if tenant.ends.median().is_some_and(|median| median < oldest) {
             expiring.push(all_bounds.len());
         }

@@ -3,8 +3,8 @@
 //! Cancelling the deletion turns its undo blocks into local blocks, which are uploaded like any other. Samples that a
 //! later deletion also covers move to the undo blocks of that later deletion instead, or are dropped if it is final.
 //!
-//! Samples of an uploaded block only return to its local copy. A second upload would have no link to the downsampled data
-//! made from the first, and would count twice.
+//! The samples of an uploaded block are restored only to its local copy. A second upload would have no link to the
+//! downsampled data made from the first upload, so the samples would count twice.
 
 use super::rewrite::refill;
 use crate::{
@@ -68,13 +68,15 @@ struct Copier<'a> {
 /// The destination of a copy.
 #[derive(Clone, Copy)]
 enum Target {
-    /// The undo blocks of the deletion with this id, and the [`upload_of`] the samples.
+    /// The undo blocks of the deletion with this id, and the uploaded block that the samples come from; see
+    /// [`upload_of`].
     Undo(Ulid, Option<Ulid>),
     /// The local blocks.
     Local,
 }
 
-/// The uploaded block that has the samples of an undo block too. It is nil if an earlier release wrote the undo block.
+/// Returns the uploaded block that also has the samples of an undo block, if there is one. The ULID is nil if an
+/// earlier release wrote the undo block.
 pub(super) fn upload_of(block: &Block) -> Option<Ulid> {
     let is_in_bucket = block.meta().compaction.hints.iter().any(|hint| hint == IN_BUCKET_HINT);
     is_in_bucket.then(|| Summary::of(block.meta()).uploaded_as.map_or(Ulid::nil(), |id| *id))

@@ -1,7 +1,8 @@
-//! Tells young series from established ones.
+//! Distinguishes young series from established ones, which began more than [`ESTABLISHED_MS`] ago.
 //!
-//! A series is as old as its first sample. After a restart the head may no longer have that sample, so the ledger also
-//! keeps the times at which series numbers were reached, and the series that were established sooner.
+//! A series is as old as its first sample. After a restart the head may no longer have that sample. So the ledger also
+//! keeps *milestones*, which record the highest series number at a time, and the series that are established although
+//! their milestone is recent.
 
 use crate::head::{Head, chunk::FLAG_FREE, shard::Shard};
 use model::{push::ESTABLISHED_MS, time::Timestamp};
@@ -33,22 +34,23 @@ impl Numbers {
         self.0.is_empty()
     }
 
-    /// Adds the numbers of `other` that are above `floor`, which no number of this set may be.
+    /// Adds the numbers of `other` that are above `floor`. This set must have no number above `floor`.
     fn extend_above(&mut self, other: &Self, floor: u64) {
         let later = other.0.iter().filter(|(_, last)| *last > floor);
         (self.0).extend(later.map(|(first, last)| (*first.max(&(floor + 1)), *last)));
     }
 }
 
-/// What the head does not tell about the ages of its series.
+/// Information about the ages of series that cannot be derived from the head.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ages {
     /// Times, each with the highest series number at that time, both ascending.
     milestones: Vec<(Timestamp, u64)>,
-    /// Series that arrived within the hour, but moved here or had older samples.
+    /// Series that arrived within the last hour but count as established, because they moved here or had older samples.
     pub(super) established: Numbers,
-    /// Series that arrived within the hour with late samples, and so entered a full head without passing a limit.
+    /// Series that arrived within the last hour with only late samples, and so entered a full head without a limit
+    /// check.
     pub(super) unchecked: Numbers,
     /// The highest series number when this was saved.
     pub(super) saved_through: Option<u64>,
@@ -70,8 +72,8 @@ impl Ages {
         }
     }
 
-    /// Returns the series that are established at `now` although no milestone says so. The set may include numbers of
-    /// dropped series, which keeps it short.
+    /// Returns the series that are established at `now` although their milestone is recent. The set may include numbers
+    /// of dropped series, which keeps it short.
     pub(crate) fn find_established(&self, head: &Head, now: Timestamp) -> (Numbers, u64) {
         let oldest = self.milestones.first().filter(|(at, _)| *at < now - ESTABLISHED_MS);
         let (known, mut sets) = (
@@ -98,7 +100,7 @@ impl Ages {
         (Numbers(ranges), newest)
     }
 
-    /// Takes over a result of [`Self::find_established`], which covers the series up to the number `newest`.
+    /// Stores a result of [`Self::find_established`], which covers the series up to the number `newest`.
     pub(crate) fn keep_established(&mut self, (mut found, newest): (Numbers, u64)) {
         found.extend_above(&self.established, newest);
         self.established = found;

@@ -15,14 +15,14 @@ use crate::{
 use model::{env::Clock, label::Labels, tenant::Tenant, time::Timestamp};
 use std::time::Duration;
 
-/// A series has ended once its newest sample is this much older than its tenant's. The value equals PromQL's default
-/// lookback, so the active series are those that an instant query returns.
+/// A series has ended once its newest sample is this much older than the tenant's newest sample. The value equals
+/// PromQL's default lookback, so the active series are those that an instant query returns.
 pub(crate) const ACTIVE_MS: i64 = 5 * 60 * 1000;
 
 /// The number of series whose owners are looked up at once.
 const PLACED_AT_ONCE: usize = 256;
 
-/// Gives a step of a census the ledger, while no commit runs.
+/// A callback that runs one step of a census with exclusive access to the ledger, while no commit runs.
 pub(crate) type Exclusive<'a> = &'a mut dyn FnMut(&mut dyn FnMut(&mut Ledger));
 
 /// The time and the placement by which series are counted.
@@ -59,7 +59,7 @@ impl<'a> Census<'a> {
         )
     }
 
-    /// Returns the record of a census that begins now, of series whose samples are `delay_ms` behind the clock.
+    /// Returns the record of a census that begins now, for a tenant whose samples lag the clock by `delay_ms`.
     pub(super) fn begin(&self, delay_ms: i64) -> Counted {
         Counted {
             at: self.monotonic,

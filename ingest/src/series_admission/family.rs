@@ -12,7 +12,7 @@ pub(super) fn family_of(metric: &str) -> &str {
     stripped.next().unwrap_or(metric)
 }
 
-/// Returns whether a label tells the series of one histogram or summary apart.
+/// Returns whether a label distinguishes the series within one histogram or summary.
 pub(super) fn is_bound(label: &str) -> bool {
     matches!(label, "le" | "quantile")
 }

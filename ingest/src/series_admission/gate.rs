@@ -40,10 +40,11 @@ const NO_STAND_IN: &str = "the node has no room for the series of other members"
 /// series end without a stale marker.
 const CHURN_MULTIPLE: u64 = (BLOCK_RANGE_MS / ACTIVE_MS) as u64;
 
-/// Whatever its limit, a tenant may create one series per window for each this many bytes of the share for series.
+/// Whatever its limit, a tenant may create at most one series per window for every `CHURN_BYTES` of the memory share
+/// for series.
 const CHURN_BYTES: usize = 64;
 
-/// How long memory must be short, with nothing left to free, before new series are refused for good.
+/// How long memory must be short, with nothing left to free, before new series are refused permanently.
 const SHORTAGE_MIN: Duration = Duration::from_secs(10);
 
 /// A batch with new series.
@@ -64,7 +65,8 @@ pub(crate) enum Activity {
     Active,
     /// Their samples are old, or end with a stale marker.
     Ended,
-    /// They have only stale markers. They do not count, but take no room that an active series would be refused.
+    /// They have only stale markers. They do not count against limits, but are refused wherever an active series would
+    /// be.
     OnlyStale,
 }
 
@@ -80,11 +82,12 @@ pub(crate) struct Unit<'a> {
     pub(crate) bytes: usize,
     /// The times of their oldest and newest sample.
     pub(crate) span: (Timestamp, Timestamp),
-    /// For a histogram or summary, a hash of each sample's series and time, by which a retry is recognised.
+    /// For a histogram or summary, a hash of the series and timestamp of each sample, which identifies a retry.
     pub(crate) retry_key: Option<u64>,
 }
 
-/// Returns the window whose churn includes a sample at `at`, which is `Timestamp::MIN` for series with only exemplars.
+/// Returns the two-hour window in whose churn a sample at `at` counts. `at` is `Timestamp::MIN` for a series with only
+/// exemplars.
 fn window_of(at: Timestamp) -> Timestamp {
     block_start(at.max(Timestamp::MIN / 2))
 }
@@ -131,11 +134,12 @@ pub(crate) struct Gate<'a> {
     pending_stand_ins: u64,
     /// The slots of the series that this batch ends with a stale marker.
     ending: Vec<u32>,
-    /// Once the tenant's series, or those of all tenants, were counted exactly for this batch: whether that succeeded.
+    /// Whether the exact count for this batch succeeded, for the tenant and for all tenants; `None` until it is
+    /// attempted.
     exact: [Option<bool>; 2],
-    /// The series of the largest tenant, once they are needed.
+    /// The number of series of the largest tenant, computed on first use.
     largest_tenant: Option<u64>,
-    /// Once the batch has a refusal: the pair that it names, if any.
+    /// Set at the batch's first refusal, to the pair that the explanation names, if any.
     explained: Option<Option<(Pair, Name)>>,
     /// Whether the batch may repeat histograms that were refused.
     pub(crate) may_be_retry: bool,
@@ -162,7 +166,8 @@ impl<'a> Gate<'a> {
         let ownership = census.ownership.map(|(ownership, _)| ownership);
         let stand_ins_max = ownership.and_then(|ownership| ownership.stand_ins_max(batch.tenant));
         let stand_ins_max = stand_ins_max.map(|max| match batch.origin {
-            // The series that the owners store can be as many as the limit, whatever this node's own headroom is.
+            // The owners may already store a full limit of series, so allow the full headroom, whatever this node's own
+            // is.
             Origin::Moved => (max as f64 * HEADROOM) as u64,
             _ => scaled(max),
         });
@@ -221,8 +226,8 @@ impl<'a> Gate<'a> {
         self.series + more > self.limit || self.process_limit.is_some_and(|max| self.all_series + more > max)
     }
 
-    /// Admits `series`, which take at most `bytes`, without looking at each, if they and the `later` ones of the batch
-    /// stay clear of every limit. [`Self::record`] must follow.
+    /// Admits `series` new series, which take at most `bytes`, in bulk if they and the `later` series of the batch stay
+    /// well below every limit. The caller must then call [`Self::record`].
     pub(crate) fn admit_all(&mut self, series: usize, later: usize, bytes: usize) -> bool {
         let (count, all) = (series as u64, (series + later) as u64);
         self.count_if_near(all, bytes);
@@ -263,8 +268,8 @@ impl<'a> Gate<'a> {
         self.follow_selectors(series);
     }
 
-    /// Admits a unit if it plainly fits. Otherwise the caller must create the series admitted so far, call
-    /// [`Self::record`], and then [`Self::decide`].
+    /// Admits a unit if it fits without recounting or closing series. Otherwise the caller must create the series
+    /// admitted so far, call [`Self::record`], and then [`Self::decide`].
     pub(crate) fn try_admit(&mut self, unit: &Unit<'_>) -> bool {
         for (matched, selector) in self.matched.iter_mut().zip(&self.selectors) {
             *matched = unit.series.iter().filter(|labels| selector.matches(labels)).count() as u64;
@@ -300,7 +305,7 @@ impl<'a> Gate<'a> {
         unit.is_owned && self.own().churn(window_of(unit.span.1)) + unit.created > max
     }
 
-    /// Refuses a unit beyond the bound on churn. All but the largest pair get a second allowance.
+    /// Refuses a unit that exceeds the bound on churn. Every pair except the largest may reach twice the bound.
     fn check_churn(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         if !self.exceeds_churn(unit, 1) {
             return None;
@@ -308,7 +313,7 @@ impl<'a> Gate<'a> {
         (self.is_leading(Limit::Churn, unit) || self.exceeds_churn(unit, 2)).then(|| self.refuse(Limit::Churn, unit))
     }
 
-    /// Objects if active series fill a limit, and no larger pair can make room for the unit.
+    /// Returns a refusal or a retry if active series fill a limit, and no larger pair can make room for the unit.
     fn check_limits(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         for limit in self.limits_of(unit) {
             if !self.is_full(limit, unit) {
@@ -320,8 +325,9 @@ impl<'a> Gate<'a> {
             if !self.is_full(limit, unit) {
                 continue;
             }
-            // The memory of active series is estimated from the average of all, which ended series can distort.
-            // Only an explosion that is already being refused does not wait until they have left.
+            // The memory of active series is estimated from the average of all series, which ended series can distort.
+            // So the sender retries until a cut has removed them, unless the unit belongs to an explosion that is
+            // already being refused.
             let is_contained = |gate: &mut Self| gate.own().named.is_some() && gate.is_leading(limit, unit);
             if limit == Limit::Memory && self.wants_cut() && !is_contained(self) {
                 return Some(Decision::Retry(MAKING_ROOM));
@@ -333,7 +339,7 @@ impl<'a> Gate<'a> {
         None
     }
 
-    /// Objects if the memory that the process really uses has no room for the unit.
+    /// Returns a refusal or a retry if the process's actual memory use leaves no room for the unit.
     fn check_memory(&mut self, unit: &Unit<'_>) -> Option<Decision> {
         let (budget, now) = (self.budget(), self.census.monotonic);
         if !unit.is_owned {

@@ -1,6 +1,6 @@
 //! The state that series admission keeps between batches. Its size is bounded per tenant.
 //!
-//! A series counts as active until its marks say otherwise, so creating and replaying series needs no bookkeeping, and
+//! A series counts as active until it is marked inactive, so creating and replaying series needs no bookkeeping, and
 //! the counts are upper bounds until the next [census](super::census).
 
 use super::{
@@ -19,8 +19,8 @@ use model::{tenant::Tenant, time::Timestamp};
 use roaring::RoaringBitmap;
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-/// Bytes that an active series is assumed to take in the caches of references, alone and in a ring. What the caches
-/// really hold depends on routing and on earlier series, so it does not count against a sender.
+/// The bytes that an active series is assumed to take in the reference caches, on a single node and in a ring. The
+/// actual size of the caches depends on routing and on earlier series, so it is not charged against a sender's limit.
 const REFERENCE_BYTES: usize = 64;
 const RING_REFERENCE_BYTES: usize = 288;
 
@@ -30,7 +30,7 @@ const NAMED_FOR: Duration = Duration::from_secs(4 * 60);
 /// The number of two-hour windows whose churn is remembered per tenant.
 const CHURN_WINDOWS_MAX: usize = 16;
 
-/// About how many series are sampled for the size of the ended ones.
+/// The approximate number of series that are sampled to estimate the size of ended series.
 const WEIGHED_MAX: usize = 1024;
 
 /// The series in the head that do not count against limits.
@@ -82,7 +82,8 @@ pub(super) struct Counted {
     /// The time from which the series had to have a sample, and the version of the placement.
     pub(super) active_from: Timestamp,
     pub(super) placement: Option<u64>,
-    /// Whether no series has been admitted in bulk since, which counts it without looking at its samples or owners.
+    /// Whether the count is still exact. Bulk admission clears this, because it counts series as active without
+    /// checking their samples or owners.
     pub(super) is_exact: bool,
 }
 
@@ -92,7 +93,7 @@ impl Counted {
     }
 }
 
-/// The series to close next, so that a large pair is not listed for each batch.
+/// The series to close next, cached so that a large pair's series are not listed again for each batch.
 #[derive(Debug, Default)]
 pub(super) struct Listed {
     /// When the list must be made again, to include newer series.
@@ -100,7 +101,7 @@ pub(super) struct Listed {
     pub(super) series: Vec<Closable>,
 }
 
-/// The pair whose series were last refused as the largest, for the metrics.
+/// The leading pair whose series were most recently refused, for the metrics.
 #[derive(Debug)]
 pub(super) struct Named {
     pub(super) name: Name,
@@ -124,10 +125,11 @@ pub(super) struct TenantLedger {
     pub(super) rankings: BTreeMap<Limit, Ranking>,
     /// When the rankings were last discarded, and the index's count of dropped series at that time.
     pub(super) ranked: (Duration, u64),
-    /// By the limit, and the pair if any.
+    /// The series to close next, by limit and pair.
     pub(super) listed: BTreeMap<(Limit, Option<Pair>), Listed>,
     pub(super) named: Option<Named>,
-    /// Whether [unchecked](Ages::unchecked) series are young, because the tenant has exceeded a limit since they came.
+    /// Whether [unchecked](Ages::unchecked) series count as young, because the tenant has exceeded a limit since they
+    /// arrived.
     pub(super) has_overflowed: bool,
     pub(super) selectors: Vec<SelectorCount>,
     /// The number of series created, by the two-hour window of their samples.
@@ -197,7 +199,7 @@ impl Ledger {
         }
     }
 
-    /// Makes the next decision about a tenant's series count them again.
+    /// Invalidates a tenant's count of series, so that the next decision recounts them.
     pub(crate) fn outdate(&mut self, tenant: u32) {
         self.counted = None;
         if let Some(own) = self.tenants.get_mut(tenant as usize) {
@@ -247,7 +249,7 @@ impl Ledger {
         self.ended_surplus = (ended_bytes as f64 / f64::from(ended) / average - 1.0).max(0.0);
     }
 
-    /// Forgets what is no longer recent, and returns the bytes of the rest that grow with the number of series.
+    /// Removes expired state, and returns the size of the remaining state that grows with the number of series.
     pub(crate) fn expire(&mut self, now: Duration) -> usize {
         let bytes = |own: &mut TenantLedger| {
             own.has_overflowed &= !self.ages.unchecked.is_empty();

@@ -2,7 +2,7 @@
 //!
 //! A node cannot know whether the other series of such a histogram were stored: they may be in another request, or on
 //! other members. Records are merged to bound their number, which makes more queries warn, never fewer. A record is
-//! withdrawn once retries have stored all that it stands for.
+//! withdrawn once retries have stored all the samples that it covers.
 
 use super::family::{SUFFIXES, family_of, is_bound};
 use model::{
@@ -31,7 +31,7 @@ const FAMILIES_MAX: usize = 256;
 const LABELS_MAX: usize = 16;
 const TEXT_BYTES_MAX: usize = 200;
 
-/// The most refusals whose retries a record awaits, and the bytes of each.
+/// The maximum number of refusals whose retries a record awaits, and the memory for each.
 const AWAITED_MAX: usize = 1024;
 const AWAITED_BYTES: usize = 16;
 
@@ -47,7 +47,8 @@ pub(super) struct Record {
     families: Option<BTreeSet<String>>,
     /// Labels that all of them have.
     labels: BTreeMap<String, String>,
-    /// The keys of the refusals that no retry has stored, or `None` if some are unknown, so that the record must stay.
+    /// The keys of the refusals that no retry has stored yet. `None` if some keys are unknown; the record is then never
+    /// withdrawn.
     #[serde(skip)]
     awaited: Option<BTreeSet<u64>>,
 }
@@ -137,7 +138,7 @@ pub(crate) struct PartialHistograms(pub(super) RwLock<BTreeMap<Tenant, Vec<Arc<R
 
 impl PartialHistograms {
     /// Records that a series of a histogram or summary was refused with samples from `min` to `max`. Returns whether
-    /// queries now warn that did not before, apart from a longer time range. A retry would have the same `key`.
+    /// additional queries now get a warning, other than through a longer time range. `key` identifies a retry.
     pub(super) fn note(
         &self,
         tenant: &Tenant,

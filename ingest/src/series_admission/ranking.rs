@@ -23,8 +23,8 @@ const JOB: &str = "job";
 /// The number of series that are sampled.
 const SAMPLE_MAX: u64 = 4096;
 
-/// A pair gives up series only while it leads by this part of all series, and by this many. Pairs of similar size would
-/// otherwise take turns in displacing each other.
+/// A pair's series are closed only while it leads by this fraction of all series, and by a minimum number. Pairs of
+/// similar size would otherwise displace each other in turn.
 const LEAD_PART: f64 = 0.02;
 const LEAD_MIN: f64 = 16.0;
 
@@ -75,10 +75,10 @@ pub(super) struct Name {
     pub(super) label: String,
 }
 
-/// A series that may be closed. The greatest is closed first, and all owners have the same order.
+/// A series that may be closed. The greatest by `Ord` is closed first, and all owners use the same order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Closable {
-    /// When its histogram or summary began, and its hash; for other series, their own.
+    /// The start time and hash of the series' histogram or summary, or else of the series itself.
     pub(super) unit: (Timestamp, u64),
     pub(super) number: u64,
     pub(super) slot: u32,
@@ -159,8 +159,8 @@ impl Ranking {
         self.young.values().any(|series| *series > 0.0)
     }
 
-    /// Returns the pair with the most young series, if those outnumber all series of `rival`. So an explosion takes no
-    /// room from others once it is established.
+    /// Returns the pair with the most young series, if they outnumber all series of `rival`. So a pair whose series are
+    /// established cannot have others' series closed to make room for more.
     pub(super) fn leader_over(&self, rival: Option<Pair>) -> Option<&Leader> {
         let size = |leader: &Leader| self.young(leader.pair);
         let largest = self
@@ -178,7 +178,7 @@ impl Ranking {
         (ahead > behind + self.lead + error).then_some(largest)
     }
 
-    /// Returns the leader for `pair`, if no other leads it.
+    /// Returns the entry of `pair` among the leaders, unless another pair leads over it.
     pub(super) fn leading(&self, pair: Pair) -> Option<&Leader> {
         self.leader(Some(pair))
             .filter(|_| self.leader_over(Some(pair)).is_none())

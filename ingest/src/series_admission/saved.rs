@@ -10,13 +10,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const FILE: &str = "series-limits.json";
 
-/// How much later than a saved record ends series may have been refused before a crash.
+/// How far a restored record is extended past its end, to cover refusals between the last save and a crash.
 const UNSAVED_MS: i64 = 60_000;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Saved {
-    /// Only in the entry of [`Tenant::all`].
+    /// Set only in the entry of [`Tenant::all`].
     #[serde(skip_serializing_if = "Ages::is_empty")]
     ages: Ages,
     partial_histograms: Vec<Record>,

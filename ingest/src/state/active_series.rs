@@ -1,4 +1,4 @@
-//! Counts active series outside a commit, which then waits for one short step at a time.
+//! Counts active series outside of commits, in short steps so that a commit never waits long.
 
 use super::Core;
 use crate::series_admission::{Census, Gate, Ledger, NewBatch};
@@ -21,7 +21,7 @@ impl Core {
         }
     }
 
-    /// Closes the series by which a tenant exceeds its limits, although it may send no new series.
+    /// Closes the series by which a tenant exceeds its limits, even if the tenant sends no new series.
     pub(crate) fn contain(&self, id: u32) {
         let committer = self.committer.lock_fair();
         let tenant = &committer.tenants[id as usize];

@@ -498,7 +498,7 @@ async fn explosion_that_has_ended_gives_no_room_to_the_next() {
 async fn explosion_of_a_sender_that_catches_up_is_closed_down_to_the_limit() {
     let node = Node::with_limit(2000).await;
     node.send("a", 0..500, pods).await;
-    // Samples of this age would be established if they had passed the limit.
+    // Series with samples this old would count as established, had they been checked against the limit.
     let late = [(NOW - 90 * 60_000, 1.0)];
     assert_eq!(node.send_samples("a", 0..8000, users, &late).await, 8000);
     node.send("a", 0..8000, users).await;

@@ -59,7 +59,7 @@ async fn checkpoint_that_two_threads_write_has_every_series() {
     push(&ingester, &scrape(40_000, NOW)).await;
     ingester.cut_now().await.unwrap();
     assert!(wal_files(dir.path()).iter().any(|name| name.ends_with(".image")));
-    // The WAL has only the numbers of these series.
+    // The WAL refers to these series only by number, so their labels must come from the checkpoint.
     push(&ingester, &scrape(40_000, NOW + 1)).await;
     let before = content(&ingester, TENANT).await;
     ingester.shutdown().await;

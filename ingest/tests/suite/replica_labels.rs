@@ -1,4 +1,4 @@
-//! The evidence that a replica label is an exporter's own.
+//! Detection of a replica label that an exporter sets itself.
 
 use crate::{limited::*, support::*};
 use model::label::Labels;

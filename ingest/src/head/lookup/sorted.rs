@@ -1,6 +1,7 @@
 //! Caches the sorted values of labels that have many, for lookups without matchers.
 //!
-//! Commits do not maintain a list. It records the series that it covers, and a lookup adds the values of newer ones.
+//! Commits do not update the cached lists. Each list records the series that it covers, and a lookup adds the values of
+//! newer series.
 
 use super::{Head, Selection, Texts};
 use crate::lock::Mutex;
@@ -17,10 +18,10 @@ use std::{
 /// A label with fewer values is sorted for each lookup.
 const VALUES_MIN: usize = 1024;
 
-/// The most lists of all tenants.
+/// The maximum number of cached lists across all tenants.
 const LISTS_MAX: usize = 64;
 
-/// A list is rebuilt when the series that it lacks exceed this fraction of its values.
+/// A list is rebuilt once the number of series that it does not cover exceeds 1/`LACKING_FRACTION_MAX` of its values.
 const LACKING_FRACTION_MAX: usize = 16;
 
 /// The values of one label in the series `slots`.
@@ -93,7 +94,7 @@ impl SortedValues {
     }
 }
 
-/// The most memory for all lists, and for building one.
+/// The memory limit for all lists together, and for building one list.
 fn room(budget: &Budget) -> usize {
     budget.share(Consumer::Caches) / 2
 }
@@ -129,7 +130,7 @@ impl Selection {
     async fn list(&self, head: &Head, name: &str, charge: Charge) -> Option<Arc<List>> {
         let (mut unsorted, mut bytes) = (Texts::default(), 0);
         let add = |value: &str| {
-            // A value is in a growing buffer, in the sort order and in the list.
+            // Each value is charged for a growing buffer, for its sort key, and for the final list.
             bytes += 3 * (value.len() + size_of::<usize>()) + size_of::<(u64, &str)>();
             if bytes > charge.bytes() {
                 let step = value.len() * 3 + (8 << 10);

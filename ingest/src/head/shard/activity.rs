@@ -19,8 +19,8 @@ impl Shard {
         is_gone || hot.last_at < active_from || hot.flags & FLAG_CLOSED != 0
     }
 
-    /// Returns the time of the oldest sample that the series has had since it was created or replayed, or the end of
-    /// time if the running commit has just created it.
+    /// Returns the time of the oldest sample that the series has had since it was created or replayed, or
+    /// `Timestamp::MAX` if the running commit has just created it.
     pub(crate) fn began(&self, row: usize) -> Timestamp {
         let span = self.extent(row).and_then(|(_, span)| span);
         match (self.cold[row].began_minute, span, self.hot[row].last_at) {

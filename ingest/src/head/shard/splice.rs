@@ -38,8 +38,8 @@ pub(crate) fn is_same_value(one: &OooValue, other: &OooValue) -> bool {
 impl Shard {
     /// Inserts the ascending samples in `missed` into the series, and leaves only the inserted ones in `missed`. Skips
     /// a sample if its timestamp already exists, is after the series' newest sample, or is not after the last chunk
-    /// that was written to a block. From `replaces_from` on, a sample takes the place of an in-order one with another value.
-    /// Returns the last time at which the series kept another value.
+    /// that was written to a block. From `replaces_from` on, a missed sample replaces an in-order sample that has a
+    /// different value. Returns the latest timestamp at which the series kept its own, different value.
     pub(crate) fn splice(
         &mut self,
         row: usize,
@@ -123,7 +123,8 @@ impl Shard {
             last_bits: newest,
             ..
         } = self.hot[row];
-        // The open chunk also continues from `last_bits`, so it must end if the newest float was replaced.
+        // The open chunk encodes its next float against `last_bits`, so it must be sealed if the newest float was
+        // replaced.
         if flags & FLAG_HISTOGRAM == 0 && newest != last_bits {
             self.seal(row);
             self.hot[row].leave_floats(newest == STALE_NAN_BITS);

@@ -23,7 +23,7 @@ const STEP: usize = 256;
 /// The buffers of one thread that writes a large block.
 const THREAD_BYTES: usize = 24 << 20;
 
-/// The fewest series that are worth a thread.
+/// The minimum number of series that justifies a thread.
 pub(super) const THREAD_SERIES: usize = 1 << 14;
 
 /// The working memory reserved for one round of cuts.

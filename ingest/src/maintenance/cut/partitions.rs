@@ -14,7 +14,7 @@ const STEP: usize = 32;
 /// The number of series from which a member estimates its share of the hash ring, to about 2 %.
 const SAMPLED_SERIES: u64 = 1024;
 
-/// That share is measured in slices of the hash ring with this many leading bits.
+/// A member's share of the hash ring is measured in slices, each identified by this many leading bits.
 const SLICE_BITS: u32 = 8;
 
 /// How long after its end a block counts as recent. The next window is cut three hours after that end.
@@ -53,15 +53,16 @@ pub(super) fn divide(
         .collect()
 }
 
-/// Returns the bits of a tenant's partitions. Their number doubles when the series quadruple, so that neither it nor
-/// their size grows in proportion, and it rarely changes.
+/// Returns the number of partition bits for a tenant. The number of partitions doubles when the series quadruple, so
+/// both their number and their size grow sublinearly, and the number rarely changes.
 fn bits_for(series: u64, undivided_max: u64) -> u32 {
     let fits = |bits: &u32| series.div_ceil(1 << (2 * bits)) <= undivided_max;
     (0..Partition::BITS_MAX).find(fits).unwrap_or(Partition::BITS_MAX)
 }
 
-/// Returns one bit fewer than the tenant's recent blocks have. A head that has only just started to fill would otherwise
-/// give one block of all partitions, with which the compactor has to merge them all.
+/// Returns the minimum number of partition bits: one fewer than the tenant's recent blocks have. A head that has only
+/// just started to fill would otherwise produce one block that spans all partitions, and force the compactor to merge
+/// them all.
 fn bits_min(core: &Core, tenant: &Tenant) -> u32 {
     let since = core.env.clock.now().saturating_sub(RECENT_MS);
     let recent = core.partition_bits.as_ref().map(|bits| bits(tenant, since));
@@ -83,7 +84,8 @@ fn hashes(head: &Head, all: &Partition, slots: &[u32]) -> Vec<u64> {
 }
 
 /// Estimates the series of a tenant in the whole ring, from how densely those in the head fill their part of the hash
-/// ring. Unlike the placement, this is still right for a member that leaves, and after a change of the ring.
+/// ring. Unlike an estimate from the placement, this stays correct for a member that leaves, and after a change of the
+/// ring.
 fn ring_series(core: &Core, tenant_id: u32, all: &Partition) -> u64 {
     let own = core.head.index.read().tenant_series(tenant_id);
     if own << SLICE_BITS <= core.settings.partition_series() {
@@ -97,8 +99,8 @@ fn ring_series(core: &Core, tenant_id: u32, all: &Partition) -> u64 {
     own.saturating_mul(spread_out(hashes(&core.head, all, &sample))) / 100
 }
 
-/// Returns how many series the whole hash ring has for every hundred of those that `hashes` were drawn from. It goes by
-/// how often two of them are in the same slice, which a few series of other members hardly change.
+/// Estimates how many series the whole hash ring has per hundred series of the set that `hashes` samples. The estimate
+/// uses how often two hashes fall into the same slice, so a few series of other members hardly affect it.
 fn spread_out(mut hashes: Vec<u64>) -> u64 {
     hashes.sort_unstable();
     hashes.dedup();

@@ -23,7 +23,7 @@ use storage::{
 /// Series whose chunks are collected at once. At four chunks each, they fit a core's cache.
 const STEP: usize = 1024;
 
-/// How much of a chunk is prefetched. The processor recognises a longer copy by itself.
+/// How much of a chunk is prefetched. The CPU's hardware prefetcher handles the rest of a longer copy.
 const PREFETCH_BYTES: usize = 256;
 
 /// The approximate number of chunks of a series that are decoded together.

@@ -1,4 +1,5 @@
-//! Contains an explosion: at a limit, the pair of job and metric with the most young series gives them up to others.
+//! Contains a cardinality explosion: at a limit, the *pair* of job and metric with the most young series has its
+//! youngest series closed to make room for other pairs.
 
 use super::{
     Activity, Gate, Unit,
@@ -19,8 +20,8 @@ use model::{push::ESTABLISHED_MS, time::Timestamp};
 use roaring::RoaringBitmap;
 use std::{mem, sync::atomic::Ordering, time::Duration};
 
-/// The part of its limit by which a tenant may exceed it before series are closed for that alone. Series that other
-/// owners admitted would otherwise be closed and admitted in turn.
+/// The fraction by which a tenant may exceed its limit before the excess alone causes series to be closed. Without this
+/// margin, series that other owners have admitted would alternate between being closed and admitted.
 const EXCESS_MAX: f64 = 0.05;
 
 /// How long the batches of a large head share a ranking. A refused tenant's requests arrive in many small batches.
@@ -49,7 +50,7 @@ fn standing(ledger: &Ledger, limit: Limit, now: Timestamp) -> impl Fn(&Shard, us
 
 impl Gate<'_> {
     /// Discards the rankings of earlier batches, unless the head is large and they are recent. `dropped` is the index's
-    /// count of dropped series, whose slots may hold others by now.
+    /// count of dropped series, whose slots may have been reused.
     pub(super) fn expire_rankings(&mut self, dropped: u64) {
         let (now, is_large, own) = (self.census.monotonic, self.all_series > ALWAYS_COUNTED, self.own());
         if !is_large || now >= own.ranked.0 + RANKED_FOR || dropped != own.ranked.1 {
@@ -91,7 +92,8 @@ impl Gate<'_> {
         self.ranking(limit).leading(pair).is_some()
     }
 
-    /// Closes series until a unit fits under `limit`, or as many as it takes. Returns whether it did.
+    /// Closes series of larger pairs until `unit` fits under `limit`, or as many series are closed as it adds. Returns
+    /// whether that succeeded.
     pub(super) fn make_room(&mut self, limit: Limit, unit: &Unit<'_>) -> bool {
         let by_size = unit.bytes as u64 * self.all_series / self.all_bytes.max(1) as u64;
         let wanted = unit.len().max(if limit == Limit::Memory { by_size } else { 0 });
@@ -108,12 +110,13 @@ impl Gate<'_> {
         false
     }
 
-    /// Brings the tenant back to its own limit.
+    /// Closes the series by which the tenant exceeds its own limit.
     pub(crate) fn close_tenant_excess(&mut self) {
         self.close_excess(Limit::Tenant);
     }
 
-    /// Brings the tenant back to all its limits. The largest tenant does so for the limit of the process.
+    /// Closes the series by which the tenant exceeds any of its limits. For the largest tenant, that includes the limit
+    /// of the process.
     pub(crate) fn close_every_excess(&mut self) {
         self.follow_selectors(0);
         let mut limits = Vec::from_iter((0..self.selectors.len()).map(Limit::Selector));
@@ -124,8 +127,8 @@ impl Gate<'_> {
         }
     }
 
-    /// Closes the series beyond a limit. They can be there because they began with late samples or resumed, because
-    /// other owners admitted them, or because they fitted a higher limit.
+    /// Closes the series that exceed a limit. An excess arises if series began with late samples or resumed, were
+    /// admitted by other owners, or were admitted under a higher limit.
     fn close_excess(&mut self, limit: Limit) {
         let is_beyond = |gate: &Self, part: f64| gate.usage(limit, 0, 0) > 1.0 + part;
         if !is_beyond(self, EXCESS_MAX) || !self.recount(limit, Freshness::Exact) || !is_beyond(self, EXCESS_MAX) {
@@ -136,7 +139,8 @@ impl Gate<'_> {
         }
         let (has_young, mut pair) = (self.ranking(limit).has_young(), None);
         while has_young && is_beyond(self, 0.0) {
-            // A pair stays first until another leads. If none does, the tenant's youngest series are closed.
+            // Keep closing series of the last leading pair until another pair leads. Without a leading pair, close the
+            // tenant's youngest series.
             pair = self.leader_over(limit, None).or(pair);
             if self.close(limit, pair) == 0 && pair.take().is_none() {
                 return;
@@ -164,7 +168,7 @@ impl Gate<'_> {
         slots.len() as u64
     }
 
-    /// Returns the slots of the youngest unit. Its list is made again once it is used up, or no longer recent.
+    /// Returns the slots of the youngest unit. The list of candidates is rebuilt once it is empty or has expired.
     fn take_youngest(&mut self, limit: Limit, pair: Option<Pair>, tenant: u32) -> Vec<u32> {
         let (own, now) = (&mut self.ledger.tenants[tenant as usize], self.census.monotonic);
         let listed = own.listed.remove(&(limit, pair)).filter(|listed| now <= listed.until);

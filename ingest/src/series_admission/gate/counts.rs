@@ -1,4 +1,4 @@
-//! How full each limit is, and when the series behind that figure are counted again.
+//! Computes the usage of each limit, and decides when active series are recounted.
 
 use super::{Gate, Unit};
 use crate::{
@@ -18,18 +18,18 @@ pub(super) const NEAR: f64 = 0.9;
 /// The most series whose owners a census looks up while a commit waits for it.
 const UNPLACED_MAX: usize = 16_384;
 
-/// The number of series that are counted before every refusal, which takes about as long as a small commit.
+/// Up to this many series are recounted before every refusal, which takes about as long as a small commit.
 pub(super) const ALWAYS_COUNTED: u64 = 25_000;
 
-/// For how many microseconds per series the result of visiting them is recent.
+/// A count or a listing of series stays recent for this many microseconds per series visited.
 pub(super) const RECENT_MICROS: u64 = 15;
 
 /// How recent a count must be. The allowed age grows with the number of series, which bounds the time spent counting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Freshness {
-    /// Enough to admit series: 15 s per million.
+    /// Recent enough to admit series: at most 15 s old per million series.
     Recent,
-    /// Enough to refuse series: 1 s per million.
+    /// Recent enough to refuse series: at most 1 s old per million series.
     Exact,
 }
 
@@ -83,8 +83,9 @@ impl Gate<'_> {
         self.usage(limit, unit.len(), unit.bytes) > 1.0
     }
 
-    /// Returns whether a unit fits in the further eighth of the memory share that is kept for tenants with under an
-    /// eighth of the largest one's series. They did not fill the share, and established series cannot make room.
+    /// Returns whether a unit fits in the reserve for small tenants: an extra eighth of the memory share, for tenants
+    /// with at most an eighth of the largest tenant's series. Such tenants did not cause the shortage, and established
+    /// series cannot be closed to make room for them.
     pub(super) fn fits_reserve(&mut self, limit: Limit, unit: &Unit<'_>) -> bool {
         limit == Limit::Memory
             && self.usage(limit, unit.len(), unit.bytes) <= 1.125
@@ -108,7 +109,7 @@ impl Gate<'_> {
         }
     }
 
-    /// Makes the counts recent if the head's series, active or not, would be near a limit with `series` more.
+    /// Refreshes outdated counts if the head's series, active or not, would be near a limit with `series` more.
     pub(super) fn count_if_near(&mut self, series: u64, bytes: usize) {
         if (self.series + series) as f64 > NEAR * self.limit as f64 {
             self.recount(Limit::Tenant, Freshness::Recent);
@@ -180,7 +181,7 @@ impl Gate<'_> {
         }
     }
 
-    /// Makes the tenant's ledger have one count per selector limit, recent enough to admit `series` more.
+    /// Ensures that the tenant's ledger has one count per selector limit, recent enough to admit `series` more.
     pub(super) fn follow_selectors(&mut self, series: u64) {
         let (mut before, dropped) = (mem::take(&mut self.own().selectors), self.head.index.read().dropped());
         let counts = self.selectors.iter().map(|selector| {

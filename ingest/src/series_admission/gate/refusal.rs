@@ -17,7 +17,7 @@ use model::{
 };
 
 impl Gate<'_> {
-    /// Refuses a unit for good.
+    /// Refuses a unit permanently.
     pub(super) fn refuse(&mut self, limit: Limit, unit: &Unit<'_>) -> Decision {
         self.admission.refusals.count(limit, unit.len());
         self.note_partial(unit.series[0], unit.span, unit.retry_key);

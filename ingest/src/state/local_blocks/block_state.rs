@@ -23,7 +23,7 @@ pub(crate) struct Shipped {
     pub(crate) reads: Reads,
 }
 
-/// The state of the uploaded copy.
+/// The state of a block's uploaded copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Remote {
     Current,
