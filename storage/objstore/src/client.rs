@@ -73,7 +73,8 @@ impl HttpService for Transport {
         } else {
             READ_STALL_TIMEOUT
         });
-        // `object_store` does not repeat a deletion that may have arrived, although that is harmless.
+        // `object_store` does not retry a deletion that may have reached the server. That retry is harmless, so report
+        // the error as temporary.
         let is_deletion = head.method == http::Method::DELETE;
         let failed = |error: HttpError| match error.kind() {
             HttpErrorKind::Timeout | HttpErrorKind::Interrupted if is_deletion => temporary(error.to_string()),
@@ -151,7 +152,7 @@ pub(super) fn fatal(error: impl Into<anyhow::Error>) -> HttpError {
     with_causes(HttpErrorKind::Unknown, &error.into())
 }
 
-/// Returns an error after which `object_store` repeats any request.
+/// Returns an error after which `object_store` retries any request.
 pub(super) fn temporary(text: String) -> HttpError {
     HttpError::new_boxed(HttpErrorKind::Request, text.into())
 }

@@ -15,7 +15,8 @@ pub fn set_certificates_in_use(owner: String, certificates: Certificates) {
     BY_OWNER.lock().insert(owner, certificates);
 }
 
-/// Returns the certificates of all settings. Those that one has not reloaded are listed beside their successors.
+/// Returns the certificates of all settings. If one setting has reloaded a file and another has not, both the old and
+/// the new certificates are listed.
 pub fn certificates_in_use() -> Vec<Certificates> {
     BY_OWNER.lock().values().cloned().collect()
 }

@@ -1,4 +1,4 @@
-//! Applies the prefix, the part size and the way of deleting to a store.
+//! Applies the prefix, the part size and the deletion method to a store.
 //!
 //! A prefix is used byte for byte. Version 0.1 percent-encoded characters such as `~` and `é` in it, so a bucket that
 //! has blocks under the encoded prefix keeps using that one. The choice is made at the first request.
@@ -21,8 +21,8 @@ const DELETIONS_IN_FLIGHT: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deletion {
     Native,
-    /// By a `HEAD` request with the extension [`Delete`], which the store's HTTP service turns into a `DELETE`. It thus
-    /// gets the URL, the retries and the errors of `object_store`.
+    /// By a `HEAD` request with the extension [`Delete`], which the store's HTTP service turns into a `DELETE`. The
+    /// deletion thus reuses the URL construction, retries and error mapping of `object_store`.
     ByHead,
 }
 

@@ -1,4 +1,4 @@
-//! Which failed requests to a store or a credential service are repeated, and how often.
+//! Which failed requests to a store or a credential service are retried, and how often.
 
 use crate::listing::xml_text;
 use object_store::{BackoffConfig, RetryConfig};
@@ -33,7 +33,7 @@ pub(super) fn retry(max_retries: usize) -> RetryConfig {
             base: 2.0,
         },
         max_retries: if max_retries == 0 { RETRIES_MAX } else { max_retries },
-        // This time includes the first attempt, and a slow upload needs its retries most.
+        // The timeout includes the first attempt, so it must be long enough for a slow upload to still get its retries.
         retry_timeout: Duration::from_secs(24 * 60 * 60),
     }
 }

@@ -135,7 +135,7 @@ struct Verifier {
 enum Check {
     Nothing,
     Chain,
-    /// Without a name, that of the host is expected.
+    /// Verifies the chain and this name, or the host's name if it is `None`.
     ChainAndName(Option<ServerName<'static>>),
 }
 

@@ -1,6 +1,7 @@
 //! Caches and renews the credentials of every store.
 //!
-//! After a failed renewal, the last credential stays in use. Only the store knows for certain when it ends.
+//! After a failed renewal, the last credential stays in use. Only the store knows for certain when the credential
+//! expires.
 
 use super::{client::buffered, retry::is_temporary};
 use anyhow::{Context, ensure};
@@ -58,7 +59,8 @@ where
     )
 }
 
-/// Wraps a provider of `object_store`, which has its own cache, but fails with its first failed renewal.
+/// Wraps a credential provider of `object_store`. Such a provider has its own cache, but fails requests as soon as one
+/// renewal fails.
 pub(super) fn adopted<T: Send + Sync + 'static>(
     inner: Provider<T>,
     check: fn(&T) -> anyhow::Result<()>,

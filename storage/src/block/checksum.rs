@@ -3,7 +3,7 @@
 use model::env::Fs;
 use std::{io, path::Path};
 
-/// A file is mapped again after this many bytes, so that it does not stay resident.
+/// A file is remapped after this many bytes, so that the pages already read do not stay resident.
 const MAPPED_BYTES: usize = 4 << 20;
 
 /// The polynomial of CRC-32C, with its bits reversed.

@@ -1,4 +1,4 @@
-//! The record in `meta.json` of samples that a block lacks although it lists their sources.
+//! The record in `meta.json` of samples that a block lacks, although it lists the sources that had them.
 
 use super::BlockMeta;
 use model::time::{TimeRange, Timestamp};
@@ -18,7 +18,7 @@ pub(crate) struct Loss {
     pub(crate) max_time: Timestamp,
     /// The uploads that the samples may have come from. The loss ends when all of them have been merged in again.
     pub(crate) uploads: BTreeSet<Ulid>,
-    /// Whether an operator has agreed to it, so that queries do not warn.
+    /// Whether an operator has accepted the loss, so that queries do not warn.
     pub(crate) accepted: bool,
 }
 

@@ -17,7 +17,7 @@ const SEPARATOR: u8 = 0xff;
 /// The symbol numbers of a name and a value.
 type Label = (u32, u32);
 
-/// Most labels are no longer, and a copy of a fixed size needs no call.
+/// Most labels fit in this many bytes, and a fixed-size copy needs no call to `memcpy`.
 const SHORT: usize = 64;
 
 /// A label's part of the hashed input.
@@ -77,8 +77,8 @@ impl Partition {
         }
     }
 
-    /// Returns a function that hashes series as a ring does to place them. It takes the labels of a series as symbol
-    /// numbers, and the text of each number, which must not change.
+    /// Returns a function that hashes series as a ring does to place them. The function takes a series' labels as
+    /// symbol numbers, and a lookup from number to text. The lookup must be the same in all calls.
     pub fn hasher(&self) -> impl for<'a> FnMut(&[Label], &dyn Fn(u32) -> &'a str) -> u64 {
         let mut input = [self.tenant.as_bytes(), &[SEPARATOR]].concat();
         // The labels of the previous series, most of which the next one shares.

@@ -32,7 +32,7 @@ async fn find(store: &dyn ObjectStore, now: Timestamp) -> Result<Vanished, Bucke
     if vanished.is_empty() && recorded.blocks.is_empty() {
         return Ok(vanished);
     }
-    // The first listing lacks the newest blocks of the index.
+    // List again, because the index may have blocks that are newer than the first listing.
     let mut listed = list_blocks(store).await?;
     let absent = recorded.blocks.values().filter(|block| !has(&listed, block));
     absent.for_each(|block| vanished.suspect(block, recorded.seen, now));
@@ -68,7 +68,8 @@ async fn find(store: &dyn ObjectStore, now: Timestamp) -> Result<Vanished, Bucke
         .map(|()| vanished)
 }
 
-/// Lists the blocks that the bucket had or expects, and lacks with no successor, retention or deletion to explain it.
+/// Lists the blocks that the bucket had or expects but does not have, unless a successor, retention or a deletion
+/// explains their absence.
 pub async fn vanished_blocks(store: &dyn ObjectStore, now: Timestamp) -> Result<Vec<BlockMeta>, BucketError> {
     let vanished = find(store, now).await?;
     let by_id = BTreeMap::from_iter(vanished.all().map(|block| (block.meta.ulid, &block.meta)));

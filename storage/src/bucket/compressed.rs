@@ -8,7 +8,8 @@ use std::io::{self, Read as _};
 pub(crate) fn compress(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut compressor = zstd::bulk::Compressor::new(1)?;
     compressor.include_checksum(true)?;
-    // The resolutions of a time range have equal sources, far apart.
+    // Use a large window: the blocks of one time range have the same sources at each resolution, but lie far apart in
+    // the input.
     compressor.window_log(22)?;
     compressor.compress(bytes)
 }

@@ -108,7 +108,7 @@ struct BlockGroup {
     visible_labels: BTreeSet<String>,
     /// One ID from `compaction.sources` of each block in this group.
     sources: BTreeSet<Ulid>,
-    /// What those blocks were made from. Earlier releases ignore this field.
+    /// Summaries of the blocks that the covered blocks were compacted from. Earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     inputs: Vec<inputs::Inputs>,
 }
@@ -284,7 +284,7 @@ impl DeletionRequest {
         self.blocks.iter().flat_map(|group| &group.sources)
     }
 
-    /// Returns the sources from `first` to `last` by which the request knows a block, affected or not.
+    /// Returns the sources from `first` to `last` that the request lists, for both affected and unaffected blocks.
     pub(super) fn named_between(&self, first: Ulid, last: Ulid) -> impl Iterator<Item = &Ulid> {
         let sets = self.blocks.iter().map(|group| &group.sources);
         sets.chain([&self.unaffected])
@@ -296,7 +296,7 @@ impl DeletionRequest {
         self.group_of(meta).is_some()
     }
 
-    /// Whether the request applies to the block by one of its sources, which is all that earlier releases go by.
+    /// Whether the request applies to the block by listing one of its sources. Earlier releases use only this test.
     pub(crate) fn names(&self, meta: &BlockMeta) -> bool {
         self.overlaps(meta) && self.named_group(meta).is_some()
     }

@@ -19,7 +19,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long a denial is reported after its pause. A feature that still lacks the permission is denied again by then.
 const REPORTED_FOR: Duration = Duration::from_secs(65 * 60);
 
-/// A repair or a drain waits for the write of a marker, so that is always sent.
+/// The prefix of marker objects. Their writes are always sent, even after a denial, because a repair or a drain waits
+/// for them.
 const MARKER: &str = "narthex-mark-";
 
 /// The beginning of the names of a feature's objects, and the feature.
@@ -66,7 +67,8 @@ impl Need {
 struct Denial {
     denied_at: Duration,
     pause: Duration,
-    /// The object, if it exists and may not be replaced. A policy may still allow creating others.
+    /// The path of the object, if the denial was for replacing an existing one. The policy may still allow creating
+    /// others.
     irreplaceable: Option<Path>,
 }
 

@@ -89,7 +89,7 @@ pub(crate) async fn read_record<T: DeserializeOwned>(store: &dyn ObjectStore, na
     read_json(store, &path_of(name)).await
 }
 
-/// Returns a tag of the stored root that a copy of the object does not have; `None` if there is no root.
+/// Returns a tag of the stored root object that differs for a copy of the object; `None` if there is no root.
 pub(crate) async fn root_tag(store: &dyn ObjectStore) -> Result<Option<String>, BucketError> {
     Ok(object::head(store, &path_of(ROOT)).await?.as_ref().map(tag_of))
 }
@@ -104,8 +104,8 @@ pub(crate) async fn write_record(
     write_object(store, &path, object::to_json(&path, value, MANIFEST_BYTES_MAX)?).await
 }
 
-/// Stores the lists of sources that the abridged `blocks` lack, and deletes those that none needs. `whole` has some of
-/// the blocks as they were before; the others are read again.
+/// Stores the full source lists of the abridged `blocks` that the index lacks, and deletes the lists that no block
+/// needs. `whole` has some of the blocks in unabridged form; the others are read again.
 async fn write_sources<'a>(
     store: &dyn ObjectStore,
     blocks: impl Iterator<Item = &'a Arc<ManifestBlock>>,
@@ -187,7 +187,7 @@ pub(crate) struct Index {
 enum Part {
     /// The object as it was listed, with the [`fingerprint`] of its blocks unless it is damaged.
     Read(ObjectMeta, Option<u64>),
-    /// This process has written so many bytes, for blocks with this fingerprint.
+    /// This process has written the object: its size in bytes, and the fingerprint of its blocks.
     Written(u64, u64),
     /// The read failed. The object may have records, so it must not be replaced.
     Unavailable,
@@ -199,7 +199,7 @@ enum OldManifest {
     #[default]
     Unread,
     Absent,
-    /// Its records are not in the shards yet. This holds the name of the object that will say that they are.
+    /// The manifest's records are not in the shards yet. Holds the name of the marker object to write once they are.
     Read(String),
     Migrated,
 }
@@ -300,7 +300,8 @@ impl Index {
             && let Some(manifest) = self.read_old_manifest(store, tag, &listed).await
         {
             vanished.adopt(&manifest);
-            // The older of the two may name blocks whose removal nothing explains any more.
+            // Use the newer of the shards and the old manifest. The older one may list blocks whose removal records
+            // have expired.
             if recorded
                 .as_ref()
                 .is_none_or(|recorded| recorded.seen < manifest.written)
@@ -339,7 +340,7 @@ impl Index {
         !matches!(self.manifest, OldManifest::Absent) || self.parts.keys().any(|name| !name.starts_with(EXPECTED))
     }
 
-    /// Fails unless the last refresh has read all that is not damaged.
+    /// Fails unless the last refresh has read every undamaged object of the index.
     pub(crate) fn check_read(&self) -> Result<(), BucketError> {
         let is_unavailable = |part: &Part| matches!(part, Part::Unavailable);
         if matches!(self.manifest, OldManifest::Unread) || self.parts.values().any(is_unavailable) {
@@ -376,9 +377,10 @@ impl Index {
         Ok(())
     }
 
-    /// Rewrites the shards that differ from `present` and `vanished`, which the listing at `listed` found, and removes the
-    /// expectations that are met. `whole` has the blocks that were abridged since the last call, as they were. Returns
-    /// the fingerprint of each shard. Concurrent writers are safe: each writes its own view, and the next sync corrects it.
+    /// Rewrites the shards that differ from `present` and `vanished`, which the listing at time `listed` found, and
+    /// removes the records of expected blocks that have arrived. `whole` has the unabridged form of the blocks that
+    /// were abridged since the last call. Returns the fingerprint of each shard. Concurrent writers are safe: each
+    /// writes its own view, and the next sync corrects an outdated one.
     pub(crate) async fn write(
         &mut self,
         store: &dyn ObjectStore,

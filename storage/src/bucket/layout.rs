@@ -13,7 +13,8 @@ pub const NO_DOWNSAMPLE_MARK_FILE: &str = "no-downsample-mark.json";
 /// Excludes a block from queries. Specific to Narthex; Thanos ignores it.
 pub const NO_QUERY_MARK_FILE: &str = "no-query-mark.json";
 
-/// Says that a compacted block was copied from another bucket, so its compactor does not work on this one.
+/// Marks a compacted block that was copied from another bucket, so that it is not taken as evidence of another
+/// compactor working on this bucket.
 pub const RESTORED_MARK_FILE: &str = "restored-mark.json";
 
 /// The prefix of a block's objects.

@@ -1,9 +1,10 @@
 //! Keeps the sources of old blocks small in memory and in the index.
 //!
-//! A block has a source for every upload in it, which is thousands for a ring. Sources are only compared: which blocks
-//! share one, which has all of another's, and which a deletion request names. Among blocks that overlap in time, one
-//! source can therefore stand for all that the same blocks have. An *abridged* block lists only those representatives,
-//! and every such comparison has the same result. It must never be written as a `meta.json` or used to derive one.
+//! A block has a source for every upload in it, which is thousands for a ring. Sources are used only in comparisons:
+//! whether blocks share a source, whether one block has all sources of another, and which sources a deletion request
+//! names. So among blocks that overlap in time, sources that occur in exactly the same blocks can be replaced by one
+//! representative. An *abridged* block lists only the representatives, and every such comparison has the same result.
+//! An abridged block must never be written as a `meta.json` or used to derive one.
 
 use super::{
     BucketError, DeletionRequest,
@@ -47,13 +48,15 @@ fn is_old(meta: &BlockMeta, now: Timestamp) -> bool {
     now.saturating_sub(newest.timestamp_ms() as i64) > WHOLE_SOURCES_MS
 }
 
-/// Whether the block is or may be abridged. One that Thanos has rewritten has sources in a second place, and is not.
+/// Whether the block is or may be abridged. A block that Thanos has rewritten lists sources in a second place too, and
+/// is never abridged.
 fn is_long(meta: &BlockMeta) -> bool {
     let count = meta.compaction.sources.len();
     is_abridged(meta) || (count >= SOURCES_MIN && sources_of(meta).len() == count)
 }
 
-/// A hash of all that decides the representatives of `group`: its different lists of sources, and the `named` ones.
+/// A hash of everything that determines the representatives of `group`: its distinct source lists, and the `named`
+/// sources.
 fn context(group: &[&BlockMeta], named: &BTreeSet<Ulid>) -> u64 {
     let digests = BTreeSet::from_iter(group.iter().map(|meta| digest(meta)));
     hash(named, digests.into_iter().fold(0, u64::wrapping_add))
@@ -78,7 +81,7 @@ fn named(group: &[&BlockMeta], requests: &[Arc<DeletionRequest>]) -> BTreeSet<Ul
 /// Abridges the long blocks of `group`, which must all be whole.
 fn abridge(group: &[&BlockMeta], mut kept: BTreeSet<Ulid>) -> Vec<BlockMeta> {
     let context = context(group, &kept);
-    // Sources that the same blocks have get the same sum.
+    // Sources that occur in exactly the same blocks get the same sum.
     let (mut sums, mut lists) = (HashMap::<Ulid, u64>::new(), HashSet::new());
     for meta in group {
         let (sources, digest) = (&meta.compaction.sources, digest(meta));
@@ -121,7 +124,8 @@ pub(crate) fn abridge_alone(meta: BlockMeta, now: Timestamp) -> BlockMeta {
     }
 }
 
-/// Makes a block whole from another one of the index that has the same sources, such as a downsampled one.
+/// Restores a block's full source list from another block in the index that has the same sources, such as a downsampled
+/// one.
 pub(crate) async fn read_like_twin(
     store: &dyn ObjectStore,
     meta: &BlockMeta,
@@ -176,7 +180,7 @@ pub(crate) async fn revise(
     stream::iter(work).buffer_unordered(GROUPS_IN_FLIGHT).try_concat().await
 }
 
-/// Abridges `group` around the `named` sources, or makes it whole if that is `None`.
+/// Abridges `group` but keeps the `named` sources, or restores the full source lists if `named` is `None`.
 async fn revise_group(
     store: &dyn ObjectStore,
     group: Vec<&BlockMeta>,

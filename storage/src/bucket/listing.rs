@@ -91,7 +91,8 @@ pub async fn list_blocks(store: &dyn ObjectStore) -> Result<BTreeMap<Ulid, Block
         let parts = object.location.as_ref().split_once('/');
         let Some((ulid, rel_path)) = parts.and_then(|(first, rest)| Some((block_id(first)?, rest))) else {
             foreign += 1;
-            // A directory may have been sorted by chance, so the names at the top must confirm the end.
+            // An unsorted store may have returned these objects in order by chance. Stop early only if a listing of the
+            // top-level directories shows no further block.
             if is_sorted && foreign == FOREIGN_RUN {
                 let top = store.list_with_delimiter(None).await.map_err(failed())?.common_prefixes;
                 if (top.iter().filter_map(|dir| block_id(dir.as_ref()))).all(|ulid| blocks.contains_key(&ulid)) {

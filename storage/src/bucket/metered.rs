@@ -101,8 +101,8 @@ impl Metrics {
         result
     }
 
-    /// Like [`Self::count`], for a write or a deletion. A permission that a background feature lacks is reported as such,
-    /// and is no failure.
+    /// Like [`Self::count`], for a write or a deletion. If a background feature lacks the permission, that is reported
+    /// as a denial and not counted as a failure.
     async fn change<T>(
         &self,
         store: &dyn ObjectStore,

@@ -62,7 +62,7 @@ impl LargeUpload {
         match added {
             Ok(()) => Ok(self.parts.finish().await),
             Err(error) => {
-                // A failure to abort would hide the cause.
+                // Ignore a failure to abort, which would hide the original error.
                 let _ = self.parts.abort().await;
                 Err(error)
             }

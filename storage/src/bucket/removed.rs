@@ -163,7 +163,7 @@ mod tests {
         let (store, hour) = (InMemory::new(), 3_600_000);
         let [old, behind, first, second, third, kept, newer] =
             [1, 9, 10, 11, 12, 13, 14].map(|hours| Ulid::from_parts(hours * hour, 1));
-        // Only reading it could show that the old record names a block.
+        // The old record also names `kept`, so the result shows whether that record was read.
         for (record, sources) in [(old, vec![old, kept]), (behind, vec![second]), (first, vec![first])] {
             block_on(record_removal(&store, record, &sources)).unwrap();
         }

@@ -21,7 +21,7 @@ pub(crate) fn is_abridged(meta: &BlockMeta) -> bool {
     marker(meta).is_some()
 }
 
-/// Whether the sources of the two blocks, as listed, tell if `one` has all of `other`'s.
+/// Whether the listed sources, which may be abridged, suffice to tell if `one` has all sources of `other`.
 pub(crate) fn is_comparable(one: &BlockMeta, other: &BlockMeta) -> bool {
     !is_abridged(other) || one.range().overlaps(other.range())
 }
@@ -50,7 +50,7 @@ async fn read_sources(store: &dyn ObjectStore, digest: u64) -> Result<Vec<Ulid>,
     read_json(store, &sources_path(digest)).await
 }
 
-/// Returns the block as if the sources that it lists were all.
+/// Returns the block without its mark of being abridged, so that the listed sources count as complete.
 pub(crate) fn unmarked(meta: &BlockMeta) -> BlockMeta {
     let mut meta = meta.clone();
     meta.compaction.unknown.remove(KEY);

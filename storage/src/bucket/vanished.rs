@@ -1,7 +1,4 @@
-//! Finds the blocks that a bucket lacks with nothing to explain it.
-//!
-//! Only the bucket's index remembers such a block. Its entry stays, without files, until other blocks have its
-//! samples or an operator accepts the loss.
+//! Finds the blocks that are missing from the bucket without an explanation.
 
 use super::{
     BucketError, Manifest, ManifestBlock,
@@ -21,7 +18,7 @@ use std::{
 };
 use ulid::Ulid;
 
-/// The modification time of an expected block, which tells it from one that has vanished.
+/// The modification time that marks a block as expected rather than vanished.
 const NEVER: Timestamp = -1;
 
 /// The blocks that are missing, or may be until [`Self::review`] has run.
@@ -64,7 +61,8 @@ impl ManifestBlock {
 impl Vanished {
     /// Notes a block that a listing lacks, and that was last known to be there at `seen`.
     pub(crate) fn suspect(&mut self, block: &ManifestBlock, seen: Timestamp, now: Timestamp) {
-        // Blocks without checksums are from writers that keep no records of what they remove, and old records are gone.
+        // Suspect a block only if a deliberate removal would have left a record. Writers of blocks without checksums
+        // keep no such records, and records expire after `KEPT_MS`.
         let is_accountable = block.meta.has_checksums() && now.saturating_sub(seen) < KEPT_MS;
         if is_accountable && block.deletion_time.is_none() {
             self.blocks.insert(block.meta.ulid, ManifestBlock::absent(&block.meta));
@@ -105,7 +103,7 @@ impl Vanished {
         present: &[(&BlockMeta, bool)],
     ) -> Result<(), BucketError> {
         if !has_index {
-            // The bucket has been replaced, or nothing could accept the loss.
+            // Without an index, either the bucket has been replaced or an operator has no way to accept the loss.
             self.blocks.clear();
         }
         self.forget_explained(present);
@@ -131,7 +129,8 @@ impl Vanished {
             lost.retain(|id| !self.removals.sources.contains(&(meta.resolution(), *id)));
             !is_settled(meta) && (is_abridged(meta) || !are_held(lost, meta, present.iter()))
         });
-        // A restore is often meant to undo a removal, so neither the record of that nor the block's mark explains anything.
+        // A restore is often meant to undo a removal, so neither a removal record nor the block's own deletion mark
+        // explains the absence of an expected block.
         for blocks in self.expected.values_mut() {
             blocks.retain(|block| {
                 let others = present.iter().filter(|(other, _)| other.ulid != block.meta.ulid);
@@ -165,7 +164,8 @@ fn are_held<'a>(
     others: impl Iterator<Item = &'a (&'a BlockMeta, bool)>,
 ) -> bool {
     for (other, is_marked) in others {
-        // Queries do not read the marked blocks that this one replaced. A marked successor was given up.
+        // A marked block counts only if it is not older than the missing one. An older one was replaced by the missing
+        // block, and queries do not read it. A newer one is a successor that was removed on purpose.
         if may_hold(other, meta) && (!is_marked || other.ulid.timestamp_ms() >= meta.ulid.timestamp_ms()) {
             // A receiver that rewrites a block before it uploads it again names it only as a parent.
             let (sources, parents) = (sources_of(other), &other.compaction.parents);

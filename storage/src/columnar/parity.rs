@@ -1,8 +1,8 @@
 //! Parity, which corrects damage to a page or a `series` file.
 //!
-//! The bytes are divided into stripes, and the parity is their XOR. It shows what has changed in a damaged stripe, and
-//! the checksum shows which stripe that is. Parity needs no checksum or flag of its own: if it is damaged or absent, no
-//! attempt passes.
+//! The bytes are divided into stripes, and the parity is their XOR. The parity shows which bits of a damaged stripe
+//! have changed, and the data's checksum shows which stripe is damaged. Parity needs no checksum or flag of its own: if
+//! it is damaged or absent, no correction matches the checksum.
 
 use bytes::Bytes;
 

@@ -315,7 +315,7 @@ impl Attempt<'_> {
 
     /// Whether two of `parts` differ only in a replica label of their series, but are not HA replicas of each other.
     fn has_distinct_series(&self, parts: &[Part]) -> bool {
-        // Receivers can put such series into different blocks. An earlier merge has removed the label.
+        // Receivers can put such series into different blocks. A part from an earlier merge no longer has the label.
         let is_split = |a: &Part, b: &Part| {
             let names = self.replica_labels().iter().zip(a.replica.iter().zip(&b.replica));
             let mut differing = names.filter(|(_, (one, other))| one != other);

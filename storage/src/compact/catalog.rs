@@ -75,7 +75,7 @@ impl Stored {
                 .is_none_or(|meta| !file_problems(&self.listing, meta).is_empty())
     }
 
-    /// Whether only the planner can find work on the block.
+    /// Whether the block is neither marked for deletion nor damaged, so that only the planner can find work on it.
     fn is_at_rest(&self) -> bool {
         !self.listing.is_marked_for_deletion() && !self.is_damaged()
     }
@@ -180,7 +180,8 @@ impl LiveBlock<'_> {
 pub(super) enum Sources {
     #[default]
     Whole,
-    /// Old blocks are abridged, unless they overlap one of these, or one that is marked for deletion or damaged.
+    /// Old blocks are abridged, unless they overlap one of the given blocks, or a block that is marked for deletion or
+    /// damaged.
     AbridgedExcept(BTreeSet<Ulid>),
 }
 
@@ -205,7 +206,8 @@ pub(super) struct Catalog {
     pub(super) sources: Sources,
 }
 
-/// Returns the abridged blocks of the bucket's index that are as `listed`, so that a first scan need not read them.
+/// Returns the abridged blocks of the bucket's index that match `listed`, so that a first scan need not read their
+/// `meta.json`.
 async fn indexed(store: &dyn ObjectStore, listed: &BTreeMap<Ulid, BlockListing>) -> BTreeMap<Ulid, Arc<Stored>> {
     let keep = |block: Arc<ManifestBlock>| {
         let listing = listed.get(&block.meta.ulid)?;
@@ -313,7 +315,8 @@ impl Catalog {
         cutoff.map_or(periods, |end| periods.at_most(age(end)))
     }
 
-    /// Counts the blocks that would stay without a limit on size, marked or not. Those that end last always stay.
+    /// Computes the cutoff for the retention by size. It counts the blocks that would stay without a size limit, even
+    /// if they are already marked as expired. The blocks that end last always stay.
     fn find_size_cutoff(&self, settings: &CompactorSettings) -> Option<Timestamp> {
         let bytes_max = Some(settings.retention.bytes_max).filter(|bytes| *bytes > 0)?;
         let mut kept = self.owned(settings);
@@ -323,7 +326,7 @@ impl Catalog {
                 && !has_expired(period, meta.max_time, self.scanned_at)
         });
         let rank = |meta: &BlockMeta| (meta.compaction.sources.len(), meta.ulid);
-        // The inputs of a job lack their marks after a crash, or on a full disk.
+        // Skip replaced blocks even if they are unmarked, as the inputs of a job are after a crash or on a full disk.
         let is_replaced = |meta: &BlockMeta| {
             let mut others = kept.iter().map(|(_, other, ..)| *other);
             let first = meta

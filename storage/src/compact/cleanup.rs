@@ -49,7 +49,8 @@ pub(super) struct Garbage<'a> {
     pub(super) is_early: bool,
 }
 
-/// Whether the bucket's disk has less space than a twentieth of its blocks, within bounds. Caches have gone by then.
+/// Whether the free space on the bucket's disk is below a twentieth of the size of its blocks, within bounds. The disk
+/// caches have already been removed at that point.
 pub(super) fn is_short_of_space(catalog: &Catalog, settings: &CompactorSettings, free: u64) -> bool {
     let stored = || catalog.blocks.values().map(|stored| stored.bytes()).sum::<u64>();
     settings.shares_disk && free < FREE_BYTES_MIN && free < (stored() / 20).max(4 << 20)
@@ -64,8 +65,8 @@ pub(super) fn borrow_reserve(env: &Env, catalog: &Catalog, settings: &CompactorS
     is_due.then(|| Loan::take(&*env.fs, dir))?
 }
 
-/// Returns a `loan`, and grows the reserve to twice the largest block, within bounds, unless the disk would be short of
-/// space.
+/// Repays `loan`, and grows the reserve to twice the largest block, within bounds, unless that would leave the disk
+/// short of space.
 pub(super) async fn keep_reserve(env: &Env, catalog: &Catalog, settings: &CompactorSettings, loan: Option<Loan>) {
     if let Some(loan) = loan {
         loan.repay(env).await;
@@ -97,8 +98,8 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
     is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))
 }
 
-/// Whether a replaced block may go before the delete delay ends, because nothing could be undone with it: a live block
-/// has its sources, and no revision that would stand for removed samples.
+/// Whether a replaced block may be deleted before the delete delay ends. That is safe if a live block has all its
+/// sources and no further revision, because the replaced block then has no samples that could be restored from it.
 fn is_redundant(catalog: &Catalog, stored: &Stored, settings: &CompactorSettings) -> bool {
     let (Some(delay), Some(at), Some(meta)) = (settings.redundant_delay, stored.marked_at, stored.valid_meta()) else {
         return false;
@@ -237,7 +238,8 @@ pub(super) async fn await_uploads(garbage: &[Garbage<'_>], clock: &dyn Clock) {
 }
 
 impl Garbage<'_> {
-    /// Records that the block's samples are removed on purpose. On a full disk, that succeeds only after the deletion.
+    /// Records that the block's samples are removed on purpose. On a full disk, the record can be written only after
+    /// the block is deleted.
     async fn record(&self, store: &dyn ObjectStore) -> Result<(), BucketError> {
         let ulid = self.stored.listing.ulid;
         if let Some(meta) = self.stored.valid_meta().filter(|_| is_given_up(self.stored)) {

@@ -1,4 +1,5 @@
-//! What a repair or a restore adds to a merge: damaged data is left out and counted, and copies only fill holes.
+//! The additions to a merge for a repair or a restore: damaged data is left out and counted, and copies only fill
+//! holes.
 
 use super::{input::LocalBlock, series::Part};
 use crate::{
@@ -28,9 +29,10 @@ pub(super) struct Mending {
     pub(super) added: u64,
     /// The time span of the unreadable data, by the directory of its input.
     pub(super) dropped: BTreeMap<PathBuf, TimeRange>,
-    /// Whether a series was dropped, or a chunk whose first or last sample no other input has.
+    /// Whether a whole series was dropped, or a dropped chunk's first or last sample is in no other input.
     pub(super) has_holes: bool,
-    /// The number of samples that are readable in the first input, or that others have in place of its dropped chunks.
+    /// The number of samples that are readable in the first input, plus those that other inputs supply for its dropped
+    /// chunks.
     pub(super) accounted: u64,
     /// The dropped chunks of the current series.
     gaps: Vec<TimeRange>,

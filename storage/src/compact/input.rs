@@ -198,7 +198,7 @@ impl<'a> Input<'a> {
         Ok(false)
     }
 
-    /// The share of the chunks of which the filter may leave a sample. Reads only the index.
+    /// The fraction of the chunks that may keep a sample after the filter. Reads only the index.
     pub(super) fn remaining_share(&self) -> Result<f64, CompactError> {
         let (mut remaining, mut all) = (0, 0);
         for ids in self.series_ids()?.chunks(1 << 14) {

@@ -54,7 +54,7 @@ pub async fn find_damage(
     }
 }
 
-/// The damage that shows without reading a block's data.
+/// Returns the damage that can be detected without reading a block's data.
 pub(super) async fn outward_damage(
     store: &dyn ObjectStore,
     listing: &BlockListing,
@@ -81,7 +81,8 @@ pub(super) async fn file_damage(
     Ok((found != expected).then(|| format!("{} fails its checksum", file.rel_path)))
 }
 
-/// Gives `blocks`, whose `meta.json` is missing or invalid, the copy from the bucket's index. Returns those that it has.
+/// Restores the missing or invalid `meta.json` of `blocks` from the bucket's index. Returns the blocks that were
+/// restored.
 pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) -> Result<Vec<Ulid>, BucketError> {
     let mut recovered = Vec::new();
     if blocks.is_empty() {
@@ -91,7 +92,7 @@ pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) ->
     let keep = |known: Arc<ManifestBlock>| known.describes(listings.get(&known.meta.ulid)?).then_some(known);
     let mut index = Index::default();
     let recorded = index.refresh(store, &mut Vanished::default(), &keep).await?;
-    // A caller deletes a block that cannot be recovered.
+    // Fail if part of the index is unavailable, because a caller deletes a block that cannot be recovered.
     index.check_read()?;
     for (ulid, known) in recorded.unwrap_or_default().blocks {
         let mut whole = read_whole(store, &known.meta).await?;

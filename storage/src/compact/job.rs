@@ -54,7 +54,7 @@ use ulid::Ulid;
 const DOWNLOADS_IN_FLIGHT: usize = 4;
 const REQUESTS_IN_FLIGHT: usize = 16;
 
-/// The memory that every job takes, and that each series of its result adds.
+/// The base memory of a job, and the additional memory per series of its result.
 const BUFFER_BYTES: u64 = 64 << 20;
 const INDEX_BYTES_PER_SERIES: u64 = 150;
 

@@ -28,7 +28,7 @@ const CLOCK_SKEW_MAX_MS: i64 = 15 * 60_000;
 /// Size limit of a lease object. A larger object counts as an expired lease.
 const LEASE_BYTES_MAX: u64 = 4096;
 
-/// How long a released lease keeps its result. That must outlast the round of any other compactor.
+/// How long a released lease keeps its result. This must be longer than the round of any other compactor.
 const RESULT_KEPT_MS: i64 = 24 * 3_600_000;
 
 /// The content of a lease object. An unreadable one counts as expired.
@@ -100,7 +100,7 @@ impl Leases {
         } else {
             let written = put("1", PutMode::Overwrite).await;
             if let Err(error) = written.map_err(BucketError::store(format!("write {path}"))) {
-                // The compactor may be what frees the disk.
+                // Continue without probing on a full disk, because the compactor may be needed to free space.
                 leases.is_unprobed = true;
                 return if error.is_full() { Ok(leases) } else { Err(error) };
             }
@@ -178,8 +178,8 @@ impl Leases {
         outcome
     }
 
-    /// The block that was last noted for a lease that this compactor holds. If a plan does not know that block, another
-    /// compactor may already have done its jobs.
+    /// Returns the last result block recorded for a lease that this compactor holds. If that block is newer than a
+    /// plan's scan, another compactor may already have done the plan's jobs.
     pub(super) fn last_result(&self, name: &str) -> Option<Ulid> {
         self.shared.lock().get(name)?.result
     }

@@ -47,7 +47,7 @@ pub(super) fn inherited_losses<'a>(inputs: impl Iterator<Item = &'a BlockMeta> +
     let mut losses = Vec::new();
     for (meta, own) in inputs.zip(&held) {
         for mut loss in meta.losses() {
-            // A copy from before this loss makes up for it, also if both have earlier losses.
+            // An input that predates this loss restores the upload's samples, even if both inputs share earlier losses.
             loss.uploads.retain(|id| {
                 !held.iter().filter_map(|other| other.get(id)).any(|other| {
                     !other.contains(&loss.block)
@@ -55,7 +55,7 @@ pub(super) fn inherited_losses<'a>(inputs: impl Iterator<Item = &'a BlockMeta> +
                         && own.get(id).is_none_or(|own| other.is_subset(own))
                 })
             });
-            // A backup may be from before the loss was accepted.
+            // Keep the loss accepted if any input says so, because a backup may predate the acceptance.
             loss.accepted = recorded
                 .iter()
                 .any(|same| same.accepted && (same.block, same.range()) == (loss.block, loss.range()));

@@ -1,4 +1,5 @@
-//! Replaces blocks that lack samples, or are damaged, with their merge with copies. Repairs and restores both end here.
+//! Replaces damaged or incomplete blocks by merging them with other copies of their samples. Repairs and restores both
+//! use this.
 
 use super::{
     background::in_background,
@@ -63,14 +64,14 @@ pub(super) struct Mend<'a> {
 
 #[derive(Default)]
 pub(super) struct Mended {
-    /// The new block; `None` if it would have been no better.
+    /// The new block; `None` if it would have been no better than the blocks to replace.
     pub(super) meta: Option<BlockMeta>,
     /// The number of samples or windows that came from the fills.
     pub(super) added: u64,
     pub(super) damaged_fills: Vec<Ulid>,
 }
 
-/// Whether two blocks name their series alike. They do not if only one is a merge of HA replicas.
+/// Whether two blocks give their series the same labels. They do not if only one is a merge of HA replicas.
 pub(super) fn are_comparable(a: &LiveBlock<'_>, b: &LiveBlock<'_>) -> bool {
     let is_merged = |block: &LiveBlock<'_>| !ReplicaHistory::of(block.meta).preferred.is_empty();
     (&a.tenant, &a.visible, is_merged(a)) == (&b.tenant, &b.visible, is_merged(b))
@@ -89,7 +90,8 @@ impl Mend<'_> {
         let blocks = self.blocks()?;
         let inputs = BTreeMap::from_iter(blocks.iter().map(|block| (block.meta.ulid, (*block).clone())));
         let candidates = Vec::from_iter(blocks.iter().map(|block| &block.candidate));
-        // The first job describes the result, and the second replaces the blocks of this bucket with it.
+        // The first job, over all inputs, describes the result. The second replaces this bucket's blocks with that
+        // result.
         let jobs = [
             Job::new(Kind::Rewrite, &candidates),
             Job::new(Kind::Merge, &candidates[..self.own.len()]),
@@ -197,7 +199,8 @@ impl Mend<'_> {
             let range = block.meta.range();
             add_loss(&mut block.meta, Ulid::nil(), range, true);
         }
-        // A restore may have added samples to a damaged block, so a copy from before that does not make up for it.
+        // A restore may have added samples to a damaged block, so a copy that predates the restore does not cover the
+        // loss.
         let damaged = self
             .own
             .iter()
@@ -227,8 +230,8 @@ impl Mend<'_> {
         }
     }
 
-    /// Whether the content shows that `result` has all that was unreadable in the first block, although no intact input
-    /// may list its sources.
+    /// Whether the content proves that `result` has all samples that were unreadable in the first block, even if no
+    /// intact input lists that block's sources.
     fn is_made_up_for(&self, inputs: &[LocalBlock], mending: &Mending, result: &BlockMeta) -> bool {
         let Some((first, others)) = self.own.split_first() else {
             return false;
@@ -243,7 +246,8 @@ impl Mend<'_> {
             let is_filled = !mending.has_holes && mending.accounted >= first.meta.stats.num_samples;
             return mending.dropped.keys().eq([&inputs[0].dir]) && (is_filled || others.iter().any(is_twin));
         }
-        // Copies with no sample that the block did not have are enough if they restore its number of samples.
+        // If the copies can hold only samples that the block had, then reaching its original sample count proves that
+        // nothing is missing.
         let is_subset = |fill: &Fill<'_>| {
             let copy = &fill.block.candidate;
             copy.is_within(&first.candidate)
@@ -273,7 +277,7 @@ impl Mend<'_> {
                  `verify --repair --accept-loss` agrees to that",
             );
         }
-        // The downsampled blocks may be yet to come from the backup.
+        // The restore may not have copied the downsampled blocks from the backup yet.
         let kept = self.fills.iter().filter(|fill| fill.block.candidate.keeps_windows);
         let mut kept = kept
             .flat_map(|fill| fill.block.meta.losses())

@@ -122,7 +122,7 @@ pub(super) struct Pass<'a> {
 pub(super) struct State {
     /// Jobs already attempted. Nothing is tried twice, so the pass ends even if something keeps failing.
     tried_jobs: HashSet<Job>,
-    /// The jobs that were put off until the next scan, each with the block that the last one lacked.
+    /// The jobs that were postponed until the next scan, each with the block that the last scan had not seen.
     outdated: HashSet<(Job, Ulid)>,
     /// The abridged blocks on which there is work. The next scan reads all their sources.
     needed: BTreeSet<Ulid>,
@@ -446,7 +446,8 @@ impl Pass<'_> {
         Ok(self.state.attempts() > attempts)
     }
 
-    /// Whether `blocks` have all their sources, as work on them requires. If not, the next round has them.
+    /// Whether `blocks` have their full source lists, which work on them requires. If not, the next scan reads those
+    /// lists.
     fn are_whole<'b>(&mut self, catalog: &Catalog, blocks: impl IntoIterator<Item = &'b Ulid>) -> bool {
         let abridged = Vec::from_iter(blocks.into_iter().filter(|ulid| catalog.is_abridged(ulid)));
         let was_needed =
@@ -474,7 +475,8 @@ impl Pass<'_> {
                 mark_for_deletion(store, ulid, &details, now).await
             };
             let written = match mark.await {
-                // An empty file takes no space. Readers and the compactor take it for an operator's mark.
+                // On a full disk, write an empty mark, which takes no space. Readers and the compactor treat it as an
+                // operator's mark.
                 Err(error) if error.is_full() && reason == EXPIRED => {
                     object::write(store, &block_object(ulid, DELETION_MARK_FILE), Vec::new()).await
                 }

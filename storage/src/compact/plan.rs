@@ -389,7 +389,7 @@ impl<'a> Planner<'a> {
     /// only if they can never be merged.
     fn awaited_partner<'b>(&self, block: &'b Candidate, blocks: &'b [&'b Candidate]) -> Option<&'b Candidate> {
         let partner = partners(block, blocks).find(|other| self.may_join(&[block, other]))?;
-        // A partner of a wider partition brings the blocks of its other partitions into the merge.
+        // A partner with a wider partition brings the blocks of all partitions that it contains into the merge.
         let widest = if block.partition.union(&partner.partition) == block.partition {
             block
         } else {

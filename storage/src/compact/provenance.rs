@@ -59,7 +59,8 @@ impl Provenance {
             && !meta.compaction.sources.iter().any(is_revision)
     }
 
-    /// Whether an operator's rewrite, repair or restore made the block, so that its parents have other samples.
+    /// Whether an operator's rewrite, repair or restore made the block, so that its samples differ from those of its
+    /// parents.
     pub(super) fn is_edit(meta: &BlockMeta) -> bool {
         meta.unknown.contains_key(KEY)
             && matches!(Self::of(meta), Self { compactor, converted: false, .. } if compactor.is_empty())

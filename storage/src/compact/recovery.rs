@@ -27,7 +27,8 @@ use std::{
 };
 use ulid::Ulid;
 
-/// A time of scan at which every block is old. Only those around marked blocks then keep all their sources.
+/// A scan time at which every block counts as old, so that only the blocks that overlap marked ones keep their full
+/// source lists.
 const ALL_OLD: Timestamp = Timestamp::MAX;
 
 /// The source IDs that a set of blocks contains, by resolution.
@@ -46,8 +47,8 @@ impl Holdings {
         Self::of(catalog, |_, meta| meta.resolution() > 0)
     }
 
-    /// Collects the sources that the undamaged blocks which `counts` accepts share with marked blocks. Only those are ever
-    /// looked up, and the others are most of an old bucket's metadata.
+    /// Collects the sources that marked blocks share with the undamaged blocks that `counts` accepts. Only those
+    /// sources are ever looked up, and the others make up most of an old bucket's metadata.
     fn of(catalog: &Catalog, counts: impl Fn(&Stored, &BlockMeta) -> bool) -> Self {
         let marked = catalog.described().filter(|(stored, _)| stored.marked_at.is_some());
         let (wanted, mut holdings) = (
@@ -151,7 +152,8 @@ impl Orphans {
         let (mut safe, mut restored) = (Holdings::live(catalog), Holdings::default());
         let given_up = catalog.described().filter(|(stored, _)| is_given_up(stored));
         given_up.for_each(|(_, meta)| safe.add(meta));
-        // Only an operator may undo an operator's change. What a damaged edit has replaced is kept for that.
+        // Only an operator may undo an operator's change. So the blocks that a damaged edit replaced are kept for a
+        // manual repair, and not restored automatically.
         for (stored, meta) in catalog.described() {
             if stored.marked_at.is_none() && stored.is_damaged() && Provenance::is_edit(meta) {
                 safe.add(meta);

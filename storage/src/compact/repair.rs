@@ -1,4 +1,5 @@
-//! Repairs a damaged block from the best source there is: its own redundancy, finer data, its inputs, or other copies.
+//! Repairs a damaged block from the best available source: its own redundancy, data of a finer resolution, its inputs,
+//! or other copies.
 
 use super::{
     catalog::LiveBlock,
@@ -86,18 +87,19 @@ impl BlockEditor {
         Ok(publish_meta(&*self.store, &meta).await?)
     }
 
-    /// Lists the blocks that the bucket had or expects, and lacks with no successor, retention or deletion to explain it.
+    /// Lists the blocks that the bucket had or expects but does not have, unless a successor, retention or a deletion
+    /// explains their absence.
     pub async fn vanished(&self) -> Result<Vec<BlockMeta>, CompactError> {
         Ok(vanished_blocks(&*self.store, self.env.clock.now()).await?)
     }
 
-    /// Replaces a block that has vanished with its samples from `backup`. Fails unless that has all of them.
+    /// Replaces a block that has vanished with its samples from `backup`. Fails unless the backup has all of them.
     pub async fn repair_vanished(&self, meta: &BlockMeta, backup: &Self) -> Result<Repair, CompactError> {
         if meta.data_files().next().is_none() {
             let reason = format!("its {META_FILE} is lost too, so only `tools restore` can bring it back");
             return Err(CompactError::Refused(reason));
         }
-        // With its `meta.json`, it is a damaged block like any other.
+        // Once its `meta.json` is back, the block can be repaired like any other damaged block.
         publish_meta(&*self.store, meta).await?;
         let repair = async {
             let editor = Self::open(self.env.clone(), self.store.clone(), &self.settings.work_dir).await?;
@@ -114,7 +116,7 @@ impl BlockEditor {
 
     /// Ends the warnings about a block that has vanished.
     pub async fn accept_vanished(&self, meta: &BlockMeta) -> Result<(), CompactError> {
-        // The record names no sources, so that pruning goes on sparing a backup that has them.
+        // The record names no sources, so that pruning still keeps a backup that has the block's samples.
         Ok(record_retirement(&*self.store, meta.ulid, meta.resolution(), &[]).await?)
     }
 
@@ -139,7 +141,8 @@ impl BlockEditor {
                 return Ok(Repair::Healed(other.meta.ulid));
             }
         }
-        // Writing the block anew is enough if parity corrects the damage, or if only derived parts of the index have it.
+        // Rewriting the block suffices if parity corrects the damage, or if only derived parts of the index are
+        // damaged.
         let job = Job::new(Kind::Convert, &[&block.candidate]);
         match Box::pin(self.job_run(&job, &live, false).run()).await {
             Ok(Outcome::Written(meta)) => return Ok(Repair::Healed(meta.ulid)),
@@ -159,7 +162,8 @@ impl BlockEditor {
             Some(backup) => self.fills(&live, block, backup, &copies).await?,
             None => Vec::new(),
         };
-        // The parents are from before any rewrite or restore that made the block, so its own copy is better.
+        // Prefer a backup copy of the block itself, because its parents predate any rewrite or restore that made the
+        // block.
         if fills.iter().all(|fill| fill.block.meta.ulid != ulid)
             && (on_loss != OnLoss::Refuse || !Provenance::is_edit(block.meta))
             && let Some(parents) = self.intact_parents(block.meta).await?
@@ -269,7 +273,8 @@ impl BlockEditor {
         peers.collect()
     }
 
-    /// The newest intact blocks of `backup` that hold samples of `block`. Copies from before a rewrite would undo it.
+    /// The newest intact blocks of `backup` that hold samples of `block`. Copies that predate a rewrite are left out,
+    /// because they would undo the rewrite.
     async fn fills<'a>(
         &self,
         live: &BTreeMap<Ulid, LiveBlock<'_>>,
@@ -280,7 +285,8 @@ impl BlockEditor {
         let own = &block.candidate;
         let (mut missing, mut fills) = (BTreeSet::from_iter(own.uploads().copied()), Vec::new());
         for (id, copy) in copies.iter().rev() {
-            // The repair that lost samples of this very copy is a manual revision too, and the only one to undo.
+            // A copy must not predate a manual revision, with one exception: the repair that salvaged this same block
+            // and lost samples.
             let is_salvaged = block.meta.losses().iter().any(|loss| loss.block == *id);
             let edits = own
                 .sources

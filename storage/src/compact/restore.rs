@@ -1,4 +1,5 @@
-//! Decides by content how the blocks of a backup return to a bucket, and merges those that cannot simply be copied.
+//! Plans, by comparing content, how to restore the blocks of a backup to a bucket, and merges the blocks that cannot
+//! simply be copied.
 
 use super::{
     catalog::LiveBlock,
@@ -34,9 +35,9 @@ type Live<'a> = BTreeMap<Ulid, LiveBlock<'a>>;
 pub struct Wanted {
     /// The series; all if there is no selector.
     pub selectors: Vec<Vec<Matcher>>,
-    /// The time range. It does not divide a block that is copied.
+    /// The time range. A block that is copied is restored whole, even if it extends beyond the range.
     pub range: Option<TimeRange>,
-    /// The final deletions whose samples are to return.
+    /// The final deletions whose samples are to be restored.
     pub undone: BTreeSet<Ulid>,
     /// When the backup began. Later deletions apply to its blocks without naming them.
     pub taken_at: Timestamp,
@@ -44,11 +45,11 @@ pub struct Wanted {
     pub dry_run: bool,
 }
 
-/// How the blocks of a backup return.
+/// How the blocks of a backup are restored.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct RestorePlan {
-    /// The blocks whose samples the bucket has, intact, or has all deleted.
+    /// The blocks that need no restore, because the bucket has their samples intact or has deleted all of them.
     pub present: Vec<Ulid>,
     /// The blocks to copy as they are.
     pub copies: Vec<Ulid>,
@@ -60,7 +61,7 @@ pub struct RestorePlan {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct MergedBack {
-    /// The new block, or the damaged one if that is made anew; `None` if nothing was missing.
+    /// The new block, or the damaged block if it was rebuilt from finer data; `None` if nothing was missing.
     pub meta: Option<BlockMeta>,
     /// The number of samples or windows that were missing.
     pub samples: u64,
@@ -81,8 +82,8 @@ fn relatives<'a>(live: &'a Live<'a>, block: &LiveBlock<'_>) -> Vec<&'a LiveBlock
         .collect()
 }
 
-/// Whether `copy` has samples that downsampled blocks have lost. It must then return as a new revision, because only
-/// that makes the compactor rebuild them.
+/// Whether `copy` has samples that downsampled blocks have lost. The copy must then be restored as a new revision,
+/// because only that makes the compactor rebuild the downsampled blocks.
 fn completes_windows(live: &Live<'_>, copy: &LiveBlock<'_>) -> bool {
     let coarser = relatives(live, copy)
         .into_iter()
@@ -173,15 +174,16 @@ impl BlockEditor {
         }
         let (listing, dir) = (&backup.catalog.blocks[&copy.meta.ulid].listing, &self.settings.work_dir);
         let impact = Box::pin(measure(&self.env, &*backup.store, dir, listing, copy.meta, edit)).await;
-        // Copying reports damage, and needs no disk space.
+        // If measuring fails, restore the block anyway: copying it reports any damage, and needs no disk space.
         let stats = &copy.meta.stats;
         Ok(impact.is_ok_and(|impact| {
             impact.samples > 0 && (impact.series, impact.samples) == (stats.num_series, stats.num_samples)
         }))
     }
 
-    /// Merges the samples that this bucket lacks of the `blocks` of `backup` into the blocks that should have them.
-    /// `earlier` are the blocks that the restore has written so far; what is downsampled from them is left to the compactor.
+    /// Takes the samples that this bucket lacks from the `blocks` of `backup`, and merges them into the blocks that
+    /// should have them. `earlier` are the blocks that the restore has written so far; downsampling those is left to
+    /// the compactor.
     pub async fn merge_back(
         &self,
         backup: &Self,
@@ -216,7 +218,8 @@ impl BlockEditor {
         if !is_damaged && copies.iter().all(is_rebuilt) {
             return Ok(merged);
         }
-        // Intact finer blocks are a better source than an older version of the windows.
+        // Rebuild a damaged downsampled block from intact finer blocks, which are a better source than the backup's
+        // older version.
         if let [block] = Vec::from_iter(own.values().copied())[..]
             && is_damaged
             && !wanted.dry_run
@@ -229,7 +232,8 @@ impl BlockEditor {
         let mut fills = Vec::new();
         for copy in copies {
             let mut filter = self.fill_filter(&live, copy, wanted)?;
-            // A part of the block would leave damage unrepaired, or take the place of complete downsampled data.
+            // Ignore the selection if restoring only part of the block would leave damage unrepaired, or supersede
+            // complete downsampled data.
             let mut coarser = relatives(&live, copy);
             coarser.retain(|block| block.meta.resolution() > copy.meta.resolution());
             let is_new = |id: Ulid| copy.candidate.lists(&id) && own.values().all(|block| !block.candidate.lists(&id));
@@ -274,7 +278,8 @@ impl BlockEditor {
         wanted: &Wanted,
     ) -> Result<(Vec<&'a LiveBlock<'a>>, BTreeSet<Ulid>), CompactError> {
         let (mut all, mut damaged) = (relatives(live, copy), BTreeSet::new());
-        // The result will supersede whatever these contain, such as the restored inputs of a damaged block.
+        // Include the blocks that these blocks contain, such as the restored inputs of a damaged block, because the
+        // result will supersede them.
         for block in all
             .clone()
             .into_iter()
@@ -310,7 +315,8 @@ impl BlockEditor {
         requests.find(|request| wanted.undone.contains(&request.deletion_id()) && concerns(request, live, copy))
     }
 
-    /// The deletions that were requested after the backup and do not name `copy`, extended to it.
+    /// Returns the deletions that were requested after the backup and do not cover `copy` yet, each extended to cover
+    /// it.
     fn later_deletions(&self, live: &Live<'_>, copy: &LiveBlock<'_>, wanted: &Wanted) -> Vec<Arc<DeletionRequest>> {
         let all = || {
             self.catalog
@@ -341,7 +347,7 @@ impl BlockEditor {
         extended.collect()
     }
 
-    /// The samples of `copy` that must not return: those that are deleted, or not wanted.
+    /// The samples of `copy` that must not be restored: those that are deleted, or not wanted.
     pub(super) fn fill_filter(
         &self,
         live: &Live<'_>,
@@ -349,7 +355,8 @@ impl BlockEditor {
         wanted: &Wanted,
     ) -> Result<Filter, CompactError> {
         let mut requests = self.later_deletions(live, copy, wanted);
-        // A deletion that can be cancelled goes on hiding the samples if it covers a block that they are merged into.
+        // A deletion that can still be cancelled keeps hiding the samples if it covers a block that they are merged
+        // into.
         let mut own = relatives(live, copy);
         own.retain(|block| block.meta.resolution() == copy.meta.resolution());
         for open in self
@@ -370,7 +377,8 @@ impl BlockEditor {
             .iter()
             .filter(|block| block.meta.ulid != copy.meta.ulid)
             .flat_map(|block| applied_ids(block.meta));
-        // A rewrite records requests that were never stored.
+        // A rewrite records the IDs of requests that were never stored, so an unknown ID does not imply a removed
+        // request.
         let is_rewritten = own
             .iter()
             .flat_map(|block| &block.candidate.sources)
@@ -394,8 +402,8 @@ impl BlockEditor {
     }
 }
 
-/// Whether a request is meant for the tenant and time of `copy`. One without terms is meant only for the blocks that it
-/// names, because a cancellation writes such requests to remove replaced values.
+/// Whether a request is meant for the tenant and time of `copy`. A request without terms is meant only for the blocks
+/// that it names, because a cancellation writes such requests to remove replaced values.
 fn concerns(request: &DeletionRequest, live: &Live<'_>, copy: &LiveBlock<'_>) -> bool {
     request.requested_range().overlaps(copy.meta.range())
         && ((request.has_terms() && request.tenant() == copy.tenant)

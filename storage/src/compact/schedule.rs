@@ -99,7 +99,7 @@ async fn with_lease(leases: &Leases, stream: &Stream, run: &JobRun<'_>) -> Resul
     if !job.partition.is_all() {
         name += &format!("-{}", job.partition);
     }
-    // Other jobs mark their inputs for deletion, which shows that they are done.
+    // Only downsampling needs this check. Other jobs mark their inputs for deletion, which shows that they are done.
     let keeps_input = matches!(job.kind, Kind::Downsample(_));
     let work = async {
         if keeps_input

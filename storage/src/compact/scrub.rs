@@ -34,7 +34,7 @@ const DAY_MS: i64 = 86_400_000;
 /// The least that a read counts against the budget, because requests are billed too.
 const READ_BYTES_MIN: u64 = 64 << 10;
 
-/// After this long, scrubbing gives way to the next pass of the compactor.
+/// After this long, scrubbing yields to the next pass of the compactor.
 const TURN: Duration = Duration::from_secs(120);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -42,9 +42,9 @@ const TURN: Duration = Duration::from_secs(120);
 pub(super) struct Progress {
     /// When each block was last read.
     pub(super) checked: BTreeMap<Ulid, Timestamp>,
-    /// The blocks that were found damaged then, and could not be healed.
+    /// The blocks that were found damaged at their last check, and could not be healed.
     damaged: BTreeSet<Ulid>,
-    /// The blocks that could not be read then, for another reason than damage.
+    /// The blocks that could not be read at their last check, for a reason other than damage.
     pub(super) skipped: BTreeSet<Ulid>,
     /// The block at which the budget ran out, and the number of its files that are verified.
     begun: Option<(Ulid, usize)>,
@@ -157,7 +157,7 @@ impl Scrub<'_> {
                 Ok(true) | Err(CompactError::Obsolete) => {}
                 // The block has been deleted since the scan, or the next scan shows which file it lacks.
                 Err(CompactError::Bucket(error)) if error.is_not_found() => continue,
-                // The block waits for its next round, so that it cannot hold up the others.
+                // Skip the block until the next round, so that it cannot delay the others.
                 Err(error) => {
                     progress.skipped.insert(meta.ulid);
                     outcome = Err(error);

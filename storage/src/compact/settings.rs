@@ -79,8 +79,8 @@ pub struct CompactorSettings {
     pub scrub_bytes: u64,
     /// How long after its last verification a block is due again.
     pub scrub_interval: Duration,
-    /// Whether the bucket is on the disk of the work directory. If that is nearly full, blocks that are marked for deletion go
-    /// before the delete delay ends.
+    /// Whether the bucket is on the disk of the work directory. If that disk is nearly full, blocks that are marked for
+    /// deletion are deleted before the delete delay ends.
     pub shares_disk: bool,
     /// The data directory in which to set space aside for a purge, if the bucket is on its disk.
     pub reserve_dir: Option<PathBuf>,
@@ -122,10 +122,12 @@ impl CompactorSettings {
     /// The partition of a block, or that of all series if the partitions must not be compacted separately.
     pub(super) fn usable_partition(&self, meta: &BlockMeta) -> Partition {
         let partition = Partition::of(meta);
-        // Whether any other series label tells replicas apart is decided for a whole metric, in one job.
+        // For a series label other than the scraper labels, one job must see a whole metric to decide whether the label
+        // distinguishes replicas.
         let is_local = |name: &String| SCRAPER_LABELS.contains(&name.as_str()) && partition.omits(name);
         let has_replicas = !self.deduplicates_series_labels || self.replica_labels().iter().all(is_local);
-        // Thanos's store gateway chooses one resolution for all blocks with the same labels.
+        // Blocks that keep their copy labels are not compacted by partition, because Thanos's store gateway chooses one
+        // resolution for all blocks with the same labels.
         if has_replicas && !self.keeps_copy_labels {
             partition
         } else {

@@ -1,4 +1,5 @@
-//! A file that sets space aside on the disk of an embedded bucket, because a purge must write before it frees any.
+//! A file that reserves space on the disk of an embedded bucket, because a purge must write new blocks before it frees
+//! any space.
 
 use super::FREE_BYTES_MIN;
 use model::env::{Env, Fs};

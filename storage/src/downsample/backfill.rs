@@ -40,7 +40,8 @@ impl Backfill {
     /// Copies the backfill records of `inputs` to `result`, and adds a record for each pair of downsampled inputs that
     /// overlap in time but have no source block in common.
     pub(crate) fn record(inputs: &[&BlockMeta], result: &mut BlockMeta, is_revision: fn(&Ulid) -> bool) {
-        // Rewritten backfill has a revision among its sources, which would otherwise pass for the original data.
+        // Add revisions to the record. Rewritten backfill has a revision among its sources, which would otherwise be
+        // mistaken for the original data.
         let with_revisions = |mut record: Self| {
             for sources in inputs.iter().map(|meta| &meta.compaction.sources) {
                 let added = Vec::from_iter(sources.iter().copied().filter(|id| !record.sources.contains(id)));

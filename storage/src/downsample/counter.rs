@@ -167,7 +167,8 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return };
     let mut offset = lasts.last().map_or(0.0, |last| float_offset(last, run, first));
-    // A switch of replica can only estimate the increase. Back at a replica, its own counter corrects that estimate.
+    // The increase across a switch of replicas is only an estimate. When the series switches back to a replica, that
+    // replica's own counter corrects the estimate.
     if let [earlier @ .., last] = &lasts[..]
         && let Some(own) = earlier.iter().find(|own| own.run.replica() == run.replica())
         && own.run.chunk.is_some()

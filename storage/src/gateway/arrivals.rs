@@ -1,7 +1,7 @@
 //! Warns of blocks that are older than a deletion request, but reached the bucket after it.
 //!
-//! A request recognises the inputs of its blocks by a summary, so it can miss a block that has deleted samples, and can
-//! take a block from another bucket for an input. Only the operator knows which was meant.
+//! A request recognises the inputs of its blocks by a summary. So it can miss a block that has deleted samples, and can
+//! mistake a block from another bucket for an input. Only the operator knows whether the deletion should apply.
 
 use super::{Shared, remote::RemoteBlock};
 use crate::bucket::DeletionRequest;
@@ -33,10 +33,11 @@ impl Shared {
     }
 }
 
-/// The requests that were made between the block's first upload and its arrival, and can only infer whether they apply.
+/// The requests that were made between the block's first upload and its arrival in this bucket. Whether they apply to
+/// it can only be inferred.
 fn in_doubt<'a>(block: &RemoteBlock, requests: &'a [Arc<DeletionRequest>]) -> Vec<&'a DeletionRequest> {
     let own = || (requests.iter().map(Arc::as_ref)).filter(|request| request.tenant() == block.tenant.as_str());
-    // A further part or a repetition of the deletion settles the matter.
+    // There is no doubt if a further part or a repetition of the deletion covers the block.
     let is_settled = |request: &DeletionRequest| {
         let (range, meta) = (request.requested_range(), block.meta());
         let same = own().filter(|other| other.selectors() == request.selectors());

@@ -120,7 +120,7 @@ impl CircuitBreaker {
         };
         let is_open = Arc::downgrade(&self.is_open);
         let task = async move {
-            // Without a probe, nothing would ever close the breaker.
+            // If the probe panics, close the breaker, because nothing else would ever close it.
             if AssertUnwindSafe(probe).catch_unwind().await.is_err()
                 && let Some(is_open) = is_open.upgrade()
             {

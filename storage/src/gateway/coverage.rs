@@ -241,7 +241,7 @@ impl Shared {
         // Blocks known only from an earlier process's listing are not served, because their deletion requests are
         // unknown.
         let lacks_recalled = || history.recalled.is_some() && !matching(range).all(|block| is_covered(&block));
-        // Only its sources tell whether a block is the ring's own.
+        // Unloaded blocks count as uncovered, because only a block's sources show whether this ring wrote it.
         let lacks_unloaded = known.unloaded_of(tenant, range).next().is_some();
         if range.min < local.since || range.min < times().covered_since() || lacks_recalled() || lacks_unloaded {
             return uncovered(Some(times().covered_since()));

@@ -1,7 +1,8 @@
 //! Follows the index that another gateway keeps current, instead of listing the bucket.
 //!
 //! A follower polls one small object, and holds the shards of the tenants that it has recently read. If the index is
-//! missing, damaged or overdue, it lists the bucket. If it may write, it then is the lister, and the others follow it.
+//! missing, damaged or overdue, it lists the bucket. If it may write the index, it then becomes the *lister*, and the
+//! other gateways follow it.
 
 use super::{
     Gateway, Shared, SyncReport,
@@ -30,13 +31,14 @@ use ulid::Ulid;
 /// How long a tenant's blocks and their cached headers stay after its last read.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
 
-/// The same after a read of all tenants, or while memory is short.
+/// Like [`KEEP`], but after a read of all tenants or while memory is short.
 const KEEP_BRIEFLY: Duration = Duration::from_secs(600);
 
-/// How long a read waits for its tenant's shard. After that, reads warn without waiting until the next poll has loaded it.
+/// How long a read waits for its tenant's shard. After one timeout, reads return a warning at once, until the next poll
+/// has loaded the shard.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How much older than its upload the ID of a block from a running receiver or compactor is expected to be.
+/// The expected maximum time between the creation of a block's ID and its upload by a running receiver or compactor.
 const UPLOAD_MS: i64 = 1_800_000;
 
 const READS_IN_FLIGHT: usize = 16;
@@ -65,7 +67,8 @@ impl Gateway {
     /// published that listing, the result identifies it for [`Self::refresh_since`] on other gateways.
     pub async fn list_since(&self, since: Duration) -> Result<Option<ListingId>, BucketError> {
         let (shared, clock) = (&self.shared, &self.shared.env.clock);
-        // Another gateway follows only a listing that began at least `SLACK` after its own.
+        // Delay the listing, because another gateway follows it only if it began at least `SLACK` after that gateway's
+        // own last listing.
         let is_followed = shared.syncing.lock().await.may_follow;
         let since = if is_followed { since + SLACK } else { since };
         let pause = since.saturating_sub(clock.monotonic());
@@ -120,7 +123,8 @@ impl Shared {
     /// Returns the age of another gateway's listing, if it is recent enough to follow.
     fn age_of(&self, ledger: &mut Ledger, current: Current) -> Option<Duration> {
         let (interval, clock) = (self.freshness.interval()?, &self.env.clock);
-        // The time since this process first read it bounds the age even if the lister's clock is ahead.
+        // The time since this process first read `current` is a lower bound on its age, even if the lister's clock is
+        // ahead.
         ledger.current.take_if(|(known, _)| *known != current);
         let (_, first_read) = *ledger.current.get_or_insert((current, clock.monotonic()));
         let apart = Duration::from_millis(clock.now().abs_diff(current.listed));
@@ -154,7 +158,7 @@ impl Shared {
         Ok(false)
     }
 
-    /// Returns the root that `current` announces, unless this process can do better by listing.
+    /// Returns the root that `current` announces, or `None` if this process should list the bucket itself.
     async fn root_of(&self, current: Current) -> Result<Option<Arc<Root>>, BucketError> {
         let known = self.followed.lock().await.as_ref().map(|known| known.root.clone());
         let root = match known.filter(|root| root.version == current.root) {
@@ -167,7 +171,8 @@ impl Shared {
         if root.version != current.root || adds_summaries {
             return Ok(None);
         }
-        // A failure may be the lister's own.
+        // The lister's read failures may be local to it. If this process can read such a block, it lists the bucket
+        // itself.
         let transient = root.failures.iter().filter(|(.., transient)| *transient);
         for (ulid, ..) in Vec::from_iter(transient.take(READS_IN_FLIGHT)) {
             if read_meta(&*self.bucket, *ulid).await.is_ok() {
@@ -185,7 +190,8 @@ impl Shared {
         };
         let started = self.env.clock.monotonic().saturating_sub(age);
         if let Some((_, report)) = ledger.listed.filter(|(earliest, _)| current.listed < *earliest) {
-            // This process knows a later listing. It waits for the next, or two listers would both go on listing.
+            // This process already has a later listing. It keeps that result and waits for the next published one,
+            // because otherwise two listers would both keep listing.
             let requests = BTreeSet::from_iter(ledger.inventory.deletions.iter().map(|request| request.id()));
             let is_same = list_deletion_ids(&*self.bucket).await? == requests;
             return Ok((is_same && self.is_current(&self.state())).then_some(report));

@@ -132,8 +132,9 @@ impl HeaderCache {
         self.state.lock().is_bucket_local = true;
     }
 
-    /// Whether the header of a columnar shard should get no file. It can be several times as large as its block, and a
-    /// local bucket has what it is built from. A file is used once the open headers take a sixteenth of the memory.
+    /// Whether the header of a columnar shard should stay in memory instead of a cache file. A header can be several
+    /// times as large as its block, and can be rebuilt from a local bucket. Files are used once the open headers take a
+    /// sixteenth of the memory.
     pub(super) fn prefers_memory(&self, bytes: usize) -> bool {
         let budget = self.charge.budget();
         let fits = self.charge.bytes() + bytes <= budget.limit() / 16 && bytes <= budget.available(Demand::Cache);

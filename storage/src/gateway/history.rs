@@ -95,7 +95,8 @@ impl Shared {
         }
     }
 
-    /// Records a listing that began at `listed` and found `blocks`, or of which a follower has loaded them.
+    /// Records a listing that began at `listed`. `blocks` are the blocks that it found or, in a follower, the loaded
+    /// ones.
     pub(super) fn record_listing<'a>(
         &self,
         listed: Timestamp,

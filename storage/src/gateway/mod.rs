@@ -134,7 +134,8 @@ struct Shared {
     freshness: Freshness,
     /// The state carried between syncs, locked for the duration of a sync.
     syncing: tokio::sync::Mutex<Ledger>,
-    /// The followed index; `None` while this process lists the bucket. Lock it after `syncing`, and to replace `state`.
+    /// The followed index; `None` while this process lists the bucket. Lock it after `syncing`, and hold it while
+    /// replacing `state`.
     followed: tokio::sync::Mutex<Option<Followed>>,
     /// Whether a read has given up waiting for a shard since the last poll.
     is_load_overdue: AtomicBool,

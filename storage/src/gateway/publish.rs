@@ -18,8 +18,8 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 impl Shared {
-    /// A hash of the settings that decide a block's tenant and labels. `None` if this gateway sees blocks in a way of its
-    /// own, so that it can neither make summaries nor use them.
+    /// A hash of the settings that decide a block's tenant and labels. `None` if this gateway has filters or a custom
+    /// view of the blocks, and so can neither make summaries nor use them.
     pub(super) fn summary_settings(&self) -> Option<u64> {
         let settings = &self.settings;
         let is_plain = !settings.has_filters() && self.stored_view.get().is_none();

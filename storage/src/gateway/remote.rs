@@ -263,7 +263,8 @@ impl RemoteBlock {
                 stream: self.visible.stable_hash(),
                 range: meta.range(),
             };
-            // The downsampled blocks of a salvaged block are not rebuilt. They lack its revisions, but are not outdated.
+            // The downsampled blocks of a salvaged block are not rebuilt, so they lack its revisions. Ignore the
+            // revisions, or those blocks would look outdated.
             let keeps_windows = !meta.losses().is_empty() && self.known.listing().is_marked_no_downsample();
             let compared = (self.sources().iter()).filter(|source| !(keeps_windows && is_revision(source)));
             let mut lineage = Lineage::new(block, meta.resolution(), compared.map(hash).collect());

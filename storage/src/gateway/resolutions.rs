@@ -99,7 +99,8 @@ pub(super) fn candidates(blocks: &[&Lineage], range: TimeRange, resolution: Reso
                 .clone()
                 .filter(|other| other.block.range.overlaps(block.block.range));
             block.block.range.overlaps(range) && {
-                // Of the many partitions in a time range, usually one has all of a block's sources.
+                // Check the likely holder first: of the many partitions in a time range, usually one has all of a
+                // block's sources.
                 let mut holders = Vec::from_iter(holders);
                 holders.sort_by_cached_key(|holder| !block.sources.first().is_some_and(|first| has(holder, first)));
                 let is_held = |source| holders.iter().any(|holder| has(holder, source));

@@ -32,20 +32,20 @@ impl ListingId {
     }
 }
 
-/// The proof that the root is current. It is written after every listing.
+/// The record that confirms that the root is current. It is written after every listing.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) struct Current {
     /// A random ID of the process.
     pub(super) lister: u64,
     /// When the listing began.
     pub(super) listed: Timestamp,
-    /// The same on the lister's monotonic clock.
+    /// When the listing began, on the lister's monotonic clock.
     pub(super) began: Duration,
-    /// How long it took until this was written.
+    /// The time from the start of the listing until this record was written.
     pub(super) took: Duration,
     /// The [`Root::version`].
     pub(super) root: u64,
-    /// The `Shared::stored_root`. It tells the index from a copy in another bucket, which has other blocks.
+    /// The `Shared::stored_root`. It distinguishes the index from a copy in another bucket, which has other blocks.
     pub(super) stored_root: u64,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct Root {
     pub(super) shards: BTreeMap<String, u64>,
     /// The `Shared::summary_settings` under which `tenants` was made.
     pub(super) settings: Option<u64>,
-    /// The tenants whose shard is needed only to read their blocks.
+    /// The summaries of the tenants whose shard a follower loads only when it reads their blocks.
     pub(super) tenants: BTreeMap<String, Summary>,
     /// See `State::anchors`.
     pub(super) anchors: Vec<u64>,

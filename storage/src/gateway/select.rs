@@ -210,7 +210,8 @@ impl TenantBlocks {
                     state.block_warnings(&self.tenant, range, |_| false)
                 }
                 Choice::Own => {
-                    // A local copy cannot stand in for a block that is read only in part: the querier leaves it out.
+                    // Keep the blocks that are read only in part. A local copy cannot replace such a block, because the
+                    // querier leaves the copy out.
                     let partial = Vec::from_iter(blocks.extract_if(.., |block| skipped.contains_key(&block.ulid())));
                     let warnings = self.shared.narrow(&state, &read, &mut blocks).warnings;
                     if !partial.is_empty() {

@@ -81,7 +81,8 @@ pub(super) struct Inventory {
 pub(super) struct Ledger {
     /// Whether a sync has started.
     begun: bool,
-    /// The result of the last successful sync, and the earliest start of a listing that is not older than it.
+    /// The earliest start time of a listing that is at least as new as the last successful sync, and that sync's
+    /// result.
     pub(super) listed: Option<(Timestamp, SyncReport)>,
     /// When this process began its last successful listing, on the monotonic clock.
     pub(super) own_listing: Option<Duration>,
@@ -89,7 +90,7 @@ pub(super) struct Ledger {
     pub(super) served: Option<ListingId>,
     /// The time at which a bucket that had blocks was first found empty.
     emptied: Option<Timestamp>,
-    /// It has no blocks while this process follows the index.
+    /// The known contents of the bucket. It has no blocks while this process follows the index.
     pub(super) inventory: Inventory,
     /// When `inventory` was last known to be right.
     known_at: Timestamp,
@@ -104,7 +105,7 @@ pub(super) struct Ledger {
     pub(super) may_follow: bool,
     /// The ID under which this process has published a listing.
     pub(super) id: Option<u64>,
-    /// The last proof of another listing, and when it was first read on the monotonic clock.
+    /// The last [`Current`] record of another lister, and when it was first read on the monotonic clock.
     pub(super) current: Option<(Current, Duration)>,
 }
 
@@ -135,7 +136,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Starts a sync. The first one recalls what the cache directory has; returns whether this is it.
+    /// Starts a sync, and returns whether it is the first. The first sync loads the state saved in the cache directory.
     pub(super) fn begin(&self, ledger: &mut Ledger) -> bool {
         self.metrics.syncs.inc();
         let is_first = !std::mem::replace(&mut ledger.begun, true);
@@ -175,7 +176,7 @@ impl Shared {
             return Ok(self.install(state, report, &BTreeSet::new()));
         }
         let followed = self.followed.lock().await;
-        // The index may have lost what this process has read from it.
+        // Keep the blocks that this process knows from following the index, because the index may have lost them since.
         if let Some(Inventory { known, vanished, .. }) = followed.as_ref().map(|followed| &followed.inventory) {
             ledger.inventory.vanished.blocks.extend(vanished.blocks.clone());
             for (ulid, block) in known {
@@ -279,7 +280,7 @@ impl Shared {
                     false => Ok(()),
                 }
             };
-            // The bucket reports a missing permission once.
+            // Do not log a missing permission here, because the bucket wrapper reports it once.
             if let Some(error) = write.await.err().filter(|error| !error.is_denied()) {
                 tracing::warn!(%error, "cannot update the bucket's index; starts are slower, and every gateway lists");
             }
@@ -344,7 +345,7 @@ impl Shared {
     async fn read_index(&self, ledger: &mut Ledger) -> Result<bool, BucketError> {
         let (Inventory { known, vanished, .. }, is_first) = (&mut ledger.inventory, !ledger.indexed);
         if is_first {
-            // A cancelled read may have left parts behind whose blocks were dropped.
+            // Start over: a cancelled read may have marked parts as read although their blocks were dropped.
             ledger.index = Index::default();
         }
         let keep = |block: Arc<ManifestBlock>| {
@@ -398,8 +399,8 @@ impl Shared {
         failures
     }
 
-    /// Abridges the sources of old blocks, except around the missing ones and the `undescribed`, whose `meta.json` is lost.
-    /// Returns the blocks that were whole before.
+    /// Abridges the sources of old blocks, except those that overlap missing blocks or the `undescribed` blocks, whose
+    /// `meta.json` is lost. Returns the blocks that were whole before.
     async fn revise_sources(
         &self,
         inventory: &mut Inventory,

@@ -28,7 +28,7 @@ pub fn elect(replicas: &[SampleBuffer], (floats, histograms): (usize, usize), ou
     });
 }
 
-/// Returns whether two values have the most votes at some timestamp. Stale markers have no vote against a value.
+/// Returns whether two values tie for the most votes at some timestamp. Stale markers are not counted.
 pub(super) fn has_tie(replicas: &[SampleBuffer]) -> bool {
     let mut is_tied = false;
     for_each_timestamp(replicas, |votes| {

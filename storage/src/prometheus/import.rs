@@ -168,7 +168,8 @@ impl Import<'_> {
                 Err(error) => unreadable.push((id, error)),
             }
         }
-        // Other compactors split their inputs, so that one output does not replace them.
+        // Trust only the parents of Prometheus's own blocks. Other compactors may split their inputs, so one output
+        // does not replace them.
         let own = blocks.iter().filter(|block| block.meta().thanos.is_none());
         let parents = own.flat_map(|block| &block.meta().compaction.parents);
         let parents: BTreeSet<Ulid> = parents.map(|parent| parent.ulid).collect();

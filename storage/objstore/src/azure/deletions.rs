@@ -20,7 +20,8 @@ pub(super) struct Deletions {
     pub(super) client: HttpClient,
     pub(super) credentials: AzureCredentialProvider,
     pub(super) account: String,
-    /// Whether a listing has shown a directory. Otherwise the name of an object's parent may be that of another object.
+    /// Whether a listing has shown a directory, which proves a hierarchical namespace. In a flat one, the name of an
+    /// object's parent may belong to another object, which must not be deleted.
     pub(super) is_hierarchical: AtomicBool,
 }
 

@@ -86,7 +86,7 @@ impl Requests {
             Some(region) => self.send(request, region).await?,
             None => self.send_and_discover(request).await?,
         };
-        // `object_store` retries by status alone, but S3 reports some temporary failures as the client's.
+        // `object_store` retries by status alone, but S3 reports some temporary failures as client errors (4xx).
         if !matches!(response.status().as_u16(), 400..=403 | 409 | 499) {
             return Ok(response);
         }

@@ -14,7 +14,7 @@ use object_store::{
 };
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// How long to wait for an IMDSv2 token. With a hop limit of 1, it never reaches a container.
+/// How long to wait for an IMDSv2 token. With a hop limit of 1, the response never reaches a container.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Provider = Arc<Renewing<AwsCredential>>;

@@ -1,4 +1,5 @@
-//! Extends a request to the inputs of its blocks, which may be gone when it is made and be copied back later.
+//! Extends a deletion request to the blocks that its blocks were compacted from. These inputs may be gone when the
+//! request is made, and be copied back later.
 
 use super::{BlockGroup, DeletionRequest, first_source};
 use crate::block::BlockMeta;
@@ -8,8 +9,8 @@ use serde_json::Value;
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
-/// The key in the `thanos` section of `meta.json` for the requests that covered an input of the block without naming it.
-/// It maps the ID of each to the position of the group that applies.
+/// The key in the `thanos` section of `meta.json` for the requests that covered an input of the block without naming
+/// it. It maps each request's ID to the position of the request's block group that applies.
 const INHERITED: &str = "narthex_covered_by";
 
 /// Describes the blocks that a covered block was made from, in a size that does not depend on their number.
@@ -18,7 +19,7 @@ pub(super) struct Inputs {
     /// The oldest and the newest source.
     sources: (Ulid, Ulid),
     min_time: Timestamp,
-    /// Exclusive.
+    /// The exclusive end of the time range.
     max_time: Timestamp,
     /// The external labels, except those that only distinguish the ring's copies.
     labels: BTreeMap<String, String>,
@@ -43,7 +44,8 @@ impl Inputs {
 
     fn include(&self, meta: &BlockMeta, request: &DeletionRequest) -> bool {
         let Some(thanos) = &meta.thanos else { return false };
-        // Queries may see such a label on a block that is not a receiver's, and a selector could then spare the block.
+        // Ignore a copy label, unless the block is not a receiver's and a selector uses the label: queries may see the
+        // label on such a block, so the selector could exclude the block.
         let is_copy_label = |name: &String| {
             COPY_LABELS.contains(&name.as_str())
                 && !self.labels.contains_key(name)
@@ -66,7 +68,8 @@ fn uploaded_at(meta: &BlockMeta) -> Timestamp {
 }
 
 impl DeletionRequest {
-    /// Whether the block is in the requested time range, and had first reached a bucket when the request was made.
+    /// Whether the block is in the requested time range, and was first uploaded no later than when the request was
+    /// made.
     pub(crate) fn follows(&self, meta: &BlockMeta) -> bool {
         self.requested_range().overlaps(meta.range()) && uploaded_at(meta) <= self.created()
     }
@@ -82,7 +85,7 @@ impl DeletionRequest {
         (inherited.map(|position| position as usize)).or_else(|| self.blocks.iter().position(includes))
     }
 
-    /// Makes those of `requests` cover `result` that are pending for one of its `inputs` without naming it.
+    /// Extends to `result` each of `requests` that is pending for one of the `inputs` without naming that input.
     pub(crate) fn pass_on<'a>(
         requests: impl Iterator<Item = &'a Arc<Self>>,
         inputs: &[&BlockMeta],

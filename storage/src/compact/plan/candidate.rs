@@ -107,7 +107,7 @@ impl Candidate {
         other.min_time <= self.min_time && self.max_time <= other.max_time && self.uploads().all(|id| other.lists(id))
     }
 
-    /// Whether this block records a change that `copy` does not, so that it may lack samples of that.
+    /// Whether this block records a change that `copy` does not, so that it may lack samples that `copy` has.
     pub(in crate::compact) fn is_revised_since(&self, copy: &Self) -> bool {
         // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
         self.sources

@@ -114,7 +114,8 @@ impl<'a> Planner<'a> {
     ) -> Division<'a> {
         let mut rest = self.keep_backfill_apart(&mut group);
         let (is_smallest, end) = (length == RANGES[0], start.saturating_add(length));
-        // Shorter ranges reduce the blocks of a partition, but not the number of partitions.
+        // Leave too many inputs to shorter ranges only if one partition has that many: shorter ranges reduce the blocks
+        // per partition, but not the number of partitions.
         let mut counts = HashMap::<_, usize>::new();
         group
             .iter()

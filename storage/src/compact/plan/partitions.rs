@@ -12,7 +12,8 @@ use super::{
 use crate::block::Partition;
 use std::collections::BTreeMap;
 
-/// A merge of different partitions is cheap if it is at most this many times as large as that of the largest alone.
+/// A merge of different partitions is cheap if it is at most this many times as large as the merge of the largest
+/// partition alone.
 const GROWTH_MAX: u64 = 4;
 
 type Blocks<'a> = Vec<&'a Candidate>;
@@ -50,7 +51,8 @@ pub(super) fn divide<'a>(
             division.append(merge(all));
             continue;
         }
-        // Even a union that is needed comes after the merges within partitions, which are shared and more likely to fit.
+        // Merge within partitions first, even if their union is needed: compactors can divide those merges among them,
+        // and they are more likely to fit the limits.
         for part in parts {
             // A block that spans another partition's samples would have to be merged with them.
             if is_needed || !meets_other_partition(&part, &all) {

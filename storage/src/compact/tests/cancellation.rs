@@ -115,7 +115,7 @@ fn deletion_covers_inputs_that_return_and_the_blocks_made_from_them() {
             panic!("not merged")
         };
         let deletion = store(&world, request(&world, "a"));
-        // The request names the first source, so that one stays away.
+        // Copy back all inputs except the first source, which the request names.
         let mut inputs = block_on(list_blocks(&*before.bucket)).unwrap();
         inputs.remove(&merged.compaction.sources[0]).unwrap();
         block_on(delete_block(&*world.bucket, merged.ulid)).unwrap();

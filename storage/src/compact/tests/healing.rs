@@ -66,7 +66,7 @@ fn a_flipped_bit_in_a_columnar_block_is_hidden_from_queries_and_healed() {
 #[test]
 fn scrubbing_keeps_to_its_budget_across_restarts_and_quarantines_what_it_cannot_heal() {
     let mut world = compacted(Thanos);
-    // A file a day, and one more at first. Each of the three blocks has two.
+    // The budget covers one file a day, and one more on the first day. Each of the three blocks has two files.
     world.settings.scrub_bytes = 64 << 10;
     for (day, pending) in [(20, 2), (21, 2), (22, 1), (23, 1), (24, 0)] {
         world.clock.set(day * DAY);

@@ -314,7 +314,8 @@ fn a_request_for_a_new_listing_is_served_from_the_index_only_if_that_has_the_lis
         let earlier = ring.index();
         ring.upload(3, "a");
         let since = ring.clock.monotonic();
-        // The lister began at this very time, and would take a listing that began now for an earlier one.
+        // The lister's own listing began at this same time, so it would treat a listing that began now as an earlier
+        // one.
         assert!(first.world.gateway.list_since(since).now_or_never().is_none());
         ring.pass(SLACK + Duration::from_millis(1));
         let listing = block_on(first.world.gateway.list_since(since)).unwrap().unwrap();
