@@ -56,7 +56,8 @@ fn goes_to_system(size: usize) -> bool {
     MEDIUM_BYTES.contains(&size) && IS_COMPACT.load(Relaxed)
 }
 
-/// A buffer may be older than the call of [`make_compact`], so its address decides.
+/// Returns whether a buffer came from the system allocator. This checks the address, because the buffer may predate the
+/// call of [`make_compact`].
 #[inline]
 fn is_from_system(pointer: *mut u8, layout: Layout) -> bool {
     // SAFETY: the function accepts any address.

@@ -100,8 +100,8 @@ impl Assembly {
         self.ready.clone()
     }
 
-    /// Waits until the process is ready. A member that depends on others counts once its WAL is replayed, so that a
-    /// service manager can start them one after another.
+    /// Waits until the process is ready. A ring member that depends on other members counts as started once its WAL is
+    /// replayed, so that a service manager can start members one after another.
     pub(crate) async fn started(&self, settings: &Settings, env: &Env) {
         let member = self
             .ingester

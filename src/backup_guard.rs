@@ -15,7 +15,8 @@ pub(crate) const MARKER: &str = "narthex-backup/backup-bucket.marker";
 pub(crate) const MANIFESTS_DIR: &str = "narthex-backup/manifests";
 pub(crate) const CHECKSUMS_DIR: &str = "narthex-backup/checksums";
 
-/// Whether `store` holds backups. An expiry rule may have removed the marker, and then the manifests.
+/// Whether `store` holds backups. It also looks for manifests and checksums, because an expiry rule may have removed
+/// the marker, and later the manifests.
 pub(crate) async fn is_backup_bucket(store: &dyn ObjectStore) -> Result<bool> {
     // An uploader may lack the permission to list.
     let has_any = async |dir: &str| matches!(store.list(Some(&dir.into())).next().await, Some(Ok(_)));

@@ -33,7 +33,8 @@ use std::{
 /// rate could use up the available memory.
 const GROWTH_BYTES_PER_MS: usize = 4 << 20;
 
-/// The memory limit up to which the allocator's fixed overhead would take much of the memory for queries.
+/// Up to this memory limit the allocator is made compact, because its fixed overhead would take much of the memory for
+/// queries.
 const COMPACT_LIMIT_BYTES: u64 = 512 << 20;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(5);

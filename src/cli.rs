@@ -477,8 +477,8 @@ fn listen_for_hangup() -> anyhow::Result<Signal> {
     signal(SignalKind::hangup()).context("listen for SIGHUP")
 }
 
-/// Cancels `stop`, `delay` after the first SIGTERM or SIGINT; a second one ends the process at once, which is as safe. SIGHUP
-/// reloads the rule files.
+/// Cancels `stop` when `delay` has passed after the first SIGTERM or SIGINT. A second signal ends the process at once,
+/// which is equally safe. SIGHUP reloads the rule files.
 fn stop_on_signal(
     env: &Env,
     (stop, delay): (CancellationToken, Duration),

@@ -78,7 +78,8 @@ pub(crate) fn cover_blocks(fs: &dyn Fs, dir: &Path, format: BlockFormat) -> anyh
     unless_full(raise(fs, dir), &dir.join(FILE))
 }
 
-/// Makes columnar the default block format of `dir` if no node has used it. One that was restored keeps its format.
+/// Makes columnar the default block format of `dir` if no node has used the directory. A restored bucket with only
+/// Thanos blocks keeps that format.
 pub(crate) fn begin_columnar(fs: &dyn Fs, dir: &Path) -> anyhow::Result<()> {
     let is_used = fs.list(&dir.join("wal")).is_ok();
     if is_used || blocks(fs, dir).max() == Some(false) {

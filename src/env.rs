@@ -127,7 +127,8 @@ impl Spawn for TokioSpawn {
     fn background(&self, name: &str, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         #[cfg(debug_assertions)]
         let work = supervisor::planted::in_work(name, work);
-        // Use a dedicated thread, because a thread cannot raise its priority again. It gets the work once it exists.
+        // Use a dedicated thread, because a thread cannot raise its priority again. The work is sent to the thread only
+        // after it has been created.
         let ((sender, receiver), (ended, end)) = (mpsc::channel(), oneshot::channel());
         let started = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             lower_priority();

@@ -25,7 +25,8 @@ pub(crate) async fn tenants(
         .collect())
 }
 
-/// Tells these blocks from those that Thanos or Narthex keep under a prefix, which always have an ordinary label.
+/// Returns whether Mimir or Cortex wrote a block. The blocks that Thanos or Narthex keep under a prefix always have an
+/// ordinary external label.
 pub(crate) fn wrote(meta: &BlockMeta) -> bool {
     meta.thanos
         .iter()
@@ -36,7 +37,7 @@ pub(crate) fn wrote(meta: &BlockMeta) -> bool {
 /// Looks for a block in this layout, also below a storage prefix, and returns it with its tenant.
 pub(crate) async fn detect(store: &Arc<dyn ObjectStore>) -> object_store::Result<Option<(String, BlockMeta)>> {
     let mut tenants = tenants(store).await?;
-    // A tenant's name may be a ULID too, but Narthex's own blocks would fill the sample.
+    // Skip names that are ULIDs. A tenant may have such a name, but Narthex's own blocks would fill the sample.
     tenants.retain(|(name, _)| !name.starts_with("narthex-") && name.parse::<Ulid>().is_err());
     for (top, dir) in tenants.into_iter().take(SAMPLED) {
         let objects: Vec<_> = dir.list(None).take(SAMPLED).try_collect().await?;

@@ -1,7 +1,8 @@
 //! Notices: small objects by which running processes make themselves known to others that share only the bucket.
 //!
-//! A process renews its notice while it runs and withdraws it when it stops. That of a killed process expires. A
-//! versioned bucket keeps every renewal, so they are rare, and between them the process only checks that its notice exists.
+//! A process renews its notice while it runs and withdraws it when it stops. The notice of a killed process expires. A
+//! versioned bucket keeps every renewal, so renewals are rare, and between them the process only checks that its notice
+//! exists.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
@@ -32,15 +33,15 @@ const GRACE_MS: i64 = 180_000;
 const REMOVED_AFTER_MS: i64 = 86_400_000;
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A killed compactor's notices hide its absence for this long.
+/// How often a compactor renews its notices. A killed compactor appears to be running for about this long.
 pub(crate) const COMPACTOR_RENEWAL_MS: i64 = 15 * 60_000;
 
 pub(crate) trait Notice: Serialize + DeserializeOwned {
     /// Where notices of this kind are stored.
     const DIR: &'static str;
-    /// What follows if the notice cannot be written.
+    /// The consequence of failing to write the notice, for the log.
     const UNPOSTED: &'static str;
-    /// The interval of renewal, which is about how long the notice of a killed process misleads.
+    /// The interval of renewal, which is also about how long a killed process appears to be running.
     const RENEWAL_MS: i64;
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn process_name(env: &Env, place: impl Hash) -> String {
 }
 
 impl Posted {
-    /// Keeps `notice` in the bucket until `stop`. With `None`, it only withdraws that of an earlier process.
+    /// Keeps `notice` in the bucket until `stop`. With `None`, it only withdraws the notice of an earlier process.
     pub(crate) fn keep<T: Notice + Send + Sync>(
         env: &Env,
         store: &Arc<dyn ObjectStore>,
@@ -142,8 +143,9 @@ pub(crate) async fn read<T: Notice>(store: &dyn ObjectStore, now: Timestamp) -> 
     Ok(Vec::from_iter(notices.into_iter().map(|(_, dated)| dated.notice)))
 }
 
-/// Like [`read`], but makes sure that the process of a notice that `matters` has run in the last minutes. It deletes
-/// the notice and waits, since a running process puts it back. A notice that cannot be deleted counts.
+/// Like [`read`], but confirms that the process behind each notice that `matters` has run in the last few minutes. To
+/// do so, it deletes the notice and waits for a running process to post it again. A notice that cannot be deleted is
+/// returned unconfirmed.
 pub(crate) async fn read_confirmed<T: Notice>(
     store: &dyn ObjectStore,
     env: &Env,

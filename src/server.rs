@@ -48,7 +48,8 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutBody;
 
-/// A connection is closed if the headers of a request take this long. For the first request, silence counts too.
+/// A connection is closed if the headers of a request take this long. For the first request, the time runs from the
+/// opening of the connection.
 const HEADER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// An idle connection is closed after this long. Closing it can race with a request, so clients and load balancers

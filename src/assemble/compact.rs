@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// The longest delay before an embedded compactor's first pass. The delay keeps the disk free for the WAL replay.
 const START_DELAY: Duration = Duration::from_secs(60);
 
-/// The time that a read which has chosen a replaced block gets to finish.
+/// How long a read that has chosen a block gets to finish after the block is replaced.
 const LONGEST_READ: Duration = Duration::from_secs(10 * 60);
 
 /// The settings of the embedded compactor; `None` if the process runs none.

@@ -220,7 +220,8 @@ impl Build<'_> {
         let has_thanos = move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos()));
         let (mut parts, registry) = (QuerierParts::default(), &mut self.registry);
         parts.auto_downsampling = self.settings.query_auto_downsampling;
-        // A querier drops the matchers on the labels that it announces, and Thanos ignores some too.
+        // Lookups may be inexact, because a querier drops the matchers on the labels that it announces, and Thanos
+        // ignores some matchers too.
         let (endpoints, announces, has_foreign) = (
             Arc::downgrade(&reading.endpoints),
             !reading.selector.is_empty(),

@@ -1,7 +1,8 @@
 //! Makes deletions and cancellations take effect on the processes that read the bucket without being in the ring.
 //!
-//! Each of them posts a notice with its address. The receiver that handles a request asks them all to list the bucket.
-//! It also asks those that its settings name, since read-only processes, earlier releases and Thanos post no notice.
+//! Each such reader posts a notice with its address in the bucket. The receiver that handles a request asks all of them
+//! to list the bucket. It also asks the readers that its settings name, since read-only processes, earlier releases and
+//! Thanos post no notice.
 
 use super::{Build, local::Local};
 use crate::notices::{self, Notice, Posted};
@@ -42,7 +43,7 @@ impl Notice for Reader {
     const DIR: &'static str = "narthex-readers";
     const UNPOSTED: &'static str =
         "deletions reach this process only within --store.sync-interval, unless receivers name it in --store.reader";
-    // The notice of a killed reader only adds a warning to deletions.
+    // Renewals can be rare, because the stale notice of a killed reader only adds a warning to deletions.
     const RENEWAL_MS: i64 = 3_600_000;
 }
 
@@ -153,7 +154,7 @@ impl Everywhere {
             };
             match within(&*self.env.clock, TIMEOUT, tokio::net::lookup_host(name.to_owned())).await {
                 Some(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
-                // The call reports the failure.
+                // Keep the unresolved name, so that the call to it reports the failure.
                 _ => addresses.extend([name.to_owned()]),
             }
         }

@@ -99,8 +99,8 @@ impl Build<'_> {
         }
     }
 
-    /// Adds what the queriers above this process need from its `querier`. Only the query role serves Thanos's Query API,
-    /// because the others show different data over gRPC than their own queries read.
+    /// Adds what the queriers above this process need from its `querier`. Only the query role serves Thanos's Query
+    /// API, because the other roles serve different data over gRPC than their own queries read.
     pub(super) fn with_querier(
         &self,
         service: StoreService,

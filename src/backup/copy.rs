@@ -114,7 +114,8 @@ pub(crate) async fn copy_block_as(
     Ok(Copied { checksums, meta, id })
 }
 
-/// The damage of a block that is to be copied. One that cannot be decoded for lack of disk space passes with a warning.
+/// Returns the damage of a block that is to be copied, if any. A block that cannot be decoded for lack of disk space is
+/// treated as intact, with a warning.
 pub(crate) async fn known_damage(bucket: &BlockEditor, id: ulid::Ulid) -> Result<Option<String>> {
     match bucket.damage(id).await {
         Err(error @ (CompactError::Local(_) | CompactError::DiskSpace { .. })) => {
@@ -125,7 +126,8 @@ pub(crate) async fn known_damage(bucket: &BlockEditor, id: ulid::Ulid) -> Result
     }
 }
 
-/// Prepares a bucket that is in use for a block from another one.
+/// Prepares a live bucket for a block from another bucket: marks a compacted or downsampled block as restored, and
+/// removes any record of the block's retirement.
 pub(crate) async fn admit(target: &dyn ObjectStore, meta: &storage::block::BlockMeta) -> Result<()> {
     if meta.compaction.level > 1 || meta.resolution() > 0 {
         put(target, &block_object(meta.ulid, RESTORED_MARK_FILE), "{}".into()).await?;

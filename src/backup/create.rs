@@ -38,11 +38,11 @@ enum State {
     Unknown,
 }
 
-/// What a backup has done about a block.
+/// The outcome of backing up one block.
 enum Secured {
     Kept(Entry, State),
     Copied(Entry, State),
-    /// Neither bucket has all its files. The `meta.json` is there if it is valid.
+    /// Neither bucket has all its files. Holds the `meta.json` if it is valid.
     Lost(String, Option<Box<BlockMeta>>),
     /// The block was deleted after the listing.
     Gone,
@@ -122,7 +122,8 @@ impl<'a> Backup<'a> {
     /// Copies the source bucket and records the backup. Fails if a block in `uploaded`, which the server has just
     /// uploaded, is not in the source.
     pub(crate) async fn run(&mut self, uploaded: &[Ulid], staged: &Undo) -> Result<()> {
-        // Readers go on serving a block that has lost its `meta.json`, but it would pass for an unfinished upload here.
+        // First recover any lost `meta.json`. Readers keep serving such a block, but the backup would mistake it for an
+        // unfinished upload.
         let listed = list_blocks(self.source).await?;
         let partial = (listed.values()).filter(|listing| !listing.is_complete() && !listing.is_marked_for_deletion());
         if let Err(error) = recover_metas(self.source, &Vec::from_iter(partial)).await {
@@ -180,7 +181,7 @@ impl<'a> Backup<'a> {
         for meta in vanished_blocks(self.source, self.env.clock.now()).await? {
             let id = meta.ulid;
             if !self.manifest.blocks.contains_key(&id) {
-                // A lifecycle rule may have removed it on purpose, so the backup still counts as complete.
+                // A lifecycle rule may have removed the block on purpose, so the backup still counts as complete.
                 tracing::warn!("block {id} is missing from the source; `tools bucket verify` names the remedies");
                 self.manifest.missing.push(meta);
             }
@@ -349,7 +350,8 @@ impl<'a> Backup<'a> {
                 true if self.last.verified.contains(&id) && !is_doubted => State::Intact,
                 true => self.state(target, &earlier.listing, meta, is_doubted).await?,
             };
-            // Only an intact original replaces the copy, since two damaged ones may have all samples between them.
+            // Only an intact original replaces the copy, since a damaged original and a damaged copy may together still
+            // have all samples.
             let is_replaced = match (&state, block.whole()) {
                 (State::Damaged(_), Ok(meta)) => !matches!(
                     self.state(source, &block.listing, meta, is_doubted).await?,
@@ -433,7 +435,7 @@ impl<'a> Backup<'a> {
             (State::Damaged(damage), _) => (QUARANTINE_REASON, &**damage),
             (_, None) => return Ok(()),
             (_, Some(earlier)) if earlier.release(self.target).await.is_ok() => return Ok(()),
-            // Without the permission to delete, another mark takes the place of the quarantine.
+            // Without the permission to delete, overwrite the quarantine mark with one that has another reason.
             _ => ("manual", "the damaged copy was replaced"),
         };
         let mark = NoCompactMark::new(id, reason, details, self.env.clock.now() / 1000);

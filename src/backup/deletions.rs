@@ -1,7 +1,8 @@
 //! Keeps deletions in force when blocks from another bucket arrive.
 //!
 //! A deletion request identifies each block by one of the uploads it was compacted from. Earlier releases therefore do
-//! not apply it to restored copies of the other uploads, so an additional request (a "part" of the same deletion) is written for them.
+//! not apply the request to restored copies of the other uploads, so an additional request (a "part" of the same
+//! deletion) is written for them.
 
 use super::inventory::Inventory;
 use anyhow::{Result, anyhow};

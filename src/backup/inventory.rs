@@ -132,7 +132,7 @@ impl Inventory {
         self.holder(meta).is_some()
     }
 
-    /// The block for which [`Self::holds`] is true.
+    /// Returns the intact block that has the samples of `meta`; see [`Self::holds`].
     pub(crate) fn holder(&self, meta: &BlockMeta) -> Option<Ulid> {
         let wanted = sources(meta);
         let first = short_hash(*wanted.first()?);

@@ -53,7 +53,8 @@ impl<'a> Batches<'a> {
     }
 }
 
-/// The blocks of `among` that may share an upload with some of `blocks`, each with the positions of those.
+/// Returns the blocks of `among` that may share an upload with some of `blocks`, each with the positions of those
+/// blocks.
 pub(super) fn candidates<'a>(
     blocks: &[Entry],
     among: impl IntoIterator<Item = (&'a Ulid, &'a Entry)>,
@@ -84,7 +85,7 @@ pub(super) struct Relative {
     pub(super) id: Ulid,
     /// `None` if the `meta.json` is gone or invalid.
     pub(super) meta: Option<BlockMeta>,
-    /// The positions of those blocks in the batch.
+    /// The positions in the batch of the blocks with which it may share an upload.
     pub(super) positions: Vec<usize>,
 }
 

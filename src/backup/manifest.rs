@@ -36,7 +36,7 @@ pub(crate) struct Limits {
     pub(crate) file: Option<String>,
 }
 
-/// Sums up the listing of a block. While it stays the same, so do the block's `meta.json` and marks.
+/// A summary of a block's listing. While it is unchanged, so are the block's `meta.json` and marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp(Timestamp, u32);
 
@@ -55,7 +55,7 @@ impl Stamp {
 pub(super) struct Marked {
     /// Those that were compacted, by the block that has their samples.
     pub(super) replaced: BTreeMap<Ulid, Vec<Ulid>>,
-    /// Those that were given up or damaged.
+    /// The blocks that were removed on purpose or are damaged.
     pub(super) discarded: BTreeMap<Ulid, Stamp>,
 }
 
@@ -73,16 +73,17 @@ pub(crate) struct Entry {
     /// The block's first and last source, by which its samples are recognised if the copy is lost.
     #[serde(default)]
     pub(crate) sources: Vec<Ulid>,
-    /// The block in the source, if it was intact.
+    /// The stamp of the block in the source, if the block was intact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) original: Option<Stamp>,
-    /// The copy, if it was intact.
+    /// The stamp of the copy, if the copy was intact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) copy: Option<Stamp>,
 }
 
 impl Entry {
-    /// As much of the `meta.json` of block `id` as this entry has; `None` in a backup of an earlier release.
+    /// Rebuilds as much of the `meta.json` of block `id` as this entry records; `None` in a backup of an earlier
+    /// release.
     pub(super) fn outline(&self, id: Ulid) -> Option<BlockMeta> {
         let labels = self
             .tenant
@@ -123,7 +124,7 @@ pub(crate) struct Manifest {
     /// The identity of the source bucket. Earlier releases recorded none.
     #[serde(default)]
     pub(crate) source: Option<Ulid>,
-    /// The blocks of earlier backups that the source gave up on purpose. The source itself forgets that after a while.
+    /// The blocks of earlier backups that the source removed on purpose. The source's own records of that expire.
     #[serde(default)]
     pub(super) retired: BTreeSet<Ulid>,
     /// The entries of the `retired` blocks, by which the next backup sees whether their samples may have returned.

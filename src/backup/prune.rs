@@ -28,17 +28,17 @@ const ABANDONED_AFTER_MS: i64 = 48 * 3_600_000;
 /// The listing of the backup bucket.
 type Stored = BTreeMap<Ulid, BlockListing>;
 
-/// What other blocks hold of the samples of a block.
+/// How much of a block's samples other blocks hold.
 struct Holding {
-    /// The uploads that are not held as completely, at the block's resolution or a finer one.
+    /// The block's uploads that no other block holds at least as completely, at the block's resolution or a finer one.
     lacking: BTreeSet<Ulid>,
-    /// The uploads that are not held as completely at any resolution.
+    /// The block's uploads that no other block holds at least as completely, at any resolution.
     lacking_windows: BTreeSet<Ulid>,
-    /// A block that alone leaves nothing lacking.
+    /// A single block that holds all the uploads, if there is one.
     holder: Option<Ulid>,
 }
 
-/// What the copies `among` hold of each block of `batch`.
+/// Returns how much of each block of `batch` the copies in `among` hold.
 async fn holdings<'a>(
     target: &dyn ObjectStore,
     batch: &[BlockMeta],
@@ -76,8 +76,9 @@ fn others(manifest: &Manifest, stored: &Stored) -> BTreeSet<Ulid> {
     ids.filter(|id| !manifest.blocks.contains_key(id)).collect()
 }
 
-/// Records in `current` which other blocks of the backup bucket it supersedes, and which it lacks because of a retention,
-/// a deletion or an operator's mark. What the `last` backup found out stands unless related blocks have changed.
+/// Records in `current` which other blocks of the backup bucket it supersedes, and which it lacks because of a
+/// retention, a deletion or an operator's mark. The findings of the `last` backup are reused unless related blocks have
+/// changed.
 pub(super) async fn account_for_others(
     (source, target): (&dyn ObjectStore, &dyn ObjectStore),
     stored: &Stored,
@@ -206,7 +207,7 @@ pub(crate) async fn prune(
     delete_all(target, contents).await.map(|()| (deleted, spared))
 }
 
-/// Reads the copies in `current` that are to take the place of the blocks in `doomed`, unless that backup has just read them.
+/// Verifies the copies in `current` that will replace the blocks in `doomed`, unless that backup has just read them.
 async fn verify_successors(
     env: &Env,
     target: &dyn ObjectStore,
@@ -234,8 +235,8 @@ async fn verify_successors(
     Ok(())
 }
 
-/// Returns an `unexplained` block of the backup `old` with samples that the blocks in `held` lack. All such blocks join
-/// `held`, if they are intact.
+/// Returns an `unexplained` block of the backup `old` that has samples which the blocks in `held` lack. Adds all such
+/// blocks to `held` if they are intact.
 async fn last_copies(
     env: &Env,
     target: &dyn ObjectStore,

@@ -20,8 +20,8 @@ pub(crate) struct Unread {
     pub(crate) round: Option<u64>,
 }
 
-/// Decides which of `copies` are taken on trust. Each comes with the time at which it was last found intact. Those that have
-/// been modified since are read, and then, within `budget` bytes, those that have waited longest.
+/// Decides which of `copies` are not read again. Each copy comes with the time at which it was last found intact.
+/// Copies that were modified since then are read, followed by the least recently checked ones, up to `budget` bytes.
 pub(super) async fn unread(
     target: &dyn ObjectStore,
     mut copies: Vec<(&BlockListing, Timestamp)>,
@@ -37,7 +37,7 @@ pub(super) async fn unread(
         let recorded = records.get(&Some(copy.ulid));
         recorded.is_some_and(|at| copy.modified.max(*at) <= *checked)
     });
-    // The random part of an ID spreads the copies of one backup over all ages.
+    // Break ties by the random part of the ID, so that each backup checks blocks of all ages.
     copies.sort_by_key(|(copy, checked)| (*checked, copy.ulid.random()));
     let (mut blocks, mut round, mut spent) = (BTreeSet::new(), 1, 0);
     for (copy, _) in copies {

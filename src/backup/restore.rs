@@ -65,7 +65,7 @@ pub(crate) struct Report {
     pub(crate) tenants: BTreeSet<String>,
     pub(crate) warnings: Vec<String>,
     pub(crate) failures: Vec<String>,
-    /// What the backup has lacked from the start, so that no further attempt can restore it.
+    /// Data that the backup has always lacked, so that a retry cannot restore it.
     pub(crate) shortfalls: Vec<String>,
 }
 
@@ -304,7 +304,7 @@ impl Restore<'_> {
                 target.extend(&extension).await?;
             }
 
-            // A block that a newer deletion cannot be extended to is restored without its samples.
+            // If a newer deletion cannot be extended to a block, the block is restored without the deleted samples.
             let is_applied = is_newer && parts[0].has_terms();
             let is_affected = |meta: &&BlockMeta| parts.iter().any(|part| part.is_pending_for(meta));
             let id = parts[0].deletion_id();

@@ -114,7 +114,7 @@ impl Survey {
     /// atomic: it can show the inputs of a compaction as replaced but miss the output, which the next listing then has.
     pub(super) async fn is_settled(&self, store: &dyn ObjectStore, before: &Self) -> Result<bool> {
         let gone = before.live.iter().filter(|(id, _)| !self.live.contains_key(id));
-        // Their `meta.json` may be deleted by now.
+        // Use the saved entries, because the `meta.json` of these blocks may be deleted by now.
         let outlines = gone.map(|(id, block)| block.entry.as_ref()?.outline(*id));
         Ok(match outlines.collect::<Option<Vec<_>>>() {
             Some(outlines) => self.holders(store, &outlines).await?.iter().all(Option::is_some),
@@ -122,7 +122,7 @@ impl Survey {
         })
     }
 
-    /// Adds the blocks that are marked as replaced but whose replacement is lost to the live ones. Returns why the other
+    /// Adds to the live blocks those that are marked as replaced but whose replacement is lost. Returns why the other
     /// marked blocks are not needed.
     pub(super) async fn find_orphans(&mut self, store: &dyn ObjectStore, last: &Manifest) -> Result<Marked> {
         let known = &last.marked;

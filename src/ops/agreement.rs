@@ -34,7 +34,8 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a compactor may be absent, as during an installation or an upgrade.
 const COMPACTOR_GRACE: Duration = Duration::from_secs(110);
 
-/// Thanos's compactor and periodic jobs post no notice, so a compacted block of at most this age counts as one.
+/// Thanos's compactor and periodic jobs post no notice, so a compacted block of at most this age counts as evidence of
+/// a running compactor.
 const COMPACTED_WITHIN_MS: i64 = 2 * 86_400_000;
 
 /// What a process tells the others.
@@ -208,7 +209,7 @@ pub(crate) fn start(
 }
 
 impl Checker {
-    /// Other health conditions report an unreachable node or bucket, so this leaves them out.
+    /// Compares the settings once. Ignores an unreachable node or bucket, which other health conditions report.
     async fn check(&mut self) {
         let (clock, mut others) = (self.env.clock.clone(), Vec::new());
         if let Some(cluster) = &self.peers.cluster {

@@ -36,7 +36,8 @@ async fn read(store: &dyn ObjectStore) -> object_store::Result<Status> {
 /// The stage of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It has begun. That matters only for the first, so that backups which never succeed become overdue too.
+    /// The backup has begun. This is recorded only for the first backup, so that backups which never succeed become
+    /// overdue too.
     Begun,
     Complete,
 }

@@ -10,7 +10,8 @@ use prometheus_client::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// No multiple of a usual scrape interval, so that each round samples other requests.
+/// The interval between rounds. It is not a multiple of a usual scrape interval, so that each round samples different
+/// requests.
 const INTERVAL: Duration = Duration::from_millis(28_700);
 
 /// Names that only scrapers use.

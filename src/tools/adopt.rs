@@ -41,7 +41,7 @@ use storage::{
 };
 use ulid::Ulid;
 
-/// Pushed samples outlast their retention by up to this long, as part of a block.
+/// Pushed samples outlast their retention by up to this long, because they expire with their whole block.
 const BLOCK_SPAN_MS: i64 = 14 * 86_400_000;
 
 pub(super) type External = BTreeMap<String, String>;
@@ -57,15 +57,16 @@ pub(super) struct Repeat {
 /// What becomes of a block's `compaction.sources`, by which compactors decide that one block replaces another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lineage {
-    /// They stay, unless the bucket has another raw block with all of them. They link a raw block to its downsampled ones.
+    /// The sources are kept, unless the bucket has another raw block with all of them. They link a raw block to its
+    /// downsampled blocks.
     Kept,
     /// The block becomes its own only source. A duplicate is then merged instead of dropped.
     Own,
 }
 
 impl Lineage {
-    /// Trusts only the sources that a Thanos or Narthex compactor went by, and that none of the `others` shares. The
-    /// shards of a split compaction, for example, have equal sources and different series.
+    /// Keeps only sources that a Thanos or Narthex compactor has relied on, and that none of the `others` shares. The
+    /// shards of a split compaction, for example, have equal sources but different series.
     pub(super) fn of<'a>(meta: &BlockMeta, mut others: impl Iterator<Item = &'a BlockMeta>) -> Self {
         let is_internal = |name: &String| name.starts_with("__");
         match mimir::wrote(meta) || labels_of(meta).keys().any(is_internal) || others.any(|other| hides(other, meta)) {
@@ -228,7 +229,8 @@ impl<'a> Adopter<'a> {
         self.inventory.metas().find(|meta| meta.ulid == id)
     }
 
-    /// Describes the block, whose series have `gained` some labels, as the bucket has it or is to get it.
+    /// Returns the metadata that the block has or will get in the bucket, and the outcome. `gained` are the labels that
+    /// its series have gained.
     async fn plan(
         &mut self,
         mut meta: BlockMeta,
@@ -238,7 +240,7 @@ impl<'a> Adopter<'a> {
         let now = self.env.clock.now();
         let thanos = meta.thanos.get_or_insert_default();
         (thanos.version, thanos.labels, thanos.source) = (1, description.labels, description.source.to_owned());
-        // Earlier deletions spare the block by this time.
+        // The upload time keeps earlier deletions from applying to the block.
         thanos.upload_time = Some(jiff::Timestamp::from_millisecond(now)?.to_string());
         let ids = Ids::new(meta.ulid, gained);
         let holders = self.holders(ids, &meta);
@@ -289,7 +291,7 @@ impl<'a> Adopter<'a> {
         holders.into_iter().collect()
     }
 
-    /// Judges the earlier imports of a block, and gives `meta` the ID that it has in the bucket.
+    /// Checks the earlier imports of a block, and sets the ID in `meta` to the one that the block has in the bucket.
     fn earlier_import(
         &self,
         meta: &mut BlockMeta,
@@ -332,8 +334,8 @@ impl<'a> Adopter<'a> {
         Ok(ids.iter().any(was_deleted).then_some(Outcome::Deleted))
     }
 
-    /// The ID of a block made from a WAL has the start of its two hours and a hash of its labels, so an earlier import
-    /// with other labels shows only in its times.
+    /// Warns if the block seems to have been imported before with other labels. The ID of a block made from a WAL
+    /// consists of the start of its two-hour window and a hash of its labels, so only the times reveal such an import.
     fn report_twin(&self, ids: Ids, meta: &BlockMeta) {
         let is_twin = |id: Ulid, times| {
             !ids.is_related(id)
@@ -357,7 +359,8 @@ impl<'a> Adopter<'a> {
         }
     }
 
-    /// Fails if the compactor would remove the block without leaving a downsampled one, as a node rejects such samples.
+    /// Fails if the compactor would remove the block without leaving a downsampled one. A node rejects such samples
+    /// too.
     async fn check_retention(&mut self, meta: &BlockMeta) -> Result<()> {
         let now = self.env.clock.now();
         let removes =
@@ -381,7 +384,8 @@ impl<'a> Adopter<'a> {
         Ok(())
     }
 
-    /// A deletion applies only to the blocks of its time, and the source may have given their samples a new ID since.
+    /// Warns of deletions that do not cover the block. A deletion applies only to the blocks that existed when it was
+    /// made, and the source may since have put their samples into a block with a new ID.
     fn report_deletions(&self, meta: &BlockMeta) -> Result<()> {
         let target = deletions::Target {
             env: self.env,
@@ -412,7 +416,7 @@ fn is_for(tenant: &str, meta: &BlockMeta) -> bool {
     labels_of(meta).get(TENANT_LABEL).is_none_or(|own| own == tenant)
 }
 
-/// Whether a compactor would drop `meta` as a duplicate of `other`, although that does not name it as an input.
+/// Whether a compactor would drop `meta` as a duplicate of `other`, although `other` does not name it as a parent.
 fn hides(other: &BlockMeta, meta: &BlockMeta) -> bool {
     let sources = &other.compaction.sources;
     other.ulid != meta.ulid

@@ -135,7 +135,7 @@ async fn remove_empty_directories(store: &dyn ObjectStore) -> anyhow::Result<()>
     let blocks = list_blocks(store).await?;
     for id in dirs.iter().filter_map(|dir| dir.as_ref().parse().ok()) {
         if !blocks.contains_key(&id) {
-            // A deletion takes the empty directories above its object along. No block has a file of this name.
+            // Deleting an object also removes the empty directories above it. No block has a file of this name.
             crate::backup::copy::delete(store, &block_object(id, "chunks/none")).await?;
         }
     }

@@ -82,7 +82,8 @@ impl Import {
             None => self.settings.tenancy.default_tenant()?,
         };
         let mut labels: BTreeMap<String, String> = self.settings.labels.iter().cloned().collect();
-        // In the server's settings, these labels name its copy. Typed here, they are Prometheus's.
+        // In the server's settings, a copy label names the server's own copy. Given on the command line, it is one of
+        // Prometheus's labels.
         let is_typed = |name: &str, value: &str| {
             (self.typed.iter()).any(|word| word.to_string_lossy().contains(&format!("{name}={value}")))
         };
@@ -218,8 +219,9 @@ impl Import {
         Ok(print_report(&tenant, &imported, &summary, &location(&bucket)))
     }
 
-    /// Fails if a settings file leaves the bucket to the working directory, where no server uses it. A service gets its
-    /// data directory from its unit, so the file looks as if it named that service's bucket.
+    /// Fails if a settings file names neither a bucket nor a data directory, and no server uses the default one in the
+    /// working directory. A service gets its data directory from its unit file, so its settings file only seems to name
+    /// its bucket.
     async fn check_destination(&self, env: &model::env::Env) -> anyhow::Result<()> {
         let is_given = |flag: &str| self.given.iter().any(|given| given == flag);
         if !is_given("config.file") || is_given("data.dir") || self.settings.has_bucket() {

@@ -103,7 +103,8 @@ fn tenant(text: &str) -> Result<(String, Tenant)> {
     Ok((old.to_owned(), Tenant::new(new)?))
 }
 
-/// Returns what decides whose data a request to `url` reaches.
+/// Returns the URL without its password, and the identity of the credentials. Together they decide whose data a request
+/// reaches.
 fn identity(url: &str, credentials: &Credentials) -> (String, String) {
     let without_password = Url::parse(url)
         .ok()
@@ -121,7 +122,7 @@ impl Migrate {
             if let Some((old, new)) = names {
                 say(format_args!("tenant {old} to {new}:"));
             }
-            // Credentials may choose the tenant.
+            // The credentials are part of the checkpoint's identity, because they may select the tenant.
             let from = identity(&self.from, &self.from_credentials.beside(&self.credentials));
             let to = identity(self.write_server.as_ref().unwrap_or(&self.server), &self.credentials);
             let task = format!("{:?}", (from, to, names, &self.selectors, self.start, self.end));

@@ -171,7 +171,8 @@ impl Restore {
         let lacks = (manifest.problems.iter()).map(|problem| format!("the backup is incomplete: {problem}"));
         report.failures.extend(unknown);
         report.shortfalls.extend(lacks);
-        // An init container that fails is repeated, and the node would never start.
+        // With `--if-empty` these are only warnings: a failed init container is restarted, so the node would never
+        // start.
         match self.if_empty {
             true => report.warnings.append(&mut report.shortfalls),
             false => report.failures.append(&mut report.shortfalls),

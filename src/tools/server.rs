@@ -148,7 +148,8 @@ impl Credentials {
 
     /// A client for `url` that gives up after `timeout`.
     pub(super) fn client(&self, url: &str, timeout: Duration) -> anyhow::Result<Client> {
-        // Exported variables may be meant for another server. They still keep a secret from being sent in plain text.
+        // TLS settings from environment variables may be meant for another server, so they require HTTPS only if a
+        // secret would otherwise be sent in plain text.
         let is_flag = |path: &Option<PathBuf>, name| *path != std::env::var_os(name).map(PathBuf::from);
         let has_secret = self.token.is_some() || self.token_file.is_some() || url.contains('@');
         let is_meant = has_secret || is_flag(&self.ca, "NARTHEX_TLS_CA") || is_flag(&self.cert, "NARTHEX_TLS_CERT");

@@ -72,7 +72,8 @@ impl Restore<'_> {
                     report.blocks.push(self.manifest.blocks[&id].clone());
                     arrived.insert(id);
                 }
-                // A damaged copy may still give every sample, by its parity or together with the target's.
+                // Try a merge instead: a damaged copy may still yield every sample, through its parity or together with
+                // the target's block.
                 Err(error) => merges.push((vec![id], Some(error))),
             }
         }
@@ -137,7 +138,7 @@ impl Restore<'_> {
         if self.dry_run || expected.is_empty() {
             return Ok(false);
         }
-        // The record that a block was given up would count as the operator's consent to the gap.
+        // Remove the blocks' retirement records, which would count as the operator's acceptance of the gap.
         let consents = stream::iter(copies).map(|id| forget_retirement(self.target, *id));
         consents.buffer_unordered(OBJECTS_IN_FLIGHT).try_collect::<()>().await?;
         expect_blocks(self.target, &expected, self.env.clock.now()).await?;

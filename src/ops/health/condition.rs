@@ -25,8 +25,8 @@ pub(super) enum Overview {
     Lasting,
     /// The page lists the condition if it holds for the current metrics of all processes together.
     Cluster,
-    /// The page lists the condition if this expression holds for a process, because the alert's needs a Prometheus or
-    /// drops the label that names the cause.
+    /// The page lists the condition if this expression holds for a process, because the alert's own expression needs a
+    /// Prometheus or drops the label that names the cause.
     By(&'static str),
     /// The page never lists the condition, because only a Prometheus that scrapes all processes can evaluate it.
     Never,

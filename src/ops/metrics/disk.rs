@@ -20,8 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Where the [`History`] is kept in the data directory.
 const FILE: &str = "free-space.json";
 
-/// The hours over which the trend is measured. The first follows a sudden change. Each half of the second spans the longest
-/// cycle of compaction.
+/// The windows, in hours, over which the trend is measured. The short window follows a sudden change. Each half of the
+/// long window spans the longest compaction cycle.
 const WINDOWS: [i64; 2] = [2 * 24, 28 * 24];
 
 /// A shorter history gives no trend, since a new node fills its WAL first.
@@ -40,7 +40,8 @@ impl History {
         earlier.is_none()
     }
 
-    /// Compares the low points of the two halves of each window, so that space which compaction frees again does not count.
+    /// Estimates the days until the disk is full. Compares the minima of the two halves of each window, so that space
+    /// which compaction frees again does not count.
     fn days_left(&self, hour: i64, free: u64) -> f64 {
         let bytes_per_day = |window: i64| {
             let points = Vec::from_iter(self.0.range(hour - window..hour));

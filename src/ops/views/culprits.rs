@@ -12,7 +12,7 @@ use storage::gateway::Gateway;
 /// The most tenants or blocks that are listed for one problem.
 const LISTED_MAX: usize = 5;
 
-/// How a template's error begins, which takes the place of its text.
+/// The start of the error message that replaces the text of a template that failed to expand.
 const TEMPLATE_ERROR: &str = "<error expanding template";
 
 #[derive(Default)]
@@ -64,7 +64,7 @@ fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
     for error in found.values_mut() {
         error.truncate(error.find(": ").unwrap_or(error.len()));
     }
-    // No previous version runs of a file whose rules are missing.
+    // Leave out the files whose rules are missing, because no previous version of them is running.
     let missing = ruler.rules_not_loaded();
     found.retain(|_, file| !missing.iter().any(|(_, rules)| rules.ends_with(&**file)));
     if matches!(alert, "NarthexAlertsNotDelivered" | "NarthexAlertsDropped") {

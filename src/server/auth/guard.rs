@@ -207,7 +207,7 @@ impl Guard {
             None => return Err(Reason::UndeclaredRoute.because("this route declares no role")),
         }
         selector::attach(request, permission, selector_of(grants))?;
-        // Anyone can send the header, so it does not change the limits of a credential that may only read.
+        // Anyone can send the rule header, so ignore it for a credential that may only read.
         let may = |permission| grants.iter().all(|grant| grant.check_permission(permission).is_ok());
         if permission == Some(Permission::Read)
             && request.headers().contains_key(RULE_HEADER)

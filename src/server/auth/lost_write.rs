@@ -48,7 +48,7 @@ impl LostWrite {
     pub(super) fn record_denial(&self, refusals: &Refusals, denial: &Denial) {
         let cause = match denial.reason {
             Reason::WriteRateLimit => Cause::RateLimit,
-            // Other credentials would not help, so name the URL first.
+            // Report a wrong URL before a lack of access, because other credentials would not help.
             _ if self.wrong_url.is_some() => Cause::WrongUrl,
             Reason::Credentials => Cause::Unauthenticated,
             Reason::InvalidTenant => Cause::Invalid,

@@ -51,7 +51,8 @@ impl Framing {
         self.state == State::Opaque
     }
 
-    /// Returns the number, from 1, of the request whose headers have begun but not ended. The first begins at once.
+    /// Returns the number, from 1, of the request whose headers have begun but not ended. The first request counts as
+    /// begun as soon as the connection opens.
     pub(super) fn unfinished_headers(&self) -> Option<u64> {
         match self.state {
             State::RequestLine if self.requests == 0 || !self.line.is_empty() => Some(self.requests + 1),

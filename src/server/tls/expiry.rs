@@ -22,7 +22,8 @@ const BUNDLED_MAX: usize = 20;
 const PRESENTED_MAX: usize = 100;
 const PRESENTED_FOR_MS: i64 = 10 * 60_000;
 
-/// A client certificate is listed in this last part of its life. Tools that renew certificates do so earlier.
+/// A client certificate is listed in the last 1/`LAST_PART` of its lifetime. Tools that renew certificates do so
+/// earlier.
 const LAST_PART: i64 = 5;
 
 /// When each client certificate was last presented.

@@ -1,8 +1,9 @@
 //! The IDs under which the imports of one block are stored.
 //!
-//! Readers cache a block by its ID, and deletion requests name it, so only the first import of the unchanged block keeps
-//! its ID. Compaction keeps nothing of a block but its ID, so the others must show where they came from: their random
-//! part has 48 bits of a hash of the original ID, 24 of a hash of the labels that the series gained, and a counter.
+//! Readers cache a block by its ID, and deletion requests name that ID, so only the first import of the unchanged block
+//! keeps its ID. Compaction keeps nothing of a block but its ID, so the IDs of other imports must show their origin:
+//! their random part has 48 bits of a hash of the original ID, 24 of a hash of the labels that the series gained, and a
+//! counter.
 
 use model::label::Labels;
 use sha2::{Digest as _, Sha256};

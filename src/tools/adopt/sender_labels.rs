@@ -20,7 +20,8 @@ use storage::{
     merge::{FailAlways, MergedSet},
 };
 
-/// The block is read once for each combination of the labels that series have.
+/// The maximum number of labels that are moved into series, because the block is read once for each combination of them
+/// that its series have.
 const MOVED_MAX: usize = 8;
 
 /// The labels that the sender of a block's samples adds to them.
@@ -32,8 +33,8 @@ pub(in crate::tools) struct SenderLabels {
 }
 
 impl SenderLabels {
-    /// Returns the directory of the block to upload, and the labels that its series have gained. If there are any, that
-    /// is a copy in `folder` of the block in `dir`, and the `description` no longer has them.
+    /// Returns the directory of the block to upload, and the labels that its series have gained. If they have gained
+    /// any, the directory is a rewritten copy in `folder`, and those labels are removed from `description`.
     pub(super) fn apply(
         &self,
         env: &Env,
@@ -62,7 +63,7 @@ impl SenderLabels {
             old.resolution() == 0 && moved.len() <= MOVED_MAX && files.all(|file| holds_samples(&file.rel_path)),
             "its series have their own values of {moved}, which would be lost; choose other label names"
         );
-        // A block needs an external label. Readers hide this one, with this value and source.
+        // A block needs at least one external label. Readers hide this label if it has this value and this source.
         if labels.is_empty() || moved.get(COPY_LABEL).is_some() {
             labels.insert(COPY_LABEL.to_owned(), "import".to_owned());
             description.source = "import";
@@ -88,7 +89,8 @@ fn rewrite(env: &Env, block: &Block, moved: &Labels, folder: &Path) -> Result<()
     while let Some(batch) = block_on(set.next()) {
         for series in batch? {
             let mut chunks = series.samples.chunks()?;
-            // A series that had the added value has become one with that which lacked the label.
+            // Chunks overlap if a series that already had the added value was merged with one that lacked the label.
+            // Re-encode them.
             if !chunks.is_sorted_by(|earlier, later| earlier.max_time < later.min_time) {
                 let mut samples = SampleBuffer::default();
                 series.samples.read(TimeRange::ALL, &mut samples)?;

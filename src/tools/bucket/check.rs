@@ -13,7 +13,8 @@ use std::process::ExitCode;
 use storage::{block::META_FILE, bucket::LargeUpload};
 use ulid::Ulid;
 
-/// A policy may treat blocks, whose names begin with `0`, differently from Narthex's other objects.
+/// The prefix of the test objects that stand for blocks. A policy may treat blocks, whose names begin with `0`,
+/// differently from Narthex's other objects.
 const BLOCKS_DIR: &str = "0-narthex-check";
 const OTHERS_DIR: &str = "narthex-check";
 
@@ -54,9 +55,9 @@ enum Access {
 /// A kind of request.
 struct Step {
     name: &'static str,
-    /// The least access that cannot do without it, and what its failure then costs.
+    /// The lowest access level that requires this request, and the consequence of its failure at that level.
     essential: Option<(Access, &'static str)>,
-    /// What its failure costs otherwise.
+    /// The consequence of its failure at lower access levels.
     cost: &'static str,
 }
 
@@ -278,7 +279,8 @@ impl Trial<'_> {
         Ok(put)
     }
 
-    /// Reads a part of the `own` object and of a `block`, which may have another key, and looks for an `absent` object.
+    /// Reads a part of the `own` object and of a `block`, which may have another encryption key, and looks for an
+    /// `absent` object.
     async fn read(&self, own: Option<&Path>, block: Option<Path>, absent: &Path) -> Result<()> {
         if let Some(path) = own {
             ensure!(

@@ -1,5 +1,5 @@
 //! The file from which an interrupted copy resumes. It is saved only while nothing has been rejected, so that a resumed
-//! run sends that again. Verification always starts over, because either side may have changed since.
+//! run sends the rejected samples again. Verification always starts over, because either side may have changed since.
 
 use crate::ops::banner::say;
 use model::{env::Env, time::Timestamp};

@@ -13,7 +13,8 @@ use storage::chunk::{ChunkError, decode};
 const ROUNDING: f64 = 1e-11;
 const SHARED_ROUNDING: f64 = 1e-16;
 
-/// That greatest value may be outside the window. So the last decimal of a value also counts as the cut, from this one on.
+/// That greatest value may be outside the window. So if a value has at least this many decimals, its last decimal also
+/// counts as a place at which it may have been rounded.
 const DECIMALS_MIN: usize = 6;
 
 /// What was found at one timestamp of a series.
@@ -120,7 +121,7 @@ pub(super) fn compare(
 fn is_equal(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Float(one), Value::Float(other)) => one.to_bits() == other.to_bits(),
-        // Empty buckets depend on the other samples of a chunk.
+        // Ignore empty buckets, because their presence depends on the other samples of a chunk.
         (Value::Histogram(one), Value::Histogram(other)) => {
             let numbers = |of: &Histogram| [of.count, of.sum, of.zero_threshold].map(f64::to_bits);
             let [filled, other_filled] = [one, other].map(|of| {

@@ -62,7 +62,7 @@ impl Api {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
     All,
-    /// The first sample fails the read as [`Kind::TooLarge`].
+    /// No samples: the read only tests for any, and fails with [`Kind::TooLarge`] at the first.
     Nothing,
 }
 
@@ -184,7 +184,8 @@ impl Download<'_> {
         Kind::Fatal.of(anyhow!("{url} answered with {media_type:?} instead of samples"))
     }
 
-    /// Passes the body to `take` as it arrives. That removes what is complete, and learns when the body has ended.
+    /// Passes the body to `take` as it arrives. `take` consumes the complete items, and is told when the body has
+    /// ended.
     async fn consume(
         &mut self,
         mut response: Response,
@@ -209,7 +210,8 @@ impl Download<'_> {
                     return Err(too_large());
                 }
                 buffer.drain(..buffer.len() - rest.len());
-                // The other side's requests share this task, and would wait for as long as the source keeps up.
+                // Yield, because the other side's requests share this task and would starve while the source keeps
+                // sending.
                 tokio::task::yield_now().await;
             }
         };

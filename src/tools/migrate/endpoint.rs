@@ -1,4 +1,4 @@
-//! Requests to one side of a migration, and their repetition.
+//! Requests to one side of a migration, with retries.
 
 use crate::tools::server::shown;
 use anyhow::anyhow;
@@ -167,7 +167,7 @@ impl<'a> Endpoint<'a> {
                     if now >= *deadline.get_or_insert(now.saturating_add(self.retry_for)) {
                         return Err(failure);
                     }
-                    // A server that is only busy usually accepts one of the first repetitions.
+                    // A server that is only busy usually accepts one of the first retries.
                     if retry == 4 {
                         tracing::warn!("{:#}; retrying for up to {:?}", failure.error, self.retry_for);
                     }

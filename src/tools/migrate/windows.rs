@@ -38,7 +38,8 @@ impl Windows {
         }
     }
 
-    /// Calls `read` for the next window, and for shorter ones while that fails. It returns its result and their size.
+    /// Calls `read` for the next window, and for shorter ones while that fails. `read` returns its result and the size
+    /// of the chunks that it read.
     pub(super) async fn next<T>(
         &mut self,
         endpoint: &Endpoint<'_>,

@@ -67,7 +67,8 @@ impl Goal<'_> {
                 let member = entries.max_by_key(|member| member["state"] != "GONE");
                 let member = member.with_context(|| format!("{address} has not joined"))?;
                 if member["state"] == "GONE" {
-                    // A process on a new disk joins by itself, and its predecessor would take its address.
+                    // Rejoin only the process that is at the address now. A process on a new disk joins by itself, and
+                    // reactivating its predecessor would take its address.
                     let own = self
                         .view_of(address, credentials)
                         .await

@@ -13,7 +13,8 @@ use std::{collections::BTreeSet, sync::LazyLock};
 #[derive(Default)]
 pub(super) struct Queries {
     texts: BTreeSet<String>,
-    /// The queries of a data source without metrics. Copied panels can name the wrong source, so their names count.
+    /// The queries of a data source without metrics. Copied panels can name the wrong source, so the metric names in
+    /// these queries count too.
     other_texts: BTreeSet<String>,
     /// The metrics that are named outside queries.
     names: BTreeSet<String>,
@@ -50,7 +51,8 @@ impl Queries {
         Ok(queries)
     }
 
-    /// Takes each word with an underscore and each matcher on the name for metrics, as an autoscaler may read them.
+    /// Treats each word with an underscore, and each matcher on `__name__`, as a metric that is in use, for example by
+    /// an autoscaler.
     pub(super) fn of_words(text: &str) -> Self {
         static MATCHER: LazyLock<Regex> =
             LazyLock::new(|| Regex::new(r#"__name__\s*=~?\s*(?:"[^"]+"|'[^']+')"#).expect("it is valid"));
