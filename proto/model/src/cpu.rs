@@ -13,8 +13,8 @@ const TIME_SLICE: Duration = Duration::from_micros(250);
 
 static IS_YIELDING_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// Makes [`yield_if_due`] take effect in this process. Only a process that accepts writes gains from yielding. Any other
-/// would lose its share of the CPU to unrelated programs.
+/// Makes [`yield_if_due`] take effect in this process. Only a process that accepts writes gains from yielding. Any
+/// other process would lose its share of the CPU to unrelated programs.
 pub fn enable_yielding() {
     IS_YIELDING_ENABLED.store(true, Ordering::Relaxed);
 }

@@ -39,7 +39,7 @@ pub enum ErrorKind {
     SourceFailed,
 }
 
-/// The kinds that [`KIND_HEADER`] can name. Of an error's kinds, it names the first.
+/// The kinds that [`KIND_HEADER`] can name. If an error has several kinds, the header names the first in this list.
 const IDS: [(ErrorKind, &str); 9] = [
     (ErrorKind::Overload, "overload"),
     (ErrorKind::MemoryLimit, "memory_limit"),

@@ -164,16 +164,16 @@ pub enum PushError {
 /// The age at which a series is established, and an ingester at a limit no longer closes it in favour of others.
 pub const ESTABLISHED_MS: i64 = 60 * 60_000;
 
-/// What the ring knows about a batch that its recipient cannot see in it.
+/// What the ring knows about the series of a batch, which the recipient cannot tell from the batch itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Origin {
     /// The batch is part of one request. Nothing is known about the series that the recipient lacks.
     #[default]
     New,
-    /// Another member has admitted them.
+    /// Another member has admitted the series.
     Admitted,
-    /// Other members owned them before the ring changed.
+    /// Other members owned the series before the ring changed.
     Moved,
     /// Like [`Self::New`], but the batch combines several requests.
     Merged,
@@ -214,7 +214,8 @@ pub trait Push: Send + Sync {
         None
     }
 
-    /// Whether the sink relays series to other members. It returns no refs for those, so they have labels in every push.
+    /// Whether the sink relays series to other members. It returns no refs for relayed series, so every push must carry
+    /// their labels.
     fn is_relaying(&self) -> bool {
         false
     }

@@ -309,7 +309,7 @@ pub async fn offload<T: Send + 'static>(
     let waiter = Arc::new(());
     let watched = Arc::downgrade(&waiter);
     let work = inherit_blocking(move || WAITER.sync_scope(watched, work));
-    // A service would take the panic as its own, but one tenant's input must not stop the process.
+    // Catch the panic here. In a service it would stop the process, which one tenant's input must not be able to do.
     let output = AssertUnwindSafe(spawn.run_blocking(name, work)).catch_unwind().await;
     drop(waiter);
     output.ok().flatten()

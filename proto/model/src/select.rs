@@ -234,8 +234,8 @@ pub trait SeriesSet: Send {
     /// Returns the next non-empty batch, or `None` at the end. An error ends the stream.
     fn next(&mut self) -> BoxFuture<'_, Option<Result<Vec<Series>, SelectError>>>;
 
-    /// Takes up to `count` of the next series out of the response, without the work of selecting them. After `None`, the
-    /// caller goes on with [`Self::next`].
+    /// Removes up to `count` of the next series from the response, and defers the work of selecting them. After `None`,
+    /// the caller continues with [`Self::next`].
     fn defer(&mut self, _count: usize) -> Option<Deferred> {
         None
     }

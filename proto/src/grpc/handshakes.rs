@@ -35,7 +35,7 @@ pub fn record_failure(peer: Option<SocketAddr>, error: &io::Error) {
         None => return,
     };
     let (reason, count) = (REASONS[position], COUNTS[position].fetch_add(1, Relaxed) + 1);
-    // A refused client tries again at once.
+    // Limit the log lines, because a refused client retries at once.
     if count <= 10 || count.is_multiple_of(100) {
         tracing::warn!(?peer, reason, count, %error, "refused a connection: the TLS handshake failed");
     }

@@ -1,7 +1,7 @@
 //! Connections on demand. The only standing connection to a member is that of the push session.
 //!
 //! Reads and control requests open connections of their own, so that they and writes cannot delay each other. Periodic
-//! requests do not keep those open: they move to the standing connection once nothing else needs one.
+//! requests do not keep such a connection open: they move to the standing connection once no other request needs it.
 
 use super::security::Security;
 use std::time::Duration;

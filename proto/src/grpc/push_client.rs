@@ -214,7 +214,8 @@ impl PushClient {
         settings: PushClientSettings,
         verifier: Option<Arc<dyn Verifier>>,
     ) -> Self {
-        // Either is tens of thousands of samples or more: a relayed one has labels, and others take about five bytes.
+        // Each window holds at least tens of thousands of samples: a relayed sample carries its labels, and others take
+        // about five bytes.
         let window_bytes = match purpose {
             Purpose::Store => 1 << 20,
             Purpose::Relay => 8 << 20,

@@ -43,8 +43,8 @@ use tonic::{
     server::{Grpc, NamedService, StreamingService},
 };
 
-/// What the server of a session does with its batches. A relayed batch waits for batches that are stored, so the two
-/// would deadlock if they shared the flow control of one session.
+/// What the server of a session does with its batches. A relayed batch waits for its copies to be stored, so relayed
+/// and stored batches would deadlock if they shared the flow control of one session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Store,

@@ -70,7 +70,8 @@ impl UnaryClient {
         let response = post(form.path.to_owned(), form.encode(request)).await.map_err(error_of);
         match response {
             Ok(_) => _ = self.older.lock().insert(address.to_owned()),
-            // It may return upgraded. Missing that is harmless, since every release serves the earlier forms.
+            // The node may come back upgraded. Missing an upgrade is harmless, since every release serves the earlier
+            // forms.
             Err(Error::Unreachable(_)) => _ = self.older.lock().remove(address),
             Err(_) => {}
         }

@@ -33,7 +33,7 @@ const FORMS: [(&str, &str, Framing); 14] = [
     ("deltas-look-up", LOOK_UP, Framing::Plain),
 ];
 
-/// How the errors begin with which a release fails to decode a request that it does not know.
+/// The prefixes of the errors that an earlier release returns when it cannot decode an unknown request.
 const UNKNOWN_REQUEST: [&str; 3] = ["read a message: ", "missing field `tenant`", "unknown variant"];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -68,7 +68,8 @@ impl Form {
         }
     }
 
-    /// Recognises a release that mistook the request for the plain one on the same path.
+    /// Maps an error to [`Error::Unsupported`] if an earlier release mistook the request for the plain request on the
+    /// same path.
     pub(super) fn interpret(&self, error: Error) -> Error {
         let is_unknown = |reason: &str| UNKNOWN_REQUEST.iter().any(|start| reason.starts_with(start));
         match error {

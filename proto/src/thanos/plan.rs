@@ -53,7 +53,7 @@ impl From<Node<'_>> for Printed {
             (None, [operand]) => is_negated && is_below(operand, PRODUCT),
             _ => false,
         };
-        // A sign does not enclose its operand.
+        // A unary sign adds no parentheses, so the node has the precedence of its operand.
         let precedence = match (node.r#type, &children[..]) {
             ("unary", [operand]) => operand.precedence,
             _ => precedence,

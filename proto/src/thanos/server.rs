@@ -454,7 +454,7 @@ async fn serve_series(
     };
     let is_divided = select_request.origin().is_some();
     let usage = (wants_stats == Some(true)).then(Arc::default);
-    // Thanos names its replica labels only as those to remove.
+    // A Thanos caller gives its replica labels only as the labels to remove.
     let replica_labels = match request.stored_chunks {
         true => &request.replica_labels,
         false => &request.without_replica_labels,

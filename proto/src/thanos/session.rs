@@ -420,8 +420,8 @@ pub struct LabelRanges {
     /// In a request, whether the querier can read such pages. In a response, whether the scan has them.
     #[prost(bool, tag = "1011")]
     pub is_used: bool,
-    /// In a response, the last series that the scan has read. In a request, the series up to which to list. It is empty
-    /// at the end, and otherwise in the querier crate's packed encoding.
+    /// In a response, the last series that the scan has read. In a request, the series up to which to list. Empty at
+    /// the end of the scan, and otherwise in the querier crate's packed encoding.
     #[prost(bytes = "bytes", tag = "1012")]
     pub limit: Bytes,
 }

@@ -239,7 +239,7 @@ impl<'a> Document<'a> {
                 return Err(format!("invalid tag {}: expected name=value", quoted(tag)));
             };
             if may_hide_a_tag(value) {
-                // A doubled backslash or the root of a drive leaves no doubt.
+                // After a doubled backslash or a drive root such as `C:\`, the sender certainly meant two tags.
                 let (before, _) = token(value, |byte| byte == b'=');
                 if before.windows(3).any(|end| matches!(end, [b'\\' | b':', b'\\', b','])) {
                     return Err(format!(
@@ -251,7 +251,8 @@ impl<'a> Document<'a> {
             }
             tags.push((unescape(name, b" ,="), unescape(value, b" ,=")));
         }
-        // A tag keeps its name, so the database gets the first name that no tag has with another value.
+        // A tag keeps its name. If one has the database label's name and another value, prefix the database label until
+        // its name is free.
         let (mut label, database) = (Cow::Borrowed(DATABASE_LABEL), self.database.as_bytes());
         while tags.iter().any(|(name, value)| *name == label && **value != *database) {
             label = [b"influx_", &*label].concat().into();
@@ -272,8 +273,8 @@ impl<'a> Document<'a> {
 }
 
 /// Whether a tag value has an unescaped `=` after an escaped comma. The sender may have meant two tags, of which the
-/// first ends in a backslash that escaped the separating comma. A value with an earlier unescaped `=`, such
-/// as `cn=a\,ou=b`, is from a sender that does not escape them.
+/// first ends in a backslash that escaped the separating comma. A value with an earlier unescaped `=`, such as
+/// `cn=a\,ou=b`, is from a sender that does not escape `=` at all.
 fn may_hide_a_tag(value: &[u8]) -> bool {
     let (before, rest) = token(value, |byte| byte == b'=');
     !rest.is_empty() && before.contains(&b',')

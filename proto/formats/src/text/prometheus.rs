@@ -73,7 +73,8 @@ impl<'a> Document<'a> {
         let text = body.trim_ascii_end();
         let has_eof = skip_blanks(&text[memchr::memrchr(b'\n', text).map_or(0, |at| at + 1)..]) == EOF;
         let lacks_eof = !has_eof && content_type.starts_with("application/openmetrics-text");
-        // Scripts omit the last line feed. An exporter, whose page begins with comments, does not.
+        // Treat a missing final line feed as truncation only if the body begins with a comment, as an exporter's page
+        // does. Scripts often omit the line feed.
         let (lines, rest) = body.split_at(memchr::memrchr(b'\n', body).map_or(0, |at| at + 1));
         let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty() && !has_timestamp(rest);
         let mut document = Self {
@@ -347,7 +348,7 @@ fn value_and_time(numbers: &[u8]) -> Result<(f64, &[u8]), String> {
     }
 }
 
-/// Whether a sample line has all ten digits of a timestamp in seconds, so that its value cannot be cut short.
+/// Whether a sample line has all ten digits of a timestamp in seconds, which proves that its value was not truncated.
 fn has_timestamp(line: &[u8]) -> bool {
     let line = skip_blanks(line);
     let numbers = split(line, line.contains(&b'#')).and_then(|line| value_and_time(line.numbers));

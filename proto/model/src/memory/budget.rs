@@ -125,7 +125,7 @@ impl Demand {
     const fn threshold_percent(self) -> usize {
         match self {
             Self::Cache => 60,
-            // The shares of series and reads must fit below this one together.
+            // The shares of series and reads together must fit below this threshold.
             Self::LargeRead => 76,
             Self::Backfill => 78,
             Self::GrowingSeries => 80,

@@ -277,19 +277,19 @@ pub trait Aggregation: Send + Sync {
     /// response.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
 
-    /// Asks the caller to read the steps before and after each of the ascending `times` separately, because other sources
-    /// have their samples. If it agrees, this read must return no series.
+    /// Asks the caller to split the read at each of the ascending `times`, because different sources hold the samples
+    /// on either side. If the caller agrees, this read must return no series.
     fn divide(&self, _times: &[Timestamp]) -> bool {
         false
     }
 }
 
-/// How a query reads downsampled data, and what it has to tell its user about that.
+/// How a query reads downsampled data, and the caveats that it must report about that data.
 pub trait Estimates: Send + Sync {
     /// Returns the settings, encoded for a process that evaluates downsampled series in the query's place.
     fn settings(&self) -> Bytes;
 
-    /// Adds what such a process has encountered.
+    /// Adds the caveats that such a process has encountered.
     fn add(&self, encountered: Bytes) -> Result<(), SelectError>;
 }
 

@@ -25,7 +25,8 @@ const MERGED_FRACTION_MIN: usize = 8;
 pub struct FirstTexts {
     /// The union of the merged lists, up to `limit`.
     merged: Vec<String>,
-    /// Each other string with room for its sort key. They are unordered, and at most a quarter more than `limit`.
+    /// The strings that are not in `merged`, each with room for its sort key. They are unordered, and their number
+    /// exceeds `limit` by at most a quarter.
     items: Vec<([u64; 2], Box<str>)>,
     index: SlotTable,
     hasher: RandomState,

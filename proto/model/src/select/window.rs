@@ -41,7 +41,7 @@ pub trait WindowReader {
     fn read(&self, window: TimeRange, usage: WindowUse, buffer: &mut SampleBuffer) -> Timestamp;
 
     /// Like [`Self::read`], for a caller that goes on to the `later` windows, which ascend and have the same width. The
-    /// result is valid for those of them that end by the returned time.
+    /// result is also valid for each later window that ends by the returned time.
     fn read_run(
         &self,
         window: TimeRange,

@@ -77,7 +77,7 @@ pub(super) async fn keep_open(weak: Weak<Shared>, clock: Arc<dyn Clock>) {
 async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Option<Arc<Standing>>), String> {
     let opening = async {
         let connector = shared.settings.security.connector();
-        // The session has pings of its own.
+        // HTTP/2 keep-alives can be rare, because the session sends its own pings.
         let endpoint = endpoint(&shared.address)?.http2_keep_alive_interval(2 * IDLE_PING_MAX);
         let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| causes(&error))?;
@@ -146,7 +146,8 @@ const TICK: Duration = Duration::from_millis(200);
 /// Silence after which the peer is pinged while a push awaits its response.
 const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// All idle sessions of a process together send one ping in this time, but each at least one in [`IDLE_PING_MAX`].
+/// All idle sessions of a process together send one ping per this interval, but each session sends at least one per
+/// [`IDLE_PING_MAX`].
 const IDLE_PING_SPACING: Duration = Duration::from_millis(100);
 const IDLE_PING_MAX: Duration = Duration::from_secs(10);
 

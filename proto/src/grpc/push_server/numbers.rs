@@ -156,7 +156,7 @@ impl SeriesNumbers {
         let (_, since) = *seen.get_or_insert((generation, now));
         if is_early || since.abs_diff(now) >= GENERATION_MS {
             let mut table = self.table.write();
-            // Another session may have been faster.
+            // Another session may have rotated the table already.
             if table.generation == generation {
                 table.rotate();
             }

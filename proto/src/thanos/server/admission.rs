@@ -14,7 +14,7 @@ pub(super) use model::admission::Permit;
 /// Number of `Series` calls that may be queued for each call that may run concurrently.
 const WAITING_PER_SLOT: usize = 10;
 
-/// A query reads its selectors concurrently.
+/// The read slots per rule, because a query reads its selectors concurrently.
 const READS_PER_RULE: usize = 8;
 
 #[derive(Clone)]

@@ -310,8 +310,9 @@ fn hints_frame(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult
     })
 }
 
-/// Fails if there are warnings and the request disallows partial responses. An HA replica that stood in for another is no
-/// reason to fail, but such a caller would abort at the notice, so that is logged for every hundredth call instead.
+/// Fails if there are warnings and the request disallows partial responses. The notice that an HA replica stood in for
+/// another is no reason to fail, but such a caller would abort on it. So the notice is removed, and logged for every
+/// hundredth call.
 pub(super) fn check_partial_response(strategy: i32, warnings: &mut Vec<String>) -> Result<(), Status> {
     static WITHHELD: AtomicU64 = AtomicU64::new(0);
     if strategy != wire::PartialResponse::Abort as i32 {

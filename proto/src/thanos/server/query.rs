@@ -155,17 +155,18 @@ impl StoreService {
         }
         let mut sets = self.partitions(description);
         if self.is_thanos || self.shows_all_tenants {
-            // A set with the tenant label makes Thanos keep tenants apart. One without it matches every tenant, also
-            // just after its first write.
+            // Announce each set in both forms. With the tenant label, it makes Thanos keep tenants apart. Without the
+            // label, it matches every tenant, even just after the tenant's first write.
             let both = |set: &Labels| {
                 let own = set.get(TENANT_LABEL).unwrap_or(self.default_tenant.as_str());
                 [set.with(TENANT_LABEL, own), set.without(|name| name == TENANT_LABEL)]
             };
             sets = Vec::from_iter(BTreeSet::from_iter(sets.iter().flat_map(both)));
         }
-        // Thanos silently leaves out every site but the oldest while a window of the query starts before that site's
-        // announced times. A site with all times is always asked, so it can answer or warn. Those times can displace
-        // other sites from any query, so the empty set, which matches all, lets this site warn of that too.
+        // While a window of the query starts before a site's announced time range, Thanos silently leaves out every
+        // site but the oldest. So this site announces all times: it is then always asked, and can respond or warn. That
+        // range can displace other sites from any query, so the site also announces the empty label set, which matches
+        // every query and lets it warn of that too.
         sets.extend((!self.has_disjoint_sites).then(Labels::empty));
         (sets, TimeRange::ALL)
     }
@@ -256,7 +257,8 @@ fn check_plan(request: &QueryRangeRequest) -> Result<Option<&'static str>, Statu
     }
 }
 
-/// Translates a request into the parameters of the HTTP API, or refuses it if that has none for one of its fields.
+/// Translates a request into the parameters of the HTTP API, or refuses the request if the API has no equivalent for
+/// one of its fields.
 async fn parameters(
     service: &StoreService,
     request: QueryRangeRequest,

@@ -87,7 +87,7 @@ impl Explosion {
         }
     }
 
-    /// Describes the explosion for a rejection, in which nothing quoted may precede it.
+    /// Describes the explosion for a rejection message. No quoted text may precede the description in that message.
     pub fn describe(self, metric: &str, label: &str) -> String {
         let (before, after) = self.phrases();
         format!("{before}{metric:?}{after}{label:?}")
