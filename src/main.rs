@@ -48,7 +48,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Reports recursive locking or an inverted lock order. A panic would fail only one request, which a test may not notice.
+/// Reports recursive locking or an inverted lock order. A panic would fail only one request, which a test may not
+/// notice.
 #[cfg(debug_assertions)]
 fn abort_on_lock_cycle(earlier: &str) {
     let now = std::backtrace::Backtrace::force_capture();

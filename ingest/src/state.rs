@@ -95,7 +95,8 @@ pub(crate) struct Core {
     pub(crate) salt: u32,
     /// Whether other nodes hold replicas of this ingester's series.
     pub(crate) is_replica: bool,
-    /// The slots of the series that refused a second value for a timestamp, until they are compared with their replicas.
+    /// The slots of the series that refused a second value for a timestamp, until they are compared with their
+    /// replicas.
     pub(crate) conflicts: Mutex<BTreeMap<Tenant, RoaringBitmap>>,
     pub(crate) are_uploads_paused: AtomicBool,
     pub(crate) upload_check: OnceLock<Box<UploadCheck>>,

@@ -125,7 +125,8 @@ impl Placement {
         SeriesHasher::grouped(tenant.as_str(), self.grouping())
     }
 
-    /// Returns the members of a consensus ring that are outside the tenant's shard. No write of the tenant goes to them.
+    /// Returns the members of a consensus ring that are outside the tenant's shard. No write of the tenant goes to
+    /// them.
     pub fn outside_shard(&self, tenant: &Tenant) -> Vec<&Node> {
         let Placement::Document(ring) = self else {
             return Vec::new();

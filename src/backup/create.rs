@@ -266,7 +266,8 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// Copies the live blocks of which the target has no intact copy. Returns `false` if a block disappeared from the source.
+    /// Copies the live blocks of which the target has no intact copy. Returns `false` if a block disappeared from the
+    /// source.
     async fn copy_blocks(&mut self, listing: &Survey) -> Result<bool> {
         self.manifest.verified.retain(|id| listing.live.contains_key(id));
         self.manifest.blocks.retain(|id, _| self.manifest.verified.contains(id));
@@ -389,8 +390,8 @@ impl<'a> Backup<'a> {
         Ok(Secured::Copied(entry(block, meta), state))
     }
 
-    /// Records in the `copy` of a block the deletions that have since been found not to affect it. Otherwise a purge would be
-    /// pending again after a restore, and an expiry would remove the block without the delete delay.
+    /// Records in the `copy` of a block the deletions that have since been found not to affect it. Otherwise a purge
+    /// would be pending again after a restore, and an expiry would remove the block without the delete delay.
     async fn update_deletions(&self, copy: &BlockMeta, current: &BlockMeta) -> Result<()> {
         let (mut updated, id) = (copy.clone(), copy.ulid);
         if let (Some(own), Some(current)) = (&mut updated.thanos, &current.thanos) {

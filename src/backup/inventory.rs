@@ -76,7 +76,8 @@ pub(crate) struct Inventory {
     pub(crate) blocks: BTreeMap<Ulid, Arc<Block>>,
     /// The intact blocks that are not marked for deletion.
     intact: Vec<Arc<Block>>,
-    /// A short hash of each of their sources with the block's position in `intact`, ascending. Old buckets have millions.
+    /// A short hash of each of their sources with the block's position in `intact`, ascending. Old buckets have
+    /// millions.
     by_source: Vec<(u32, u32)>,
     /// Blocks marked as replaced whose replacement is lost. Filled by [`Self::find_orphans`].
     orphans: Vec<Ulid>,
@@ -153,7 +154,8 @@ impl Inventory {
     }
 }
 
-/// Whether `other` is the block `meta`, or was compacted from it at the same resolution. Each comes with its [`sources`].
+/// Whether `other` is the block `meta`, or was compacted from it at the same resolution. Each comes with its
+/// [`sources`].
 pub(super) fn replaces((other, own): (&BlockMeta, &[Ulid]), (meta, wanted): (&BlockMeta, &[Ulid])) -> bool {
     other.resolution() == meta.resolution()
         && wanted.iter().all(|source| own.binary_search(source).is_ok())

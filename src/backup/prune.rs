@@ -139,8 +139,8 @@ pub(super) async fn account_for_others(
     Ok(())
 }
 
-/// Deletes the backups in `forget`, those before the newest `keep` complete ones of the source of `current`, and the objects
-/// that only they need. Returns the number of deleted backups, and the reason for each old one that stays.
+/// Deletes the backups in `forget`, those before the newest `keep` complete ones of the source of `current`, and the
+/// objects that only they need. Returns the number of deleted backups, and the reason for each old one that stays.
 pub(crate) async fn prune(
     env: &Env,
     target: &dyn ObjectStore,

@@ -24,7 +24,8 @@ pub(super) fn origin(text: &str) -> Result<String, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Parses a listener's `HOST:PORT`. The host may be a name; an empty host means all addresses of IPv4 and IPv6, as in Go.
+/// Parses a listener's `HOST:PORT`. The host may be a name; an empty host means all addresses of IPv4 and IPv6, as in
+/// Go.
 pub fn listening(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);

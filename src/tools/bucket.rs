@@ -243,8 +243,8 @@ impl BlockTool {
 }
 
 impl Location {
-    /// Raises the format version of the data directory if its bucket is the one in use, and needs that for its blocks or
-    /// for new ones in `format`.
+    /// Raises the format version of the data directory if its bucket is the one in use, and needs that for its blocks
+    /// or for new ones in `format`.
     pub(super) fn cover_blocks(&self, env: &Env, format: BlockFormat) -> anyhow::Result<()> {
         let cover = |dir| crate::data_format::cover_blocks(&*env.fs, dir, format);
         self.embedding_dir().map_or(Ok(()), cover)

@@ -1,5 +1,5 @@
-//! The subcommands of `narthex tools bucket` that change blocks or test the bucket. [`super::bucket::BucketTool`] is a released enum that
-//! cannot grow, so these are attached to the same command here.
+//! The subcommands of `narthex tools bucket` that change blocks or test the bucket. [`super::bucket::BucketTool`] is a
+//! released enum that cannot grow, so these are attached to the same command here.
 
 use super::{
     bucket::Check, compact::Pass, convert::Convert, import_mimir::ImportMimir, rewrite::Rewrite, transfer::Replicate,

@@ -19,8 +19,8 @@ use crate::{
 };
 use model::{label::Labels, push::Origin, time::Timestamp};
 
-/// Number of series that are created as one group. Queries wait about 0.3 ms for the index lock per group. Larger groups
-/// look up shared labels less often.
+/// Number of series that are created as one group. Queries wait about 0.3 ms for the index lock per group. Larger
+/// groups look up shared labels less often.
 const GROUP_SERIES: usize = 256;
 
 /// Maximum number of labels of new series that may wait to be added to the posting lists. The memory limit does not see
@@ -217,7 +217,8 @@ impl<'s> Step<'s> {
             .unwrap_or(0)
     }
 
-    /// Creates admitted series, unless they exist. Takes the index's write lock for a limited number of labels at a time.
+    /// Creates admitted series, unless they exist. Takes the index's write lock for a limited number of labels at a
+    /// time.
     pub(super) fn create(
         &self,
         mut series: &[Missing<'_>],

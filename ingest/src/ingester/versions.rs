@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 impl Ingester {
     /// For each range, a number that changes whenever a query of `tenant` over that range may return something else:
-    /// after a write, a deletion, a change of local blocks or external labels, expiry or a restart. A range before all data
-    /// of this process keeps its number across restarts. `None` until the WAL is replayed.
+    /// after a write, a deletion, a change of local blocks or external labels, expiry or a restart. A range before all
+    /// data of this process keeps its number across restarts. `None` until the WAL is replayed.
     pub fn data_versions(&self, tenant: &Tenant, ranges: &[TimeRange]) -> Option<Vec<u64>> {
         let core = &self.core;
         core.serving_wal()?;

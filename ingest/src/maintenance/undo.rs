@@ -339,7 +339,8 @@ pub(super) fn erase(core: &Core, deletion: &Deletion) -> Result<(), String> {
 }
 
 /// Turns the undo blocks of a cancelled deletion into local blocks and returns warnings. Repeating the call after a
-/// failure is safe: it can only create duplicate samples. `in_bucket` are the [`uploads`] that the bucket has confirmed.
+/// failure is safe: it can only create duplicate samples. `in_bucket` are the [`uploads`] that the bucket has
+/// confirmed.
 pub(super) fn restore(
     core: &Core,
     tenant: &Tenant,

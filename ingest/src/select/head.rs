@@ -231,8 +231,8 @@ impl HeadSeries {
         })
     }
 
-    /// Moves the next `count` candidates to a stream of their own, without identities. Returns `None` if there are none,
-    /// or if resolved series must come first.
+    /// Moves the next `count` candidates to a stream of their own, without identities. Returns `None` if there are
+    /// none, or if resolved series must come first.
     pub(super) fn split_off(&mut self, count: usize) -> Option<Self> {
         if self.scan.candidates.len() == 0 || !self.found.is_empty() || !self.ready.is_empty() {
             return None;

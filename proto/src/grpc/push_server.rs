@@ -1,6 +1,7 @@
 //! The server side of push sessions: decodes batches, pushes them to the local sink and returns the outcomes.
 //!
-//! That sink is the ingester, or the replicator for a relayed batch. Neither relays, so a batch cannot travel in a loop.
+//! That sink is the ingester, or the replicator for a relayed batch. Neither relays, so a batch cannot travel in a
+//! loop.
 
 mod intake;
 mod numbers;

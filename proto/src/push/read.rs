@@ -323,8 +323,8 @@ pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
     }
 }
 
-/// Reads the ID, tenant, fencing token and origin of a push, and estimates its memory once decoded. Returns `None` if the
-/// message is invalid or not a push.
+/// Reads the ID, tenant, fencing token and origin of a push, and estimates its memory once decoded. Returns `None` if
+/// the message is invalid or not a push.
 #[cfg(feature = "grpc")]
 pub(crate) fn read_push_header(bytes: &[u8]) -> Option<(u64, Tenant, usize, (u64, model::push::Origin))> {
     let (mut reader, mut id, mut tenant, mut memory) = (Reader::new(bytes), 0, None, bytes.len());

@@ -403,7 +403,8 @@ pub(crate) struct NarthexInfo {
     pub(crate) isolates_tenants: bool,
     #[prost(message, optional, tag = "2")]
     pub(crate) replica_labels: Option<ReplicaLabels>,
-    /// The time at which a sidecar's data begins. Unlike `StoreInfo::min_time`, it never excludes the sidecar from a read.
+    /// The time at which a sidecar's data begins. Unlike `StoreInfo::min_time`, it never excludes the sidecar from a
+    /// read.
     #[prost(int64, optional, tag = "3")]
     pub(crate) oldest_sample: Option<i64>,
 }

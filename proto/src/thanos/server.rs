@@ -172,7 +172,8 @@ impl StoreService {
         Ok((caller, select))
     }
 
-    /// Announces the time at which a sidecar's data begins, so that queriers know for which times it covers its HA replica.
+    /// Announces the time at which a sidecar's data begins, so that queriers know for which times it covers its HA
+    /// replica.
     pub fn with_oldest_sample(mut self, oldest: impl Fn() -> Option<i64> + Send + Sync + 'static) -> Self {
         self.oldest_sample = Arc::new(oldest);
         self

@@ -492,7 +492,8 @@ pub struct JoinSides {
     pub encoded: Bytes,
 }
 
-/// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first [`Page`].
+/// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first
+/// [`Page`].
 #[derive(Message)]
 #[non_exhaustive]
 pub struct Prefetch {

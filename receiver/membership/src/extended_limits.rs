@@ -1,8 +1,8 @@
 //! The tenant limits that [`Limits`] has no field for: query limits, the exemplar limit, and series limits per
 //! selector.
 //!
-//! Operators configure them together with the other limits. Internally they are separate, because [`Limits`] cannot gain
-//! fields. A ring keeps them in a section of its document; see [`shared`].
+//! Operators configure them together with the other limits. Internally they are separate, because [`Limits`] cannot
+//! gain fields. A ring keeps them in a section of its document; see [`shared`].
 
 pub(crate) mod shared;
 

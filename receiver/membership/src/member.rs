@@ -539,8 +539,8 @@ fn may_be_outdated(document: &Document, member: Option<MemberId>) -> bool {
     document.epoch == 0 || member.is_some_and(|id| document.member(id).is_none())
 }
 
-/// Replaces a file atomically, in a blocking task called `name`, and returns the `guard` of the file's lock. The task holds
-/// the guard, because it continues if the caller is cancelled.
+/// Replaces a file atomically, in a blocking task called `name`, and returns the `guard` of the file's lock. The task
+/// holds the guard, because it continues if the caller is cancelled.
 async fn replace_file<T: Send + 'static>(
     name: &'static str,
     (path, guard): (&Path, OwnedMutexGuard<T>),

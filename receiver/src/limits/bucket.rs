@@ -65,7 +65,8 @@ impl Bucket {
         self.filled
     }
 
-    /// Refills the bucket and admits a request if any tokens remain that are not reserved. Otherwise returns how long to wait.
+    /// Refills the bucket and admits a request if any tokens remain that are not reserved. Otherwise returns how long
+    /// to wait.
     pub(crate) fn may_send(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         self.fill(rate, now);
         if self.tokens > rate.reserved {

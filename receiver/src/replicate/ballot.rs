@@ -286,7 +286,8 @@ impl Ballot {
         }
     }
 
-    /// Returns the batch's outcome, without series references and refused series, or `None` if some series lacks a quorum.
+    /// Returns the batch's outcome, without series references and refused series, or `None` if some series lacks a
+    /// quorum.
     pub(crate) fn close(&self) -> Option<WriteOutcome> {
         if !self.is_settled() {
             return None;

@@ -4,8 +4,8 @@
 //! left. The request's own task awaits all of them, since handing off to another task costs more than the work itself.
 //! The round returns as soon as the [`Ballot`] is settled, and outstanding pushes continue in a background task.
 //!
-//! A node known to be down is skipped. If the owners of a series cannot reach a quorum, it is handed over to other nodes
-//! of the tenant's shard. They need not return it later, because readers query the whole shard.
+//! A node known to be down is skipped. If the owners of a series cannot reach a quorum, it is handed over to other
+//! nodes of the tenant's shard. They need not return it later, because readers query the whole shard.
 
 mod handover;
 mod limits;

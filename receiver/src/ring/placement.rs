@@ -6,8 +6,8 @@
 //! possible. A join or leave moves only that member's share. A tenant with a shard size uses only the first members on
 //! the walk from the tenant's own hash.
 //!
-//! This placement is a pure function of the document and identical on every machine. The test vectors must never change.
-//! [Replica groups](super::groups) replace it once all members have them, except for the choice of shards.
+//! This placement is a pure function of the document and identical on every machine. The test vectors must never
+//! change. [Replica groups](super::groups) replace it once all members have them, except for the choice of shards.
 
 use super::{
     circle::Circle,
@@ -118,8 +118,8 @@ impl Ring {
         self
     }
 
-    /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the series by replica groups, which
-    /// differ as little as possible from those of `table`.
+    /// Places `step` of [`GROUPING_STEPS`](super::series_hash::GROUPING_STEPS) parts of the series by replica groups,
+    /// which differ as little as possible from those of `table`.
     #[must_use]
     pub fn with_groups(mut self, table: &GroupTable, step: u8) -> Self {
         if !self.nodes.is_empty() {

@@ -123,8 +123,8 @@ impl Restore<'_> {
         Ok(arrived)
     }
 
-    /// Makes readers of the target warn of `copies` until they arrive, and of the selected blocks that the backup lacks.
-    /// Returns whether it has announced any.
+    /// Makes readers of the target warn of `copies` until they arrive, and of the selected blocks that the backup
+    /// lacks. Returns whether it has announced any.
     async fn announce(&self, copies: &[Ulid], stored: &Inventory, report: &mut Report) -> Result<bool> {
         let meta = |id: &Ulid| stored.blocks.get(id)?.meta.as_ref().ok();
         let lost = copies.iter().filter(|id| meta(id).is_none());

@@ -1,4 +1,5 @@
-//! Each tenant's active series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a ring.
+//! Each tenant's active series, sample rate and churn, beside its limits. Cheap enough to poll, and approximate in a
+//! ring.
 
 use super::{RequestTenant, Views, success};
 use crate::env::spawn;

@@ -1,7 +1,7 @@
 //! Partitions: the ranges of the hash ring by which the blocks of a large tenant are divided.
 //!
-//! Receivers divide their uploads, and a compactor only ever merges whole blocks. Blocks with different series therefore
-//! never share a source. A block without a partition may hold any series.
+//! Receivers divide their uploads, and a compactor only ever merges whole blocks. Blocks with different series
+//! therefore never share a source. A block without a partition may hold any series.
 
 use super::BlockMeta;
 use serde::{Deserialize, Serialize};

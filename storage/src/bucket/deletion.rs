@@ -11,7 +11,8 @@
 //! 1. list the blocks first and call [`list_deletions`] afterwards, so that it knows every request that is older than
 //!    one of its inputs;
 //! 2. remove each input's own [`BlockDeletions`] from that input before merging;
-//! 3. keep the inputs' `compaction.sources`, and call `DeletionRequest::pass_on` and then [`record_deletions`] on the result.
+//! 3. keep the inputs' `compaction.sources`, and call `DeletionRequest::pass_on` and then [`record_deletions`] on the
+//!    result.
 //!
 //! It may do so only with requests that are final; see [`state`].
 

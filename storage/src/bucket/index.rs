@@ -232,9 +232,9 @@ impl Index {
         }
     }
 
-    /// Reads the objects that have changed since the last call. Gives `vanished` their records of missing blocks, and returns
-    /// the other blocks that `keep` accepts; `None` if no shard was read. Call it before listing the blocks, because a
-    /// block of an index that is newer than the listing would seem to be missing.
+    /// Reads the objects that have changed since the last call. Gives `vanished` their records of missing blocks, and
+    /// returns the other blocks that `keep` accepts; `None` if no shard was read. Call it before listing the blocks,
+    /// because a block of an index that is newer than the listing would seem to be missing.
     pub(crate) async fn refresh(
         &mut self,
         store: &dyn ObjectStore,

@@ -1,6 +1,6 @@
-//! A manifest: the listing and the metadata of some blocks. It is the format of the bucket's index and of the
-//! gateway's local cache. Earlier releases keep all blocks in one such object, which must stay, because they would forget
-//! their vanished blocks without it. The first line holds a checksum of the rest:
+//! A manifest: the listing and the metadata of some blocks. It is the format of the bucket's index and of the gateway's
+//! local cache. Earlier releases keep all blocks in one such object, which must stay, because they would forget their
+//! vanished blocks without it. The first line holds a checksum of the rest:
 //!
 //! ```text
 //! narthex-manifest 1 <crc32c of what follows, in hex>

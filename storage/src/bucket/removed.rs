@@ -3,8 +3,8 @@
 //!
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
 //!
-//! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given up,
-//! rather than lost with a damaged block. Backups and readers use it to tell retention from a loss.
+//! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given
+//! up, rather than lost with a damaged block. Backups and readers use it to tell retention from a loss.
 
 use super::{BucketError, object};
 use futures::{StreamExt as _, TryStreamExt as _};

@@ -19,8 +19,8 @@ use model::env::{Env, Fs};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 use ulid::Ulid;
 
-/// Reads a block, and says what is wrong with it. If it has no checksums, or with `is_deep`, it is downloaded to `dir` and
-/// decoded.
+/// Reads a block, and says what is wrong with it. If it has no checksums, or with `is_deep`, it is downloaded to `dir`
+/// and decoded.
 pub async fn find_damage(
     env: &Env,
     store: &dyn ObjectStore,

@@ -101,7 +101,8 @@ fn is_older(block: &LiveBlock<'_>, request: &DeletionRequest) -> bool {
 }
 
 impl BlockEditor {
-    /// Verifies the blocks of this bucket that should hold the samples of the `blocks` of `backup`, and plans the restore.
+    /// Verifies the blocks of this bucket that should hold the samples of the `blocks` of `backup`, and plans the
+    /// restore.
     pub async fn plan_restore(
         &self,
         backup: &Self,

@@ -68,7 +68,8 @@ impl<'a> Schedule<'a> {
         Some(ended)
     }
 
-    /// Whether a job may start. Several run only if they leave a fifth of the free disk space and half of the free memory.
+    /// Whether a job may start. Several run only if they leave a fifth of the free disk space and half of the free
+    /// memory.
     fn admits(&self, run: &JobRun<'_>) -> bool {
         let disk = || u128::from(run.settings.free_space(&*run.env.fs)) / 5 * 4;
         let memory = || run.env.memory().available(Demand::LargeRead) as u128 / 2;

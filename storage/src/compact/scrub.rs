@@ -112,8 +112,9 @@ impl Scrub<'_> {
         seconds.max(self.settings.scrub_interval.as_secs_f64()) as i64
     }
 
-    /// The blocks to read: those that are known to be damaged, and then those that have waited longest. Old blocks that were
-    /// never verified come in an order that is unrelated to their age, so that the budget is not spent on those about to expire.
+    /// The blocks to read: those that are known to be damaged, and then those that have waited longest. Old blocks that
+    /// were never verified come in an order that is unrelated to their age, so that the budget is not spent on those
+    /// about to expire.
     fn due(&self, progress: &Progress) -> Vec<(&Stored, &BlockMeta)> {
         let (mut blocks, now) = (Vec::from_iter(self.catalog.described()), self.env.clock.now());
         blocks.retain(|(stored, meta)| {
@@ -177,7 +178,8 @@ impl Scrub<'_> {
         outcome
     }
 
-    /// Verifies a block, and heals or quarantines it if it is damaged. Returns `false` if the turn or the budget ends first.
+    /// Verifies a block, and heals or quarantines it if it is damaged. Returns `false` if the turn or the budget ends
+    /// first.
     async fn check(
         &self,
         stored: &Stored,

@@ -395,8 +395,8 @@ impl Shared {
         }
     }
 
-    /// Makes `request` apply to the `known` blocks of its tenant that `is_wanted` accepts and that may hold matching samples in
-    /// `range`. This includes blocks that this gateway does not serve.
+    /// Makes `request` apply to the `known` blocks of its tenant that `is_wanted` accepts and that may hold matching
+    /// samples in `range`. This includes blocks that this gateway does not serve.
     async fn covering(
         &self,
         known: &[Arc<ManifestBlock>],

@@ -57,8 +57,8 @@ pub(super) struct Followed {
 }
 
 impl Gateway {
-    /// Like [`Self::sync`], but in a large bucket it reads the index of the gateway that lists it, if that is current. The
-    /// result may then be two sync intervals old. It needs [`Self::expect_sync_every`].
+    /// Like [`Self::sync`], but in a large bucket it reads the index of the gateway that lists it, if that is current.
+    /// The result may then be two sync intervals old. It needs [`Self::expect_sync_every`].
     pub async fn refresh(&self) -> Result<SyncReport, BucketError> {
         self.shared.refresh().await
     }
@@ -93,8 +93,8 @@ impl Gateway {
         shared.list_since(&mut ledger, since).await
     }
 
-    /// Loads the blocks of `tenant`, which may be [`Tenant::all`]. Queries do so themselves, but after [`Self::refresh`]
-    /// the methods that return blocks know only the loaded ones.
+    /// Loads the blocks of `tenant`, which may be [`Tenant::all`]. Queries do so themselves, but after
+    /// [`Self::refresh`] the methods that return blocks know only the loaded ones.
     pub async fn load(&self, tenant: &Tenant) {
         self.shared.load(tenant, TimeRange::ALL).await;
     }

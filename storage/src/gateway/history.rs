@@ -77,8 +77,8 @@ fn hash<'a>(blocks: impl Iterator<Item = &'a Ulid>, root: Option<&Root>) -> u64 
 }
 
 impl Shared {
-    /// Loads the history file, if it was saved for the same `blocks` and `root`. The callback `state` builds the gateway
-    /// state from their cached metadata.
+    /// Loads the history file, if it was saved for the same `blocks` and `root`. The callback `state` builds the
+    /// gateway state from their cached metadata.
     pub(super) fn recall_history<'a>(
         &self,
         blocks: impl Iterator<Item = &'a Ulid>,

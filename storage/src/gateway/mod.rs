@@ -257,8 +257,8 @@ impl Gateway {
     /// Lists the bucket, starts serving new blocks, and stops serving deleted ones and those whose deletion mark is
     /// past its delay. If listing fails, the known blocks are kept. Concurrent calls are serialized.
     ///
-    /// The first call loads the bucket's index instead, if there is one, so that blocks are served quickly. Sync again soon:
-    /// until then, responses warn that the newest blocks may be missing.
+    /// The first call loads the bucket's index instead, if there is one, so that blocks are served quickly. Sync again
+    /// soon: until then, responses warn that the newest blocks may be missing.
     pub async fn sync(&self) -> Result<SyncReport, BucketError> {
         self.shared.sync().await
     }
@@ -283,7 +283,8 @@ impl Gateway {
         self.pick_blocks(|meta| Some(meta.clone()))
     }
 
-    /// Like [`Self::blocks`], but returns only what `pick` takes from each block, since the whole metadata can be large.
+    /// Like [`Self::blocks`], but returns only what `pick` takes from each block, since the whole metadata can be
+    /// large.
     pub fn pick_blocks<T>(&self, pick: impl Fn(&BlockMeta) -> Option<T>) -> Vec<T> {
         let state = self.shared.state();
         let mut metas = Vec::from_iter(state.blocks().map(|block| block.meta()));

@@ -28,8 +28,8 @@ impl Shared {
         (is_plain && settings.tenant_label == TENANT_LABEL).then(|| xxh3_64(format!("{labels:?}").as_bytes()))
     }
 
-    /// Summarises every tenant but the default one, whose blocks may be in two shards, and those with unreadable blocks,
-    /// which every gateway reports.
+    /// Summarises every tenant but the default one, whose blocks may be in two shards, and those with unreadable
+    /// blocks, which every gateway reports.
     fn summaries(&self, state: &State) -> BTreeMap<String, Summary> {
         let impaired = BTreeSet::from_iter(state.unreadable.values().filter_map(|block| block.tenant.as_ref()));
         let tenants = state.by_tenant.iter();
@@ -64,7 +64,8 @@ impl Shared {
         current.is_ok_and(|current| listed < current.listed && current.listed <= self.env.clock.now())
     }
 
-    /// Completes `root` from the installed state and publishes it. The listing began at `started` on the monotonic clock.
+    /// Completes `root` from the installed state and publishes it. The listing began at `started` on the monotonic
+    /// clock.
     pub(super) async fn publish(
         &self,
         ledger: &mut Ledger,

@@ -340,8 +340,8 @@ impl Shared {
         now.saturating_sub(*ledger.emptied.get_or_insert(now)) < EMPTY_GRACE_MS
     }
 
-    /// Reads what has changed in the bucket's index. The first time, its blocks become the known ones; returns whether there
-    /// were any.
+    /// Reads what has changed in the bucket's index. The first time, its blocks become the known ones; returns whether
+    /// there were any.
     async fn read_index(&self, ledger: &mut Ledger) -> Result<bool, BucketError> {
         let (Inventory { known, vanished, .. }, is_first) = (&mut ledger.inventory, !ledger.indexed);
         if is_first {

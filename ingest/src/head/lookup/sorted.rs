@@ -100,8 +100,8 @@ fn room(budget: &Budget) -> usize {
 }
 
 impl Selection {
-    /// Adds the values of the label `name` to `found`, which keeps `limit` of them. The selection must have no matchers,
-    /// because lookups of a label share one list.
+    /// Adds the values of the label `name` to `found`, which keeps `limit` of them. The selection must have no
+    /// matchers, because lookups of a label share one list.
     pub(crate) async fn all_values(
         mut self,
         (head, budget): (&Head, &Arc<Budget>),

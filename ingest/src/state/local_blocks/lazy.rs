@@ -33,8 +33,8 @@ const OPEN_BYTES: usize = 24 << 10;
 /// The compaction hint of a block whose samples were restored by cancelling a deletion.
 pub(crate) const RESTORED_HINT: &str = "narthex-restored";
 
-/// Prefix of the compaction hint on a block that was copied or rewritten from an uploaded one. It is followed by the ULID
-/// of the uploaded block.
+/// Prefix of the compaction hint on a block that was copied or rewritten from an uploaded one. It is followed by the
+/// ULID of the uploaded block.
 pub(crate) const UPLOADED_AS_HINT: &str = "narthex-uploaded-as:";
 
 /// The part of a block's `meta.json` that stays in memory.

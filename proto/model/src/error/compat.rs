@@ -107,7 +107,8 @@ pub fn is_annotation(warning: &str) -> bool {
 /// Marks the info about a result that comes from coarser data than the query prefers.
 pub const DOWNSAMPLED: &str = "downsampled";
 
-/// Whether a rule shows this warning or info: its result may be wrong because of downsampled data or a missing HA replica.
+/// Whether a rule shows this warning or info: its result may be wrong because of downsampled data or a missing HA
+/// replica.
 pub fn is_caveat(text: &str) -> bool {
     is_annotation(text) && (says(text, DOWNSAMPLED) || says(text, SUBSTITUTED))
 }

@@ -100,7 +100,8 @@ pub struct BucketStatus {
     /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
     /// for the requested time range.
     pub is_covered: bool,
-    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not report it.
+    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not
+    /// report it.
     pub covered_since: Option<Timestamp>,
     /// The IDs of the blocks in [`Catalog::bucket_blocks`] that were written by current ring members. Set only if
     /// `is_covered` is true.

@@ -153,7 +153,8 @@ impl CallSession {
         self.send_frame(FrameKind::Read, payload);
     }
 
-    /// Sends a request for data versions; see [`StoreService::with_versions`](crate::thanos::StoreService::with_versions).
+    /// Sends a request for data versions; see
+    /// [`StoreService::with_versions`](crate::thanos::StoreService::with_versions).
     pub fn request_versions(&self, payload: Bytes) {
         self.send_frame(FrameKind::Versions, payload);
     }

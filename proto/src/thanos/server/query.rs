@@ -174,8 +174,8 @@ impl StoreService {
     /// Returns the external label sets of a querier's data.
     fn partitions(&self, description: &Description) -> Vec<Labels> {
         let mut sets = description.announced();
-        // While one of its endpoints is down, a querier announces only the placeholder. Keep its earlier labels, because
-        // Thanos groups by them to keep the results of sites apart.
+        // While one of its endpoints is down, a querier announces only the placeholder. Keep its earlier labels,
+        // because Thanos groups by them to keep the results of sites apart.
         let mut known = self.known_label_sets.lock();
         match &sets[..] {
             [only] if only.len() == 1 && only.get(PLACEHOLDER_LABEL.0).is_some() => {

@@ -34,7 +34,8 @@ const ABSENCE_MAX: Duration = Duration::from_secs(60);
 /// How long a peer counts as unusable after it reported that its disk is hanging.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 
-/// How long a restarted member waits for its peers to reach it, which covers a cached DNS record, and how often it asks.
+/// How long a restarted member waits for its peers to reach it, which covers a cached DNS record, and how often it
+/// asks.
 const UNREACHED_MAX: Duration = Duration::from_secs(60);
 const UNREACHED_PAUSE: Duration = Duration::from_millis(100);
 

@@ -1,7 +1,7 @@
 //! Chooses the replica groups of a ring, and the share of the series that each stores. Members are numbered from 0.
 //!
-//! Each member has a load: the part of all series that its weight and zone give it. Groups are chosen one at a time, each
-//! with the largest share that leaves the remaining loads feasible. Equal loads that divide evenly therefore give
+//! Each member has a load: the part of all series that its weight and zone give it. Groups are chosen one at a time,
+//! each with the largest share that leaves the remaining loads feasible. Equal loads that divide evenly therefore give
 //! disjoint groups. Former groups are chosen first, so that few series move.
 
 use std::collections::BTreeMap;

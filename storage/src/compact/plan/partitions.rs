@@ -1,7 +1,7 @@
 //! Divides the blocks of an aligned time range into merges by their partitions.
 //!
-//! Each partition is merged by itself. Partitions overlap if the tenant's size has changed, or if a block has none. They
-//! are then merged into their union, but only where that is cheap, or where exact downsampling requires it.
+//! Each partition is merged by itself. Partitions overlap if the tenant's size has changed, or if a block has none.
+//! They are then merged into their union, but only where that is cheap, or where exact downsampling requires it.
 
 use super::{
     RANGES,

@@ -17,7 +17,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks of whether a member reads this node's bucket. A member is also checked whenever it restarts.
 const RECHECK_AFTER: Duration = Duration::from_secs(3600);
 
-/// Pause before repeating a bucket check that a member did not respond to. It doubles, because each check writes a marker.
+/// Pause before repeating a bucket check that a member did not respond to. It doubles, because each check writes a
+/// marker.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// Maximum number of addresses named in one warning.

@@ -120,7 +120,8 @@ pub(crate) struct Saved {
     pub(crate) was_idle: bool,
     /// The writes that may lack a copy, if the last run shut down idle and could list them.
     pub(crate) stopped: Option<MissedScope>,
-    /// A placement's version and grouping step, and the time after which all samples on this disk were stored under them.
+    /// A placement's version and grouping step, and the time after which all samples on this disk were stored under
+    /// them.
     pub(crate) settled: Option<((u64, u8), Timestamp)>,
     /// The replica group promise that peers may have received from this disk.
     pub(crate) group_promise: Option<GroupPromise>,

@@ -1,8 +1,8 @@
 //! Notifies owners that writes did not reach them, so that only those owners [fill holes](super::holes) and relax their
 //! series limits.
 //!
-//! Members and routers both send these notices. A notice waits while its owner is unreachable, and is lost if the sender
-//! stops meanwhile. That costs only query time, because the repair does not depend on it. A router also passes
+//! Members and routers both send these notices. A notice waits while its owner is unreachable, and is lost if the
+//! sender stops meanwhile. That costs only query time, because the repair does not depend on it. A router also passes
 //! its reports of missed copies to a member, which publishes them.
 
 use crate::member::{Membership, PEERS_PER_ROUND, records::disks::MissedScope, sample};

@@ -175,7 +175,8 @@ impl Membership {
         addresses.map(|address| Some(document.find(address)?.id)).collect()
     }
 
-    /// Reports that writes of `tenants` lack a copy on `members`. A router has no disk record, so it reports through a member.
+    /// Reports that writes of `tenants` lack a copy on `members`. A router has no disk record, so it reports through a
+    /// member.
     pub(super) fn report_missed(&self, tenants: BTreeSet<Tenant>, members: Option<BTreeSet<MemberId>>) {
         if self.is_out() {
             self.repair.notices.relay(tenants);

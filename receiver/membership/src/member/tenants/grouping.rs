@@ -1,7 +1,7 @@
 //! When a consensus ring changes over to placing classic histograms and HA pairs together.
 //!
-//! A moved series is in two members' heads until the next cut, so series move in steps. The starting time spreads in the
-//! disk records, which also reach routers, and the earliest one applies.
+//! A moved series is in two members' heads until the next cut, so series move in steps. The starting time spreads in
+//! the disk records, which also reach routers, and the earliest one applies.
 
 use crate::member::{Membership, peers::heartbeat::Capability, records::disks::Grouping};
 use model::{

@@ -85,8 +85,8 @@ impl Membership {
         for round in 0_usize.. {
             let sections = Arc::clone(&changes.borrow_and_update());
             limits.adopt(&sections);
-            // A member cannot tell whether its document is current: the leader may not reach it, or an earlier release may
-            // have dropped the section. If nothing differs, this exchanges only a digest.
+            // A member cannot tell whether its document is current: the leader may not reach it, or an earlier release
+            // may have dropped the section. If nothing differs, this exchanges only a digest.
             limits.fetch(self.other_members(current).in_round(round)).await;
             let edits = limits.missing_from(&sections);
             if current.group.status().leader == Some(current.group.id())
