@@ -19,15 +19,15 @@ use crate::{
 };
 use model::{label::Labels, push::Origin, time::Timestamp};
 
-/// Number of series that are created as one group. Queries wait about 0.3 ms for the index lock per group. Larger groups
-/// look up shared labels less often.
+/// Number of series that are created as one group. Queries wait about 0.3 ms for the index lock per group. Larger
+/// groups look up shared labels less often.
 const GROUP_SERIES: usize = 256;
 
 /// Maximum number of labels of new series that may wait to be added to the posting lists. The memory limit does not see
 /// these labels until they are added.
 const UNPOSTED_LABELS_MAX: usize = 8192;
 
-/// What creating series changes.
+/// The state that creating series modifies.
 pub(super) struct Creation<'a> {
     pub(super) committer: &'a mut Committer,
     log: &'a mut Log,
@@ -66,8 +66,8 @@ impl<'s> Step<'s> {
         committer.resolved = resolved;
     }
 
-    /// Creates or reopens the series in `all`: group by group while the whole batch is clear of every limit, and one by
-    /// one from then on.
+    /// Creates or reopens the series in `all`. Admits them in groups while the whole batch stays well below every
+    /// limit, and one by one from then on.
     fn resolve_missing(
         &self,
         origin: Origin,
@@ -217,7 +217,8 @@ impl<'s> Step<'s> {
             .unwrap_or(0)
     }
 
-    /// Creates admitted series, unless they exist. Takes the index's write lock for a limited number of labels at a time.
+    /// Creates admitted series, unless they exist. Takes the index's write lock for a limited number of labels at a
+    /// time.
     pub(super) fn create(
         &self,
         mut series: &[Missing<'_>],

@@ -172,7 +172,8 @@ impl StoreService {
         Ok((caller, select))
     }
 
-    /// Announces the time at which a sidecar's data begins, so that queriers know for which times it covers its HA replica.
+    /// Announces the time at which a sidecar's data begins, so that queriers know for which times it covers its HA
+    /// replica.
     pub fn with_oldest_sample(mut self, oldest: impl Fn() -> Option<i64> + Send + Sync + 'static) -> Self {
         self.oldest_sample = Arc::new(oldest);
         self
@@ -454,7 +455,7 @@ async fn serve_series(
     };
     let is_divided = select_request.origin().is_some();
     let usage = (wants_stats == Some(true)).then(Arc::default);
-    // Thanos names its replica labels only as those to remove.
+    // A Thanos caller gives its replica labels only as the labels to remove.
     let replica_labels = match request.stored_chunks {
         true => &request.replica_labels,
         false => &request.without_replica_labels,

@@ -420,8 +420,8 @@ pub struct LabelRanges {
     /// In a request, whether the querier can read such pages. In a response, whether the scan has them.
     #[prost(bool, tag = "1011")]
     pub is_used: bool,
-    /// In a response, the last series that the scan has read. In a request, the series up to which to list. It is empty
-    /// at the end, and otherwise in the querier crate's packed encoding.
+    /// In a response, the last series that the scan has read. In a request, the series up to which to list. Empty at
+    /// the end of the scan, and otherwise in the querier crate's packed encoding.
     #[prost(bytes = "bytes", tag = "1012")]
     pub limit: Bytes,
 }
@@ -492,7 +492,8 @@ pub struct JoinSides {
     pub encoded: Bytes,
 }
 
-/// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first [`Page`].
+/// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first
+/// [`Page`].
 #[derive(Message)]
 #[non_exhaustive]
 pub struct Prefetch {

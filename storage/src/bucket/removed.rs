@@ -3,8 +3,8 @@
 //!
 //! `narthex-compactor/removed/<ULID>.json` holds the block's `compaction.sources` as a JSON array.
 //!
-//! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given up,
-//! rather than lost with a damaged block. Backups and readers use it to tell retention from a loss.
+//! `narthex-compactor/retired/<ULID>.json` holds the resolution and the sources of any block whose samples were given
+//! up, rather than lost with a damaged block. Backups and readers use it to tell retention from a loss.
 
 use super::{BucketError, object};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -163,7 +163,7 @@ mod tests {
         let (store, hour) = (InMemory::new(), 3_600_000);
         let [old, behind, first, second, third, kept, newer] =
             [1, 9, 10, 11, 12, 13, 14].map(|hours| Ulid::from_parts(hours * hour, 1));
-        // Only reading it could show that the old record names a block.
+        // The old record also names `kept`, so the result shows whether that record was read.
         for (record, sources) in [(old, vec![old, kept]), (behind, vec![second]), (first, vec![first])] {
             block_on(record_removal(&store, record, &sources)).unwrap();
         }

@@ -68,7 +68,8 @@ impl<'a> Schedule<'a> {
         Some(ended)
     }
 
-    /// Whether a job may start. Several run only if they leave a fifth of the free disk space and half of the free memory.
+    /// Whether a job may start. Several run only if they leave a fifth of the free disk space and half of the free
+    /// memory.
     fn admits(&self, run: &JobRun<'_>) -> bool {
         let disk = || u128::from(run.settings.free_space(&*run.env.fs)) / 5 * 4;
         let memory = || run.env.memory().available(Demand::LargeRead) as u128 / 2;
@@ -99,7 +100,7 @@ async fn with_lease(leases: &Leases, stream: &Stream, run: &JobRun<'_>) -> Resul
     if !job.partition.is_all() {
         name += &format!("-{}", job.partition);
     }
-    // Other jobs mark their inputs for deletion, which shows that they are done.
+    // Only downsampling needs this check. Other jobs mark their inputs for deletion, which shows that they are done.
     let keeps_input = matches!(job.kind, Kind::Downsample(_));
     let work = async {
         if keeps_input

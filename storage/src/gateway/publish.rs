@@ -18,8 +18,8 @@ use std::{
 use xxhash_rust::xxh3::xxh3_64;
 
 impl Shared {
-    /// A hash of the settings that decide a block's tenant and labels. `None` if this gateway sees blocks in a way of its
-    /// own, so that it can neither make summaries nor use them.
+    /// A hash of the settings that decide a block's tenant and labels. `None` if this gateway has filters or a custom
+    /// view of the blocks, and so can neither make summaries nor use them.
     pub(super) fn summary_settings(&self) -> Option<u64> {
         let settings = &self.settings;
         let is_plain = !settings.has_filters() && self.stored_view.get().is_none();
@@ -28,8 +28,8 @@ impl Shared {
         (is_plain && settings.tenant_label == TENANT_LABEL).then(|| xxh3_64(format!("{labels:?}").as_bytes()))
     }
 
-    /// Summarises every tenant but the default one, whose blocks may be in two shards, and those with unreadable blocks,
-    /// which every gateway reports.
+    /// Summarises every tenant but the default one, whose blocks may be in two shards, and those with unreadable
+    /// blocks, which every gateway reports.
     fn summaries(&self, state: &State) -> BTreeMap<String, Summary> {
         let impaired = BTreeSet::from_iter(state.unreadable.values().filter_map(|block| block.tenant.as_ref()));
         let tenants = state.by_tenant.iter();
@@ -64,7 +64,8 @@ impl Shared {
         current.is_ok_and(|current| listed < current.listed && current.listed <= self.env.clock.now())
     }
 
-    /// Completes `root` from the installed state and publishes it. The listing began at `started` on the monotonic clock.
+    /// Completes `root` from the installed state and publishes it. The listing began at `started` on the monotonic
+    /// clock.
     pub(super) async fn publish(
         &self,
         ledger: &mut Ledger,

@@ -100,7 +100,8 @@ pub struct BucketStatus {
     /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
     /// for the requested time range.
     pub is_covered: bool,
-    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not report it.
+    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not
+    /// report it.
     pub covered_since: Option<Timestamp>,
     /// The IDs of the blocks in [`Catalog::bucket_blocks`] that were written by current ring members. Set only if
     /// `is_covered` is true.
@@ -277,19 +278,19 @@ pub trait Aggregation: Send + Sync {
     /// response.
     fn add_partial(&self, partial: &[u8]) -> Result<(), SelectError>;
 
-    /// Asks the caller to read the steps before and after each of the ascending `times` separately, because other sources
-    /// have their samples. If it agrees, this read must return no series.
+    /// Asks the caller to split the read at each of the ascending `times`, because different sources hold the samples
+    /// on either side. If the caller agrees, this read must return no series.
     fn divide(&self, _times: &[Timestamp]) -> bool {
         false
     }
 }
 
-/// How a query reads downsampled data, and what it has to tell its user about that.
+/// How a query reads downsampled data, and the caveats that it must report about that data.
 pub trait Estimates: Send + Sync {
     /// Returns the settings, encoded for a process that evaluates downsampled series in the query's place.
     fn settings(&self) -> Bytes;
 
-    /// Adds what such a process has encountered.
+    /// Adds the caveats that such a process has encountered.
     fn add(&self, encountered: Bytes) -> Result<(), SelectError>;
 }
 
