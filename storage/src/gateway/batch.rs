@@ -6,7 +6,7 @@
 use super::{
     Shared,
     ahead::Ahead,
-    fetch::{STREAM_BYTES_MIN, STREAMS, streams_for},
+    fetch::{REQUEST_BYTES, STREAM_BYTES_MIN, STREAMS, streams_for},
     header::Header,
     memory::Held,
     merge::{CursorMerge, JoinedSeries, Next, limit},
@@ -33,16 +33,21 @@ use std::{collections::VecDeque, sync::Arc};
 /// Maximum number of series per batch.
 const BATCH_SERIES: usize = 8192;
 
-/// Maximum chunk bytes per batch if the memory pool is small or the bucket is a local directory: about five hundred
-/// series over a day. A single series may exceed it.
+/// Chunk bytes per batch for a remote bucket if the memory pool is small, and the maximum for a local directory: about
+/// five hundred series over a day. A single series may exceed it.
 const BATCH_BYTES: u64 = 12 << 20;
 
-/// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory.
-const LARGE_BATCH_BYTES: u64 = 4 << 20;
+/// The batch size for a large query ([`CursorMerge::is_large`]), which already holds much other memory, and for a few
+/// blocks in a local directory.
+const SMALL_BATCH_BYTES: u64 = 4 << 20;
 
 /// Base chunk bytes per batch for a remote bucket. [`STREAM_BYTES_MIN`] is added for each block, and the total is
 /// capped at a quarter of the query memory pool.
 const DISTANT_BATCH_BYTES: u64 = 24 << 20;
+
+/// Maximum batches in flight from a local directory. It has no latency to hide, but copying and verifying chunks is a
+/// fifth of a query's work, and would otherwise run on one thread.
+const LOCAL_BATCHES: usize = 3;
 
 /// Memory per chunk besides its data: its `ChunkWant`, its part of the read plan, and its slot in the series.
 const CHUNK_OVERHEAD_BYTES: u64 = 192;
@@ -205,7 +210,7 @@ impl RemoteSet {
             } else if batch.series.is_empty() || !self.request(batch)? {
                 break;
             }
-            if self.has_more() && !self.context.shared.reads.is_local() {
+            if self.has_more() {
                 Pace::bounded().pause().await;
             }
         }
@@ -227,13 +232,17 @@ impl RemoteSet {
         self.gathered.is_some() || self.pending.is_some() || self.cursors.series_max().min(self.left) > 0
     }
 
-    /// Whether to request another batch before the client needs it: the bucket is remote, series remain, and the pool
-    /// has room for a batch as large as the last.
+    /// Whether to request another batch before the client needs it: series remain, and the pool has room for a batch
+    /// as large as the last.
     fn may_read_ahead(&self) -> bool {
         let shared = &self.context.shared;
         let fits = |last: &Requested| last.bytes <= shared.memory.read_ahead_room();
-        let has_latency = !self.labels_only && !shared.reads.is_local();
-        has_latency && self.requested.len() < STREAMS && self.requested.back().is_some_and(fits) && self.has_more()
+        let most = if shared.reads.is_local() {
+            LOCAL_BATCHES
+        } else {
+            STREAMS
+        };
+        !self.labels_only && self.requested.len() < most && self.requested.back().is_some_and(fits) && self.has_more()
     }
 
     /// Whether a batch is less than half full, so that more index entries should be read to fill it before its chunks
@@ -243,16 +252,18 @@ impl RemoteSet {
     }
 
     fn batch_bytes_max(&self) -> u64 {
-        let shared = &self.context.shared;
-        let least = match self.cursors.is_large() {
-            true => LARGE_BATCH_BYTES,
-            false => BATCH_BYTES,
+        let (shared, blocks) = (&self.context.shared, self.context.blocks.len() as u64);
+        let base = if self.cursors.is_large() {
+            SMALL_BATCH_BYTES
+        } else {
+            BATCH_BYTES
         };
-        let wanted = DISTANT_BATCH_BYTES + STREAM_BYTES_MIN * self.context.blocks.len() as u64;
-        match shared.reads.is_local() {
-            true => least,
-            false => wanted.min(shared.memory.max() / 4).max(least),
+        // Each batch costs a request per block, so it grows with their number.
+        if shared.reads.is_local() {
+            return (REQUEST_BYTES * blocks).clamp(SMALL_BATCH_BYTES, base);
         }
+        let wanted = DISTANT_BATCH_BYTES + STREAM_BYTES_MIN * blocks;
+        wanted.min(shared.memory.max() / 4).max(base)
     }
 
     /// Queues the read of a batch. Returns `false` if the batch must wait until earlier batches release their memory.
@@ -274,7 +285,7 @@ impl RemoteSet {
         let streams = streams_for(batch.parts as usize / context.blocks.len(), self.cursors.candidates());
         let mut read = Ahead::new(async move { context.read(batch, streams, caching).await });
         let shared = &self.context.shared;
-        if !self.labels_only && !shared.reads.is_local() && (self.has_more() || !self.requested.is_empty()) {
+        if !self.labels_only && (self.has_more() || !self.requested.is_empty()) {
             read = read.started(&*shared.env.spawn);
         }
         self.requested.push_back(Requested {

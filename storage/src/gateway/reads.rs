@@ -8,7 +8,7 @@ use super::{
     circuit_breaker::CircuitBreaker,
     metrics::GatewayMetrics,
     settings::GatewaySettings,
-    sparse::{Sieve, kept_bytes, read_file, span},
+    sparse::{Sieve, buffer_for, kept_bytes, read_file, span},
 };
 use bytes::Bytes;
 use futures::{
@@ -262,15 +262,16 @@ impl Reads {
             self.is_local.store(true, Relaxed);
         }
         match got.payload {
-            GetResultPayload::File(..) if runs.len() == 1 => got.bytes().await,
             GetResultPayload::File(file, _) => {
-                let runs = runs.to_vec();
-                let read = offload(&*self.env.spawn, "bucket-read", move || read_file(&file, &runs)).await;
+                // The allocator keeps freed memory for each thread, so the many blocking threads do not allocate.
+                let (runs, buffer) = (runs.to_vec(), buffer_for(runs));
+                let read = move || read_file(&file, &runs, buffer);
+                let read = offload(&*self.env.spawn, "bucket-read", read).await;
                 let read = read.ok_or_else(|| failed(path, "the read was aborted"))?;
                 read.map_err(|error| failed(path, error))
             }
             GetResultPayload::Stream(mut pieces) => {
-                let mut sieve = Sieve::new(runs);
+                let mut sieve = Sieve::new(runs, buffer_for(runs));
                 while sieve.position() <= range.end
                     && let Some(piece) = pieces.try_next().await?
                 {

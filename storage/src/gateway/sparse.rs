@@ -1,6 +1,10 @@
 //! Extracts the wanted byte ranges (runs) from a response and discards the gaps between them.
 
 use bytes::Bytes;
+use rustix::{
+    buffer::spare_capacity,
+    io::{pread, retry_on_intr},
+};
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
 /// Longest gap between wanted ranges of a local file that is read and discarded. A system call costs about as much as
@@ -21,6 +25,11 @@ pub(super) fn kept_bytes(runs: &[Range<u64>]) -> u64 {
     runs.iter().map(|run| run.end - run.start).sum()
 }
 
+/// Returns an empty buffer with room for `runs`.
+pub(super) fn buffer_for(runs: &[Range<u64>]) -> Vec<u8> {
+    Vec::with_capacity(kept_bytes(runs) as usize)
+}
+
 /// Receives the [`span`] of the wanted byte ranges piece by piece, and keeps only the bytes inside those ranges.
 pub(super) struct Sieve<'a> {
     /// The wanted byte ranges that have not been fully received yet.
@@ -31,11 +40,11 @@ pub(super) struct Sieve<'a> {
 }
 
 impl<'a> Sieve<'a> {
-    pub(super) fn new(runs: &'a [Range<u64>]) -> Self {
+    pub(super) fn new(runs: &'a [Range<u64>], buffer: Vec<u8>) -> Self {
         Self {
             runs,
             position: span(runs).start,
-            kept: Vec::with_capacity(kept_bytes(runs) as usize),
+            kept: buffer,
         }
     }
 
@@ -63,8 +72,21 @@ impl<'a> Sieve<'a> {
 }
 
 /// Reads the byte ranges `runs` of a local file and returns them concatenated. Long gaps between them are not read.
-pub(super) fn read_file(file: &File, runs: &[Range<u64>]) -> io::Result<Bytes> {
-    let (mut sieve, mut window) = (Sieve::new(runs), Vec::new());
+/// `buffer` must come from [`buffer_for`].
+pub(super) fn read_file(file: &File, runs: &[Range<u64>], mut buffer: Vec<u8>) -> io::Result<Bytes> {
+    if let [run] = runs {
+        // Reading into spare capacity saves zeroing it.
+        let length = (run.end - run.start) as usize;
+        while buffer.len() < length {
+            let position = run.start + buffer.len() as u64;
+            if retry_on_intr(|| pread(file, spare_capacity(&mut buffer), position))? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        buffer.truncate(length);
+        return Ok(buffer.into());
+    }
+    let (mut sieve, mut window) = (Sieve::new(runs, buffer), Vec::new());
     for near in runs.chunk_by(|a, b| b.start - a.end <= FILE_GAP_BYTES) {
         let range = span(near);
         sieve.position = range.start;
@@ -99,14 +121,17 @@ mod tests {
             let content = Vec::from_iter((0..end).map(|offset| (offset % 251) as u8));
             let part = |range: &Range<u64>| &content[range.start as usize..range.end as usize];
             let expected = Vec::from_iter(runs.iter().map(part)).concat();
-            let mut sieve = Sieve::new(&runs);
+            let mut sieve = Sieve::new(&runs, buffer_for(&runs));
             part(&span(&runs)).chunks(piece).for_each(|piece| sieve.push(piece));
             prop_assert_eq!(sieve.position(), end);
             prop_assert!(sieve.finish() == expected);
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(&content).unwrap();
-            prop_assert!(read_file(&file, &runs).unwrap() == expected);
-            prop_assert!(read_file(&file, &[0..1, end..end + 1]).is_err());
+            let read = |runs: &[Range<u64>]| read_file(&file, runs, buffer_for(runs));
+            prop_assert!(read(&runs).unwrap() == expected);
+            prop_assert!(read(&runs[..1]).unwrap() == part(&runs[0]));
+            prop_assert!(read(&[0..1, end..end + 1]).is_err());
+            prop_assert!(read(std::slice::from_ref(&(0..end + 1))).is_err());
         }
     }
 }
