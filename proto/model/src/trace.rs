@@ -29,6 +29,14 @@ impl BucketUsage {
     pub fn totals(&self) -> (u64, u64) {
         (self.requests.load(Relaxed), self.bytes.load(Relaxed))
     }
+
+    /// Returns the counts so far, and resets them.
+    pub fn take(&self) -> Self {
+        Self {
+            requests: self.requests.swap(0, Relaxed).into(),
+            bytes: self.bytes.swap(0, Relaxed).into(),
+        }
+    }
 }
 
 /// Adds bucket requests and the bytes they fetched to the counters of the current read, if it has any.

@@ -41,7 +41,7 @@ struct Usage {
 /// Appends the bucket request counts in `usage` to `response`.
 pub fn with_usage(response: Bytes, usage: &BucketUsage) -> Bytes {
     let (bucket_requests, bucket_bytes) = usage.totals();
-    if bucket_requests == 0 {
+    if (bucket_requests, bucket_bytes) == (0, 0) {
         return response;
     }
     let mut bytes = Vec::from(response);

@@ -6,6 +6,7 @@ mod cluster;
 mod history;
 mod inventory;
 mod joins;
+mod usage;
 
 use cluster::{Cluster, Data, Fault, Node};
 use model::{

@@ -102,6 +102,7 @@ impl Scans {
             tenant,
             open: None,
             response: Hold::current(),
+            usage: Arc::default(),
         })
     }
 }
@@ -113,6 +114,8 @@ struct Served {
     open: Option<OpenScan>,
     /// The memory charge for the last response, which is copied once more when it is sent.
     response: Hold,
+    /// The bucket requests that no response has reported yet. A read-ahead outlasts the request that started it.
+    usage: Arc<BucketUsage>,
 }
 
 struct OpenScan {
@@ -133,9 +136,9 @@ impl Session for Served {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
             self.response.shrink(usize::MAX);
-            let usage = Arc::<BucketUsage>::default();
+            let usage = self.usage.clone();
             let response = usage.scope(self.respond(request)).await?;
-            let response = with_usage(response, &usage);
+            let response = with_usage(response, &usage.take());
             self.response.set(2 * response.len())?;
             Ok(response)
         })
