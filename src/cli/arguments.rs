@@ -13,6 +13,9 @@ use clap::{
 use config::Role;
 use std::{ffi::OsString, path::PathBuf};
 
+/// Text that occurs in configuration documents, and in URLs with a password or a query string.
+const SECRET_SIGNS: [&str; 6] = ["{", "\n", ": ", "@", "://:", "?"];
+
 /// A parsed command line, merged with the environment and the settings file.
 pub(super) struct Arguments {
     pub(super) matches: ArgMatches,
@@ -64,8 +67,12 @@ pub(super) fn parse(command: Command, arguments: Vec<OsString>) -> anyhow::Resul
     let given = ids.filter_map(|id| leaf.get_arguments().find(|arg| arg.get_id() == id)?.get_long());
     let given: Vec<String> = given.map(str::to_owned).collect();
     let tool = leaf.get_name();
-    let unused = given.iter().filter(|flag| ignores(tool, flag));
-    warnings.extend(unused.map(|flag| format!("--{flag} has no effect on `{tool}`")));
+    // A server's settings file can have many of them, which must not bury the tool's own warnings.
+    match &*Vec::from_iter(given.iter().map(String::as_str).filter(|flag| ignores(tool, flag))) {
+        [] => {}
+        [flag] => warnings.push(format!("--{flag} has no effect on `{tool}`")),
+        flags => warnings.push(format!("--{} have no effect on `{tool}`", flags.join(", --"))),
+    }
     Ok(Arguments {
         matches,
         given,
@@ -160,7 +167,7 @@ fn prepare(mut command: Command, server: &Command) -> Command {
         .mut_subcommands(|subcommand| prepare(subcommand, server))
 }
 
-/// Hides the argument quoted in a usage error if it could be a configuration document or a URL with a password.
+/// Hides the argument quoted in a usage error if it could be a configuration document or a URL with a secret.
 fn redact(error: clap::Error) -> clap::Error {
     let quoted = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -168,7 +175,7 @@ fn redact(error: clap::Error) -> clap::Error {
         _ => ContextKind::InvalidValue,
     };
     match error.get(quoted) {
-        Some(ContextValue::String(value)) if value.contains(['@', '{', '\n']) || value.contains(": ") => {
+        Some(ContextValue::String(value)) if SECRET_SIGNS.iter().any(|sign| value.contains(sign)) => {
             let text = error
                 .to_string()
                 .replace(&format!("{value:?}"), "<hidden>")

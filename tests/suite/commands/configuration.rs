@@ -132,6 +132,33 @@ fn flags_override_the_file_and_tools_read_it() {
 }
 
 #[test]
+fn a_tool_names_the_settings_that_it_ignores_in_one_line() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir_all(dir.path().join("data/bucket")).unwrap();
+    fs::write(dir.path().join("c.yml"), "cluster.zone: a\nquery.timeout: 1m\n").unwrap();
+    let (ok, output) = outcome(narthex(dir.path()).args(["compact", "--config.file=c.yml"]));
+    let warnings = Vec::from_iter(output.lines().filter(|line| line.contains("no effect")));
+    let expected = "--cluster.zone, --query.timeout have no effect on `compact`";
+    assert!(
+        ok && matches!(&*warnings, [only] if only.contains(expected)),
+        "{output}"
+    );
+}
+
+#[test]
+fn usage_errors_hide_urls_with_a_secret_and_quote_other_values() {
+    let dir = tempfile::tempdir().unwrap();
+    for (flag, shown) in [
+        ("--tracing.endpoint=htp://127.0.0.1/?token=hunter2", "<hidden>"),
+        ("--tracing.endpoint=redis://:hunter2", "<hidden>"),
+        ("--tracing.endpoint=htp://127.0.0.1:4318", "htp://127.0.0.1:4318"),
+    ] {
+        let (ok, output) = outcome(narthex(dir.path()).arg(flag));
+        assert!(!ok && output.contains(shown) && !output.contains("hunter2"), "{output}");
+    }
+}
+
+#[test]
 fn reloads_reject_emptied_and_truncated_files() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
