@@ -125,10 +125,10 @@ impl CompactorSettings {
         // For a series label other than the scraper labels, one job must see a whole metric to decide whether the label
         // distinguishes replicas.
         let is_local = |name: &String| SCRAPER_LABELS.contains(&name.as_str()) && partition.omits(name);
-        let has_replicas = !self.deduplicates_series_labels || self.replica_labels().iter().all(is_local);
+        let is_separable = !self.deduplicates_series_labels || self.replica_labels().iter().all(is_local);
         // Blocks that keep their copy labels are not compacted by partition, because Thanos's store gateway chooses one
         // resolution for all blocks with the same labels.
-        if has_replicas && !self.keeps_copy_labels {
+        if is_separable && !self.keeps_copy_labels {
             partition
         } else {
             Partition::default()
