@@ -23,7 +23,7 @@ NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 # $(call ignored,PATTERN) selects the ignored tests whose reason matches PATTERN.
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
-.PHONY: help check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
+.PHONY: help long check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
 .PHONY: peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
 
 help: ## list the targets
@@ -36,6 +36,22 @@ test: format structure clippy rustdoc rust-tests ## all Rust lints, and every te
 test-peers: lint-other site peer-tests guides ui ## the other linters, the site, real peers, the guides and the UI in a browser (root)
 
 test-release: peers gate release-tests api upgrade ## the gate, latency and memory bounds, the chart, the rehearsal, the Rust API and the upgrade (root, an idle machine)
+
+# TARGET@FROM..TO runs a target with those seeds, so that an interruption loses only one part of it.
+LONG_CHECKS ?= test test-peers test-release $(if $(NARTHEX_PEERS),interop differential) release compose \
+	history@0..50 history@50..100 sim@0..250 sim@250..500 sim@500..750 sim@750..1000 soak rehearsal outages overload alerts \
+	rules-differential cluster model crash planted fuzz parsers
+PASSED := $(TARGET)/passed/$(shell git rev-parse --short HEAD 2>/dev/null)
+
+long: $(addprefix $(PASSED)/,$(LONG_CHECKS)) ## every tier and long check that has not yet passed on this commit, or those in LONG_CHECKS (root; most of a day)
+	@$(if $(NARTHEX_PEERS),,echo "Without NARTHEX_PEERS, interop and differential are not among the default checks.")
+	@echo "Passed on $(notdir $(PASSED)): $(LONG_CHECKS)"
+
+$(PASSED)/%:
+	@status=$$(git status --porcelain); [ -z "$$status" ] || { echo "A result belongs to a commit: commit your changes first."; exit 1; }
+	@mkdir -p $(@D)
+	$(if $(findstring @,$*),NARTHEX_SEEDS=$(lastword $(subst @, ,$*))) $(MAKE) $(firstword $(subst @, ,$*)) 2>&1 | tee $@.log
+	@touch $@
 
 test-reference: nextest ## the tests that compare with the reference data in NARTHEX_SHARED
 	$(NEXTEST) --profile reference $(call ignored,^needs NARTHEX_SHARED$$)
@@ -231,8 +247,8 @@ parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, te
 	for target in snappy write request_line messages wal index chunk column shard template; do \
 		./fuzz/run $$target -max_total_time=600 -timeout=20 -print_final_stats=1 || exit 1; done
 
-soak: build ## a whole cluster through 60 block cycles; fails on a lost sample or on growing memory, descriptors or disk (needs libfaketime; an hour)
-	$(CARGO) run --release -p loadtest --example soak
+soak: ## a whole cluster on an aged bucket through 60 block cycles; fails on a lost sample, a wrong old graph, or growing memory, descriptors or disk (needs libfaketime; an hour)
+	$(CARGO) test --release --test e2e long_term::soak:: -- --ignored --nocapture
 
 rehearsal: peers ## a Prometheus HA pair pushes to six members on a year-old bucket through restarts, stalls, scaling and rollouts; fails on a dropped sample, a failed query, or a wrong 30-day graph or rule (a quarter of an hour)
 	$(CARGO) test --release --test e2e cluster::rehearsal::ordinary_operation_at -- --ignored --nocapture

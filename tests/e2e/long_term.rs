@@ -12,3 +12,4 @@ mod model;
 mod cancellation;
 mod slo;
 pub(crate) mod aged;
+mod soak;

@@ -1,10 +1,20 @@
-//! Runs a whole cluster through many block cycles, and fails if a sample is lost or a process keeps growing.
+//! Runs a whole cluster on an aged bucket through many block cycles, and fails if a sample is lost, an old graph
+//! changes, or a process keeps growing.
 //!
-//! `soak [CYCLES]` (`make soak`). A cycle is two hours on the servers' wall clock, which libfaketime advances by two
-//! minutes every second. Their timers run in real time. The first third of the cycles is warm-up; the means of the other
-//! two thirds are compared.
-#![expect(clippy::disallowed_methods, reason = "a soak test runs real processes in real time")]
+//! A cycle is two hours on the servers' wall clock, which libfaketime advances by two minutes every second. Their timers
+//! run in real time. The first third of the cycles is warm-up; the means of the other two thirds are compared.
 
+use crate::{
+    interop::fleet::TIMEOUT,
+    long_term::{
+        aged::{
+            bucket::{RETENTION, fill},
+            graphs::Graph,
+            samples::{Age, Past},
+        },
+        site::Site,
+    },
+};
 use anyhow::{Context, Result, ensure};
 use loadtest::{
     driver::{
@@ -13,6 +23,7 @@ use loadtest::{
         write::{Observer, Plan, Snappy, write},
     },
     harness::{
+        api::Api,
         clock::{ShiftedClock, now_ms},
         meter::anonymous_memory,
         process::{Launch, Server},
@@ -41,9 +52,17 @@ const SCRAPES: u64 = 60;
 const STEP_MS: i64 = 120_000;
 const CYCLE_MS: i64 = SCRAPES as i64 * STEP_MS;
 
-/// With this retention, the first compacted block is deleted after about 14 cycles.
-const RETENTION: &str = "--retention=16h";
-const WARM_UP_MIN: usize = 16;
+const CYCLES: usize = 60;
+
+/// The tenants of the aged bucket, which are only read.
+const AGE: Age = Age {
+    days: 365,
+    tenants: 7,
+    members: 6,
+};
+
+/// The retention of the tenant that is written. Its first compacted block is deleted after about 14 cycles.
+const OWN_RETENTION: &str = "--retention.config={tenants: {default-tenant: {retention: 16h}}}";
 
 /// The ages, in cycles, at which a cycle's samples are read back and verified: from the head, from new blocks and from
 /// compacted ones.
@@ -91,7 +110,7 @@ fn rules() -> String {
 }
 
 /// Starts three receivers, a store gateway, a compactor, a ruler and a querier, and returns them in this order.
-fn start(dir: &Path, clock: &ShiftedClock) -> Result<Vec<Server>> {
+fn start(dir: &Path, site: &Site, clock: &ShiftedClock) -> Result<Vec<Server>> {
     let launch = |name: &str| {
         fs::create_dir(dir.join(name))?;
         let mut launch = Launch::narthex(&dir.join(name))?;
@@ -101,15 +120,11 @@ fn start(dir: &Path, clock: &ShiftedClock) -> Result<Vec<Server>> {
             .insert(0, name.trim_end_matches(char::is_numeric).to_owned());
         anyhow::Ok(launch)
     };
-    fs::create_dir(dir.join("bucket"))?;
     let names = ["receive1", "receive2", "receive3", "store", "compact", "rule", "query"];
     let launches = names.into_iter().map(launch).collect::<Result<Vec<_>>>()?;
     let members = Vec::from_iter(launches[..3].iter().map(Launch::grpc_address)).join(",");
     let join = format!("--cluster.join={members}");
-    let bucket = format!(
-        "--objstore.config={}",
-        json!({"type": "FILESYSTEM", "config": {"directory": dir.join("bucket")}})
-    );
+    let bucket = site.flag("objstore");
     // Caches are small enough to fill during the warm-up.
     let results = "--query-range.cache-bytes=1MiB";
     let reader = [
@@ -124,6 +139,7 @@ fn start(dir: &Path, clock: &ShiftedClock) -> Result<Vec<Server>> {
         "--cluster.replication-factor=3",
         "--write.future-max=2h",
         RETENTION,
+        OWN_RETENTION,
         results,
     ];
     let endpoints = [3, 5].map(|index| format!("--endpoint={}", launches[index].grpc_address()));
@@ -140,6 +156,7 @@ fn start(dir: &Path, clock: &ShiftedClock) -> Result<Vec<Server>> {
             "compact" => vec![
                 &*bucket,
                 RETENTION,
+                OWN_RETENTION,
                 "--wait",
                 "--wait-interval=15s",
                 "--consistency-delay=0s",
@@ -210,6 +227,18 @@ fn query(querier: &Server, start: i64) -> Result<()> {
     Ok(())
 }
 
+/// Fails unless `graph` of one of the aged tenants, chosen by `number`, has its known values.
+fn check_aged(querier: &Server, past: &Past, graph: Graph, number: usize) -> Result<()> {
+    let tenant = number % AGE.tenants;
+    let header = [("X-Scope-OrgID".to_owned(), past.tenants[tenant].clone())];
+    graph.check(
+        &mut Api::new(&querier.launch().url, &header, TIMEOUT),
+        past,
+        tenant,
+        number,
+    )
+}
+
 /// Runs one cycle, and returns the mean resources of each process.
 fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger: &Ledger) -> Result<Vec<[f64; 3]>> {
     let (start, number) = (ledger.run().start, (fleet.1 / SCRAPES) as usize);
@@ -244,7 +273,7 @@ fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger
 }
 
 /// Fails unless blocks were shipped, compacted and deleted, and the rules produced output until `end`.
-fn check_activity(servers: &[Server], cycles: usize, end: i64) -> Result<()> {
+fn check_activity(servers: &[Server], end: i64) -> Result<()> {
     let shipped = [0, 1, 2, 5].map(|index| (index, "narthex_ingest_blocks_shipped_total"));
     for (index, name) in shipped.into_iter().chain([(4, "narthex_compact_blocks_deleted_total")]) {
         let metrics = servers[index].api().get("/metrics")?.text();
@@ -254,8 +283,8 @@ fn check_activity(servers: &[Server], cycles: usize, end: i64) -> Result<()> {
         let (value, process) = (value.context(name)?, &servers[index].launch().name);
         println!("{process}: {name} {value}");
         ensure!(
-            value >= (cycles - 3) as f64,
-            "{process}: {name} is only {value} after {cycles} cycles"
+            value >= (CYCLES - 3) as f64,
+            "{process}: {name} is only {value} after {CYCLES} cycles"
         );
     }
     for name in ["instance:cpu", "pod:memory", "ALERTS"] {
@@ -287,14 +316,16 @@ fn check_growth(servers: &[Server], history: &[Vec<[f64; 3]>]) -> Result<()> {
     Ok(())
 }
 
-fn soak(dir: &Path, cycles: usize) -> Result<()> {
+fn soak(dir: &Path) -> Result<()> {
     // The servers' clock stays in the past, so that no object in the bucket looks old to them. It starts at a two-day
     // boundary, so that the second and the last third of the run, which are compared, each include one round of
     // downsampling.
-    let first = (now_ms() / CYCLE_MS - cycles as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
+    let first = (now_ms() / CYCLE_MS - CYCLES as i64 - 1) / 24 * 24 * CYCLE_MS + 7;
+    let (site, past) = (Site::new(dir, "aged")?, Past::new(AGE, "acme", first));
+    fill(&site, &past)?;
     let clock = ShiftedClock::new(dir.join("clock"));
     clock.set(first)?;
-    let servers = start(dir, &clock)?;
+    let servers = start(dir, &site, &clock)?;
     // Each host is replaced every four hours.
     let churn = 0.5 / SCRAPES as f64;
     let fleet = Fleet::new(Shape {
@@ -302,7 +333,7 @@ fn soak(dir: &Path, cycles: usize) -> Result<()> {
         ..Shape::plain(SERIES, STEP_MS)
     })?;
     let (mut ledgers, mut history) = (Vec::new(), Vec::new());
-    for number in 0..cycles {
+    for number in 0..CYCLES {
         let run = Run {
             name: format!("cycle-{number}"),
             series: LEDGER_SERIES,
@@ -325,32 +356,28 @@ fn soak(dir: &Path, cycles: usize) -> Result<()> {
                 .iter()
                 .for_each(|warning| println!("warning: {warning}"));
         }
+        for graph in [Graph::MONTH, Graph::whole(&past)] {
+            check_aged(&servers[6], &past, graph, number).with_context(|| format!("after cycle {number}"))?;
+        }
         let columns = means
             .iter()
             .map(|[memory, descriptors, disk]| format!(" | {memory:5.1} {descriptors:3.0} {disk:5.1}"));
         println!(
             "{number:3}{} | bucket {:.1}",
             String::from_iter(columns),
-            disk_bytes(&dir.join("bucket")) as f64 / MIB
+            disk_bytes(&site.bucket) as f64 / MIB
         );
         history.push(means);
     }
     let acknowledged: u64 = ledgers.iter().map(Ledger::acknowledged).sum();
-    println!("{cycles} cycles; none of {acknowledged} ledger samples was lost, changed or duplicated");
-    check_growth(&servers, &history).and(check_activity(&servers, cycles, first + cycles as i64 * CYCLE_MS))
+    println!("{CYCLES} cycles; none of {acknowledged} ledger samples was lost, changed or duplicated");
+    check_growth(&servers, &history).and(check_activity(&servers, first + CYCLES as i64 * CYCLE_MS))
 }
 
-fn main() -> Result<()> {
-    let cycles = std::env::args()
-        .nth(1)
-        .map_or(Ok(60), |text| text.parse())
-        .context("CYCLES must be a number")?;
-    ensure!(
-        cycles >= 3 * WARM_UP_MIN,
-        "a steady state needs at least {} cycles",
-        3 * WARM_UP_MIN
-    );
+#[test]
+#[ignore = "takes an hour: make soak"]
+fn cluster_on_an_aged_bucket_loses_nothing_and_stops_growing() -> Result<()> {
     let dir = tempfile::tempdir()?;
     println!("Memory in MiB, descriptors and disk in MiB of three receivers, store, compactor, ruler and querier");
-    soak(dir.path(), cycles).with_context(|| format!("the soak failed; logs and data are in {}", dir.keep().display()))
+    soak(dir.path()).with_context(|| format!("the soak failed; logs and data are in {}", dir.keep().display()))
 }
