@@ -28,7 +28,7 @@ pub const ENFORCED_HEADER: &str = "x-narthex-selector-enforced";
 /// The request header in which access control names the credentials of a request, replacing what the client sent.
 pub const CREDENTIAL_HEADER: &str = "x-narthex-credential";
 
-/// A request extension for a caller that may not use the rules API, which is then not announced to it.
+/// A request extension that marks a caller who may not use the rules API. The API is not advertised to that caller.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct WithoutRulesApi;

@@ -124,7 +124,7 @@ impl Cluster {
         })
     }
 
-    /// Returns whether a ring member that a read went without after the monotonic time `since` responds again.
+    /// Returns whether a ring member that a read missed after the monotonic time `since` responds again.
     pub(crate) async fn member_has_returned(&self, since: Duration) -> bool {
         let checks = self.sets.iter().map(|set| set.has_returned(since));
         join_all(checks).await.contains(&true)
@@ -279,7 +279,8 @@ impl Cluster {
         self.view_of(Members::All, request).await
     }
 
-    /// The replies of a few ring members and all other endpoints, for periodic work that must not grow with the ring.
+    /// Returns the replies of a few ring members and of all other endpoints. It is meant for periodic work whose cost
+    /// must not grow with the ring.
     pub async fn sample<T: Topic>(&self, request: &T) -> Vec<(String, T::Reply)> {
         self.view_of(Members::Neighbours, request).await.0
     }

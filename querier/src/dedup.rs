@@ -79,7 +79,7 @@ struct Read {
 }
 
 impl Read {
-    /// Awaits a call to the sources, for which one HA replica can stand in for another.
+    /// Awaits a call to the sources, during which a failed HA replica may be substituted by another.
     async fn of_any_replica<T>(&self, call: impl Future<Output = T>) -> T {
         model::select::replicas::scope(self.replica_labels.clone(), call).await
     }

@@ -47,7 +47,7 @@ pub(crate) struct Usage {
     pub(crate) resolution: i64,
     /// Whether the count and sum of a downsampled window may be wrong.
     pub(crate) is_uncertain: bool,
-    /// Whether the function needs single samples that the windows do not keep.
+    /// Whether the function needs individual samples, which downsampled windows do not keep.
     pub(crate) lacks_samples: bool,
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn project(
     }))
 }
 
-/// What a selector reads a series for.
+/// How a selector uses a series: the function's method and the times of its steps.
 #[derive(Clone)]
 struct Purpose {
     method: Method,

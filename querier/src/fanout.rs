@@ -156,7 +156,7 @@ struct Options {
     partners: Arc<RwLock<Option<PartnersLookup>>>,
     /// The tenant of this read.
     tenant: Option<Tenant>,
-    /// The replicas that this read leaves out, because they have nothing of its tenant.
+    /// The replicas that this read leaves out, because they have no data of its tenant.
     left_out: Option<Arc<BTreeSet<String>>>,
     /// The state for push-down; `None` if it is disabled and every source is read in full.
     scans: Option<Arc<Scans>>,
@@ -180,17 +180,18 @@ struct Zones {
 /// Returns the reasons why data in a time range may be missing from every source.
 type GapCheck = Box<dyn Fn(TimeRange) -> Vec<String> + Send + Sync>;
 
-/// Returns what the endpoint with a name announced for a tenant's read with some matchers, if that is known.
+/// Given an endpoint's name, a tenant and matchers, returns the data that the endpoint announced for that read, if
+/// known.
 type HoldingsLookup = Box<dyn Fn(&str, &Tenant, &[Matcher]) -> Option<Holdings> + Send + Sync>;
 
 /// Reports the replicas that a read has left out. The arguments are the names of the read's replicated sources, and of
 /// those among them that have not failed.
 type ReplicaCheck = Box<dyn Fn(&[&str], &[&str]) -> Unqueried + Send + Sync>;
 
-/// Names the replicas that have nothing of a tenant, if there are any.
+/// Names the replicas that have no data of a tenant, if there are any.
 type Uninvolved = Box<dyn Fn(&Tenant) -> Option<BTreeSet<String>> + Send + Sync>;
 
-/// The partners of replicas, by name.
+/// The partners of each replica (the members with which it forms write quorums), by replica name.
 type PartnersByName = Arc<BTreeMap<String, Partners>>;
 
 type PartnersLookup = Box<dyn Fn(&Tenant, &[&str]) -> Option<PartnersByName> + Send + Sync>;
@@ -277,7 +278,8 @@ impl Fanout {
         self.options.gap_checks.write().push(Box::new(check));
     }
 
-    /// Adds a lookup of what endpoints announced, by which a read can do without a failed one.
+    /// Adds a lookup of the data that endpoints announced. A read uses it to decide whether other endpoints cover a
+    /// failed one.
     pub(crate) fn add_holdings(&self, lookup: HoldingsLookup) {
         self.options.holdings.write().push(lookup);
     }
@@ -288,15 +290,16 @@ impl Fanout {
         *self.options.replica_check.write() = Some(Box::new(check));
     }
 
-    /// Sets the function that names the replicas which have nothing of a tenant. Reads leave those out. It is called again
-    /// once the others have responded, and if it no longer names them all, the read is repeated with every source.
+    /// Sets the function that names the replicas which have no data of a tenant. Reads skip these replicas. The
+    /// function is called again once the other sources have responded. If it no longer names all skipped replicas, the
+    /// read is repeated with every source.
     pub fn set_uninvolved(&self, names: impl Fn(&Tenant) -> Option<BTreeSet<String>> + Send + Sync + 'static) {
         *self.options.uninvolved.write() = Some(Box::new(names));
     }
 
-    /// Sets the lookup of the replicas' partners for a tenant. Replicas that are not partners do not count together against
-    /// [`FailureTolerance`]. It also gets the names of those that have responded, and must return `None` if one of them
-    /// knows better.
+    /// Sets the lookup of the replicas' [`Partners`] for a tenant. Failed replicas count together against
+    /// [`FailureTolerance`] only if they are partners. The lookup also gets the names of the replicas that have
+    /// responded, and must return `None` unless their responses confirm the partners.
     pub fn set_partners(
         &self,
         lookup: impl Fn(&Tenant, &[&str]) -> Option<Arc<BTreeMap<String, Partners>>> + Send + Sync + 'static,
@@ -304,8 +307,8 @@ impl Fanout {
         *self.options.partners.write() = Some(Box::new(lookup));
     }
 
-    /// Returns the replicas that the reads of all `tenants` leave out. A ring member gets none: its own data version
-    /// always counts, so members agree on versions only if each asks all.
+    /// Returns the replicas that the reads of all `tenants` skip. The set is empty in a ring member: its own data
+    /// version always counts, so members agree on versions only if each asks all members.
     pub(crate) fn left_out(&self, tenants: &[Tenant]) -> BTreeSet<String> {
         let has_data = self.groups.read().local_count() > 0;
         let of_each = tenants
@@ -712,7 +715,7 @@ impl Select for TenantFanout {
         match self.topology.is_local() || self.options.scans.is_none() {
             true => Box::pin(async { Ok(None) }),
             false => Box::pin(async move {
-                // Confirm now that this read is counted, since its series may be streamed later.
+                // The series may be streamed later, so confirm now, with 0 bytes, that this read counts its bytes.
                 work.count_bytes.iter().try_for_each(|count| count(0))?;
                 self.read_traced(request, Some(work)).await
             }),

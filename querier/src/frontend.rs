@@ -57,7 +57,7 @@ const SETTLED_MS: i64 = 60_000;
 /// After its parts could not be joined, a query is evaluated whole for this long.
 const WHOLE_PERIOD: Duration = Duration::from_secs(300);
 
-/// The same if the data versions were unknown, since an outage is then the likely cause.
+/// Replaces [`WHOLE_PERIOD`] if the data versions were unknown, since an outage is then the likely cause.
 const OUTAGE_WHOLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The memory limit of the set that remembers which queries cannot be split.
@@ -292,7 +292,7 @@ pub(crate) fn digest(parts: &[&[u8]]) -> Key {
     hasher.finalize().into()
 }
 
-/// Returns the part of the limits that each evaluation behind `cells` used.
+/// Returns, for each evaluation that produced some of `cells`, the fraction of the tenant's limits that it used.
 fn limit_shares<'a>(cells: impl Iterator<Item = &'a Cell>) -> Vec<f64> {
     let mut shares = BTreeMap::new();
     for cell in cells {
@@ -441,7 +441,8 @@ impl Frontend {
     async fn run<B: Backend>(&self, plan: &Plan<'_>, backend: &B) -> Option<Served<B::Response>> {
         let (grid, account) = (plan.grid, backend.account());
         let mut cells = self.cached(plan).await;
-        // Rather than exceed a limit with one more evaluation, replace all cells by a single one.
+        // If one more evaluation could take the sum over a limit, discard the cached cells and evaluate all cells
+        // together.
         let shares = limit_shares(cells.iter().flatten());
         let next = shares.iter().copied().fold(0.0, f64::max) * f64::from(cells.iter().any(Option::is_none));
         if shares.iter().sum::<f64>() + next > 1.0 {
@@ -509,7 +510,8 @@ impl Frontend {
         }
         self.cache.set(entries);
         let cells: Vec<Cell> = cells.into_iter().collect::<Option<_>>()?;
-        // The query reads no more than its evaluations together. If that exceeds a limit, only the whole query can tell.
+        // The sum over the evaluations is an upper bound on what the query reads. If the sum exceeds a limit, the query
+        // must be evaluated whole to find out whether it really does.
         let limit_share: f64 = limit_shares(cells.iter()).iter().sum();
         if limit_share > 1.0 || cells.iter().map(|cell| cell.points).sum::<u64>() > plan.query.samples_max {
             return None;

@@ -1,9 +1,9 @@
 //! Reads the series of a selection in groups whose members differ only in some labels, such as those of HA replicas.
 //!
-//! A source sorts by all labels, so a group is complete only after the last series with the same labels before the first
-//! differing one, the *pivot*. Usually those are few, and are buffered. With a pivot that sorts early, such as
-//! `__replica__`, they can be a whole metric. The rest of the selection is then read once for each value of the pivot, and
-//! those reads are merged.
+//! The first of these labels in sort order is the *pivot*. A source sorts by all labels, so a group is complete only
+//! after all series that share its labels before the pivot have arrived. Usually such series are few, and are buffered.
+//! With a pivot that sorts early, such as `__replica__`, they can be a whole metric. The rest of the selection is then
+//! read once for each value of the pivot, and those reads are merged.
 
 use futures::future::{BoxFuture, try_join_all};
 use model::{
@@ -18,11 +18,11 @@ use storage::chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours};
 /// The memory of a series besides its labels and chunks.
 pub(crate) const SERIES_BYTES: usize = 160;
 
-/// The buffered bytes, and the share of the read's memory limit, beyond which the read is split by the pivot.
+/// The read is split by the pivot once its buffers exceed this size, or its memory limit divided by `BUFFER_SHARE`.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 const BUFFER_SHARE: usize = 8;
 
-/// A pivot with more values is not split by, since each read has buffers of its own.
+/// The read is not split if the pivot has more values than this, since each resulting read has its own buffers.
 const SPLIT_VALUES_MAX: usize = 64;
 
 pub(crate) fn bytes_of(series: &Series) -> usize {
@@ -35,8 +35,8 @@ pub(crate) struct Group {
     pub(crate) members: Vec<Series>,
 }
 
-/// Compares the keys of groups. They are in label order, except that a key follows those that extend it, because a
-/// removed label can make its series arrive that late.
+/// Compares the keys of groups. The order is label order, except that a key sorts after the keys of which it is a
+/// prefix, because a removed label can make its series arrive after theirs.
 pub(crate) fn order(a: &Labels, b: &Labels) -> Ordering {
     let (shorter, longer) = if a.len() < b.len() { (a, b) } else { (b, a) };
     if a.len() != b.len() && starts_with(longer, shorter, shorter.len()) {
@@ -59,7 +59,7 @@ struct Open {
 }
 
 enum State {
-    /// One read. The prefix of each open buffer extends that of the one before.
+    /// A single read, and its open buffers. The label prefix of each buffer extends the prefix of the previous buffer.
     Whole(Box<dyn SeriesSet>, Vec<Open>),
     /// One read for each value of the pivot, with the groups that it has returned.
     Split(Vec<(Groups, VecDeque<Group>)>),
@@ -69,7 +69,8 @@ enum State {
 pub(crate) struct Groups {
     source: Arc<dyn Select>,
     request: SelectRequest,
-    /// The labels in which members may differ, sorted, and the index of the pivot. Earlier ones are fixed by the request.
+    /// The sorted names of the labels in which members may differ, and the index of the pivot among them. The request's
+    /// matchers fix the values of the labels before the pivot.
     names: Arc<[String]>,
     pivot: usize,
     /// The replica labels with which the read began; see [`replicas`].
@@ -79,7 +80,8 @@ pub(crate) struct Groups {
     buffered: usize,
     buffered_max: usize,
     last_key: Option<Labels>,
-    /// Whether the series must lack the label before the pivot, because the request excludes all its known values.
+    /// Whether the series must lack the label that precedes the pivot in `names`, because the request excludes all
+    /// known values of that label.
     lacks_label: bool,
     has_ended: bool,
     /// The blocks of the read before it was split.
@@ -162,7 +164,7 @@ impl Groups {
         })
     }
 
-    /// Adds a batch to the buffers, or closes them all without one. Returns the groups that are complete.
+    /// Adds a batch to the buffers, or closes all buffers if `batch` is `None`. Returns the groups that are complete.
     fn buffer(&mut self, batch: Option<Vec<Series>>) -> SelectResult<Vec<Group>> {
         let (State::Whole(_, open), mut complete) = (&mut self.state, Vec::new()) else {
             return Ok(Vec::new());
@@ -216,7 +218,8 @@ impl Groups {
     /// Replaces the read by one for each value of the pivot, and one for the series without it.
     async fn split(&mut self) -> SelectResult<()> {
         self.buffered_max = usize::MAX;
-        // If one HA replica stands in for another, a read of the failed one alone would have no substitute.
+        // Do not split after a warning. If an HA replica has failed and another substitutes for it, the separate read
+        // of the failed replica would have no substitute.
         if !self.warnings().is_empty() {
             return Ok(());
         }
@@ -265,7 +268,7 @@ impl Groups {
             .for_each(|(read, _)| read.lacks_label = true);
         refill(&mut reads).await?;
         let read = Vec::from_iter(reads.iter().flat_map(|(read, _)| read.blocks()));
-        // A source chooses anew among its blocks, unless they were assigned to it.
+        // The new reads may use other blocks than the first read did, unless the request assigns the blocks.
         if let Some(id) = self
             .blocks
             .iter()
@@ -315,7 +318,7 @@ fn close(mut buffer: Open, complete: &mut Vec<Group>) {
     }
 }
 
-/// Gives each read that has not ended some groups.
+/// Reads more groups for each read whose queue is empty. A queue stays empty only if its read has ended.
 async fn refill(reads: &mut [(Groups, VecDeque<Group>)]) -> SelectResult<()> {
     for (read, groups) in reads.iter_mut().filter(|(_, groups)| groups.is_empty()) {
         *groups = read.next().await?.into();
@@ -323,8 +326,8 @@ async fn refill(reads: &mut [(Groups, VecDeque<Group>)]) -> SelectResult<()> {
     Ok(())
 }
 
-/// Merges the groups of `reads` until one of them must read on, and skips those up to `returned`. Also returns whether
-/// all have ended.
+/// Merges the groups of `reads` until one read needs more data, and skips groups up to the key `returned`. Also returns
+/// whether all reads have ended.
 async fn merge(reads: &mut [(Groups, VecDeque<Group>)], returned: Option<&Labels>) -> SelectResult<(Vec<Group>, bool)> {
     refill(reads).await?;
     let live = |reads: &[(Groups, VecDeque<Group>)]| reads.iter().filter(|(_, groups)| !groups.is_empty()).count();

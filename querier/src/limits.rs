@@ -128,7 +128,7 @@ pub(crate) struct Limits {
     /// Whether a repeated identical selection counts against the limits again. Otherwise it is treated as a retry and
     /// counts once.
     counts_repeats: bool,
-    /// Where the greatest part of a series or byte limit that the read has used is recorded.
+    /// Records the largest fraction of a series or byte limit that the read has used.
     share: Option<Arc<Mutex<f64>>>,
 }
 

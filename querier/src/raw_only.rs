@@ -26,7 +26,8 @@ pub const OMITTED_HEADER: &str = "x-narthex-omitted";
 /// The marker of [`OnlyDownsampled`].
 pub const ONLY_DOWNSAMPLED: &str = OnlyDownsampled.marker();
 
-/// Adds the check to the source that `open` returns for a resolution.
+/// Wraps the source that `open` returns for a resolution, so that a read fails if it needs data that exists only in
+/// downsampled form.
 pub fn require_raw(open: impl FnOnce(Resolution) -> Arc<dyn Select>) -> Arc<dyn Select> {
     Arc::new(RawOnly(open(Resolution::RAW.with_fallback(i64::MAX))))
 }

@@ -57,7 +57,7 @@ pub struct Querier {
     pub(crate) parser: ParserOptions,
     /// Evaluates PromQL.
     pub(crate) evaluator: Evaluator,
-    /// This and the other [`QuerierParts`] are in cells only for the setters of earlier releases.
+    /// This and the other [`QuerierParts`] are in `OnceLock`s only to support the setters of earlier releases.
     pub(crate) frontend: OnceLock<Frontend>,
     /// The monotonic time until which queries do not request data versions, set after such a request has timed out.
     pub(crate) versions_retry_at: Mutex<Duration>,
@@ -77,7 +77,8 @@ pub struct Querier {
 #[derive(Default)]
 #[non_exhaustive]
 pub struct QuerierParts {
-    /// Tells whether every source applies all matchers of a label lookup. Otherwise a lookup under a selector lists series.
+    /// Tells whether every source applies all matchers of a label lookup. Otherwise a lookup under a selector lists
+    /// series.
     pub has_exact_lookups: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The labels that storage adds to the output of this process's rules.
     pub external_labels: Labels,

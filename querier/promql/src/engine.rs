@@ -212,8 +212,8 @@ impl Prepared {
         Ok(loaded)
     }
 
-    /// Returns the reductions of each selection. There are none if per-step statistics are requested, because batches do
-    /// not collect them.
+    /// Returns the reductions of each selection. There are none if per-step statistics are requested, because batches
+    /// do not collect them.
     fn reductions(&self) -> Vec<Vec<Reduction<'_>>> {
         if self.stats_by_step {
             return vec![Vec::new(); self.plan.selections.len()];

@@ -113,8 +113,8 @@ pub(crate) struct Evaluator<'a> {
     pub(crate) partials: Vec<partial::Partial>,
     /// Whether other batches keep all cores busy, so that the thread pool would only add cost.
     pub(crate) is_serial: bool,
-    /// Hashes of the label sets that label functions and joins produced, used to detect collisions between batches. `Some` only
-    /// while a batch of series is evaluated.
+    /// Hashes of the label sets that label functions and joins produced, used to detect collisions between batches.
+    /// `Some` only while a batch of series is evaluated.
     pub(crate) relabeled: Option<Vec<u64>>,
     /// The operands of joins that were evaluated during loading.
     pub(crate) sides: &'a [Arc<side::Side>],
@@ -153,7 +153,7 @@ const PARALLEL_SERIES_PER_ROUND: usize = 4096;
 /// Minimum number of series per parallel task.
 const PARALLEL_SERIES_CHUNK: usize = 32;
 
-/// The same for a task that only rewrites labels.
+/// Minimum number of series per parallel task that only rewrites labels.
 const PARALLEL_LABELS_CHUNK: usize = 512;
 
 /// Target number of tasks for each group of series submitted to the thread pool: enough for work stealing to balance
@@ -246,8 +246,8 @@ impl Evaluator<'_> {
         Ok(parts.into_iter().flatten().collect())
     }
 
-    /// Like [`Self::par_map`], for `work` that returns columns; empty ones are left out. The limits apply while they are
-    /// collected, and the caller must charge them again by building a matrix.
+    /// Like [`Self::par_map`], for `work` that returns columns; empty columns are left out. The columns count against
+    /// the limits only while they are collected, so the caller must charge them again by building a matrix.
     fn par_columns<T: Sync>(
         &mut self,
         items: &[T],
@@ -391,7 +391,7 @@ fn columns_per_task(grid: Grid) -> usize {
     ((1 << 15) / grid.count.max(1)).clamp(1, PARALLEL_LABELS_CHUNK)
 }
 
-/// Frees a matrix on the thread pool if it is large, because each column then causes cache misses.
+/// Frees a matrix. A large one is freed on the thread pool, because freeing each of its columns causes cache misses.
 fn free(mut matrix: Matrix) {
     while matrix.columns.len() >= 2 * PARALLEL_LABELS_CHUNK {
         let start = matrix.columns.len().saturating_sub(PARALLEL_SERIES_PER_ROUND);

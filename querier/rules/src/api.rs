@@ -173,8 +173,8 @@ async fn list(
 ) -> Result<Response, Refusal> {
     let namespace = namespace.as_deref();
     let (store, tenant) = open_intact(&ruler, &headers, &[])?;
-    // Grafana, which sends this parameter, hides the groups that are not listed. Tools that sync rules would try to
-    // delete those of files.
+    // Only Grafana, which sends this parameter, also gets the groups from rule files, because it hides groups that are
+    // not listed. Tools that sync rules would try to delete such groups.
     let is_grafana = query.is_some_and(|query| query.split('&').any(|pair| pair.starts_with("subtype=")));
     let mut from_files = if is_grafana {
         ruler.file_groups(&tenant)
@@ -271,7 +271,7 @@ async fn set(
             "a group needs an interval of at least 1s and at most {GROUP_BYTES_MAX} bytes"
         )));
     }
-    // The file's group would keep running in its place.
+    // The group from the file takes precedence, so a stored group of the same name would never run.
     if in_file(&ruler, &tenant, &namespace, &group.name).is_some() {
         return Err(invalid("this group is defined in a rule file; change it there"));
     }

@@ -317,7 +317,7 @@ pub async fn refusal(mut response: Response) -> String {
     let mut body = Vec::new();
     while let Ok(Some(chunk)) = response.chunk().await {
         body.extend_from_slice(&chunk);
-        // Only JSON must be complete to be understood.
+        // A JSON body must be read in full to be parsed. For any other body, the first chunk is enough.
         if !body.starts_with(b"{") || body.len() > ERROR_JSON_BYTES_MAX {
             break;
         }

@@ -23,7 +23,7 @@ type Texts = BTreeMap<PathBuf, Result<String, String>>;
 /// that match `RuleFiles::patterns`.
 pub(crate) type Sources = BTreeMap<Option<Tenant>, Texts>;
 
-/// For each file, the text whose rules ran last: a valid one, if there ever was one with rules.
+/// For each rule file, the text whose rules ran last. It is a valid text if the file ever had one with rules.
 pub(crate) type ValidTexts = BTreeMap<PathBuf, String>;
 
 /// The files in use, and their groups.
@@ -34,7 +34,7 @@ pub(crate) struct Loaded {
     pub(crate) valid: ValidTexts,
     /// For each source whose current files were rejected, the first error.
     pub(crate) problems: BTreeMap<Option<Tenant>, String>,
-    /// The invalid files that have no valid version to run instead, each with its tenant and what does not run.
+    /// The invalid files that have no valid version to run instead: the tenant, and a description of the omitted rules.
     pub(crate) incomplete: Vec<(Tenant, String)>,
 }
 
@@ -57,7 +57,7 @@ impl Loaded {
 
     /// Loads each source (a tenant's directory, or the files that match the patterns) whose files are all valid, so
     /// that a mistake affects only its own tenant. A source with an invalid file keeps its previous groups. If it has
-    /// none, it loads what it can: of an invalid file the last valid version, or else the valid rules.
+    /// none, each invalid file is replaced by its last valid version, or else by the rules in it that are valid.
     pub(crate) fn update(&mut self, sources: Sources, default_tenant: &Tenant, options: ParserOptions) {
         self.sources.retain(|source, _| sources.contains_key(source));
         self.groups.retain(|source, _| sources.contains_key(source));

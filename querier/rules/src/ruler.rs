@@ -174,8 +174,8 @@ fn gate(running: usize, report: impl Fn(usize, usize) + Send + Sync + 'static) -
     Gate::new("rule group", bounds, report)
 }
 
-/// Returns the slots for catching up, and the spare ones in addition. Catching up is background work, so it is limited
-/// even if evaluation is not.
+/// Returns the number of regular slots and of spare slots for catching up on missed evaluations. Catching up is
+/// background work, so it is limited even if evaluation is not.
 fn catch_up_slots(concurrency: usize, spare_slots: usize) -> (usize, usize) {
     match concurrency {
         usize::MAX => (2, 16),
@@ -190,7 +190,7 @@ impl Ruler {
     }
 
     /// Loads the rule files and starts the ruler, which runs until `stop` is cancelled. Fails if a rule file outside
-    /// the tenants' directories is invalid, and those files have no rule that could run.
+    /// the tenants' directories is invalid, and the files outside those directories have no rule that could run.
     pub fn start(
         parts: RulerParts,
         env: &Env,
@@ -347,7 +347,7 @@ impl Ruler {
 
     async fn follow_members(self: &Arc<Self>) {
         let (mut members, mut ready) = (Members::default(), self.ready.clone());
-        // The others must learn that this member evaluates nothing while it replays its WAL.
+        // The other members must learn that this member evaluates nothing while it replays its WAL.
         let announce = async {
             loop {
                 self.poll_members(&mut members).await;

@@ -18,8 +18,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// asks for the state of that tenant's groups that the member evaluates.
 pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
 
-/// Stands for the tenant in a poll by a member that has started or whose groups have changed. Its recipient then polls all
-/// members. It is no valid tenant ID, so releases up to 0.3.0 take it for a plain poll.
+/// Sent in place of a tenant ID in a poll by a member that has just started or whose groups have changed. The recipient
+/// then polls all members. It is not a valid tenant ID, so releases up to 0.3.0 treat the request as a plain poll.
 pub(crate) const CHANGED: &str = "/";
 
 /// A pseudo group ID. A member includes it in its list of loaded groups to signal that it has read the groups in the
@@ -32,7 +32,7 @@ const VERSION: u64 = 1;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many reachable members with this member's own groups are polled per round.
+/// How many of the reachable members that report the same groups as this member are polled per round.
 const SETTLED_POLLS: usize = 5;
 
 /// After a member has not responded for this long, the other members take over its groups.
@@ -129,7 +129,8 @@ struct Member {
 pub(crate) struct Members(BTreeMap<String, Member>);
 
 impl Members {
-    /// Polls the members that may be down or whose last response differs from `own`, and a few others in turn, or `all`.
+    /// Polls the members that may be down, whose last response differs from `own`, or that have not been told of a
+    /// change to `own`, and a few others in turn. With `all`, polls every member.
     pub(crate) async fn poll(&mut self, own: &[u8], all: bool, peers: &dyn Peers, clock: &dyn Clock) {
         let ((groups, version), others, unreachable) = (decode(own), peers.others(), peers.unreachable());
         let digest = |version: Option<Version>| version.map(|version| version.digest);

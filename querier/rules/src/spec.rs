@@ -208,7 +208,7 @@ fn name_in(node: &Node, keys: &[&str]) -> String {
 struct Room {
     bytes: usize,
     bytes_max: usize,
-    /// The invalid groups and rules so far, if they are left out instead of failing the whole.
+    /// The invalid groups and rules found so far; `None` if an invalid one is an error instead of being skipped.
     skipped: Option<Vec<String>>,
 }
 

@@ -36,8 +36,9 @@ pub(crate) async fn tenants_of(source: &dyn SelectTenants, cluster: Option<&Clus
 }
 
 impl AllTenants {
-    /// Whether `stored`, a read of [`Tenant::all`], gives the series of `request` the same labels as this source. It does
-    /// not if an endpoint shows copy labels, or if data of the default tenant was stored without the tenant label.
+    /// Whether `stored`, a read of [`Tenant::all`], gives the series of `request` the same labels as this source. It
+    /// does not if an endpoint exposes the labels that distinguish receivers, or if data of the default tenant was
+    /// stored without the tenant label.
     async fn has_same_labels(&self, stored: &dyn Select, request: &SelectRequest) -> SelectResult<bool> {
         let may_differ = |status: &EndpointStatus| {
             let mut labels = status.label_sets.iter().flat_map(|set| set.iter());

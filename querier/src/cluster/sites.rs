@@ -1,8 +1,8 @@
 //! The replica labels of other queriers (sites), for a querier in distributed mode that has none of its own.
 //!
 //! A Thanos querier in that mode leaves deduplication to each site. Here the labels of all sites are applied to all
-//! series, so that the planner can treat the read like any other. That gives the same result unless one site has an
-//! ordinary label that is a replica label at another, which each read checks.
+//! series, so that the planner can treat the read like any other. The result is the same unless an ordinary label of
+//! one site is a replica label at another. Each read checks for that case.
 
 use super::Cluster;
 use crate::endpoint::Endpoint;

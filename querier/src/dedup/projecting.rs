@@ -40,18 +40,19 @@ pub(crate) struct Downsampling {
 /// A reason why a result from downsampled data may be wrong.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Flaw {
-    /// A value depends on a count or sum that may be wrong.
+    /// A value depends on a count or sum that may be wrong, because downsampled data overlaps.
     Overlap,
-    /// A function that uses start timestamps has read windows, which have none.
+    /// A function that uses start timestamps has read downsampled windows, which have none.
     NoStarts,
-    /// This function needs single samples.
+    /// The named function needs individual samples, which downsampled windows do not keep.
     NoSamples(String),
     /// A selector in a subquery is narrower than the windows that it has read.
     Subquery,
 }
 
 impl Flaw {
-    /// Returns the name by which another process reports the flaw. Only that of a function has no space.
+    /// Returns the name by which another process reports the flaw. Only the name of [`Self::NoSamples`], a function
+    /// name, contains no space.
     fn name(&self) -> &str {
         match self {
             Self::Overlap => "overlapping data",
@@ -67,7 +68,7 @@ impl Flaw {
     }
 }
 
-/// In a range of fewer windows, the one at its edge can change a result by more than 2 %.
+/// If a range has fewer downsampled windows than this, the window at its edge can change a result by more than 2 %.
 const WINDOWS_MIN: i64 = 50;
 
 /// The functions whose result depends on start timestamps.
@@ -91,8 +92,8 @@ impl Downsampling {
         })
     }
 
-    /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does. That
-    /// of a rough estimate is an annotation, which rules show.
+    /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does. If the
+    /// estimate is rough, the notice is formatted as an annotation, so that rules show it too.
     pub(crate) fn notice(&self) -> Option<String> {
         let level = match self.fallback_ms.load(Ordering::Relaxed) / 60_000 {
             0 => return None,
@@ -108,8 +109,8 @@ impl Downsampling {
         })
     }
 
-    /// Returns the warnings for the result. They are annotations, because no source is missing: a strict query and a rule
-    /// still succeed. `parse` returns the query's syntax tree.
+    /// Returns the warnings for the result. They are annotations, because no source is missing: a strict query and a
+    /// rule still succeed. `parse` returns the query's syntax tree.
     pub(crate) fn warnings(&self, parse: impl FnOnce() -> Option<Expr>) -> Vec<String> {
         let describe = |flaw: &Flaw| match flaw {
             Flaw::Overlap => format!(
@@ -137,7 +138,7 @@ impl Downsampling {
         flaws.iter().map(annotate).collect()
     }
 
-    /// Encodes what has been encountered so far, for [`Estimates::add`] in the querier.
+    /// Encodes the use of downsampled data recorded so far, for [`Estimates::add`] in the querier.
     pub(crate) fn encountered(&self) -> Bytes {
         let mut message = Downsampled::default();
         message.fallback_ms = self.fallback_ms.load(Ordering::Relaxed);
@@ -175,7 +176,8 @@ impl Downsampling {
         );
         let needs_starts = self.uses_starts && START_FUNCTIONS.contains(&hints.function.as_str());
         let function = hints.function.clone();
-        // A subquery's range is open on the left, so its first step always has a lead.
+        // A nonzero lead identifies a subquery: its range is open on the left, so its first step is always later than
+        // the start of that range.
         let subquery_resolution = (hints.lead_ms > 0).then(|| Resolution::coarsest_for(hints).unwrap_or(0));
         // The time over which errors average out. `delta` depends on the two ends of its range alone.
         let width_ms = match subquery_resolution {

@@ -16,17 +16,17 @@ pub(super) type Values = Vec<(Timestamp, Value)>;
 /// How a function is computed from downsampled windows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
-    /// A stored aggregate answers it.
+    /// The function is computed from a stored aggregate.
     Stored,
-    /// It extrapolates a change by the interval of the samples; see [`extrapolated`].
+    /// The function extrapolates a change based on the sample interval; see [`extrapolated`].
     Extrapolated,
-    /// It fits a line, for which each window's average stands at the middle of its samples.
+    /// The function fits a line. Each window's average is placed at the middle of the window's samples.
     Fitted,
-    /// It depends on how the values are distributed, which averages only approximate.
+    /// The function depends on the distribution of the values, which averages only approximate.
     Weighted,
-    /// It needs the newest single samples.
+    /// The function needs the newest individual samples.
     Newest,
-    /// It needs single samples anywhere in its range.
+    /// The function needs individual samples throughout its range.
     Unsupported,
 }
 
@@ -54,7 +54,8 @@ impl Method {
     }
 }
 
-/// Returns whether the subqueries of `expr` only add up values, so that a window's average can stand in for each of its samples.
+/// Returns whether the subqueries of `expr` only add up values, so that a window's average can stand in for each of its
+/// samples.
 pub(crate) fn tolerates_averages(expr: &Expr) -> bool {
     const SUMS: [&str; 3] = ["sum_over_time", "avg_over_time", "count_over_time"];
     let is_number = |expr: &Expr| matches!(expr.unwrap_parens(), Expr::Number(_));
@@ -97,9 +98,10 @@ pub(super) fn sample_count(points: &[Point], window: TimeRange) -> f64 {
 /// Returns samples from which `rate`, `increase` and `delta` compute what they would from the raw samples of `points`.
 /// `values` are those of the series in `window`. Returns `None` if there are too few of them.
 ///
-/// Where a series begins or ends inside the range, the engine extrapolates by half its average sample interval, which would
-/// be that of the windows. So the time that the raw samples would be extrapolated to is stretched over the whole range.
-/// The engine then extrapolates to the range's edges, by the same factor.
+/// Where a series begins or ends inside the range, the engine extrapolates by half its average sample interval, which
+/// here would be half a downsampled window. To avoid that, the timestamps are stretched so that the span to which the
+/// raw samples would be extrapolated fills the whole range. The engine then extrapolates to the range's edges, by the
+/// same factor as for the raw samples.
 pub(super) fn extrapolated(values: &Values, points: &[Point], window: TimeRange, is_counter: bool) -> Option<Values> {
     let mut present = (points.iter()).filter(|point| !point.value.is_stale() && point.sampled.overlaps(window));
     let oldest = present.next()?;
@@ -119,7 +121,8 @@ pub(super) fn extrapolated(values: &Values, points: &[Point], window: TimeRange,
     };
     let (from, to) = (first - beyond(first), last + beyond(width - last));
 
-    // Only the ends and the resets matter. Without the rest, the engine's limit on extrapolation is out of the way.
+    // Keep only the first and last value and those around resets. That lengthens the average sample interval, and with
+    // it the distance up to which the engine extrapolates.
     let is_break = |index: usize| {
         index == 0 || index == values.len() || !values[index].1.continues(&values[index - 1].1, is_counter)
     };

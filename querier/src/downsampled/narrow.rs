@@ -38,7 +38,7 @@ pub(super) struct NarrowReader {
     /// The indexes of the downsampled windows in which the series begins or ends, if the function depends on that.
     edges: Vec<usize>,
     selector: Selector,
-    /// Called if the windows in a range lack values that the function needs, and that their raw samples had.
+    /// Called if the function needs values that the raw samples had, but that the windows in a range do not keep.
     on_lacking: Box<dyn Fn()>,
     /// The charge for the samples into which the windows of one range may be expanded.
     _expansion: Hold,
@@ -271,8 +271,8 @@ impl NarrowReader {
         values
     }
 
-    /// Every point that overlaps `window`. Sums and counts are scaled by the fraction of the point's time span that lies
-    /// inside `window`.
+    /// Every point that overlaps `window`. Sums and counts are scaled by the fraction of the point's time span that
+    /// lies inside `window`.
     fn prorated(&self, window: TimeRange) -> Values {
         let prorate = |point: &Point| {
             let share = match self.selector.projection {
@@ -284,8 +284,8 @@ impl NarrowReader {
         self.overlapping(window).iter().map(prorate).collect()
     }
 
-    /// Returns whether the series begins or ends in `window` with a value that no aggregate keeps. Windows keep both
-    /// for a float counter, only the last for a histogram counter, and neither for a gauge.
+    /// Returns whether the series begins or ends in `window` with a value that no aggregate keeps. A downsampled window
+    /// keeps the first and last value of a float counter, only the last of a histogram counter, and neither of a gauge.
     fn lacks_end_values(&self, window: TimeRange, is_counter: bool) -> bool {
         let passed = (self.edges).partition_point(|edge| self.points[*edge].span.max < window.min);
         let mut edges = (self.edges[passed..].iter()).take_while(|edge| self.points[**edge].span.min <= window.max);

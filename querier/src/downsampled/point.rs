@@ -1,4 +1,4 @@
-//! A downsampled window or a raw sample, as the estimates see it.
+//! A downsampled window or a raw sample, in the form from which results are estimated.
 
 use model::{
     histogram::{Histogram, ResetHint},

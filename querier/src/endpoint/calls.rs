@@ -7,14 +7,16 @@ use std::{collections::BTreeMap, sync::Arc};
 use tracing_mutex::parkinglot::Mutex;
 
 /// The open calls by endpoint and tenant. The key ends with the memory address of the endpoint's name, because two
-/// endpoints at one network address may verify their peer differently. Calls thus close in a reproducible order.
+/// endpoints at one network address may verify their peer differently. That address comes last, so that calls close in
+/// a reproducible order.
 type Calls = Mutex<BTreeMap<(Arc<str>, Tenant, usize), Arc<ReadCall>>>;
 
 tokio::task_local! {
     static CALLS: Arc<Calls>;
 }
 
-/// Runs `work` with shared calls, which end with it. Within another such scope, it uses the calls of that one.
+/// Runs `work` in a scope whose requests share gRPC calls. The calls close when `work` ends. A nested scope uses the
+/// calls of the outer scope.
 pub(crate) fn sharing_calls<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CALLS.scope(CALLS.try_with(Arc::clone).unwrap_or_default(), work)
 }

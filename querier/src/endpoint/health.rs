@@ -49,9 +49,9 @@ pub(super) struct Health {
     open_until: Duration,
     /// The monotonic time from which a query should recheck the endpoint; `None` while it is healthy.
     recheck_from: Option<Duration>,
-    /// The monotonic time at which a read last went without the endpoint: it was skipped, failed or was given up.
+    /// The monotonic time at which a read last missed the endpoint, because it was skipped, failed or was abandoned.
     pub(super) missed_at: Option<Duration>,
-    /// Whether a query has waited in vain for the endpoint's return, since it was last up.
+    /// Whether a query has timed out waiting for the endpoint to return, since the endpoint was last up.
     pub(super) is_silent: bool,
 }
 

@@ -66,7 +66,7 @@ struct Shared {
     calls: Calls,
 }
 
-/// Records that a read went without the endpoint, unless [`Self::succeed`] is called.
+/// Records that a read missed the endpoint, unless [`Self::succeed`] is called.
 struct Attempt<'a>(Option<&'a Shared>);
 
 impl Attempt<'_> {
@@ -136,7 +136,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns whether a read went without the endpoint after the monotonic time `since`, although it responds now.
+    /// Returns whether a read missed the endpoint after the monotonic time `since`, and the endpoint responds now.
     pub(super) async fn has_returned(&self, since: Duration) -> bool {
         let shared = &self.shared;
         let is_candidate = |health: &Health| health.missed_at >= Some(since) && !health.is_silent;

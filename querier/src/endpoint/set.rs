@@ -172,8 +172,8 @@ impl EndpointSet {
         probe(&self.endpoints()).await;
     }
 
-    /// Probes a few of the healthy Narthex endpoints, in turn, and every other endpoint. If one of the few fails, it probes
-    /// the rest too.
+    /// Probes a few of the healthy Narthex endpoints, in turn, and every other endpoint. If one of the few fails, it
+    /// probes the rest too.
     pub async fn probe_some(&self) {
         let is_healthy = |endpoint: &Endpoint| {
             let status = endpoint.status();
@@ -217,7 +217,7 @@ impl EndpointSet {
         self.replicated && self.endpoints().iter().any(|endpoint| endpoint.address() == address)
     }
 
-    /// Returns whether a replica that a read went without after the monotonic time `since` responds again.
+    /// Returns whether a replica that a read missed after the monotonic time `since` responds again.
     pub(crate) async fn has_returned(&self, since: Duration) -> bool {
         let replicas = if self.replicated { self.endpoints() } else { Vec::new() };
         let checks = replicas.iter().map(|replica| replica.has_returned(since));

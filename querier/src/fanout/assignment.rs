@@ -3,8 +3,8 @@
 //! Overlapping blocks with the same external labels (one *stream*) form a *unit*: they are copies that must be merged,
 //! and conflicting values are settled by a majority *vote*. A unit is not read from the bucket if receivers still hold
 //! all its blocks. Otherwise it goes to one gateway by rendezvous hashing, so adding or losing a gateway moves only
-//! that gateway's *share* of the blocks and the others keep their caches. The partitions of a unit hold different series,
-//! and go to gateways of their own. For an aggregation, all units of a partition go to the same gateway.
+//! that gateway's *share* of the blocks and the others keep their caches. The partitions of a unit hold different
+//! series, and go to gateways of their own. For an aggregation, all units of a partition go to the same gateway.
 
 use super::resolutions::{LOCAL, Skipped};
 use model::{
@@ -241,8 +241,9 @@ impl Offer<'_> {
 /// Overlapping blocks of one stream, each with the sources that have listed it.
 type Unit<'a> = Vec<(&'a CatalogBlock, Vec<&'a Offer<'a>>)>;
 
-/// Returns the key for the rendezvous hashing of `units`. It is that of the longest, whose gateway has the most of them
-/// cached. Recent units are spread by selector instead, or one gateway would evaluate all graphs of the last day.
+/// Returns the key for the rendezvous hashing of `units`: the key of the longest unit, whose gateway has most of the
+/// data cached. For an aggregation over a short time, the key is the selector's hash instead, or one gateway would
+/// evaluate all graphs of the last day.
 fn key_of(units: &[Unit<'_>], spread: Spread) -> u64 {
     let firsts = || units.iter().map(|unit| unit[0].0);
     let length = |min: Timestamp, max: Timestamp| max.saturating_sub(min);
@@ -313,7 +314,7 @@ impl Blocks {
         division
     }
 
-    /// Has the receivers read their copies of `unit`, if that is enough. Returns whether it is.
+    /// Assigns `unit` to the receivers if their local copies are sufficient. Returns whether it did.
     fn assign_locally(&mut self, unit: &Unit<'_>, holders: &HashMap<&str, usize>) -> bool {
         let held = unit.iter().map(|(block, _)| holders.get(&*block.id));
         let is_current = |offer: &&Offer<'_>| offer.catalog.bucket.as_ref().is_none_or(|bucket| bucket.is_current);

@@ -12,7 +12,8 @@ use model::select::{SelectError, SelectRequest, Session};
 pub(super) type Sessions = Vec<Option<Box<dyn Session>>>;
 
 impl TenantFanout {
-    /// `next` holds, by source, the request that a ring member will probably get afterwards.
+    /// Fetches the sources' catalogs. `next` holds, by source, the request that a ring member will probably get
+    /// afterwards.
     pub(super) async fn fetch_catalogs(
         &self,
         request: &SelectRequest,

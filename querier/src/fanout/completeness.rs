@@ -1,7 +1,8 @@
 //! Decides whether a read is complete: a pure function of its time range, the ring, and what each source reported.
 //!
-//! An acknowledged sample is on a write quorum of members, which need not own its series. So the rule counts the failures
-//! among members that may have formed a quorum: those of one replica group, or else any.
+//! An acknowledged sample is on a write quorum of members, which need not own its series. So failures are counted among
+//! the members that may have formed a quorum together: the members of one replica group, or all members if no groups
+//! apply.
 
 use model::{
     external::is_hidden,
@@ -11,7 +12,8 @@ use model::{
 };
 use std::collections::BTreeSet;
 
-/// How much later than a failed endpoint's data its replacement's may begin. HA replicas scrape at different times.
+/// How much later a substitute's data may begin than that of the failed endpoint, because HA replicas scrape at
+/// different times.
 const SCRAPE_OFFSET_MS: i64 = 60_000;
 
 /// How many replicated sources may fail before a result counts as incomplete, so that every write quorum still has a
@@ -87,14 +89,14 @@ pub(crate) struct Holdings {
     pub(crate) range: TimeRange,
 }
 
-/// What equal external labels say about the data of two endpoints.
+/// The kind of an endpoint, which decides whether equal external labels mean that two endpoints have the same data.
 #[derive(Debug)]
 pub(crate) enum EndpointKind {
     /// Sidecars that differ only in replica labels belong to an HA pair.
     Sidecar,
-    /// Queriers read the same sources if all their label sets, which this holds, are equal.
+    /// Two queriers read the same sources if all their label sets are equal. The field holds these label sets.
     Querier(BTreeSet<Labels>),
-    /// Nothing: Thanos receivers differ only in a replica label, yet hold different series.
+    /// Labels imply nothing: Thanos receivers differ only in a replica label, yet hold different series.
     Other,
 }
 
@@ -139,7 +141,7 @@ pub(super) enum Verdict {
     Sound,
     /// The source failed or cannot rely on its bucket, but other sources have its data.
     Replaced,
-    /// The sidecar failed, but its HA replica spans the same time. Whether that one has gaps is unknown.
+    /// The sidecar failed, but its HA replica covers the same time range. Whether that replica has gaps is unknown.
     Substituted,
     /// The source failed or cannot rely on its bucket, and the result may lack its data.
     Gap,
@@ -296,14 +298,15 @@ impl Read<'_> {
         let spans = |held: &Holdings| {
             held.range.min <= needed.min.saturating_add(SCRAPE_OFFSET_MS) && held.range.max >= needed.max
         };
-        // A sidecar announces a time before 1970 if it does not know when its data begins, as beside an empty Prometheus.
+        // A sidecar announces a time before 1970 if it does not know when its data begins, for example if its
+        // Prometheus is empty.
         let has_times = |held: &Holdings| lost.range.min < 0 || (held.range.min >= 0 && spans(held));
         let covers = |held: &Holdings, set: &Labels| match (&lost.kind, &held.kind) {
             (EndpointKind::Sidecar, EndpointKind::Sidecar) => {
                 has_times(held) && held.label_sets.iter().any(|other| self.are_replicas(set, other))
             }
-            // Unrelated sites announce equal sets if their receivers have no external labels of their own. A querier that
-            // reaches further back has other sources, such as a site's bucket instead of its sidecars.
+            // Unrelated sites announce equal sets if their receivers have no external labels of their own. A querier
+            // that reaches further back has other sources, such as a site's bucket instead of its sidecars.
             (EndpointKind::Querier(own), EndpointKind::Querier(other)) => {
                 own == other
                     && set.iter().any(|(name, _)| !is_hidden(name))
@@ -351,8 +354,8 @@ impl Read<'_> {
     }
 }
 
-/// Returns the shard in a replica label such as `prometheus-k8s-shard-1-0`. The shards of the Prometheus Operator scrape
-/// different targets, but differ only in that label.
+/// Returns the shard in a replica label such as `prometheus-k8s-shard-1-0`. The shards of the Prometheus Operator
+/// scrape different targets, but differ only in that label.
 fn operator_shard(replica: Option<&str>) -> Option<u32> {
     replica?.rsplit_once("-shard-")?.1.split_once('-')?.0.parse().ok()
 }

@@ -38,13 +38,14 @@ pub(super) struct Failures {
     pub(super) views: Vec<Option<BucketView>>,
     pub(super) options: Options,
     pub(super) range: TimeRange,
-    /// Whether the vote of a failed replica was needed to choose between two values.
+    /// Whether the remaining copies tie between two values, so that the vote of a failed replica would have decided.
     pub(super) has_tie: bool,
     /// The indices and errors of the failed sources, in order of failure.
     pub(super) failed: Vec<(usize, SelectError)>,
     /// The number of replicas that exist but are not among the sources of this read.
     pub(super) unqueried: usize,
-    /// The replicas' partners. They are provisional until [`Self::check_replicas`] has compared them with the responses.
+    /// The replicas' partners. They are provisional until [`Self::check_replicas`] has compared them with the
+    /// responses.
     pub(super) partners: Option<PartnersByName>,
     /// Reasons other than failed sources why the result is incomplete.
     pub(super) gaps: Vec<String>,
@@ -52,7 +53,8 @@ pub(super) struct Failures {
     /// push-down.
     pub(super) reported: Vec<String>,
     pub(super) trace: Trace,
-    /// What the read selects; `None` if the labels of endpoints cannot make up for a failure.
+    /// What the read selects; `None` if no endpoint may substitute for a failed one on the basis of its external
+    /// labels.
     pub(super) selection: Option<Arc<Selection>>,
 }
 
@@ -162,7 +164,7 @@ impl Failures {
                 view: self.views.get(index).copied().flatten(),
                 bucket: bucket.map(|bucket| &bucket.status),
                 needs_blocks: bucket.is_some_and(|bucket| bucket.needs_blocks),
-                // An HA replica that is merely slow is waited for, because it may fill a gap of the other.
+                // An HA replica that is only slow gets no substitute, because it may fill a gap in the other replica.
                 holdings: (holdings.get(index).and_then(Option::as_ref)).filter(|_| !missing.contains(&index)),
             }
         };
@@ -284,14 +286,15 @@ impl Failures {
         self.enforce()
     }
 
-    /// If a replica has failed, checks whether the other `copies` of a series, each with its votes, leave a value undecided.
+    /// If a replica has failed, checks whether the remaining `copies` of a series, each given with its number of votes,
+    /// tie on a value.
     pub(super) fn check_votes<'a>(&mut self, copies: impl Iterator<Item = (&'a dyn Samples, usize)>) {
         if self.has_tie || !self.failed.iter().any(|(index, _)| self.sources[*index].replicated) {
             return;
         }
         let copies = Vec::from_iter(copies.filter(|(samples, _)| samples.resolution() == 0));
         let digest = |samples| digest::of_samples(samples, 0).ok().map(|contents| contents.digest);
-        // A copy that cannot be decoded fails the query when that reads it.
+        // Decoding errors are ignored here, because they fail the query when it reads the copy.
         self.has_tie = copies.windows(2).any(|pair| digest(pair[0].0) != digest(pair[1].0))
             && is_tied(&copies, self.range).unwrap_or(false);
     }

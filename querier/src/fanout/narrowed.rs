@@ -1,4 +1,4 @@
-//! Leaves the replicas that have nothing of a tenant out of its reads.
+//! Skips, in the reads of a tenant, the replicas that have none of its data.
 
 use super::TenantFanout;
 use model::{
@@ -33,7 +33,8 @@ struct Narrowed {
 }
 
 impl Narrowed {
-    /// Reads the involved sources, and then all if the responses show that others may be involved by now.
+    /// Reads the sources that may have the tenant's data. Repeats the read with all sources if the responses show that
+    /// a skipped one may have some by now.
     fn read<'a, T: Send + 'a>(
         &'a self,
         call: impl Fn(&'a TenantFanout) -> Pending<'a, T> + Send + 'a,
@@ -85,7 +86,7 @@ impl Select for Narrowed {
         self.read(move |sources| sources.exemplars(selectors.clone(), range))
     }
 
-    /// Metadata stays on whichever member received it.
+    /// Asks all sources, because metadata stays on whichever member received it.
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
         self.all.metadata(family)
     }

@@ -59,13 +59,13 @@ pub(crate) struct ReadReport {
     pub(crate) sources: Vec<(Arc<str>, Cost)>,
 }
 
-/// What has become of a read.
+/// Whether a read runs as one call, was divided into periods, or was abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Own,
-    /// Its periods are read separately, and add to its report.
+    /// The read's periods are read separately, and add to its report.
     Divided,
-    /// It was left to another call.
+    /// The push-down was abandoned, and the caller repeats the read.
     Abandoned,
 }
 
@@ -157,7 +157,8 @@ impl Trace {
             total: Cost::default(),
             sources: Vec::new(),
         };
-        // A repeated read has the obstacles of the attempt before it, and replaces one that chose no plan.
+        // A repeated read inherits the obstacles of the abandoned attempt. That attempt's report is dropped if it chose
+        // no plan.
         recorder.reads.lock().retain(|earlier| {
             let earlier = earlier.report.lock();
             let is_same =
@@ -228,7 +229,7 @@ impl Trace {
             .is_some_and(|record| record.report.lock().obstacles.is_empty())
     }
 
-    /// Records why this read is left to another call.
+    /// Records that the push-down is abandoned because of `obstacle`, so that the caller repeats the read.
     pub(super) fn abandon(&self, obstacle: &'static str) {
         self.add_obstacle(obstacle);
         self.0

@@ -6,18 +6,18 @@ use super::assignment::Offer;
 use model::{select::Hints, time::Timestamp};
 use std::collections::{BTreeSet, HashSet};
 
-/// Gateways share a long read in periods of this length. It is a multiple of the longest block's, and large enough
-/// that reading the windows' overlap twice adds at most a quarter to the requests.
+/// Long reads are divided among gateways in periods (epochs) of this length. It is a multiple of the longest block
+/// duration, and large enough that reading the overlap of range windows twice adds at most a quarter to the requests.
 const EPOCH_MS: i64 = 56 * 24 * 3_600_000;
 
 /// A range selector wider than this would overlap too much of the previous epoch.
 const WINDOW_MAX_MS: i64 = EPOCH_MS / 8;
 
-/// Returns the ascending times for a read of the `assigned` blocks from the bucket.
+/// Returns the ascending times at which to divide a query that reads the `assigned` blocks from the bucket.
 pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, hints: &Hints) -> Vec<Timestamp> {
     let catalogs = || offers.iter().map(|offer| offer.catalog);
     let lineage = catalogs().flat_map(|catalog| &catalog.lineage);
-    // What is read of downsampled data depends on the range.
+    // A read of downsampled data is not divided, because the data that it returns depends on its time range.
     if (lineage.filter(|of| of.resolution > 0)).any(|of| assigned.contains(&*of.block.id)) {
         return Vec::new();
     }
@@ -41,11 +41,13 @@ pub(super) fn boundaries(offers: &[Offer<'_>], assigned: &HashSet<&str>, hints: 
     if let Some(end) = end
         && catalogs().any(|catalog| catalog.has_local)
     {
-        // Receivers usually have the newest blocks too, and stand in for them from the time that all their disks cover.
+        // Receivers usually have the newest blocks too, and serve them in place of the bucket from the time that all
+        // their disks cover.
         let covered = catalogs()
             .filter_map(|catalog| catalog.bucket.as_ref()?.covered_since)
             .max();
-        // Where they may not, as after their first start, they still have all samples of the blocks that they hold.
+        // Even where receivers may not replace the bucket, as after their first start, they have all samples of the
+        // blocks that they hold.
         let held = HashSet::<&str>::from_iter(catalogs().flat_map(|catalog| &catalog.local_blocks).map(String::as_str));
         let blocks = catalogs().flat_map(|catalog| &catalog.bucket_blocks);
         let both = blocks.filter(|block| assigned.contains(&*block.id) && held.contains(&*block.id));

@@ -30,7 +30,8 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
         let read = choices.iter().map(|choice| (blocks[choice.index], &choice.skipped));
         let holders =
             read.filter(|(block, _)| source.is_some_and(|source| block.sources.binary_search(&source).is_ok()));
-        // A local block would bring back the times that are skipped in the raw block that it was merged into.
+        // Also skip a local block if it was merged into a raw block that is only partly read, because the local block
+        // would return the skipped times.
         let replaces =
             holders.map(|(block, skipped)| block.resolution > 0 || (!skipped.is_empty() && block.block.id != **id));
         replaces.min() == Some(true)

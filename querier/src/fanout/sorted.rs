@@ -50,7 +50,7 @@ impl TenantFanout {
     pub(super) async fn merge_everything(&self, request: &SelectRequest) -> Opened {
         let failures = self.failures_of(&request.matchers, request.range)?;
         let everything = Assignment::everything(&self.topology);
-        // Only the full merge knows that store gateways have no vote beside a receiver.
+        // Only the full merge applies the rule that a store gateway has no vote if a receiver has a copy.
         if self.topology.can_join(request) && !everything.inputs.iter().any(|input| input.is_share) {
             return self.merge_unless_alone(request, failures).await;
         }

@@ -39,7 +39,7 @@ pub(crate) struct Cell {
     pub(crate) infos: Vec<String>,
     /// The number of points in the cell.
     pub(crate) points: u64,
-    /// The part of the tenant's limits on series and bytes that the whole evaluation used.
+    /// The fraction of the tenant's series or byte limit used by the whole evaluation that produced this cell.
     pub(crate) limit_share: f64,
     /// The encoded series. Each has three length-prefixed fields: the labels and the two point lists of a [`Fragment`].
     series: Bytes,
@@ -184,8 +184,8 @@ impl Cutter {
         Some(self.grid.cell(self.grid.cell_of(at)?).max)
     }
 
-    /// Adds `count` points of the current series, all in the cell of the step `at`. `None` if `at` is not a step of this
-    /// part, or the result is too large.
+    /// Adds `count` points of the current series, all in the cell of the step `at`. `None` if `at` is not a step of
+    /// this part, or the result is too large.
     pub(crate) fn points(&mut self, kind: PointKind, at: Timestamp, text: &[u8], count: usize) -> Option<()> {
         spend(&self.bytes_left, text.len() + 1)?;
         let draft = self

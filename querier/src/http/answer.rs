@@ -81,7 +81,8 @@ impl ApiResponse {
     }
 }
 
-/// Turns the notices about HA replicas that stood in for others into infos. Clients take a warning for a partial response.
+/// Turns the notices that an HA replica substituted for another into infos, because clients treat any warning as a
+/// partial response.
 pub(super) fn demote_substitutions(warnings: &mut Vec<String>, infos: &mut Vec<String>) {
     let notices = warnings.extract_if(.., |warning| compat::is_substitution(warning));
     infos.extend(notices.map(|notice| format!("{}info: {notice}", compat::ANNOTATION)));

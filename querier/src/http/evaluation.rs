@@ -41,7 +41,7 @@ const VERSIONS_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a source has missed `VERSIONS_TIMEOUT`, queries bypass the cache for this long.
 const VERSIONS_BACKOFF: Duration = Duration::from_secs(5);
 
-/// How long a query that was refused memory waits before it is repeated, so that what it freed counts as free.
+/// How long a query that was refused memory waits before its retry, so that the memory it freed is seen as available.
 const MEMORY_PAUSE: Duration = Duration::from_millis(250);
 
 pub(super) struct Evaluation<'a> {
@@ -173,7 +173,8 @@ impl<'a> Evaluation<'a> {
             }
         };
         let mut evaluated = run().await;
-        // In a rolling restart, the next member may stop before this process has noticed that the last one is back.
+        // Retry if a member has returned: in a rolling restart, the next member may stop before this process has
+        // noticed that the previous one is back.
         if reports(&evaluated, &[ErrorKind::BlockVanished, ErrorKind::UnknownMembers])
             || (reports(&evaluated, &[ErrorKind::SourceFailed])
                 && querier.cluster().member_has_returned(self.started).await)
@@ -181,7 +182,8 @@ impl<'a> Evaluation<'a> {
             drop(evaluated);
             evaluated = run().await;
         }
-        // A cut or a ring change can make a distributed read fall back to a plan that needs several times the memory.
+        // Retry after a memory refusal: a head cut or a ring change can make a distributed read fall back to a plan
+        // that needs several times the memory.
         if evaluated.is_err()
             && reports(&evaluated, &[ErrorKind::MemoryLimit])
             && reports(&evaluated, &[ErrorKind::Overload])
@@ -355,7 +357,8 @@ impl Local<'_> {
                 known.insert(version);
             }
         }
-        // If a read is complete without the absent members, every acknowledged write has changed another's version.
+        // If a read is complete without the absent members, every acknowledged write has changed the version of a
+        // member that responded.
         let hull = |a: TimeRange, b: TimeRange| TimeRange::new(a.min.min(b.min), a.max.max(b.max));
         let range = self
             .reach
@@ -363,8 +366,9 @@ impl Local<'_> {
         if !absent.is_empty() && !querier.cluster().is_complete_without(&absent, &tenants, range) {
             return Versions::Unavailable;
         }
-        // All ring members compute the same sum, and can share a cache. Those that have a range only in the bucket report
-        // the same version for it. That counts once, so the sum does not change while one of them is absent.
+        // All ring members compute the same sum, and can share a cache. Members that have a range only in the bucket
+        // report the same version for it. Equal versions count once, so the sum does not change while one of these
+        // members is absent.
         let sum = |known: BTreeSet<u64>| known.into_iter().fold(self.semantics, u64::wrapping_add);
         let versions = Vec::from_iter(
             distinct

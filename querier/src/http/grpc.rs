@@ -36,9 +36,10 @@ use std::{collections::BTreeSet, sync::Arc};
 /// The most steps in a range query. It is higher than over HTTP, because Thanos sends a subquery as a range query.
 const STEPS_MAX: i64 = 1_000_000;
 
-/// Returns the function that evaluates the calls of Thanos's Query API. `view` shows a source as the StoreAPI shows it to
-/// Thanos, and `selector` has the labels that the querier announces although its series lack them.
-/// `has_disjoint_sites` is the operator's word on what Thanos does not tell a site, and ends the warnings about it.
+/// Returns the function that evaluates the calls of Thanos's Query API. `view` shows a source as the StoreAPI shows it
+/// to Thanos, and `selector` has the labels that the querier announces although its series lack them.
+/// `has_disjoint_sites` is the operator's declaration that all sites are Narthex queriers with distinct external labels
+/// and Thanos's lookback. It turns off the warnings about unknown sites and lookback.
 pub fn thanos_queries(
     querier: Arc<Querier>,
     view: impl Fn(Arc<dyn SelectTenants>) -> Arc<dyn SelectTenants> + Send + Sync + 'static,
@@ -65,7 +66,7 @@ async fn charged_tenants(querier: &Querier, call: &QueryCall) -> ApiResult<Tenan
         return Ok(own);
     }
     if !call.scope.sees_all_tenants() {
-        // A matcher must not open another tenant here, because a client of Thanos may have written it.
+        // A matcher must not grant access to another tenant here, because a client of Thanos may have written it.
         let is_other = |tenant: &Tenant| *tenant != call.tenant;
         if call.is_distributed
             && (tenants_of(&*querier.sources(&[]), Some(querier.cluster())).await.iter()).any(is_other)
@@ -166,7 +167,7 @@ async fn serve(
     Ok(respond(querier, call.encoder, series, result))
 }
 
-/// A source that has what the caller sees, whichever tenant is requested.
+/// A source that serves the data in the caller's scope, whichever tenant is requested.
 struct Scoped(Arc<dyn SelectTenants>, CallerScope);
 
 impl SelectTenants for Scoped {

@@ -49,7 +49,7 @@ impl Json {
     /// Appends a quoted, escaped string. Like Go, it also escapes `<`, `>` and `&`, so that a response is safe to embed
     /// in HTML.
     pub(crate) fn string(&mut self, text: &str) -> &mut Self {
-        // Comparisons would branch between digits and letters, which is unpredictable in identifiers.
+        // A table avoids comparisons, whose branches between digits and letters are unpredictable in identifiers.
         static IS_SPECIAL: [bool; 256] = {
             let (mut table, mut byte) = ([false; 256], 0);
             while byte < 0x80 {

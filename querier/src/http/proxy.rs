@@ -254,7 +254,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
         let api_request = ApiRequest::with_body(parts.clone(), body.clone()).await?;
         let range;
         (range, warning) = api_request.range()?;
-        // The downstream would prefer an empty `start` to the one that is added here.
+        // An empty `start` would override the narrowed one that is added below, so reject it as an unbounded range.
         if warning.is_some() && api_request.all("start").next().is_some() {
             api_request.limits.check_span(i64::MAX)?;
         }

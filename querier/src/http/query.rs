@@ -94,7 +94,7 @@ pub(super) async fn versions(State(querier): State<Arc<Querier>>, request: ApiRe
     let step_ms = (request.step()? / NANOSECONDS).max(1);
     let evaluation = Evaluation::new(&querier, &request, Times::Range { start, end, step_ms }, false)?;
     Ok(ApiResponse::of(&match evaluation.splittable(start, end) {
-        // A separate frontend cannot add up what the parts use of a limit.
+        // A separate frontend cannot sum the parts' use of a series or byte limit, so a limited query is not split.
         Some((_, local)) if !request.limits.counts_data() => local.versions(&steps).await,
         _ => Versions::Unsplittable,
     }))

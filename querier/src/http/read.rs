@@ -103,7 +103,8 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
     };
     let mut omitted = Vec::new();
     if api_request.headers.contains_key(raw_only::OMITTED_HEADER) {
-        // Without replica labels, this also fails an export that would lack an HA replica.
+        // This read has no replica labels, so no HA replica substitutes for another, and an export that would lack one
+        // fails.
         let mut as_stored = ReadOptions::as_stored(read_options.dedup);
         as_stored.partial = read_options.partial;
         let finest = querier.select_finest(&api_request.tenants, &as_stored);

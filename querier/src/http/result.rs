@@ -114,8 +114,8 @@ impl ValueWriter {
         true
     }
 
-    /// Like [`Self::write`], but a matrix is encoded on the thread pool, which the caller waits for. Returns the text in
-    /// parts.
+    /// Like [`Self::write`], but a matrix is encoded on the thread pool, which the caller waits for. Returns the text
+    /// in parts.
     pub(super) fn write_in_parallel(&mut self) -> Vec<Vec<u8>> {
         let serially = |writer: &mut Self| {
             let mut json = Json::new();

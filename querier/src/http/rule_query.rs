@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 impl Querier {
     /// Evaluates a rule's query for this process, with the server's deduplication, limits and timeout. It reads
-    /// downsampled data where raw samples have expired. Unless `partial` is set, a possibly incomplete result is an error.
+    /// downsampled data where raw samples have expired. Unless `partial` is set, a possibly incomplete result is an
+    /// error.
     pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
         let (tenants, now) = (std::slice::from_ref(tenant), self.env.clock.now());
         let limits = self.limits().of(tenants, Purpose::Rule, &HeaderMap::new(), now);

@@ -159,7 +159,7 @@ async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> Ap
         querier.evaluator.account(tenant),
     );
     let heads = Vec::from_iter(heads.into_iter().map(|(_, head)| head));
-    // Without any head nothing is counted, which must not pass for an empty tenant.
+    // If no head responded, report the failures, so that the zero counts are not mistaken for an empty tenant.
     let reasons = if heads.is_empty() { failures } else { Vec::new() };
     let now = querier.env.clock.now();
     let stats = async move { cardinality::count(&*source, (&heads, now), limit, account).await };

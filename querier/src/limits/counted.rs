@@ -185,7 +185,8 @@ impl Counter {
     }
 }
 
-/// Counts the series that other processes have aggregated. It is never divided, since each period would count them again.
+/// Counts the series that other processes have aggregated. The aggregation is never divided into periods, since each
+/// period would count the same series again.
 struct CountedAggregation(Arc<dyn Aggregation>, Arc<Counter>);
 
 impl Aggregation for CountedAggregation {

@@ -14,7 +14,7 @@ const PAUSE_MS: i64 = 5 * 60_000;
 const GAPS_MAX: usize = 4;
 const SERIES_MAX: usize = 16;
 
-/// In a read of at least this much, the first minutes are checked for every series. That adds a tenth to its cost.
+/// A read of at least this length also checks its first minutes for every series, which adds a tenth to its cost.
 const LONG_READ_MS: i64 = 24 * 3_600_000;
 
 fn hull(one: TimeRange, other: TimeRange) -> TimeRange {
@@ -51,7 +51,7 @@ pub(crate) struct Reporting {
     /// The same data, with a fallback to downsampled data.
     pub(crate) finest: Arc<dyn Select>,
     pub(crate) now: Timestamp,
-    /// Gets the omitted time of a response.
+    /// Called with the time range that a response has omitted.
     pub(crate) report: Arc<dyn Fn(TimeRange) + Send + Sync>,
 }
 
@@ -88,7 +88,7 @@ struct Watch {
     start: Option<Timestamp>,
 }
 
-/// Removes the time of a chunk from `gaps`, and what is then too short to be a gap.
+/// Removes the time range of a chunk from `gaps`, and drops remainders that are too short to be a gap.
 fn fill(gaps: &mut Vec<TimeRange>, chunk: TimeRange) {
     let first = gaps.partition_point(|gap| gap.max < chunk.min);
     let end = gaps.partition_point(|gap| gap.min <= chunk.max);
@@ -129,7 +129,7 @@ impl SetLayer for Watch {
         };
         for series in batch.iter().flatten() {
             if !self.gaps.is_empty() {
-                // The response reports a damaged chunk.
+                // A damaged chunk is ignored here, because encoding the response reports it.
                 let _ = (series.samples).for_each_stored_chunk(&mut |chunk| {
                     fill(&mut self.gaps, TimeRange::new(chunk.min_time, chunk.max_time));
                 });

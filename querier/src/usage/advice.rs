@@ -24,7 +24,7 @@ pub(super) struct Advice {
     /// The label that limits a drop rule to the tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     tenant_label: Option<String>,
-    /// The series that are no longer stored, at once or beyond the retention.
+    /// The number of series that would no longer be stored, either immediately or once the retention has passed.
     saved_series: u64,
     saved_active_series: u64,
     pub(super) saved_bytes_per_day: u64,
@@ -65,7 +65,8 @@ pub fn drop_rule(metrics: &[&str], scope: Option<(&str, &str)>) -> String {
 }
 
 impl Advice {
-    /// With a tenant `label`, one sender may serve several tenants.
+    /// Returns the advice to drop `metric`. If a `label` selects the tenant, one sender may serve several tenants, so
+    /// the rule drops only the series of `tenant`.
     pub(super) fn drop(tenant: &str, label: Option<&str>, metric: &str, cost: Cost) -> Self {
         let note = label
             .map(|label| format!(" (series without the label {label} are kept)"))

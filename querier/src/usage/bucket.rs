@@ -1,4 +1,4 @@
-//! Copies the record through the bucket, for processes that read the same blocks but do not know each other.
+//! Shares the usage record through the bucket, for processes that read the same blocks but do not know each other.
 //!
 //! Each process that serves reads keeps its record in one object. It takes over the objects that are no longer updated.
 
@@ -27,7 +27,7 @@ const DIR: &str = "narthex-usage";
 const INTERVAL: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// A read within the same hour as the published one is no reason to write, because a versioned bucket keeps each write.
+/// A read in the same hour as the published read causes no write, because a versioned bucket keeps every write.
 const PRECISION_MS: i64 = 3_600_000;
 
 /// Memory of a record that arrives as JSON, relative to its own.
@@ -60,7 +60,7 @@ impl Tracker {
         format!("{DIR}/{:016x}.record", self.run)
     }
 
-    /// Merges the objects that other processes last wrote `before`, and returns their paths.
+    /// Merges the objects of other processes that were last written before the time `before`, and returns their paths.
     async fn merge_objects(&self, bucket: &dyn ObjectStore, before: Timestamp) -> anyhow::Result<Vec<String>> {
         let (mut objects, mut merged) = (bucket.list(Some(&DIR.into())), Vec::new());
         while let Some(object) = objects.try_next().await? {
@@ -87,7 +87,8 @@ impl Tracker {
         };
         let mut unwritten = Unwritten(Some(self));
         let mut record = self.current().clone();
-        // Others must not take this record's age for their own, or expect to hear from its processes.
+        // Omit these fields: other processes must not adopt this record's start time, or expect updates from its
+        // processes.
         (record.since, record.tenant_label) = (None, None);
         record.runs.clear();
         let charge = self.env.memory().charge(Consumer::Caches);
@@ -114,7 +115,7 @@ impl Tracker {
         self.published.store(0, Relaxed);
         if self.publish().await? {
             for path in paths {
-                // Its process may only have been idle.
+                // Check the time again: the object's process may only have been idle, and have written it since.
                 let object = bucket.get_opts(&path.into(), Default::default()).await?.meta;
                 if object.last_modified.timestamp_millis() < before {
                     bucket
@@ -135,7 +136,7 @@ impl Tracker {
             match &published {
                 Ok(false) => {}
                 Ok(true) if has_taken_over => clock.sleep(PAUSE).await,
-                // Once for each process is enough, since each adds one object.
+                // Taking over old objects once per process is enough, since each process adds only one object.
                 Ok(true) => {
                     has_taken_over = true;
                     if let Err(error) = self.take_over(&**bucket).await {
@@ -155,7 +156,7 @@ impl Tracker {
     }
 }
 
-/// Makes the next write due, if this one fails or is cancelled.
+/// A guard that makes the next write due if the current write fails or is cancelled.
 struct Unwritten<'a>(Option<&'a Tracker>);
 
 impl Drop for Unwritten<'_> {

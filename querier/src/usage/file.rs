@@ -1,7 +1,8 @@
 //! Keeps the record in a file: a line with its checksum, then JSON.
 //!
-//! One marker beside the file exists only between a clean shutdown and the next start, and another while saving works.
-//! Removing them works on a full disk, so a record that could not be updated is never taken for complete.
+//! Two marker files lie beside it: one exists only between a clean shutdown and the next start, the other only while
+//! saves succeed. A marker can be removed even on a full disk, so a record that could not be updated is never treated
+//! as complete.
 
 use super::{
     DAY_MS,

@@ -62,7 +62,7 @@ pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
             .map(|token| token.as_str())
             .filter(|token| !token.starts_with('#')),
     );
-    // A log query reads no metric, and a lookup that names none needs none in particular.
+    // A log query reads no metric, and a lookup that names no metric depends on no particular one.
     let is_log_query = tokens.windows(2).any(|pair| pair == ["}", "|"]);
     let is_lookup = matches!(
         tokens[..],
@@ -109,7 +109,7 @@ pub fn selectors(query: &str, variables: &Variables) -> BTreeSet<String> {
 /// If `tokens` begin with an aggregation that only counts the series of all metrics, returns the tokens after it.
 fn after_cardinality_scan<'a>(tokens: &'a [&'a str]) -> Option<&'a [&'a str]> {
     tokens.first().filter(|token| matches!(**token, "count" | "group"))?;
-    // It has one pair of parentheses, or two with a grouping clause.
+    // The aggregation has one pair of parentheses, or two with a grouping clause.
     let ends = (1..=tokens.len().min(SCAN_TOKENS_MAX))
         .filter(|end| tokens[end - 1] == ")")
         .take(2);

@@ -1,8 +1,8 @@
 //! Copies the record between processes.
 //!
 //! A process does not know the queriers that read from it, so each sends its reads to the processes that it reads from.
-//! They keep them after the querier is gone, and notice when it falls silent without having shut down. Of a ring,
-//! a few members are enough, since a report merges the records of all.
+//! Those processes keep the reads after the querier is gone, and notice if it stops reporting without a clean shutdown.
+//! In a ring, sending to a few members is enough, since a report merges the records of all members.
 
 use super::{bucket::DECODING_FACTOR, record::Record, retention::ListPeriods, tracker::Tracker};
 use crate::{

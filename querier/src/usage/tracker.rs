@@ -70,9 +70,10 @@ pub struct Tracker {
     pub(super) unpublished: Notify,
     /// The bucket that other processes may read too.
     pub(super) bucket: OnceLock<Arc<dyn ObjectStore>>,
-    /// Whether this process has served a read, also for a querier, that its object in the bucket lacks.
+    /// Whether a read, served by this process or reported by a querier, is not yet in this process's object in the
+    /// bucket.
     pub(super) has_read: AtomicBool,
-    /// The outline of the record in the bucket.
+    /// The hash (`outline`) of the record that this process last wrote to the bucket.
     pub(super) published: AtomicU64,
     /// Held while the file is written.
     pub(super) saving: Mutex<()>,
@@ -123,7 +124,7 @@ impl Tracker {
         self.record.lock().add_gap(self.env.clock.now(), cause);
     }
 
-    /// Returns whether `other` told more than later times.
+    /// Merges `other` into the record. Returns whether that changed more than timestamps.
     pub(super) fn merge(&self, other: &Record) -> bool {
         let mut record = self.record.lock();
         let is_new = record.merge(other);

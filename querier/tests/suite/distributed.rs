@@ -128,7 +128,7 @@ async fn a_small_read_needs_no_fetch_unless_copies_differ() {
 #[tokio::test]
 async fn moved_series_are_aggregated_by_an_owner_that_has_all_their_samples() {
     let (mut former, mut new) = (counters(200, 0..5), counters(200, 5..10));
-    // One sample is only on the new owner, and the former one has another value for a second.
+    // One sample is only on the new owner. In a second series, the former owner has a conflicting value.
     new[0].1.push_float(10 * STEP, 99.0);
     former[1].1.values[4] = 5.0;
     let copies = [former, counters(200, 0..10), counters(200, 0..10), new];

@@ -698,8 +698,8 @@ async fn querier_behind_another_querier_serves_its_current_endpoints_after_they_
     assert!(set.statuses()[0].error.is_some());
 }
 
-/// Returns the response to a strict query once the first endpoint is down. An endpoint is its component, its label sets, and
-/// the start of its data.
+/// Returns the response to a strict query once the first endpoint is down. An endpoint is its component, its label
+/// sets, and the start of its data.
 async fn without_first(endpoints: &[(&'static str, &str, i64)], query: &str, parameters: &str) -> serde_json::Value {
     let mut servers = Vec::new();
     for &(component, labels, oldest) in endpoints {

@@ -6,7 +6,7 @@ import { Field } from "./components";
 import { currentRoute, linkWith, setParams } from "./route";
 import type { TenantUsage } from "./types";
 
-/** Moves from an empty default tenant to the largest one, once. An address with parameters means what it says. */
+/** Switches once from an empty default tenant to the largest tenant, unless the URL has parameters. */
 function useTenantWithData(session: Session, usage: TenantUsage[]) {
   const [isOpen, setOpen] = useState(() => !currentRoute().params.size && !session.namedTenant);
   const [largest] = usage.toSorted((a, b) => b.series - a.series);

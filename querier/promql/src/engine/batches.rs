@@ -30,19 +30,19 @@ use std::{
 /// points to.
 const SERIES_BYTES: usize = 160;
 
-/// A batch ends at this size, or when its series have this many steps together. It then fits the CPU cache, and is
-/// still worth handing to another thread.
+/// A batch ends when it reaches this many bytes, or this many cells (series times steps). Such a batch fits the CPU
+/// cache, yet is large enough to be worth handing to another thread.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_CELLS: usize = 1 << 18;
 
-/// The share of the query's memory limit that one batch may take, and that of all running batches of a selector.
+/// The divisors of the query's memory limit that bound one batch, and all running batches of a selector together.
 const BATCH_SHARE: usize = 32;
 const RUNNING_SHARE: usize = 8;
 
 /// About how many times larger a series becomes when it is decoded.
 const DECODED_FACTOR: usize = 16;
 
-/// The number of batches of all queries that wait for a thread or have one.
+/// The number of batches, across all queries, that are queued for a thread or running.
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts one batch in [`RUNNING`].
@@ -57,13 +57,13 @@ impl Drop for Counted {
 /// Which reductions of a selection are evaluated during loading.
 #[derive(Clone)]
 pub(super) enum Extent {
-    /// Those of the plan.
+    /// All reductions that the plan has for the selection.
     Whole,
-    /// The only one, at some of its steps.
+    /// The selection's only reduction, at these steps.
     Period(Range<usize>),
-    /// The base of the only one.
+    /// Only the base of the selection's only reduction: the part below its joins, label and histogram functions.
     Base,
-    /// None: all series are held.
+    /// No reduction: all series are kept in memory for the final evaluation.
     Nothing,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Job {
     /// Index in the plan's selections.
     pub(super) selection: usize,
     pub(super) extent: Extent,
-    /// The sides of the joins, at the steps of `extent`.
+    /// The already evaluated operands (sides) of the reductions' joins, at the steps of `extent`.
     pub(super) sides: Vec<Arc<Side>>,
     pub(super) budget: Arc<Budget>,
 }
@@ -90,7 +90,8 @@ impl Job {
         }
     }
 
-    /// Evaluates `reductions` over `series`, and over the `earlier` results of the same nodes or of their bases.
+    /// Evaluates `reductions` over `series` and over `earlier`, the partial results of the same reductions or of their
+    /// bases.
     fn evaluate(
         &self,
         reductions: &[Reduction<'_>],
@@ -142,26 +143,29 @@ impl Job {
     }
 }
 
-/// The series of a selection, on their way from the source to the results of its reductions.
+/// Collects the series of a selection into batches, evaluates them, and merges the results of each reduction.
 pub(super) struct Batches<'a> {
     job: &'a Job,
     reductions: &'a [Reduction<'a>],
     runner: &'a Runner,
     series_max: usize,
     bytes_max: usize,
-    /// The most bytes that the results of one series take, for as long as holding the series is no larger; otherwise 0.
+    /// The maximum size of the results of one series. While this is not 0, series are kept unevaluated, because they
+    /// take less memory than their results would.
     result_bytes: usize,
     /// The series of the next batch, their size, and the size of the largest.
     series: Vec<Series>,
     bytes: usize,
     largest: usize,
     charge: Charge,
-    /// The number of series and the estimated peak memory of the first batch, which deferred ones are expected to match.
+    /// The number of series and the estimated peak memory of the first batch. They are the estimates for deferred
+    /// batches, whose series are selected only when the batch runs.
     first: Option<(usize, usize)>,
     running: FuturesOrdered<BoxFuture<'static, Result<Vec<Partial>, QueryError>>>,
     /// The estimated peak memory of each running batch.
     peaks: VecDeque<usize>,
-    /// For each reduction, the merged result of the finished batches, and its columns after it was last condensed.
+    /// For each reduction, the merged result of the finished batches, and the number of columns that this result had
+    /// after the last [`Self::evaluate_again`].
     results: Vec<(Partial, usize)>,
 }
 
@@ -176,14 +180,15 @@ impl<'a> Batches<'a> {
             .iter()
             .map(|of| of.grid.count.max(of.operand.grid.count))
             .max();
-        // Each batch indexes the sides of joins again, so it grows with them.
+        // Each batch indexes the sides of joins again, so larger sides get larger batches to amortise that cost.
         let joined = 4 * job.sides.iter().map(|side| side.series()).sum::<usize>();
         let size = |steps: usize| {
             let bytes = BATCH_BYTES.max(joined << 10).min(job.budget.bytes_max() / BATCH_SHARE);
             ((BATCH_CELLS / steps).clamp(32, 4096).max(joined.min(8192)), bytes)
         };
         let (series_max, bytes_max) = steps.map_or((usize::MAX, usize::MAX), size);
-        // Operators free their operands one after the other, but the results of all selectors are held at once.
+        // Operators free their operands one by one, but the results of all selectors are held at once. So with several
+        // selectors, unaggregated series are evaluated early only if that saves memory.
         let is_one_of_several = job.prepared.plan.selections.len() > 1 || reductions.len() > 1;
         let unaggregated = reductions
             .iter()
@@ -250,7 +255,7 @@ impl<'a> Batches<'a> {
         Ok(())
     }
 
-    /// Divides the series that were held in place of their results into batches, like all later ones.
+    /// Starts evaluating the series that were kept unevaluated to save memory. Later series are no longer kept.
     async fn release_held(&mut self) -> Result<(), QueryError> {
         let held = take(&mut self.series);
         (self.result_bytes, self.bytes, self.largest) = (0, 0, 0);
@@ -283,8 +288,8 @@ impl<'a> Batches<'a> {
         self.start(Box::new(|| series), Some(charge), peak).await
     }
 
-    /// Starts a batch, once there is a core and `peak` bytes of memory for it. One batch may always run. Without a
-    /// `charge`, its series are charged when they have been selected.
+    /// Starts a batch once a core and `peak` bytes of memory are free, or no other batch of this selection runs. If
+    /// `charge` is `None`, the batch's series are charged after they have been selected.
     async fn start(&mut self, batch: Deferred, charge: Option<Charge>, peak: usize) -> Result<(), QueryError> {
         let threads = rayon::current_num_threads();
         while !self.running.is_empty() {
@@ -297,7 +302,8 @@ impl<'a> Batches<'a> {
             };
             self.merge(finished.transpose()?.unwrap_or_default()).await?;
         }
-        // A batch that runs alone may be the only one of its query, and then needs the pool to use all cores.
+        // A batch runs serially only if batches occupy all cores. Otherwise it may be the only batch of its query, and
+        // needs the thread pool to use the idle cores.
         let (is_serial, counted) = (RUNNING.fetch_add(1, Relaxed) + 1 >= threads, Counted);
         let job = self.job.clone();
         self.peaks.push_back(peak);

@@ -1,5 +1,5 @@
-//! Evaluates the small sides of joins between the two phases of loading, so that the large sides can be aggregated
-//! while they arrive.
+//! Evaluates the small operands (sides) of joins between the two phases of loading, so that the series of the large
+//! operands can be aggregated as they arrive.
 
 use super::{
     Loaded,
@@ -11,7 +11,8 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// A join with a larger side is evaluated whole, because every batch would index that side again.
+/// The maximum number of series in a side. A join with a larger side is not evaluated in batches, because every batch
+/// would index that side again.
 const SIDE_SERIES_MAX: usize = 1 << 14;
 
 impl Loaded {

@@ -28,7 +28,8 @@ const CONCURRENT_PERIODS: usize = 4;
 /// A loaded selection.
 #[derive(Default)]
 pub(super) struct Part {
-    /// The selected series, if they were too few to begin the evaluation, or must be held.
+    /// The selected series that are not evaluated yet: they were too few for a batch, or cannot be evaluated in
+    /// batches.
     pub(super) series: Vec<Series>,
     /// The memory charged for `series`.
     pub(super) charge: Charge,
@@ -113,8 +114,8 @@ impl Aggregation for Offer {
 }
 
 impl Loader<'_> {
-    /// Loads the selection of `job`, whose `reductions` are given. If evaluating it in batches turns out not to be exact,
-    /// it is read again with all labels and held.
+    /// Loads the selection of `job` and evaluates its `reductions`. If the result of the batches turns out to be
+    /// inexact, the selection is read again with all labels and kept in memory for the final evaluation.
     pub(super) async fn load(&self, job: &Job, reductions: &[Reduction<'_>]) -> Result<Part, QueryError> {
         let selection = &job.prepared.plan.selections[job.selection];
         let mut request = SelectRequest {
@@ -141,7 +142,7 @@ impl Loader<'_> {
         match self.push_down(job, reductions, request, PushDown::default()).await {
             Ok(Some(part)) => return Ok(part),
             Ok(None) | Err(QueryError::Select(SelectError::Unavailable(_) | SelectError::Corrupt(_))) => {}
-            // A plain select holds no list of all series, so its batches may fit.
+            // Unlike a push-down, a plain select holds no list of all series, so it may fit in the memory pool.
             Err(QueryError::PoolExhausted(_)) if !reductions.is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -205,7 +206,7 @@ impl Loader<'_> {
         Ok(Some(part))
     }
 
-    /// Reads each period by a push-down of its own, so that it involves only the sources of its time.
+    /// Reads each period with a separate push-down, which involves only the sources that have data for that period.
     async fn read_periods(
         &self,
         job: &Job,

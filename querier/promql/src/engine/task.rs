@@ -1,8 +1,8 @@
 //! Serialises an aggregation as a task for another process, which computes it over a subset of the series.
 //!
 //! A task holds the whole query, the querier's language options and the position of the aggregation. Warnings and infos
-//! therefore refer to the user's query text, and the two processes need not be configured alike. The sides of
-//! its joins follow after a zero byte.
+//! therefore refer to the user's query text, and the two processes need not be configured alike. The already evaluated
+//! operands (sides) of the aggregation's joins follow after a zero byte.
 
 use super::{
     Engine, Prepared, Runner,
@@ -21,7 +21,8 @@ use std::sync::{Arc, OnceLock};
 /// Format version of tasks and partial results. A process rejects other versions.
 const VERSION: i64 = 2;
 
-/// The version of a task for some of the steps, which a process that knows only [`VERSION`] would compute at all steps.
+/// The version of a task that covers only some of the query's steps. It differs from [`VERSION`] because a process that
+/// knows only that version would compute all steps.
 const PERIOD_VERSION: i64 = 3;
 
 /// Maximum length of a query whose aggregations are sent to other processes. It is limited because every process parses
@@ -107,7 +108,8 @@ impl PartialAggregation {
         (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
     }
 
-    /// Supplies the second part of a [split](Self::split) task, unless it is empty.
+    /// Supplies the encoded sides of joins, the second part of a [split](Self::split) task. Ignores `sides` if they are
+    /// empty or too large.
     pub fn add_sides(&self, sides: &[u8]) {
         if (1..=SIDES_BYTES_MAX).contains(&sides.len()) {
             self.sides.get_or_init(|| sides.to_vec());
@@ -131,7 +133,8 @@ impl PartialAggregation {
     }
 
     /// Returns whether aggregating here is better than sending the series with these `labels`. That is the case if the
-    /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the task is whole.
+    /// partial result would be small, or smaller than `chunk_bytes`, the size of the series' chunks, and the sides of
+    /// the task's joins have arrived.
     pub fn pays_off<'l>(&self, labels: impl Iterator<Item = &'l Labels>, chunk_bytes: usize) -> bool {
         let job = self.job();
         let reduction = &job.reductions()[0];

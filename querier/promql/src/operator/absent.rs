@@ -63,7 +63,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns a series with value 1 at each step that is not `present`, labelled from the matchers of `arg`. For a
-    /// batch, it has the steps that are present instead, since those add up.
+    /// batch, the series marks the present steps instead, because presence can be merged across batches.
     fn absence(&mut self, arg: &Node, span: Span, grid: Grid, present: Vec<bool>) -> Result<Matrix, QueryError> {
         let earlier = self
             .after_earlier(span, grid, Ok(Matrix::default()))?

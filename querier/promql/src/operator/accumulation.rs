@@ -47,8 +47,8 @@ const GROUP_BYTES: usize = 256;
 struct Group {
     /// Whether any series of the group is marked for name removal.
     drop_name: bool,
-    /// The group's running aggregate; `None` until a series contributes a value. A single series stays as it is, because
-    /// most groups of a batch have no more.
+    /// The group's running aggregate; `None` until a series contributes a value. A single series is kept without an
+    /// accumulator, because most groups of a batch have only one series.
     total: Option<Share>,
     /// Bytes charged for histograms received from other processes.
     histogram_bytes: usize,
@@ -104,7 +104,7 @@ impl Accumulation {
     #[inline(never)]
     pub(super) fn add_all(&mut self, matrix: Matrix, notes: &mut Annotations) -> Result<(), QueryError> {
         for round in matrix.columns.chunks(PARALLEL_SERIES_PER_ROUND) {
-            // Histograms raise notes, which must keep their order.
+            // Histograms can raise annotations, whose order must be deterministic, so they are added serially.
             let is_small = round.len() * self.grid.count < PARALLEL_CELLS_MIN;
             if is_small || round.iter().any(|column| column.cells.has_histograms()) {
                 (round.iter())
@@ -161,7 +161,8 @@ impl Accumulation {
         Ok(true)
     }
 
-    /// Adds the groups of later series. Returns `false` if that is not exact; see [`Accumulator::merge`].
+    /// Merges the groups of `other`, which covers later series. Returns `false` if the result is inexact; see
+    /// [`Accumulator::merge`].
     pub(super) fn merge(&mut self, other: Self) -> Result<bool, QueryError> {
         let mut is_exact = true;
         self.absorb(other, |this, group_index, share| {
@@ -171,7 +172,7 @@ impl Accumulation {
         Ok(is_exact)
     }
 
-    /// Adds the groups of a period that starts at step `first`, and that no earlier one overlaps.
+    /// Adds the groups of a period that starts at step `first`. The period must not overlap one that was added before.
     pub(super) fn place(&mut self, period: Self, first: usize) -> Result<(), QueryError> {
         let blank = period.blank.clone();
         self.absorb(period, |this, group_index, share| {
@@ -185,7 +186,7 @@ impl Accumulation {
         other: Self,
         mut add: impl FnMut(&mut Self, usize, Share) -> Result<(), QueryError>,
     ) -> Result<(), QueryError> {
-        // Release the charge first, since most of what it is for moves into `self`.
+        // Release the charge of `other` first, since most of its memory moves into `self` and is charged there.
         drop(other.charge);
         for (labels, group) in other.finder.labels().iter().zip(other.groups) {
             let group_index = self.group_index(labels, group.drop_name)?;

@@ -391,7 +391,8 @@ pub(crate) struct Matrix {
 impl Matrix {
     /// Returns, for each of `count` steps, whether any series has a value.
     pub(crate) fn presence(&self, count: usize) -> Vec<bool> {
-        // All steps in `known` are present. Most columns lie within those of the first.
+        // Every step in `known` is already marked present, so columns within that range are skipped. Most columns lie
+        // within the steps of the first column.
         let (mut present, mut known) = (vec![false; count], 0..0);
         for column in &self.columns {
             let steps = column.cells.steps();
@@ -421,7 +422,7 @@ pub(crate) fn without_metadata(labels: &Labels) -> Labels {
     if count == 0 {
         return labels.clone();
     }
-    // These labels nearly always come first, so that the others can be copied as one piece.
+    // Metadata labels nearly always sort first, and the remaining labels can then be copied in one piece.
     if labels.iter().take(count).all(|(name, _)| is_metadata(name)) {
         let (text, ends) = labels.raw();
         let start = ends[2 * count - 1];

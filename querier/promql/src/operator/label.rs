@@ -100,7 +100,8 @@ impl Evaluator<'_> {
         Ok(matrix)
     }
 
-    /// Records the label sets that an operation on `operand` has produced for a batch.
+    /// Records the hashes of the label sets that an operation on `operand` has produced for a batch, so that collisions
+    /// between batches can be detected.
     pub(super) fn note_relabeled(&mut self, matrix: &Matrix, operand: Span) {
         if let Some(hashes) = &mut self.relabeled {
             let call = u64::from(operand.start) << 32 | u64::from(operand.end);

@@ -227,7 +227,7 @@ impl<'a> Sides<'a> {
     /// A pair counts as a match even if a comparison filters it out, but not if its operands have incompatible types.
     fn ambiguous_matches(&self, evaluator: &mut Evaluator<'_>) -> Result<Option<Ambiguity>, QueryError> {
         let explicit = self.binary.matching.cardinality != Cardinality::OneToOne;
-        // The series of one metric keep distinct labels unless the join overwrites some.
+        // Series of one metric keep distinct labels, and so cannot be ambiguous, unless the join overwrites a label.
         let is_kept = |column: &Column| {
             let mut copied = self.binary.matching.include.iter();
             column.drop_name == self.many[0].drop_name && copied.all(|name| column.labels.get(name).is_none())
@@ -309,8 +309,8 @@ impl<'a> Sides<'a> {
         Ok(same.into_iter())
     }
 
-    /// Computes the results of the series `many`, which are given with their match groups, and then those of the series `one` with a
-    /// fill value for the "many" side.
+    /// Computes the results for the series in `many`, each given with its match group. Then computes those for the
+    /// series in `one`, using the fill value for the "many" side.
     fn results(
         &self,
         (many, one): (&[(&Column, &u32)], &[Column]),

@@ -1,4 +1,5 @@
-//! The result of a [`Reduction`] over some of its series. Those of batches, processes and periods are merged.
+//! The result of a [`Reduction`] over some of its series or steps. The partial results of batches, of other processes
+//! and of periods are merged into one.
 
 mod wire;
 
@@ -49,8 +50,9 @@ pub(crate) struct Partial {
     relabeled: HashSet<u64, foldhash::fast::RandomState>,
     /// The memory charged for `relabeled`.
     charge: Charge,
-    /// Whether the result may differ from that of evaluating all series together, which is then necessary. The usual
-    /// cause is that series of different batches have ended up with the same labels.
+    /// Whether the result may differ from that of evaluating all series together. If so, it must be discarded and all
+    /// series evaluated together. The usual cause is that series of different batches have ended up with the same
+    /// labels.
     pub(crate) is_inexact: bool,
     /// See [`wire::has_histograms`].
     has_histograms: bool,
@@ -115,8 +117,8 @@ impl Evaluator<'_> {
             }
             (state, _) => {
                 let mut matrix = self.vector(reduction.node, reduction.grid)?;
-                // Until its node is evaluated, the result only stands in for the series. It is charged in bytes like them,
-                // or the results of all selectors would count against the limit on samples at once.
+                // Until its node is evaluated, this result replaces the loaded series, so it is charged in bytes as
+                // they are. Otherwise the results of all selectors would count against the sample limit at once.
                 matrix.charge = self.shared.budget.empty_charge();
                 matrix.charge.grow_bytes(matrix.columns.iter().map(held_bytes).sum())?;
                 *state = State::Columns(matrix);
@@ -177,7 +179,8 @@ impl Partial {
         }
     }
 
-    /// Counts the series with these `labels`, and checks that dropping their names keeps them apart.
+    /// Counts the series with these `labels`. Marks the result as inexact if dropping their metric names may make two
+    /// label sets equal.
     fn check_names<'l>(&mut self, labels: impl ExactSizeIterator<Item = &'l Labels>) -> Result<(), QueryError> {
         self.series += labels.len();
         let hash = |labels: &Labels| xxh3_64(without_metadata(labels).raw().0.as_bytes());
@@ -204,7 +207,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Takes over the count of `other`'s series, and what is known about their labels.
+    /// Merges the series count of `other`, and its state for detecting label collisions, into `self`.
     fn take_checks(&mut self, other: &mut Self) -> Result<(), QueryError> {
         self.series += std::mem::take(&mut other.series);
         self.is_inexact |= other.is_inexact;
@@ -225,9 +228,9 @@ impl Partial {
         Ok(())
     }
 
-    /// Adds the result of a period that starts at step `first`, and that no earlier one overlaps.
+    /// Adds the result of a period that starts at step `first`. The period must not overlap one that was added before.
     pub(crate) fn place(&mut self, mut period: Self, first: usize, fold: Fold<'_>) -> Result<(), QueryError> {
-        // The periods mostly have the same series.
+        // Periods mostly have the same series, so take the maximum of their counts instead of the sum.
         self.series = self.series.max(std::mem::take(&mut period.series));
         period.relabeled.clear();
         self.take_checks(&mut period)?;
@@ -238,7 +241,8 @@ impl Partial {
             (State::Columns(all), State::Columns(mut more)) => {
                 more.columns.iter_mut().for_each(|column| column.cells.delay(first));
                 append(all, more);
-                // Presence and counts are added up later, and may have several columns for a step.
+                // Presence and `count_values` results are summed later, so their columns with equal labels stay
+                // separate.
                 let adds_up = matches!(fold, Fold::Presence)
                     || matches!(fold, Fold::Again(of) if of.op == AggregateOp::CountValues);
                 if !adds_up && !self.is_inexact {

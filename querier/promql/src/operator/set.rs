@@ -16,8 +16,8 @@ impl Evaluator<'_> {
     pub(super) fn set_operator(&mut self, binary: &Binary, grid: Grid) -> Result<Matrix, QueryError> {
         let left = self.vector(&binary.left, grid)?;
         if let (BinaryOp::Or, Some(hashes)) = (binary.op, &mut self.relabeled) {
-            // The default of `or vector(…)` is added after all batches. A series without labels would displace it, which
-            // counts as a collision.
+            // The default of `or vector(…)` is added after all batches. A series with no label but its name could
+            // replace that default, so record a collision, which makes the result of the batches inexact.
             let is_bare = |column: &Column| column.labels.iter().all(|(name, _)| name == METRIC_NAME);
             if left.columns.iter().any(is_bare) {
                 hashes.extend([0, 0]);

@@ -1,6 +1,6 @@
 //! The small side of a join, which is evaluated once and then matched with each batch of the large side.
 //!
-//! It travels to other processes with only the labels that the join reads, and with runs of equal values as one.
+//! A side is sent to other processes with only the labels that the join reads, and with run-length encoded values.
 
 use crate::{
     annotation::Annotations,
@@ -24,7 +24,7 @@ use tracing_mutex::stdsync::Mutex;
 pub(crate) struct Side {
     span: Span,
     matrix: Arc<Matrix>,
-    /// What its evaluation adds to the query's notes and statistics, until the final evaluation takes that.
+    /// The annotations and statistics from evaluating the side. The final evaluation takes them, so they count once.
     effects: Mutex<Option<(Annotations, Counts)>>,
 }
 
@@ -60,7 +60,7 @@ impl Side {
         self.matrix.columns.len()
     }
 
-    /// Returns the side at some of its steps, counted from the first of them.
+    /// Returns the side restricted to `steps`, renumbered so that the first of them is step 0.
     pub(crate) fn over(&self, steps: Range<usize>, budget: &Arc<Budget>) -> Result<Self, QueryError> {
         let (mut columns, mut charge) = (Vec::new(), budget.empty_charge());
         for column in &self.matrix.columns {
@@ -83,7 +83,7 @@ impl Side {
         })
     }
 
-    /// Returns how many groups of `aggregate` the labels form that `join` copies from this side; at least one.
+    /// Returns into how many groups of `aggregate` the labels that `join` copies from this side fall; at least 1.
     pub(super) fn copied_groups(&self, join: &Join<'_>, aggregate: &Aggregate) -> usize {
         let mut finder = GroupFinder::new(&aggregate.grouping, aggregate.without);
         let is_copied = |name: &str| join.matching.include.iter().any(|copied| copied == name);

@@ -43,7 +43,7 @@ pub(super) fn signatures(matching: &Matching, left: &Matrix, right: &Matrix) -> 
     let [right, left] = [right, left].map(|side| {
         let mut ids = Vec::with_capacity(side.columns.len());
         for round in side.columns.chunks(PARALLEL_SERIES_PER_ROUND) {
-            // The pool finds the groups of earlier rounds, and this thread adds the new ones.
+            // The thread pool looks up the groups known from earlier rounds; this thread then inserts the new groups.
             let found = round.par_iter().with_min_len(PARALLEL_LABELS_CHUNK).map(|column| {
                 yield_in_loop();
                 let mut hasher = hashing.build_hasher();

@@ -18,8 +18,8 @@ pub(crate) struct Operand<'a> {
     pub(crate) selection: usize,
     /// The steps at which the selector is evaluated. They differ from the expression's below a subquery.
     pub(crate) grid: Grid,
-    /// The largest part that only changes the values of each series, with its steps. Joins, label functions and
-    /// histogram functions lie above it.
+    /// The largest subexpression that only changes the values of each series, and its steps. Joins, label functions and
+    /// histogram functions are applied on top of this base.
     pub(super) base: (&'a Node, Grid),
     /// Whether an `@` modifier makes all steps read the same samples.
     pub(super) is_pinned: bool,
@@ -32,7 +32,8 @@ pub(crate) struct Operand<'a> {
 }
 
 impl<'a> Operand<'a> {
-    /// Analyses `node`, which is evaluated on `grid`. Returns `None` if it combines series in any other way.
+    /// Analyses `node`, which is evaluated on `grid`. Returns `None` if `node` cannot be evaluated series by series,
+    /// apart from supported joins and histogram functions.
     pub(super) fn of(mut node: &'a Node, grid: Grid) -> Option<Self> {
         let mut operand = Self {
             selection: 0,
@@ -80,7 +81,7 @@ impl<'a> Operand<'a> {
         None
     }
 
-    /// Notes that the operation on `inner` does more than change values.
+    /// Makes `inner` the base, because the operation applied to it does more than change values. Returns `inner`.
     fn above_base(&mut self, inner: &'a Node) -> &'a Node {
         self.base = (inner, self.grid);
         inner
@@ -118,7 +119,8 @@ impl<'a> Operand<'a> {
             F::LabelReplace | F::LabelJoin => {
                 let is_own_label = matches!(&args.get(1)?.kind, Kind::Text(target) if !target.value.starts_with("__"));
                 self.relabels = true;
-                // Below a histogram function, the new label could turn series from different batches into one histogram.
+                // Below a histogram function, the new label could turn series from different batches into one
+                // histogram.
                 (is_own_label && !self.joins_buckets).then(|| self.above_base(inner))
             }
             F::HistogramQuantile | F::HistogramFraction => {
@@ -146,8 +148,8 @@ impl Binary {
         self.op == BinaryOp::Or && !self.matching.on && self.matching.labels.is_empty() && is_vector
     }
 
-    /// Returns the operand whose series are treated separately, and the other. A comparison has none, because a pair
-    /// that it filters out can still be ambiguous.
+    /// If this operator can be evaluated in batches, returns the operand that is batched and the other operand.
+    /// Comparisons are excluded, because a pair that a comparison filters out can still make a match ambiguous.
     fn as_join(&self) -> Option<(&Node, &Node)> {
         use BinaryOp as Op;
         let matching = &self.matching;
@@ -155,7 +157,7 @@ impl Binary {
             && matching.fill_left.or(matching.fill_right).is_none()
             && !matching.include.iter().any(|name| name.starts_with("__"));
         match matching.cardinality {
-            // Without `on`, the other operand is usually as large.
+            // Without `on`, the right operand is usually as large as the left, so batching would gain nothing.
             _ if matches!(self.op, Op::And | Op::Unless) && matching.on => Some((&self.left, &self.right)),
             Cardinality::ManyToOne if is_plain => Some((&self.left, &self.right)),
             Cardinality::OneToMany if is_plain => Some((&self.right, &self.left)),

@@ -1,6 +1,7 @@
 //! Finds reductions: the parts of a query that can consume their series in batches instead of holding them all.
 //!
-//! A reduction is an [`Operand`], usually with an aggregation above it. The other sides of its joins are evaluated first.
+//! A reduction is an [`Operand`], usually with an aggregation above it. If it has joins, their other operands (the
+//! *sides*) are evaluated first.
 
 use super::{
     Aggregate, Grid, Kind, Node, Plan, Selection, needed,
@@ -59,7 +60,8 @@ impl<'a> Reduction<'a> {
         !self.operand.joins.is_empty()
     }
 
-    /// Returns whether the result can be much smaller than the series, so that their holders should compute it.
+    /// Returns whether the result can be much smaller than the series, so that the processes that store the series
+    /// should compute it.
     pub(crate) fn shrinks(&self) -> bool {
         let per_step = self.range.max.saturating_sub(self.range.min) / self.grid.count.max(1) as i64;
         !matches!(self.fold, Fold::Series) || per_step >= PERIOD_MIN_MS
@@ -87,8 +89,9 @@ impl<'a> Reduction<'a> {
         })
     }
 
-    /// Divides the steps into periods, so that for each of the ascending `times` the later periods need no earlier
-    /// sample. Skips a time after which too little is left to pay for reading the windows' overlap twice.
+    /// Divides the steps into periods: for each of the ascending `times`, a period starts at the first step that needs
+    /// no sample before that time. A time is skipped if its period would be too short to justify reading the overlap of
+    /// the range windows twice. Returns `None` if the steps are not divided.
     pub(crate) fn periods(&self, times: &[Timestamp]) -> Option<Vec<Range<usize>>> {
         let (span, step_ms) = (self.grid.span(), self.grid.step_ms);
         let window_ms =
@@ -132,7 +135,7 @@ fn analyse(node: &Node, grid: Grid) -> Option<(Fold<'_>, Operand<'_>)> {
             (Fold::Presence, call.args.first()?)
         }
         Kind::Window(_) | Kind::Subquery(_) => return None,
-        // What lies above the base would not make the result smaller, so it waits for all series.
+        // Without an aggregation, operations above the base do not shrink the result, so only the base is batched.
         _ => {
             let operand = Operand::of(node, grid)?;
             return std::ptr::eq(operand.base.0, node).then_some((Fold::Series, operand));
@@ -217,13 +220,16 @@ impl Plan {
         found
     }
 
-    /// Returns `reduction`, or its base if the whole cannot be computed in batches. `sides` are those of all joins.
+    /// Returns `reduction`, or only its base if the whole reduction cannot be computed in batches. `is_shared` says
+    /// that its selection has other uses. `sides` are the positions of the sides of all joins in the query.
     fn usable<'a>(&self, reduction: Reduction<'a>, is_shared: bool, sides: &[Span]) -> Option<Reduction<'a>> {
         let (operand, start) = (&reduction.operand, reduction.node.span.start);
-        // Loading has two phases: the sides of joins, and then what is joined with them.
+        // Loading has only two phases: first the sides of joins, then the operands that are joined with them. A join
+        // whose selection is needed in the first phase therefore cannot be batched.
         let is_in_side = || sides.iter().any(|side| (side.start..side.end).contains(&start));
         let is_needed_early = reduction.has_joins() && (is_shared || is_in_side());
-        // Buckets of several metrics can form one histogram, and a label function may be what keeps metrics apart.
+        // With several metrics, buckets of different metrics can form one histogram, and whether their series collide
+        // may depend on a label function. Batches cannot check either case.
         let mixes_metrics = reduction.names == Names::Several && (operand.relabels || operand.joins_buckets);
         if is_needed_early || mixes_metrics || (operand.joins_buckets && (is_shared || self.delayed_name_removal)) {
             return self.base(&reduction);

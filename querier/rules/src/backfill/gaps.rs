@@ -45,11 +45,12 @@ struct Rule {
     gaps: BTreeSet<Timestamp>,
     /// The evaluations outside this run whose output was found missing.
     missing: BTreeSet<Timestamp>,
-    /// The others that were checked: for each span of them, its first time by its last.
+    /// The evaluations outside this run that were checked and found complete, as spans: last time to first time.
     complete: BTreeMap<Timestamp, Timestamp>,
     /// The range that was last checked by a range query, and the times in it at which the rule has output.
     probed: Option<(TimeRange, Vec<Timestamp>)>,
-    /// The number of range queries that failed, for example at a limit. Each halves the next.
+    /// The number of range queries that failed, for example at a limit. Each failure halves the range of the next
+    /// query.
     failed_probes: u32,
     checks: usize,
     /// The window that was last read for these checks, and its output unless that is only left downsampled.
@@ -83,10 +84,11 @@ impl Rule {
         Some(next.is_none_or(|time| *time >= at + interval_ms))
     }
 
-    /// Checks the evaluations up to `at` with one query, since an empty one usually has many before it.
+    /// Checks the evaluations up to `at` for output with one range query, since an evaluation without output is usually
+    /// preceded by many more.
     async fn probe(&mut self, server: &Server, job: &Job, at: Timestamp) {
         let steps = PROBE_STEPS >> self.failed_probes;
-        // These mean something else in a range query.
+        // These functions return other values in a range query than in an instant query.
         let is_relative = ["start()", "end()", "step()", "range()"]
             .iter()
             .any(|call| job.rule.formatted.contains(call));

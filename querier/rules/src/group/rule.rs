@@ -307,7 +307,8 @@ impl Rule {
         Ok(found)
     }
 
-    /// Logs the output that storage rejects, because earlier rules have `ended` its series at the same timestamp.
+    /// Logs the samples of this rule that storage rejects because an earlier rule marked their series stale at the same
+    /// timestamp. `ended` holds the series that were marked.
     pub(super) fn report_lost(&self, ended: &HashSet<Labels>, inputs: &Inputs) {
         let mut lost = self.previous.intersection(ended);
         if let Some(series) = lost.next() {

@@ -1,5 +1,5 @@
-//! Finds the rules for which a server leaves out downsampled data. A Thanos querier reads only raw samples for an instant
-//! query, and does not say when the older ones have expired.
+//! Finds the rules for which a server leaves out downsampled data. A Thanos querier reads only raw samples for an
+//! instant query, and does not say when the older ones have expired.
 
 use super::{Data, RemoteQuery, Request};
 use crate::{backend::Failure, reads::selector_text};
@@ -21,7 +21,8 @@ const DOWNSAMPLED_AFTER_MS: i64 = 40 * HOUR_MS;
 /// A check counts the series in each period of this length, which must hold two windows of 1h data.
 const STEP_MS: i64 = 2 * HOUR_MS;
 
-/// The share by which that count can grow because a window ends later than its samples.
+/// The fraction by which the series count may be higher on downsampled data, because a downsampled window ends later
+/// than its samples.
 const TOLERANCE: f64 = 0.001;
 
 /// The time between two checks of a rule. Each reads about as much as one evaluation.
@@ -90,7 +91,7 @@ impl Expired {
     }
 }
 
-/// Returns whether one of `probes` finds more data if the server may use downsampled data.
+/// Returns whether one of `probes` finds more data when the server is allowed to use downsampled data.
 async fn is_expired(
     source: &RemoteQuery,
     tenant: &Tenant,

@@ -21,7 +21,8 @@ const SAME_RESET_MS: i64 = 300_000;
 /// as a difference in counter base, not as an increase.
 const BURST_FACTOR: f64 = 10.0;
 
-/// Returns how far from a gap the samples can decide how it is filled, if they are at most `distance` apart.
+/// Returns how far from a gap a sample can still affect how the gap is filled, given that consecutive samples are at
+/// most `distance` apart.
 pub(super) fn reach(interval: i64, distance: i64) -> i64 {
     let margin = SAME_RESET_MS.max(interval.saturating_mul(SKEW_INTERVALS));
     margin.saturating_add(distance).saturating_mul(2)

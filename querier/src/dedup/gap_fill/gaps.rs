@@ -99,7 +99,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Like `partition_point`, but in a time that grows with the logarithm of the result.
+/// Like `partition_point`, but with an exponential search, whose cost is logarithmic in the result.
 fn leading(points: &[Point], holds: impl Fn(&Point) -> bool) -> usize {
     let mut end = 1;
     while points.get(end - 1).is_some_and(&holds) {
@@ -149,8 +149,8 @@ fn without_duplicate_scrape<'a>(primary: &[Point], mut fill: Fill<'a>, interval:
     Some(fill).filter(|fill| !fill.points.is_empty())
 }
 
-/// Appends `primary` with `fills` to `run`. `append` gets each fill and the primary's later samples, and appends what
-/// should be kept.
+/// Appends `primary` to `run`, with `fills` inserted. For each fill, `append` gets the fill and the primary's later
+/// samples, and appends the samples to keep.
 pub(super) fn splice(
     primary: &[Point],
     fills: &[Fill<'_>],

@@ -57,7 +57,7 @@ pub(super) fn shared_times(a: &[Point], b: &[Point]) -> usize {
         shared += usize::from(one.at == other.at);
         left += usize::from(one.at <= other.at);
         right += usize::from(other.at <= one.at);
-        // Replicas mostly alternate, which is faster to check than to merge.
+        // The samples of two replicas mostly alternate, and checking for that is faster than merging them.
         let pairs = a[left..].windows(2).zip(&b[right..]);
         let alternating = pairs
             .take_while(|(own, other)| own[0].at < other.at && other.at < own[1].at)

@@ -1,7 +1,8 @@
-//! The samples that consecutive windows share.
+//! Stores the deduplicated samples of a *run*: consecutive range windows that choose the same samples where they
+//! overlap.
 //!
-//! Each window chooses its samples on its own. As long as it agrees with the earlier ones where they overlap, its choice
-//! is only compared, one stretch of a replica at a time, and the samples are copied once for all those windows.
+//! Each window chooses its samples independently. Where it overlaps earlier windows, its choice is only compared with
+//! theirs, one stretch of a replica at a time, so each sample is copied once for the whole run.
 
 use super::point::Point;
 use model::time::{TimeRange, Timestamp};
@@ -10,21 +11,21 @@ use model::time::{TimeRange, Timestamp};
 enum State {
     #[default]
     Open,
-    /// The only window has samples that cannot be compared.
+    /// The run has one window, whose samples cannot be shared with later windows.
     Closed,
-    /// The current window disagrees with an earlier one.
+    /// The current window chose other samples than an earlier window where they overlap.
     Diverged,
 }
 
-/// The samples of a run of windows, the last of which is being chosen.
+/// The samples of a run of windows. The last window is the current one, whose samples are being chosen.
 #[derive(Default)]
 pub(super) struct Run {
     points: Vec<Point>,
-    /// The ascending positions of the points that are from another replica than the previous one.
+    /// The ascending positions of the points that come from a different replica than the preceding point.
     switches: Vec<usize>,
     /// The end of the previous window, and the number of points up to there.
     settled: Option<(Timestamp, usize)>,
-    /// The positions of the current window's first point, and of its next one.
+    /// The positions in `points` of the current window's first point, and of the next point that it appends.
     start: usize,
     cursor: usize,
     state: State,
@@ -38,7 +39,8 @@ impl Run {
         }
     }
 
-    /// Adds a window, whose samples `choose` appends. Returns `false`, and adds nothing, if it does not fit the run.
+    /// Adds a window, whose samples `choose` appends. Returns `false`, and adds nothing, if the run is closed or the
+    /// window disagrees with the earlier ones.
     pub(super) fn add(&mut self, window: TimeRange, choose: impl FnOnce(&mut Self)) -> bool {
         if self.state != State::Open {
             return false;
@@ -57,8 +59,9 @@ impl Run {
         true
     }
 
-    /// Adds a window that is known to agree with the previous one, and to go on with the replica of its last sample.
-    /// `later` returns the samples of `window` that follow that one. Returns `false` if the run is closed.
+    /// Adds a window that is known to agree with the previous window, and to continue with the replica of the run's
+    /// last sample. `later` gets that sample, and returns the samples of `window` after it. Returns `false` if the run
+    /// is not open or is empty.
     pub(super) fn advance<'a>(&mut self, window: TimeRange, later: impl FnOnce(&Point) -> &'a [Point]) -> bool {
         let (State::Open, Some(last)) = (self.state, self.points.last()) else {
             return false;
@@ -92,7 +95,7 @@ impl Run {
         self.cursor += points.len();
     }
 
-    /// Returns whether `points`, which are from one replica, follow at the cursor.
+    /// Returns whether the stored points at the cursor equal `points`, which must all be from one replica.
     fn continues_with(&self, points: &[Point]) -> bool {
         let known = &self.points[self.cursor..][..points.len()];
         let ends = |points: &[Point]| [points.first(), points.last()].map(|end| end.map(|end| (end.replica, end.at)));
@@ -105,7 +108,8 @@ impl Run {
         self.state = self.settled.map_or(State::Closed, |_| State::Diverged);
     }
 
-    /// [Closes](Self::close) the current window, and takes its samples unless that makes it diverge.
+    /// [Closes](Self::close) the current window, and removes and returns its samples. Returns none if the run has
+    /// earlier windows, because it then diverges.
     pub(super) fn restart(&mut self) -> Vec<Point> {
         self.close();
         if self.has_diverged() {

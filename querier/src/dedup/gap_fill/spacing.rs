@@ -3,10 +3,10 @@
 use super::point::{Point, distances, positions};
 use model::time::TimeRange;
 
-/// The number of distances from which the usual one is taken.
+/// The number of distances between samples from which the usual distance is estimated.
 const SAMPLED: usize = 15;
 
-/// A distance that differs from the usual one by at most this fraction is jitter.
+/// A distance counts as jitter if it differs from the usual distance by at most the usual distance divided by this.
 const JITTER_DIVISOR: i64 = 8;
 
 /// The number of distances that are counted together.
@@ -17,9 +17,11 @@ pub(super) struct Spacing {
     usual: i64,
     /// The shortest distance, if there is any.
     pub(super) shortest: Option<i64>,
-    /// The numbers of distances below and above `usual` that come before each block of [`BLOCK`], and in all.
+    /// Cumulative counts of the distances below and above `usual`: one entry before each block of [`BLOCK`] distances,
+    /// and a last entry with the totals.
     counts: Vec<[u32; 2]>,
-    /// The ascending positions of the samples whose distance from the previous one is beyond the jitter of `usual`.
+    /// The ascending positions of the samples whose distance from the previous sample differs from `usual` by more than
+    /// jitter.
     irregular: Vec<u32>,
 }
 
@@ -102,7 +104,8 @@ impl<'a> Track<'a> {
         self.irregular().iter().map(move |position| *position as usize - first)
     }
 
-    /// Returns whether the samples reach both edges of `window` within `distance`, and are regular for `margin` there.
+    /// Returns whether the first and last sample are within `distance` of the edges of `window`, and no irregular
+    /// distance lies within `margin` of either edge.
     pub(super) fn has_regular_edges(&self, window: TimeRange, distance: i64, margin: i64) -> bool {
         let is_within = |min: i64, max: i64, limit: i64| max.saturating_sub(min) <= limit;
         let (first, last) = (self.irregular_indexes().next(), self.irregular_indexes().next_back());
@@ -122,7 +125,7 @@ impl<'a> Track<'a> {
         (self.irregular_indexes().map(|index| self.distance(index))).fold(regular_min, i64::min)
     }
 
-    /// Returns the median time between consecutive samples, the lower one of two.
+    /// Returns the median time between consecutive samples; the lower median if their number is even.
     pub(super) fn median_distance(&self) -> Option<i64> {
         let count = self.points.len().checked_sub(1)?;
         let middle = count.checked_sub(1)? / 2;

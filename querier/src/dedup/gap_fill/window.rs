@@ -29,18 +29,18 @@ pub(super) struct Replicas {
     steady_distance: Option<i64>,
     /// Whether any two replicas have a timestamp in common.
     share_times: bool,
-    /// The index of each replica.
+    /// The index of each replica's sample spacing.
     spacings: Vec<Spacing>,
 }
 
-/// All that decides how the gaps of a pair are filled in a window whose edges are far from any. Windows with equal ones
-/// agree where they overlap.
+/// Everything that decides how the gaps of a replica pair are filled, in a window whose edges are far from any gap.
+/// Windows with an equal `Interior` choose the same samples where they overlap.
 #[derive(PartialEq)]
 struct Interior<'a> {
     /// For each replica, the first and last position of [`Track::irregular`].
     irregular: [[Option<&'a u32>; 2]; 2],
     interval: i64,
-    /// Whether a counter follows the second replica.
+    /// Whether the series is a counter whose second replica has more samples, and is therefore used as the primary.
     is_swapped: bool,
 }
 
@@ -213,7 +213,7 @@ impl WindowReader for Replicas {
             self.decoded.write(points, buffer);
             return until;
         }
-        // Growing the run would copy its samples again. It has room for two windows of the fullest replica.
+        // Reserve room for two windows of the replica with the most samples, because growing the run would copy it.
         let counts = self.replicas.iter().map(|of| within(&of.values, window).len());
         let (mut run, mut until) = (Run::with_capacity(2 * counts.max().unwrap_or(0)), window.max);
         run.add(window, |run| self.choose(window, usage, run));

@@ -141,7 +141,7 @@ impl RemoteSession {
     }
 
     /// Sends a request and returns the response, opening the session if needed. Returns `None` if the endpoint does not
-    /// support sessions. The first request may come with a guess of the `next`.
+    /// support sessions. With the first request, `next` may give the probable second request, which is then sent ahead.
     async fn try_exchange(&mut self, request: Bytes, next: Option<Bytes>) -> Result<Option<Bytes>, SelectError> {
         if self.ahead.as_ref().is_some_and(|ahead| *ahead != request) {
             *self = Self::new(self.endpoint.clone(), self.tenant.clone());

@@ -16,8 +16,8 @@ use std::{
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Endpoint {
-    /// Sends a request of a cluster-wide topic. One that belongs to a query of `tenant` travels on that query's call to
-    /// a ring member.
+    /// Sends a request for a cluster-wide topic. If the request belongs to a query of `tenant` and the endpoint is a
+    /// ring member, it uses that query's shared gRPC call.
     pub(crate) async fn inspect(&self, tenant: Option<&Tenant>, payload: Bytes) -> Result<Bytes, InspectError> {
         let failed = |error: model::select::SelectError| InspectError::Failed(error.to_string());
         let client = self

@@ -1,9 +1,9 @@
 //! The querier's side of a push-down.
 //!
-//! Each source scans the data assigned to it and lists a hash of each series' chunks (its digest). A source that has all
-//! samples of a series aggregates it. So does a gateway that has most, after the querier has passed it the rest as a
-//! *supplement*. Otherwise one copy is fetched for each distinct digest, and those copies are merged. Nothing depends on
-//! the ring's layout, so outages and ring changes cannot make a result wrong.
+//! Each source scans the data assigned to it and lists a hash of each series' chunks (its digest). A source that has
+//! all samples of a series aggregates it. So does a gateway that has most, after the querier has passed it the rest as
+//! a *supplement*. Otherwise one copy is fetched for each distinct digest, and those copies are merged. Nothing depends
+//! on the ring's layout, so outages and ring changes cannot make a result wrong.
 //!
 //! Receivers list their series in the order of their hashes, and the lists are merged a [window](super::window) at a
 //! time. A large scan of the bucket or a site comes in ranges of labels instead. Those are handled first, and each of
@@ -61,9 +61,9 @@ struct Copies {
 }
 
 impl PushDownSet {
-    /// Collects the sources' warnings. Fails if a read from the bucket has any and there is another gateway. A gateway
-    /// that has just lost access to the bucket reports that with its next list of blocks, so the repeated read assigns
-    /// its blocks to another gateway.
+    /// Collects the sources' warnings. Fails if a read from the bucket has a warning and there is another gateway. A
+    /// gateway that has just lost access to the bucket reports the loss with its next list of blocks, so the repeated
+    /// read assigns its blocks to another gateway.
     pub(super) fn take_warnings(&mut self) -> Result<(), SelectError> {
         for holder in &mut self.holders {
             if let (Some(warning), true) = (holder.warnings.first(), holder.is_bucket && self.gateways > 1) {
@@ -134,7 +134,7 @@ impl PushDownSet {
         Ok(Some(out))
     }
 
-    /// Sends each source a fetch of what is wanted from it, with its element of `supplements`.
+    /// Fetches the wanted series and partial results from each source, and sends it its entry in `supplements`.
     async fn fetch(&mut self, supplements: &[Supplement]) -> Result<Vec<Delivery>, SelectError> {
         let task = self.aggregation.as_ref().and_then(|aggregation| aggregation.task());
         let ((_, sides), estimates) = (
@@ -174,7 +174,8 @@ impl PushDownSet {
         Ok((here, elsewhere))
     }
 
-    /// Passes each source its `copies` from the others, and asks it to aggregate the series that they complete.
+    /// Sends each source its `copies`, which were fetched from other sources, and asks it to aggregate the series that
+    /// these copies complete.
     async fn supplement(
         &mut self,
         copies: Vec<Copies>,
@@ -204,7 +205,8 @@ impl PushDownSet {
         Ok(())
     }
 
-    /// Adds the partial result that a source has delivered for `bytes` of series. Returns `false` if it sent the series.
+    /// Adds the partial result that a source has delivered for `bytes` of series. Returns `false` if it sent the
+    /// series.
     fn accept(&mut self, holder: usize, delivery: &Delivery, bytes: u64) -> Result<bool, SelectError> {
         let Some(partial) = &delivery.partial else {
             let obstacle = self.holders[holder].obstacle();
@@ -219,7 +221,8 @@ impl PushDownSet {
         self.count(&[], bytes).map(|()| true)
     }
 
-    /// Merges `copies` with those that their evaluator has sent instead, and appends the series to `out`.
+    /// Merges `copies` with `own`, the series that their evaluating source sent instead of aggregating them, and
+    /// appends the merged series to `out`.
     fn merge(&mut self, copies: Copies, own: Vec<Series>, out: &mut Vec<Series>) -> Result<(), SelectError> {
         merge_copies(
             copies.places.into_iter(),

@@ -1,9 +1,9 @@
 //! Finds out whether one source's copy of a series contains all samples of the others.
 //!
-//! After a series has moved, its former owner has its beginning and its new owner its end, so the digests of their
-//! chunks differ from those of the owners that have all of it. So does the bucket's copy of a block
-//! that receivers still hold. Each such part is hashed by its samples, and the whole copy
-//! is hashed over the same time span.
+//! After a series has moved, its former owner has the beginning and its new owner the end, so their chunk digests
+//! differ from those of the owners that have the whole series. The digest of the bucket's copy also differs if
+//! receivers still hold that block. To compare them, the samples of each partial copy are hashed, and so are the
+//! samples of the complete copy in the same time span.
 
 use super::holder::{Holder, SeriesCopy};
 use futures::future::try_join_all;
@@ -18,7 +18,7 @@ const COPY_BYTES_MAX: u32 = 32 << 10;
 pub(super) struct Candidate {
     pub(super) copies: Vec<SeriesCopy>,
     holder: usize,
-    /// Each copy that differs, with the position of the same series in that source.
+    /// Each copy whose digest differs from that of `holder`'s copy, with the position of the series in `holder`'s list.
     parts: Vec<(SeriesCopy, u32)>,
     is_whole: bool,
 }

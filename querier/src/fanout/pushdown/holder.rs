@@ -20,11 +20,12 @@ use std::{collections::VecDeque, sync::Arc};
 /// large batch to merge.
 const REFILL_ENTRIES: usize = 1 << 12;
 
-/// The sides of joins are sent if they take less than this, or less than the series that they save.
+/// The sides of joins are sent to a source if they are smaller than this, or smaller than the series that the source
+/// would otherwise send.
 const SMALL_SIDES_BYTES: usize = 8 << 10;
 
-/// The largest scan whose data comes with its summaries. In a larger one, a second request costs little in comparison,
-/// and a write in flight would more often make a partial result useless.
+/// The maximum size of a scan whose data is sent together with its summaries. For a larger scan, a second request costs
+/// comparatively little, and a concurrent write would more often invalidate the prefetched partial result.
 const PREFETCH_BYTES: u32 = 256 << 10;
 
 /// Extends the request that opens a scan, so that no fetch has to follow if all its series are needed.
@@ -64,9 +65,11 @@ impl SeriesCopy {
 
 /// How a source lists its series.
 pub(super) enum Order {
-    /// All by their hashes. Once a source with `Labels` takes part, they are looked up, and the field tells which have been.
+    /// All series in hash order. If another source of the read uses `Labels`, these series are looked up by hash
+    /// instead, and the field marks those that have been found.
     Hashes(Vec<bool>),
-    /// One range of labels after the other, each by hashes. The field is the key of the last group read, unless there are no more.
+    /// One range of labels after the other, each in hash order. The field is the key of the last group read, or `None`
+    /// if no groups are left.
     Labels(Option<Labels>),
 }
 
@@ -95,9 +98,10 @@ pub(super) struct Holder {
     pub(super) order: Order,
     /// The warnings of the pages received so far, for the caller to take.
     pub(super) warnings: Vec<String>,
-    /// The memory charge for the summaries, if they are looked up.
+    /// The memory charge for the summaries, if all of them are held for lookups.
     hold: Hold,
-    /// The position from which the source must keep the series that it has hashed: all of this window, and no earlier.
+    /// The source may drop the series that it has hashed below this position. It is `u32::MAX` until a window's first
+    /// hash request and 0 afterwards, so the source keeps only the series of the current window.
     first_needed: u32,
     /// The encoded series summaries that the source has sent and the querier has not consumed yet. No element is empty.
     listed: VecDeque<Bytes>,
@@ -142,7 +146,8 @@ impl Holder {
         }
     }
 
-    /// Takes the next page of summaries. `frontier` is `Some` if that is one of a range of labels.
+    /// Adds the next page of summaries. `frontier` is `Some` if the page lists a range of labels; see
+    /// [`Order::Labels`].
     pub(super) fn add(&mut self, page: Page, frontier: Option<Option<Labels>>) -> Result<(), SelectError> {
         let is_stuck = page.entries.is_empty() && !page.is_last && frontier.is_none();
         if !page.entries.len().is_multiple_of(Entry::BYTES) || is_stuck {
@@ -194,7 +199,8 @@ impl Holder {
         }
     }
 
-    /// Lists the series up to `limit`, if the source has ranges. Otherwise lists all, so that they can be looked up.
+    /// If the source lists ranges of labels, lists its series up to the key `limit`. Otherwise lists all its series, so
+    /// that they can be looked up by hash.
     pub(super) async fn list_until(&mut self, limit: Option<&Labels>) -> Result<(), SelectError> {
         match (&self.order, &mut self.scan) {
             (Order::Labels(_), _) if self.is_listed => Ok(()),
@@ -233,8 +239,8 @@ impl Holder {
         Ok(())
     }
 
-    /// Moves the source's copies of the series in `group` to `copies`, as those of the source number `holder`. Unless
-    /// the summaries are looked up, no earlier group may be left.
+    /// Moves the source's copies of the series in `group` to `copies`, tagged with the source index `holder`. If the
+    /// summaries are consumed in order rather than looked up, all earlier groups must have been taken.
     pub(super) fn take_group(&mut self, group: u128, holder: usize, copies: &mut Vec<SeriesCopy>) {
         let found = match &mut self.order {
             Order::Hashes(found) if !found.is_empty() => found,
@@ -309,7 +315,7 @@ impl Holder {
         let (count, mut request) = (spans.len(), HashSpans::default());
         (request.spans, request.first_needed) = (spans, self.first_needed);
         if count > 0 {
-            // A fetch must return exactly what was compared.
+            // Discard prefetched data, because a fetch must return exactly the samples that were hashed.
             (self.prefetched, self.first_needed) = (None, 0);
         }
         let response = match &mut self.scan {

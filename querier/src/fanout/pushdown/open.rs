@@ -31,7 +31,7 @@ use promql::engine::PartialAggregation;
 use proto::thanos::session::{Command, HashSpans, Open, Prefetch, Read, Supplement, decode, malformed};
 use std::sync::Arc;
 
-/// An aggregation over a longer time is likely to need the bucket, so members are not asked to begin it in advance.
+/// An aggregation over a longer time range probably needs the bucket, so members are not asked to prefetch it.
 const LONG_MS: i64 = 4 * 3_600_000;
 
 impl TenantFanout {
@@ -65,8 +65,8 @@ impl TenantFanout {
         opened.await.inspect_err(failed).ok()
     }
 
-    /// Returns for each source the request that opens a ring member's scan, unless the catalogs are likely to call for
-    /// another.
+    /// Returns, for each source, the request that would open a ring member's scan, so that it can be sent ahead.
+    /// Returns `None` if the catalogs will probably require a different request.
     pub(in crate::fanout) fn likely_scans(&self, read: plan::Read<'_>, work: Option<&PushDown>) -> Option<Vec<Bytes>> {
         let (work, scans) = work.zip(self.options.scans.as_ref())?;
         let remote = &self.topology.peers[self.topology.local_count..];
@@ -206,7 +206,8 @@ impl TenantFanout {
                 holder.is_other_process = input.source >= self.topology.local_count;
                 Ok(Some(holder))
             }
-            // Only a source that would fail a sorted merge as well counts as failed. A limit may be one on push-downs.
+            // Count the source as failed only if a sorted merge would fail on it too. A limit error may apply only to
+            // push-downs.
             Err(error) if input.is_whole() && !is_site && !matches!(error, SelectError::Limit(_)) => Err(error),
             Err(_) if input.is_whole() => Ok(None),
             Err(error) => Err(SelectError::Unavailable(error.to_string())),
@@ -269,7 +270,8 @@ pub(in crate::fanout) fn divide(work: &PushDown, boundaries: &[Timestamp]) -> bo
         && aggregation(work).is_some_and(|it| it.divide(boundaries))
 }
 
-/// Returns whether the result depends on where the read starts, and on the chunks that it gets.
+/// Returns whether `work` deduplicates with the penalty algorithm, whose result depends on where the read starts and on
+/// the chunks that it gets.
 fn uses_penalty(work: &PushDown) -> bool {
     (work.deduplication.as_ref()).is_some_and(|how| how.algorithm == Dedup::Penalty.name())
 }

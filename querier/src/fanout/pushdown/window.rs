@@ -14,11 +14,11 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The most series in a window. It bounds the memory for planning the batch.
 const WINDOW_SERIES: usize = 1 << 15;
 
-/// Batches shrink in proportion if a read may hold less than this, since each is in memory several times over.
+/// If a read's memory limit is below this, batches shrink in proportion, since a batch is in memory several times.
 const FULL_WINDOW_LEASE_BYTES: usize = 512 << 20;
 
-/// Differing copies are compared by their samples if they exceed this fraction of a batch. A few always differ by writes
-/// in flight, and are not worth two more requests.
+/// Differing copies are compared by their samples if they exceed the size of a batch divided by this. A few copies
+/// always differ because of concurrent writes, and are not worth two more requests.
 const COMPARED_SHARE: usize = 8;
 
 /// What a read needs of its series.
@@ -61,7 +61,7 @@ pub(super) struct Window {
     bytes: usize,
     /// The part of `bytes` that is certain to be transferred, because no source is asked to aggregate those series.
     pub(super) sent_bytes: usize,
-    /// Whether all series with a part have only raw floats.
+    /// Whether all series that have a [`Part`] consist only of raw floats.
     is_plain: bool,
 }
 
@@ -212,8 +212,8 @@ impl Window {
     }
 }
 
-/// Returns the gateway that has most of a group's samples, if it can be sent the rest. That costs less than fetching
-/// its part, although the rest travels twice.
+/// Returns the gateway that has most of a group's samples, if it accepts the rest as a supplement. That costs less than
+/// fetching the gateway's samples, although the supplement is transferred twice.
 fn evaluator(copies: &[SeriesCopy], holders: &[Holder]) -> Option<usize> {
     let own = (copies.chunk_by(|a, b| a.holder == b.holder)).max_by_key(|own| size(own))?;
     let holder = &holders[own[0].holder];

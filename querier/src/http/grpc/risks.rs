@@ -1,13 +1,14 @@
 //! Warns of the ways in which a Thanos querier in distributed mode can return a wrong result.
 //!
-//! Thanos tells a site neither its other sites nor its lookback, so a site warns whenever either could matter. No
-//! announcement makes the result exact. With the times of its data, Thanos would silently leave out a young site. With all
-//! times, the site is always asked, but Thanos then leaves out its oldest Thanos site in the same way.
-//! The operator can rule both out, because Thanos caches no result that has a warning, and its ruler alerts on them.
+//! Thanos tells a site neither which other sites it has nor its lookback, so a site warns whenever either could matter.
+//! No announced time range makes the result exact. If a site announced the range of its data, Thanos would silently
+//! leave it out of windows that start earlier. If it announces all time, it is always queried, but Thanos then leaves
+//! out its oldest Thanos site in the same way. The operator can declare that neither risk applies, which turns these
+//! warnings off. That matters because Thanos caches no result that has a warning, and its ruler alerts on warnings.
 //!
-//! Thanos adds the labels that its sites announce to the grouping of each aggregation that it sends them. Of results with
-//! equal labels it keeps only one, so a result that has none of those labels may replace that of another site. If only
-//! one site matches, Thanos sends the query unchanged, and nothing can be lost.
+//! Thanos adds the labels that its sites announce to the grouping of each aggregation that it sends them. Of results
+//! with equal labels it keeps only one, so a result that has none of those labels may replace that of another site. If
+//! only one site matches, Thanos sends the query unchanged, and nothing can be lost.
 
 use crate::{
     http::{answer::ApiResult, params::ApiRequest},
@@ -35,7 +36,8 @@ pub(super) struct Site<'a> {
     pub(super) selector: &'a Labels,
     /// The labels that the query's deduplication has removed.
     pub(super) replica_labels: &'a [String],
-    /// Whether all sites are said to be Narthex queriers with labels of their own and Thanos's lookback.
+    /// Whether the operator has declared that all sites are Narthex queriers with distinct external labels and the same
+    /// lookback as Thanos.
     pub(super) is_declared_safe: bool,
 }
 
@@ -83,14 +85,15 @@ impl Site<'_> {
                 && !self.replica_labels.iter().any(|label| label == name)
         };
         let is_bare = |set: &Labels| !set.iter().any(|(name, _)| is_shown(name));
-        // The text has the placeholder if Thanos planned it from an earlier announcement.
+        // The query text contains the placeholder label if Thanos planned it from an earlier announcement of this site.
         if !self.announced.iter().any(is_bare) && !text.contains(QueryCall::PLACEHOLDER) {
             return None;
         }
         let names = self.announced.iter().flat_map(|set| set.iter().map(|(name, _)| name));
         let mut names = BTreeSet::from_iter(names.map(str::to_owned));
         let is_kept_apart = |one: &MatrixSeries| one.labels.iter().any(|(name, _)| names.contains(name));
-        // An empty result of a site without labels may lack matches with the series of another.
+        // If the site has no labels, an empty result is at risk too: its series might have matched those of another
+        // site.
         if series.iter().all(is_kept_apart) && !(series.is_empty() && self.announced.iter().all(is_bare)) {
             return None;
         }
@@ -117,7 +120,8 @@ fn depends_on_partition(expr: &Expr, partition: &BTreeSet<String>, is_empty: boo
             _ => return,
         };
         combines |= matters;
-        // Every operation in a part keeps the partition's labels.
+        // Thanos sends a part only if every operation in it keeps the partition's labels. Otherwise this is a whole
+        // query.
         is_whole |= !partition.is_empty() && labels.iter().any(|name| partition.contains(name)) != keeps_them;
     });
     combines && !is_whole

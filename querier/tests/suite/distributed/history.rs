@@ -49,8 +49,8 @@ fn bucket(count: i64, padding: usize) -> Vec<Block> {
     (0..4).map(block).collect()
 }
 
-/// Starts three members with the last two hours, and two store gateways with the eight before. The members have two more
-/// series than the bucket.
+/// Starts three members with the last two hours, and two store gateways with the eight before. The members have two
+/// more series than the bucket.
 async fn start(count: i64, padding: usize) -> Cluster {
     let (bucket, head) = (
         bucket(count, padding),
@@ -79,7 +79,7 @@ fn deduplicated(dedup: Dedup) -> ReadOptions {
     }
 }
 
-/// Compares a push-down with reading everything and holding it, which statistics by step enforce.
+/// Compares a push-down with an evaluation that holds all series, which is forced by requesting per-step statistics.
 async fn check(cluster: &Cluster, query: Query, reading: &ReadOptions) {
     let engine = Engine::new(EngineOptions {
         experimental_functions: true,
@@ -125,7 +125,8 @@ async fn graph_across_bucket_and_members_is_evaluated_by_them() {
 async fn only_the_samples_at_the_boundary_are_sent() {
     let cluster = start(12, 0).await;
     check(&cluster, graph("sum(increase(m_total[30m]))"), &plain()).await;
-    // The gateway evaluates its 24 series with their supplements. A member has the 4 others, and all 28 later on.
+    // The gateway aggregates its 24 series with their supplements. A member aggregates the 4 other series, and all 28
+    // in the later period.
     assert_eq!((cluster.count("sent"), cluster.count("aggregated")), (24, 24 + 4 + 28));
 }
 

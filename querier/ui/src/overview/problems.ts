@@ -20,7 +20,7 @@ export interface Problem {
   text: string;
   fix: string;
   page: string;
-  /** What narrows the page to the cause. */
+  /** The URL parameters that filter the page to the cause. */
   params?: Record<string, string>;
   /** The name of the shipped alert for the same condition. */
   alert?: string;

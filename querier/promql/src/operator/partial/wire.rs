@@ -1,8 +1,8 @@
 //! The format in which another process contributes to a [`Partial`].
 //!
-//! It holds the series and sample counts, the metadata labels, the hashes of relabeled series and the notes. Then follow
-//! each group's labels, `drop_name` flag and per-step totals, or else each column with its values. Float totals include
-//! their Kahan compensation terms, so merging them is as exact as a single sum.
+//! It holds the series and sample counts, the metadata labels, the hashes of relabeled series and the notes. Then
+//! follow each group's labels, `drop_name` flag and per-step totals, or else each column with its values. Float totals
+//! include their Kahan compensation terms, so merging them is as exact as a single sum.
 
 use super::{Partial, State, held_bytes};
 use crate::{
@@ -27,7 +27,8 @@ const SMALL_BYTES: usize = 64 << 10;
 /// Maximum encoded size of one step of a group.
 const STEP_BYTES: usize = 32;
 
-/// Returns whether the columns of `fold` are followed by their histograms. Those of a ranking have none.
+/// Returns whether the encoded columns of `fold` are followed by their histograms. The results of `topk` and `bottomk`
+/// have no histograms.
 pub(super) fn has_histograms(fold: Fold<'_>) -> bool {
     !matches!(fold, Fold::Again(of) if matches!(of.op, AggregateOp::TopK | AggregateOp::BottomK))
 }
@@ -43,8 +44,8 @@ fn columns_per_group(aggregate: &Aggregate) -> Option<usize> {
 }
 
 impl Partial {
-    /// Returns whether sending a partial result is worthwhile for series with these `labels`: its estimated size must be
-    /// at most `chunk_bytes` (the size of their chunks), or `SMALL_BYTES` for an aggregation.
+    /// Returns whether sending a partial result is worthwhile for series with these `labels`: its estimated size must
+    /// be at most `chunk_bytes` (the size of their chunks), or `SMALL_BYTES` for an aggregation.
     pub(crate) fn pays_off<'l>(
         reduction: &Reduction<'_>,
         sides: &[Arc<Side>],
@@ -62,7 +63,7 @@ impl Partial {
         };
         let groups_max = chunk_bytes.max(SMALL_BYTES) / column_bytes.saturating_mul(columns);
         let mut finder = GroupFinder::new(&aggregate.grouping, aggregate.without);
-        // The labels that joins copy can split each group, at most into single series.
+        // Labels that a join copies from its side can split each group, at most into one group per series.
         let joins = sides.iter().zip(&reduction.operand.joins);
         let splits = joins
             .map(|(side, join)| side.copied_groups(join, aggregate))

@@ -4,7 +4,7 @@ use model::select::{Samples, SelectError, Series};
 use proto::thanos::session::malformed;
 use storage::merge::{Conflict, MergedSamples, VotedSamples};
 
-/// The most votes that a copy is accepted with. Each may be decoded separately.
+/// The maximum number of votes accepted for one copy. It bounds the work, since a copy may be decoded once per vote.
 const VOTES_MAX: usize = 1 << 10;
 
 /// Where one copy belongs among the copies of a batch.
@@ -35,8 +35,8 @@ impl Place {
     }
 }
 
-/// Merges the copies of each series, and passes the series of each group to `end_group`, which must take them. Each of
-/// the `places` takes the next of the `own` series or of the `others`.
+/// Merges the copies of each series, and passes the series of each group to `end_group`, which must remove them. Each
+/// of the `places` consumes the next series from either `own` or `others`.
 pub(in crate::fanout) fn merge_copies(
     places: impl Iterator<Item = Place>,
     (own, others): (Vec<Series>, Vec<Series>),

@@ -1,5 +1,6 @@
 //! The state that a source keeps between the requests of a push-down: a summary of each series, and for each head or
-//! block a `SeriesListing` from which the series can be loaded. For any other source, that is one range of its series.
+//! block a `SeriesListing` from which the series can be loaded. The series of any other source are held in memory, one
+//! range of labels at a time.
 
 use super::{loaded::Loaded, ordered::Ordered, packed::Entry};
 use crate::{
@@ -78,11 +79,12 @@ pub(in crate::fanout) struct HeldScan {
     /// The bytes charged to `account` for the series that were loaded last.
     loaded_bytes: usize,
     listing: Listing,
-    /// The source of the later ranges, if it has no inventories.
+    /// The reader of the remaining ranges of labels, if the source cannot load series on demand.
     ordered: Option<Ordered>,
     /// The bytes charged to `account` for the current range.
     range_bytes: usize,
-    /// The series whose samples were hashed, by position, and their charge. A fetch gets exactly what was compared.
+    /// The series whose samples were hashed, by position, and the bytes charged for them. They are kept so that a fetch
+    /// returns exactly the samples that were compared.
     hashed: BTreeMap<u32, Series>,
     hashed_bytes: usize,
     /// Whether each series can be loaded more than once.
@@ -174,12 +176,13 @@ impl HeldScan {
         Ok(())
     }
 
-    /// Returns `Some` if the scan is listed by [`Self::next_range`], with the key of the last group read unless there are no more.
+    /// Returns `None` unless the scan is listed by [`Self::next_range`]. The inner value is the key of the last group
+    /// read, or `None` if no groups are left.
     pub(in crate::fanout) fn frontier(&self) -> Option<Option<&Labels>> {
         self.ordered.as_ref().map(Ordered::frontier)
     }
 
-    /// Releases the listed series, lists the groups up to the key `limit`, and reads on.
+    /// Releases the listed series, lists the groups up to the key `limit`, and reads ahead for the next range.
     pub(in crate::fanout) async fn next_range(&mut self, limit: Option<&Labels>) -> Result<Page, SelectError> {
         let mut ordered = self.ordered.take().ok_or_else(malformed)?;
         self.list_range(ordered.take(limit)).await?;
@@ -347,7 +350,7 @@ impl HeldScan {
             has_other_than_floats: wanted.iter().any(|word| contents(word).has_other_than_floats),
         };
         self.account.release(take(&mut self.loaded_bytes));
-        // The series of a range are charged until the next one.
+        // The series of the current range stay charged until the next range, so do not charge them twice.
         let bytes = (loaded.bytes + wanted.len() * SERIES_BYTES).saturating_sub(self.range_bytes);
         self.account.hold(bytes)?;
         self.loaded_bytes = bytes;

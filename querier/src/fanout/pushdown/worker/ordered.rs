@@ -9,7 +9,7 @@ use model::{
 };
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 
-/// The size of a range, and the share of the read's memory limit that decides it within those bounds.
+/// The bounds on the size of a range. Within them, the size is the read's memory limit divided by `RANGE_SHARE`.
 const RANGE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
 const RANGE_SHARE: usize = 32;
 

@@ -164,14 +164,14 @@ impl Served {
                 let frontier = self.open.as_ref().and_then(|scan| scan.held.frontier());
                 let ranges = frontier.map(write_limit).transpose()?;
                 if ranges.is_some() && read_limit(request.clone())?.is_none() {
-                    // A querier of an earlier release reads in label order instead.
+                    // A querier of an earlier release cannot read ranges. On this error it uses a sorted merge.
                     return Err(SelectError::Limit(ErrorKind::TooLargeToHold.to_string()));
                 }
                 let mut prefetch = decode::<Prefetch>(request.clone())?;
                 if let Some(scan) = self.open.as_mut().filter(|_| page.is_last)
                     && let Some(aggregate) = scan.held.positions_within(prefetch.bytes_max)
                 {
-                    // An error that matters recurs in the fetch that then follows.
+                    // Prefetch errors are ignored: the querier then sends a fetch, in which a real error recurs.
                     let fetch = Fetch {
                         send: Vec::new(),
                         aggregate,
@@ -333,7 +333,7 @@ async fn evaluate(aggregation: &PartialAggregation, series: Vec<Series>, env: &E
     let _cancel_on_drop = CancelOnDrop(cancel.clone());
     let runner = Runner::new(cancel, move |work| {
         let spawn = spawn.clone();
-        // The engine notices a panic by the missing result.
+        // A panic is ignored here, because the engine detects it by the missing result.
         Box::pin(async move { quota::offload(&*spawn, "partial aggregation", work).await.unwrap_or(()) })
     });
     let result = aggregation.evaluate_on(series, &runner).await;
