@@ -27,8 +27,8 @@ impl Memory {
         Self { pool, budget, shown }
     }
 
-    /// Returns how much of the pool's first `size` bytes a query may take. Large steps only save requests, so they leave
-    /// most of the process's free memory to what queries cannot do without.
+    /// Returns how much of the pool's first `size` bytes a query may take. Reading in large steps only saves requests,
+    /// so it may use an eighth of the process's free memory. The rest is left for allocations that queries require.
     fn free(&self, size: usize) -> u64 {
         let spare = self.budget.available(Demand::LargeRead) / 8;
         size.saturating_sub(self.pool.used()).min(spare) as u64
