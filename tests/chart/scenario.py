@@ -169,7 +169,7 @@ def kustomize():
     run('kubectl', 'delete', 'job', 'narthex-now')
     run('kubectl', 'delete', '-k', 'overlay')
     until('the pods to end', lambda: not api(CORE + '/pods')['items'])
-    # The chart's claims have the same names.
+    # Remove the volumes, because the chart's claims have the same names and would reuse them.
     for claim in Path('claims').glob('data-*'):
         shutil.rmtree(claim)
 

@@ -1,4 +1,4 @@
-//! Test builds find a possible deadlock on a single thread, without its race.
+//! Test builds detect a possible deadlock on a single thread, without the race having to occur.
 
 use tracing_mutex::parkinglot::{Mutex, RwLock};
 

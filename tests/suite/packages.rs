@@ -116,7 +116,7 @@ fn only_a_host_with_private_state_keeps_its_dynamic_user() -> Result<()> {
     Ok(())
 }
 
-/// A type check for macOS accepts such a declaration; only its linker would miss the function.
+/// A type check for macOS accepts the declaration of a Linux-only C function; only linking there would fail.
 #[test]
 fn c_functions_are_declared_only_for_linux() -> Result<()> {
     let mut grep = Command::new("grep");

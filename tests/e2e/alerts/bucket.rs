@@ -184,7 +184,7 @@ pub(super) fn scrubbed_blocks(rig: &Rig) -> Result<()> {
         let mut outputs = bucket.blocks()?.into_iter().filter(|block| !inputs.contains(block));
         outputs.try_for_each(|block| flip_bit(&block))
     })?;
-    // A block that arrives damaged has no copy.
+    // A block that is already damaged when it reaches the bucket has no intact copy to repair it from.
     rig.fires("NarthexStoredSamplesLost", || {
         let (source, start) = (Bucket::new(rig)?, history(16).end());
         History { start, ..history(2) }.write(&source.dir)?;

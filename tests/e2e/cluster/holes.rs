@@ -88,7 +88,7 @@ fn push_down_aggregation_resumes_after_a_rolling_restart_fills_missed_writes() -
         let (before, sent) = (total(&cluster.nodes, AGGREGATED)?, total(&cluster.nodes, SENT)?);
         assert_eq!(samples()?, written.outcome.samples as f64);
         let aggregated = total(&cluster.nodes, AGGREGATED)? - before;
-        // The first count includes a partial result that the querier could not use.
+        // Check the sent series first: `aggregated` also counts partial results that the querier could not use.
         ensure!(total(&cluster.nodes, SENT)? - sent <= 40.0, "copies still differ");
         ensure!(aggregated >= 380.0, "{aggregated} of 400 series\n{}", cluster.logs());
         Ok(())
@@ -122,7 +122,7 @@ fn a_restart_makes_only_the_restarted_member_compare_its_head() -> anyhow::Resul
             Ok(())
         })?;
     }
-    // Each of the others may still have had a pass due from the founding of the ring.
+    // Each of the other members may still have had one pass pending from the founding of the ring.
     let passes = total(&cluster.nodes[..OTHERS], PASSES)? - before;
     assert!(passes <= OTHERS as f64, "{passes} passes\n{}", cluster.logs());
     Ok(())

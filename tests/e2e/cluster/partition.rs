@@ -30,8 +30,8 @@ fn until_all_acknowledge(cluster: &Cluster) -> anyhow::Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Isolates one node from the other two `rounds` times under load, then isolates all three as often. Returns the longest
-/// time until all nodes accepted writes again.
+/// Isolates one node from the other two `rounds` times under load, then isolates all three as often. Returns the
+/// longest time until all nodes accepted writes again.
 fn partitions(rounds: usize, load: &Load) -> anyhow::Result<Duration> {
     let mut longest = Duration::ZERO;
     let wires = Wires::default();

@@ -54,7 +54,7 @@ for job in JOBS:
     # Without extrapolation the values are equal, and so are the alerts at any threshold.
     exact = 'sum(increase(failures_total{job="%s"}[5m] anchored)) > 0'
     assert minutes(exact % job) == minutes(exact % "cumulative"), (job, minutes(exact % job))
-    # With it, the thresholds lie between one, two and four events.
+    # With extrapolation the values differ, so the thresholds lie between the values for one, two and four events.
     for threshold in [8, 16] if job != "shared" else []:
         large = f'sum(increase(failures_total{{job="%s"}}[5m])) > {threshold}'
         assert minutes(large % job).keys() == minutes(large % "cumulative").keys(), (job, minutes(large % job))

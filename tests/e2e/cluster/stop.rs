@@ -71,7 +71,8 @@ fn stopped(cluster: &mut Cluster, entry: Entry, length: Duration, load: &Load) -
     Ok((written, returned))
 }
 
-/// Pauses one node. Returns the latency of writes through the others, and the longest time until it was reachable again.
+/// Pauses one node. Returns the latency of writes through the others, and the longest time until it was reachable
+/// again.
 fn one_stopped(length: Duration, load: &Load) -> anyhow::Result<(Latency, Duration)> {
     let mut cluster = Cluster::start(3, 3)?;
     // Warm up before measuring.

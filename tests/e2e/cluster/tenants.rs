@@ -288,7 +288,7 @@ fn old_series_of_an_exploding_job_continue_while_their_group_has_no_quorum() -> 
 
 #[test]
 fn tenant_over_its_limit_costs_its_neighbour_no_write() -> anyhow::Result<()> {
-    // A limit that the sender exceeds on a busy machine too.
+    // The limit is low enough for the sender to exceed it even on a busy machine.
     isolation(200.0, 1, Duration::from_secs(8)).map(drop)
 }
 

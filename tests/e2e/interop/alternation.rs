@@ -89,7 +89,7 @@ impl Bucket {
             };
             eventually(compare).with_context(|| format!("{} at {resolution} after {after}", node.launch.name))?;
         }
-        // A deletion warns about a reader that was killed, since it cannot be told from an unreachable one.
+        // Stop cleanly: a deletion warns about a killed reader, which is indistinguishable from an unreachable one.
         narthex.stop()
     }
 }

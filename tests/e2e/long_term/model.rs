@@ -57,7 +57,7 @@ impl Model {
 
 struct World {
     rng: Rng,
-    /// Chooses the faults, so that they do not change which other steps a seed has.
+    /// A separate generator for the faults, so that they do not change the other steps of a seed.
     fault_rng: Rng,
     index_rng: Rng,
     kill_rng: Rng,
@@ -445,7 +445,8 @@ impl World {
             ("max_source_resolution", resolution),
         ];
         let (mut found, is_inexact) = self.query(tenant, "query_range", &fields)?;
-        // Equal values can cause the warning by chance, so it only excuses a result if samples can have been repeated.
+        // Equal values can cause the warning by chance, so it excuses a wrong result only if samples may really have
+        // been counted twice.
         if is_inexact && self.ring.may_have_late_copies {
             for points in [&mut found, &mut expected] {
                 points.retain(|name, _| !name.starts_with("count ") && !name.starts_with("sum "));

@@ -118,7 +118,8 @@ fn api(launch: &Launch) -> Api {
     Api::new(&launch.url, &[], TIMEOUT)
 }
 
-/// Checks that, from now on, `node` records the results of `truth`, within `tolerance` or, for batch pods, four times that.
+/// Checks that, from now on, `node` records the results of `truth`, within `tolerance` or, for batch pods, four times
+/// that.
 fn check_recorded(node: &Node, truth: &Launch, tolerance: f64) -> Result<()> {
     let since = now_ms();
     for (name, expr) in RULES {

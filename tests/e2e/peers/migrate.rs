@@ -174,7 +174,7 @@ fn finds_each_kind_of_difference(count: usize, steps: i64) -> Result<()> {
         match number {
             1 => drop(one[0].samples.remove(1500)),
             2 => one[0].samples[3].1 += 1e-9,
-            // It becomes one with the series 3, whose samples are at other times.
+            // Series 13 is merged into series 3, whose samples are at other times.
             13 => one[0].labels[1].1 = b"3".to_vec(),
             3 => {
                 one[0].samples.iter_mut().for_each(|sample| sample.0 += 1);

@@ -208,7 +208,7 @@ fn query_api_uses_or_refuses_each_field_and_applies_tenants_and_limits() -> Resu
     );
     ensure!(range("latency", 0, 0)?.status.starts_with("3 the step is 0"));
 
-    // This site has no external label, so a distributed querier cannot keep a part apart from that of another site.
+    // This site has no external label, so a distributed querier cannot tell its partial result from another site's.
     for (query, is_part) in [
         ("count by (__store__) (latency)", true),
         ("sum without (pod) (requests_total)", true),

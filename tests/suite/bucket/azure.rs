@@ -72,7 +72,7 @@ async fn deletion_removes_empty_directories_but_no_blob_of_that_name() {
             .into_iter()
             .filter(|name| !(is_hierarchical && name.starts_with("p/a")));
         assert_eq!(*names.lock().unwrap(), left.collect());
-        // An object that does not exist takes its empty directories along too.
+        // Deleting an object that does not exist also removes its empty parent directories.
         names.lock().unwrap().insert("p/empty");
         store.delete(&"empty/chunks/none".into()).await.unwrap_err();
         assert_eq!(names.lock().unwrap().contains("p/empty"), !is_hierarchical);

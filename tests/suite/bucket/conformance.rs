@@ -244,7 +244,8 @@ async fn gcs_client_passes_the_conformance_suite() {
     run(bucket.name, open(&bucket.document)).await;
 }
 
-/// Only a variable selects the emulator, so the test runs again in a process that has it, and no credentials.
+/// Only an environment variable selects the emulator, so the test reruns itself in a process that has this variable and
+/// no credentials.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes long to install: make buckets"]
 async fn fake_gcs_server_passes_the_conformance_suite() {

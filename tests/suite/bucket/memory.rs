@@ -194,7 +194,7 @@ async fn query_stays_small(store: &Running, dir: &Path, different: u128) {
     let body = reqwest_client().get(url).send().await.unwrap().text().await.unwrap();
     let expected = format!("[7199,\"{}\"]", SERIES * SAMPLES);
     assert!(body.contains(&expected), "{body}");
-    // Of different values with one copy each, the greatest wins.
+    // If conflicting values have one copy each, the greatest value wins.
     let url = format!(
         "http://{}/api/v1/query?query=max(max_over_time(m[2h]))&time=7199",
         querier.http

@@ -225,7 +225,7 @@ async fn only_a_writer_creates_an_azure_container_and_only_once() {
 async fn parts_grow_so_that_a_file_needs_at_most_a_thousand() {
     const MIB: u64 = 1 << 20;
     let server = S3::start().await;
-    // The size that is announced decides, so two pieces show the size of the first part.
+    // The part size follows from the announced file size, so uploading two pieces is enough to check it.
     for (fields, size, part) in [
         ("", 16_000 * MIB, 16 * MIB),
         ("", 16_000 * MIB + 1, 17 * MIB),

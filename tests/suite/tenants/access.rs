@@ -49,8 +49,8 @@ async fn wait_for_log(dir: &Path, phrase: &str) {
     until_async(phrase, || async { read(dir, "log").contains(phrase) }).await;
 }
 
-/// Returns whether `docs/reference/security.md` grants `permission` on `tenant` to a credential with this `role` and these
-/// `tenants`. An empty `role` means a credential without a role restriction.
+/// Returns whether `docs/reference/security.md` grants `permission` on `tenant` to a credential with this `role` and
+/// these `tenants`. An empty `role` means a credential without a role restriction.
 fn is_allowed(permission: Permission, role: &str, tenants: &str, tenant: &str) -> bool {
     let has = |needed| role.is_empty() || role == needed;
     let all = tenants == "'*'";

@@ -224,7 +224,8 @@ async fn no_route_shows_series_outside_the_selector_in_a_ring_or_through_a_front
     );
     // This member knows no credentials.
     let second = node(dir, "second", &flags([&*join, "--cluster.replication-factor=1"])).await;
-    // Placement follows the document. A series that is written in between is not counted by its former owner.
+    // A member applies a new ring shortly after it receives the ring document. A series that is written in between is
+    // not counted by its former owner.
     until_async("both members place series on both", || async {
         let is_applied = |line: &str| line.contains("applied a new ring") && line.contains("nodes=2");
         let log = |name| std::fs::read_to_string(dir.join(name).join("log")).unwrap();

@@ -10,8 +10,8 @@ use anyhow::{Result, ensure};
 use loadtest::harness::{api::Api, clock::now_ms, http::Url};
 use std::time::{Duration, Instant};
 
-/// Each has a result at any moment of a rollout. With the query of the history they are seven, which shares no
-/// factor with the number of members.
+/// The panel queries. Each has a result at any moment of a rollout. With the history query there are seven, which is
+/// coprime to the number of members, so round-robin sends each query to every member.
 const PANELS: [&str; 6] = [
     r#"histogram_quantile(0.9, sum by (le) (rate(apiserver_request_duration_seconds_bucket{verb="GET"}[5m])))"#,
     "count by (phase) (last_over_time(kube_pod_status_phase[5m]))",

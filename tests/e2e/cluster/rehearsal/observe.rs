@@ -50,14 +50,14 @@ impl Stop {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Runs `work`, and is set when it returns or panics.
+    /// Runs `work`, and sets the stop flag when `work` returns or panics.
     pub(super) fn after<T>(&self, work: impl FnOnce() -> T) -> T {
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         self.0.store(true, Ordering::Relaxed);
         outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Sleeps until `deadline`, or until it is set.
+    /// Sleeps until `deadline`, or until the stop flag is set.
     pub(super) fn pause(&self, deadline: Instant) {
         while !self.is_set() && Instant::now() < deadline {
             thread::sleep(POLL.min(deadline.saturating_duration_since(Instant::now())));

@@ -6,7 +6,8 @@
 /// gives one series for each alternative.
 pub(super) struct Shape {
     pub(super) job: &'static str,
-    /// The target's `instance`, with `$n` as its number. Without `$id` it stays, and a rollout replaces its pods.
+    /// The target's `instance`, with `$n` as its number. If it has no `$id`, the target outlives a rollout, which
+    /// replaces only its pods.
     pub(super) instance: &'static str,
     /// The labels of all metrics.
     labels: &'static str,

@@ -1,4 +1,4 @@
-//! Two nodes that start on an aged bucket of more than one page of a listing.
+//! Two nodes that start on an aged bucket whose listing takes more than one page.
 
 use crate::{
     interop::fleet::{Node, TIMEOUT},
@@ -70,7 +70,7 @@ fn check_tenant(node: &Node, past: &Past, tenant: usize, started: i64) -> Result
     check_owners(node, past, name, &[name])?;
     let mut api = api(node, name);
     check_deletions(&mut api, past, tenant)?;
-    // Only the absence of output is worth waiting for. A wrong value fails at once.
+    // Retry only while there is no output. A wrong value fails at once.
     eventually(|| match rules::check_values(&mut api, past, tenant, started) {
         Ok(recorded) => {
             let first = recorded.first().context("nothing is recorded")?.samples[0].0;

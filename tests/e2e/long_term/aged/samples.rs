@@ -47,7 +47,7 @@ impl Metric {
         }
     }
 
-    /// The values of the label `instance`, in order. The first two of the gauge are those of the deletions.
+    /// The values of the label `instance`, in order. The deletions apply to the gauge's first two instances.
     pub(super) fn instances(self) -> &'static [&'static str] {
         match self {
             Self::Gauge => &["applied", "pending", "whole"],
@@ -170,8 +170,8 @@ impl Series<'_> {
                 let sum: f64 = values(start..at + 1).sum();
                 sum..=sum + values(start - start % (5 * MINUTE)..start).sum::<f64>()
             }
-            // Extrapolation can add or omit a sample's worth. A window's total counts as of the window's end, which
-            // can add the worth of its two samples at the start of the range.
+            // Extrapolation can add or omit one sample's increase. A downsampled window's total is dated at the
+            // window's end, which can add the increase of its two samples at the start of the range.
             Metric::Counter => {
                 let (count, scale) = (values(start..at + 1).count() as f64, self.scale() as f64);
                 (count - 1.0) * scale..=(count + 3.0) * scale

@@ -26,7 +26,8 @@ impl World {
         self.check()
     }
 
-    /// Kills the node, and restarts it on an index whose shards are lost, damaged or as they were at the last such fault.
+    /// Kills the node, and restarts it on an index whose shards are lost, damaged or as they were at the last such
+    /// fault.
     fn disturb_index(&mut self) -> Result<()> {
         Command::new("kill")
             .args(["-9", &self.node.pid().to_string()])
@@ -60,7 +61,8 @@ impl World {
         self.check()
     }
 
-    /// Flips a bit in an object of a live block, or removes the object or the whole block, in the bucket or in its backup.
+    /// Flips a bit in an object of a live block, or removes the object or the whole block, in the bucket or in its
+    /// backup.
     fn damage(&mut self, in_backup: bool) -> Result<()> {
         let blocks = self.storage.live_blocks(&self.site)?;
         let (id, meta) = &blocks[self.rng.below(blocks.len())];
@@ -112,7 +114,7 @@ impl World {
         if remedy < 2 {
             self.restore(&[])?;
         }
-        // A restore does not reach downsampled blocks that are newer than the backup.
+        // A restore does not cover downsampled blocks that are newer than the backup, so repair them.
         self.site
             .run("tools bucket verify --repair", &[&self.backups.flag("objstore-from")])?;
         self.compact(false, &[])

@@ -30,7 +30,8 @@ impl Ring {
         !self.joined.is_empty()
     }
 
-    /// Returns the settings of a member. If blocks are divided, the series in its head make one, two or four partitions.
+    /// Returns the settings of a member. If blocks are divided, the series in its head make one, two or four
+    /// partitions.
     pub(super) fn launch(&self, site: &Site) -> Result<Launch> {
         let flags = ["--block.partition-series=1", "--cluster.replication-factor=2"].into_iter();
         let flags = flags.take(if self.is_divided { 2 } else { 0 });
