@@ -68,8 +68,8 @@ const RAW_YEAR: History = History {
 /// Returns the timestamp and value of a series in a scrape.
 type Sampler = fn(&History, usize, i64) -> (i64, f64);
 
-/// A third of each host's scrapes are 3 to 8 ms late. Half of the hosts have values that rarely change, a quarter random
-/// integers, and a quarter random values with two decimals.
+/// A third of each host's scrapes are 3 to 8 ms late. Half of the hosts have values that rarely change, a quarter
+/// random integers, and a quarter random values with two decimals.
 fn uneven(history: &History, series: usize, scrape: i64) -> (i64, f64) {
     let random = BuildHasherDefault::<DefaultHasher>::default().hash_one((series / 2, scrape));
     let late = i64::from(random.is_multiple_of(3)) * (3 + (random >> 32) % 6) as i64;

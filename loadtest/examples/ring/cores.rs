@@ -111,7 +111,7 @@ pub(crate) fn member(product: &Product, dir: &Path) -> Result<impl Fn() -> Resul
             let began = Instant::now();
             cut(&server)?;
             let elapsed = began.elapsed().as_secs_f64();
-            // Each block counts the time until all are written.
+            // The cut duration of each block is the time until all blocks are written, so take the mean.
             let of_blocks = |suffix| metric(&server, &[format!("narthex_ingest_cut_seconds_{suffix}")]);
             blocks[cores - 1].0 = of_blocks("sum")? / of_blocks("count")?;
             replays[cores - 1] = (replay, cpu.as_secs_f64());

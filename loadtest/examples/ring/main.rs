@@ -1,8 +1,8 @@
 //! Compares what writes and members cost in rings of different sizes.
 //!
-//! `ring writes|overhead|cores [ROUNDS [SIZE...]]` (`make ring`, `make cores`). Writes and cores are also measured on the binary
-//! in `NARTHEX_RELEASED_BIN`, and writes on the `thanos` in `NARTHEX_PEERS`. Idle traffic is that of the loopback interface,
-//! so run it in a network namespace of its own.
+//! `ring writes|overhead|cores [ROUNDS [SIZE...]]` (`make ring`, `make cores`). Writes and cores are also measured on
+//! the binary in `NARTHEX_RELEASED_BIN`, and writes on the `thanos` in `NARTHEX_PEERS`. Idle traffic is that of the
+//! loopback interface, so run it in a network namespace of its own.
 #![expect(clippy::disallowed_methods, reason = "a benchmark runs real processes in real time")]
 
 mod members;

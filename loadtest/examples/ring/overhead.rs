@@ -1,4 +1,4 @@
-//! Measures what the other members cost one that gets no writes.
+//! Measures the overhead that the other members of a ring cause on a member that gets no writes.
 
 use crate::{
     members::{COPIES, Product, TIMEOUT, cpu_of, idle_cpu},

@@ -1,7 +1,8 @@
 //! Hands out loopback ports that no other test process gets, also while their server restarts.
 //!
-//! A process reserves a block of TCP ports by binding the block's first port for UDP until it exits. Unlike a lock file,
-//! that is valid for exactly one network namespace and for every user. Blocks keep the number of descriptors small.
+//! A process reserves a block of TCP ports by binding the block's first port for UDP until it exits. Unlike a lock
+//! file, that is valid for exactly one network namespace and for every user. Blocks keep the number of descriptors
+//! small.
 
 use anyhow::Context as _;
 use std::{
@@ -11,8 +12,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Below the ephemeral range, so that outgoing connections cannot take them, and above the fixed ports of the rings in
-/// the released data.
+/// The ports to hand out. They are below the ephemeral range, so that outgoing connections cannot take them, and above
+/// the fixed ports of the rings in the release fixtures.
 const PORTS: Range<u16> = 22_000..32_000;
 const BLOCK: u16 = 20;
 const BLOCKS: u16 = (PORTS.end - PORTS.start) / BLOCK;

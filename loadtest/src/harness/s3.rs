@@ -1,6 +1,5 @@
 //! Starts real S3 servers for tests, if installed: SeaweedFS, s3s-fs, Garage or moto, and emulators of Azure and GCS.
-//! Each has one bucket and is killed
-//! when its [`Bucket`] is dropped.
+//! Each has one bucket and is killed when its [`Bucket`] is dropped.
 //!
 //! A server is found in `PATH` or through an environment variable; see [`Kind::program`]. None is needed to build or
 //! run Narthex.

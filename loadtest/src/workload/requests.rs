@@ -68,8 +68,8 @@ impl Metric {
         (0..self.series * self.replicas).map(labels).collect()
     }
 
-    /// Returns the samples of a series in the scrapes that are due from `start` until before `end`. One scrape in sixteen
-    /// is a few milliseconds late, and each target restarts every ten days.
+    /// Returns the samples of a series in the scrapes that are due from `start` until before `end`. One scrape in
+    /// sixteen is a few milliseconds late, and each target restarts every ten days.
     pub(crate) fn samples(self, number: usize, start: i64, end: i64) -> impl Iterator<Item = (i64, f64)> {
         let (series, replica) = ((number / self.replicas) as i64, (number % self.replicas) as i64);
         let day = 24 * HOUR_MS / INTERVAL_MS;

@@ -20,7 +20,7 @@ fn has_target(attribute: &str, makefile: &str) -> bool {
     match reason.rsplit_once("make ") {
         Some((_, rest)) => match rest.split(|c| !is_name(c)).next().unwrap_or_default() {
             "test-release" => rest == "test-release",
-            // These run no test because its reason names them.
+            // These targets do not select tests by their ignore reason, so naming them would not run the test.
             "check" | "test" | "test-peers" | "test-reference" => false,
             target => makefile.contains(&format!("\n{target}:")),
         },

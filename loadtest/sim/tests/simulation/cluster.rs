@@ -27,8 +27,8 @@ pub(crate) const EXPLODING_SERIES_MAX: u64 = 120;
 const RING_FILE: &str = "/etc/ring.json";
 const LIMITS_FILE: &str = "/etc/limits.yml";
 
-/// Intervals are in wall time, and the ruler looks at the clock at least every 10 s of its timers. A group whose interval
-/// is shorter than an evaluation, about 20 s of wall time, would be evaluated without a pause.
+/// Intervals are in wall time, and the ruler looks at the clock at least every 10 s of its timers. A group whose
+/// interval is shorter than an evaluation, about 20 s of wall time, would be evaluated without a pause.
 const RULES: &str = "groups: [{name: all, interval: 1m, rules: [{record: recorded, expr: max(m)}]}]";
 
 const ALERTS: &str =

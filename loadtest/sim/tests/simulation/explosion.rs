@@ -14,8 +14,8 @@ use model::stale::STALE_NAN;
 use serde_json::Value;
 use std::{cell::Cell, collections::BTreeMap, ops::Range, time::Duration};
 
-/// The series of one classic histogram. A member's part of a small limit is all of it if the tenant has such series, so
-/// large rings get a counter instead.
+/// The series of one classic histogram. If a tenant with a small limit has such series, each member's share is the
+/// whole limit, so large rings use a counter instead.
 const HISTOGRAM: &[(&str, &str)] = &[
     ("rpc_count", ""),
     ("rpc_sum", ""),
@@ -33,7 +33,7 @@ const SERIES: u64 = 3 * EXPLODING_SERIES_MAX;
 const GROWTH: u64 = 40;
 const LIFETIME: Duration = Duration::from_secs(25);
 
-/// The most scrapes in a row that may exceed twice the limit. Each pause allows one.
+/// The most consecutive scrapes that may exceed twice the limit. Each pause of the sender or an owner can cause one.
 const EXCESSES_MAX: u64 = 3;
 
 pub(crate) struct Explosion<'a> {
@@ -150,8 +150,8 @@ impl<'a> Explosion<'a> {
         let exceeds = stored > 2 * EXPLODING_SERIES_MAX + GROWTH && self.cluster.receivers.len() <= 13;
         self.excesses.update(|count| if exceeds { count + 1 } else { 0 });
         world::add("explosion_excesses", exceeds.into());
-        // After a pause of the sender or of an owner, series resume beside those that have taken their room. The excess
-        // is closed during the next scrape.
+        // After a pause of the sender or of an owner, paused series resume in addition to those admitted in their
+        // place. The excess series are closed during the next scrape.
         ensure!(
             self.excesses.get() <= EXCESSES_MAX,
             "{stored} series stay beyond twice the limit"
@@ -166,7 +166,7 @@ impl<'a> Explosion<'a> {
         Ok(())
     }
 
-    /// Fails unless `machine` answers series beyond the limit at once, and finally.
+    /// Fails unless `machine` gives a final response (204 or 400, so no retry) to a write of series beyond the limit.
     pub(crate) async fn check_no_stall(&self, machine: &Machine) -> Result<()> {
         let first = 1_000_000 * (1 + world::count("drill"));
         let series = self.series("shop", "user", first..first + GROWTH / 4, (world::now(), 1.0));
@@ -186,7 +186,7 @@ impl<'a> Explosion<'a> {
         expect_samples(self.cluster, EXPLODING_TENANT, query, self.acknowledged.get()).await
     }
 
-    /// Fails unless series that end at once, and so never fill the limit, are refused at some point.
+    /// Fails unless churning series, which end immediately and so never fill the limit, are eventually refused.
     pub(crate) async fn check_churn(&self) -> Result<()> {
         let (now, step) = (world::now(), 500 / self.shape.len() as u64);
         for first in (1..100).map(|round| 100_000 * round) {

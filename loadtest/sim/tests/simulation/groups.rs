@@ -1,5 +1,6 @@
-//! Drills for replica groups. One member of every group may fail, and a query is never short after exactly those members
-//! have failed that acknowledged a write outside today's groups. Writes go on while a middle member fails.
+//! Drills for replica groups. One member of every group may fail. If a quorum outside the current groups acknowledged a
+//! write and exactly those members fail, no query may silently miss that write. Writes continue while a middle member,
+//! which relays them to its group, fails.
 
 use crate::{
     cluster::{Cluster, TENANTS},
@@ -14,10 +15,12 @@ use node::Role;
 use serde_json::json;
 use std::{rc::Rc, time::Duration};
 
-/// Time after which a query of recent data reads nothing from before the members' promises.
+/// Time after which a query of recent data reads no sample from before the members promised to form quorums only within
+/// their groups.
 const SETTLED: Duration = Duration::from_secs(18);
 
-/// Time within which a write must succeed although its middle member has failed: the bypass, and the round trips.
+/// Time within which a write must succeed although the member that relays it has failed. It covers bypassing that
+/// member, and the round trips.
 const BYPASSED: Duration = Duration::from_secs(2);
 
 /// The ring's groups.
@@ -44,7 +47,8 @@ pub(crate) async fn run(operator: &Operator<'_>, tenant: &Tenant<'_>) -> Result<
 
     let variant = world::between(0..3);
     let acknowledging = if variant == 0 {
-        // Either no group has a quorum, or only one. The others learn nothing before those members fail.
+        // The running members are a quorum of no group, or of only one. They fail before the others return, so no other
+        // member learns of the write.
         let up = world::pick(&[failed, even[0][..2].to_vec()]);
         let others = all_except(cluster, &up);
         fail(cluster, &others).await;
@@ -89,7 +93,7 @@ async fn fail_middle(cluster: &Cluster, tenant: &Tenant<'_>, groups: &Groups) ->
     let (entry, middle) = (&zone[0], &zone[1]);
     let others = all_except(cluster, std::slice::from_ref(middle));
     let is_partner = |other: &&Rc<Machine>| groups.iter().any(|group| has(group, middle) && has(group, other));
-    // It hangs, it cannot reach its group, or it loses power in the middle of the write.
+    // The middle member hangs, cannot reach its group, or loses power during the write.
     let (fault, held) = match world::between(0..3) {
         0 => ("frozen", others),
         1 => ("isolated", Vec::from_iter(others.iter().filter(is_partner).cloned())),
@@ -149,7 +153,8 @@ async fn groups(operator: &Operator<'_>) -> Groups {
     Vec::from_iter((1..=ring["group_shares"].as_array().map_or(0, Vec::len)).map(group))
 }
 
-/// Returns a member of each group, or of nearly each if they overlap, in as many zones as possible. No two share a group.
+/// Returns a member of each group, or of nearly each if they overlap, in as many zones as possible. No two share a
+/// group.
 fn one_of_each(groups: &Groups, first: &Rc<Machine>) -> Vec<Rc<Machine>> {
     let mut chosen = vec![first.clone()];
     for group in groups {

@@ -1,4 +1,4 @@
-//! Checks that a ring repairs only after faults, and then comes to rest by itself.
+//! Checks that a ring repairs only after faults, and that its repairs end without intervention.
 
 use crate::{cluster::Cluster, world};
 use anyhow::{Result, ensure};

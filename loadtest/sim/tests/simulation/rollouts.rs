@@ -90,8 +90,8 @@ impl<'a> Rollouts<'a> {
 
     /// Fails unless series that do not fit are refused, since the run would prove nothing without a limit.
     pub(crate) async fn check_limit(&self) -> Result<()> {
-        // Each member adds a margin for uneven hashing. On 100 members, the parts of so small a limit add up to 4.4 times it.
-        // Missed stale markers can double that.
+        // Each member adds a margin for uneven hashing. On 100 members, their shares of so small a limit add up to 4.4
+        // times the limit. Missed stale markers can double that.
         let pods = 2 * SERIES_MAX * (self.cluster.receivers.len() as u64).div_ceil(40);
         // Each attempt is a new scrape, because the series of an old one have ended.
         let refusal = self.send(|| scrape(10_000..10_000 + pods, 1.0)).await?;
