@@ -31,7 +31,8 @@ settings: {}
 # The content of --limits.file. A change restarts nothing.
 limits: {}
 
-# A rule file for each tenant, such as {default-tenant: {groups: [...]}}. Only adding or removing a tenant restarts pods.
+# A rule file for each tenant, such as {default-tenant: {groups: [...]}}. Only adding or removing a tenant restarts
+# pods.
 rules: {}
 alertmanagers: []
 
@@ -63,7 +64,7 @@ auth:
     grafana: {roles: [read], tenants: [default-tenant]}
 
 ring:
-  # Each receiver needs its own node. Lowering the number drains the surplus first.
+  # Each receiver needs its own node. Lowering the number first drains the receivers that are removed.
   replicas: 3
   # Applies when the ring is founded; change it later with `narthex tools ring replication-factor`.
   replicationFactor: 3
@@ -77,8 +78,8 @@ ring:
   hookTimeout: 1h
   # Helm notices a scale-down itself. With Argo CD, set this while lowering `replicas`.
   alwaysDrain: false
-  # An upgrade that restarts receivers is refused or paused while a member is down. Set this for one that is meant to repair
-  # it. Changing it restarts the receivers.
+  # An upgrade that restarts receivers is refused or paused while a member is down. Set this for an upgrade that is
+  # meant to repair that member. Changing this value restarts the receivers.
   upgradeWhileDown: false
 
 # The single node, or each receiver. A process sizes itself by its memory limit, which is also the default request.

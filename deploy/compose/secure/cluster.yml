@@ -1,4 +1,4 @@
-# Adds TLS, tokens and a backup job to ../cluster.yml; see ../README.md. Paths start at that file.
+# Adds TLS, tokens and a backup job to ../cluster.yml; see ../README.md. Paths are relative to the parent directory.
 version: "3.8"
 
 services:

@@ -10,7 +10,7 @@ spec:
   endpoints:
     - port: metrics
       scheme: {{ include "narthex.scheme" . }}
-      # The alerts read Narthex's label `endpoint`, which the operator's would replace.
+      # Keep Narthex's label `endpoint`, which the alerts read. The Prometheus Operator's label would replace it.
       honorLabels: true
       relabelings:
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}

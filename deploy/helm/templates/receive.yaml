@@ -54,7 +54,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "narthex.metadata" (list . (ternary "-receive" "-single" $isRing)) }}
-  # By this, a hook knows whether an upgrade restarts the pods.
+  # A hook compares this checksum to find out whether an upgrade restarts the pods.
   annotations: {checksum/template: {{ sha256sum $template | quote }}}
 spec:
   replicas: {{ ternary .Values.ring.replicas 1 $isRing }}

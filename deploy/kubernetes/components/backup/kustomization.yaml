@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources: [cron-job.yaml]
 patches:
-  # The test fails without `secure`, where the admin API would let anyone delete series.
+  # The patch's `test` operation fails without `secure`, because the admin API would then let anyone delete series.
   - target: {kind: StatefulSet, name: narthex-receive}
     patch: |
       - {op: test, path: /spec/template/spec/containers/0/readinessProbe/httpGet/scheme, value: HTTPS}
