@@ -54,7 +54,7 @@ async fn read_that_ends_between_two_requests_is_reported_once_with_the_second() 
         Arc::<BucketUsage>::default(),
     );
     for expected in [(1, 0), (2, 100), (3, 200)] {
-        let read = Read::new(&SelectRequest::new(Vec::new(), TimeRange::ALL), Resolution::default());
+        let read = Read::new(&SelectRequest::new(Vec::new(), TimeRange::ALL), Resolution::at_most(0));
         let response = session.exchange(Command::Catalog(read).into_bytes()).await.unwrap();
         usage.scope(async { count_usage(&response) }).await;
         assert_eq!(usage.totals(), expected);
