@@ -205,6 +205,19 @@ fn outage_of_one_ha_replica_does_not_change_the_increase() {
 }
 
 #[test]
+fn increase_in_a_gap_does_not_depend_on_an_earlier_gap() {
+    let points = counter([10; 720]);
+    // Between the gaps, the second replica counts more than the first, as it does if it scrapes later before a reset.
+    let drift = |at: i64| if at > 5 * HOUR { 500.0 } else { 0.0 };
+    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, value + drift(*at))));
+    let one_gap = [&points[..600], &points[615..]].concat();
+    for first in [[&one_gap[..100], &one_gap[115..]].concat(), one_gap] {
+        let replicas = [stored(&first, RESOLUTION_5M), stored(&other, RESOLUTION_5M)];
+        assert_eq!(increase(&read(&replicas, "increase").values), 7190.0);
+    }
+}
+
+#[test]
 fn increase_of_a_histogram_that_begins_in_the_range_reports_the_missing_first_value() {
     for (is_histogram, range_ms, expected) in [
         (true, 20 * HOUR, true),

@@ -167,12 +167,13 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return };
     let mut offset = lasts.last().map_or(0.0, |last| float_offset(last, run, first));
-    // The increase across a switch of replicas is only an estimate. When the series switches back to a replica, that
-    // replica's own counter corrects the estimate.
+    // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
+    // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an earlier
+    // gap, and may have drifted from the preferred one since.
     if let [earlier @ .., last] = &lasts[..]
         && let Some(own) = earlier.iter().find(|own| own.run.replica() == run.replica())
         && own.run.chunk.is_some()
-        && run.chunk.is_some()
+        && run.is_back_after(last.run)
     {
         let resumed = match std::ptr::eq(own.run, run) {
             true => own.offset,
