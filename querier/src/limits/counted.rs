@@ -7,7 +7,7 @@ use model::{
     matcher::Matcher,
     select::{
         Aggregation, ExemplarSeries, LabelList, LabelQuery, Layer, Listed, PushDown, Select, SelectError,
-        SelectRequest, SelectResult, Series, SeriesSet, map_batches,
+        SelectRequest, SelectResult, Series, SeriesSet, SetLayer, map_batches,
     },
     time::TimeRange,
 };
@@ -107,7 +107,12 @@ impl Layer for Counted {
     }
 
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
-        Ok(self.counter(&request).watch(self.inner.select(request).await?))
+        let (counter, is_whole) = (self.counter(&request), request.limit == 0);
+        let set = counter.clone().watch(self.inner.select(request).await?);
+        if self.tally.measure == Measure::Bytes && is_whole {
+            return Ok(Unfinished(Some(counter)).around(set));
+        }
+        Ok(set)
     }
 
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
@@ -181,6 +186,29 @@ impl Counter {
         match self.tally.measure {
             Measure::Series => Ok(batch.len() as u64),
             Measure::Bytes => stored_bytes(batch),
+        }
+    }
+}
+
+/// Withdraws the count of a selection that is dropped before its end. Deduplication does that to read the same series
+/// again, replica by replica (see [`crate::groups`]), and they must count once.
+struct Unfinished(Option<Arc<Counter>>);
+
+impl SetLayer for Unfinished {
+    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
+        let batch = inner.next().await;
+        if !matches!(batch, Some(Ok(_))) {
+            self.0 = None;
+        }
+        batch
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        if let Some(counter) = &self.0 {
+            let (total, by_selection) = &mut *counter.tally.counts.lock();
+            *total -= by_selection.remove(&counter.selection).unwrap_or(0);
         }
     }
 }

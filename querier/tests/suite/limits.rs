@@ -267,6 +267,29 @@ async fn the_byte_limit_holds_for_a_source_that_does_not_count_its_push_down() {
 }
 
 #[tokio::test]
+async fn series_that_are_read_again_by_replica_count_once_against_the_byte_limit() {
+    // The 3 MB of labels exceed the buffer for deduplication.
+    let mut memory = Memory::new();
+    for (replica, pod) in ["a", "b"]
+        .into_iter()
+        .flat_map(|replica| (0..150).map(move |pod| (replica, pod)))
+    {
+        let pod = format!("{pod:010000}");
+        memory = memory.floats(
+            &[("__name__", "up"), ("__replica__", replica), ("pod", &pod)],
+            &[(NOW, 1.0)],
+        );
+    }
+    let data = Tenants::default().with(Tenant::default(), memory);
+    let process = Process::querier(Arc::new(data), QuerierSettings::default());
+    let uri = instant("count(count by (pod) (up))") + "&replicaLabels[]=__replica__";
+    process.book.0.lock().bytes_max = Some(3_200_000);
+    assert_eq!(process.api.get(&uri).await.data()["result"][0]["value"][1], "150");
+    process.book.0.lock().bytes_max = Some(2_800_000);
+    process.refuses(&uri, "query_bytes_max").await;
+}
+
+#[tokio::test]
 async fn blocked_queries_are_refused_with_their_reason() {
     for process in Process::both(ten_minutes(), QuerierSettings::default()) {
         process.book.0.lock().blocked = [BlockedQuery::new("odd", "ask the owner").unwrap()].into();
