@@ -8,8 +8,8 @@ use model::{
     matcher::{MatchOp, Matcher},
     sample::SampleBuffer,
     select::{
-        BucketView, Catalog, CatalogBlock, LabelList, PushDown, Resolution, Select, SelectError, SelectRequest, Series,
-        SeriesSet,
+        BucketView, Catalog, CatalogBlock, LabelList, PushDown, ReadySet, Resolution, Select, SelectError,
+        SelectRequest, Series, SeriesSet,
     },
     time::TimeRange,
 };
@@ -22,12 +22,18 @@ use storage::chunk::{ChunkSamples, encode_floats};
 use tracing_mutex::parkinglot::Mutex;
 
 /// Queries whose aggregations receive the fuzzed partial results.
-const QUERIES: [&str; 5] = [
+pub(crate) const QUERIES: [&str; 11] = [
     "sum by (job) (rate(metric[1m]))",
     "avg(metric)",
     "count without (job) (metric)",
     "max(metric)",
     "min by (__name__) (metric)",
+    "topk(2, metric)",
+    "count_values(\"value\", metric)",
+    "absent(metric)",
+    "sum_over_time(metric[1h])",
+    "sum(abs({job=\"fuzz\"}))",
+    "sum by (team) (metric * on (job) group_left (team) info)",
 ];
 
 const SAMPLES_MAX: usize = 20_000;
@@ -40,6 +46,10 @@ fn series() -> Vec<Series> {
     }]
 }
 
+pub(crate) fn pack(series: &[Series]) -> Bytes {
+    packed::write_series(series).unwrap()
+}
+
 /// Evaluates the encoded aggregation `task` over the seed series, as a remote node would, and returns the encoded
 /// partial result.
 fn serve(task: &[u8]) -> Option<Vec<u8>> {
@@ -48,8 +58,8 @@ fn serve(task: &[u8]) -> Option<Vec<u8>> {
     aggregation.evaluate(series(), &Cancel::never()).ok()
 }
 
-/// A mock remote node that returns one partial aggregation result and no series, and records the aggregation task it
-/// was sent.
+/// A mock remote node that returns one partial aggregation result, and records the aggregation task it was sent. Its
+/// only series is `info`.
 struct Peer<'a> {
     partial: &'a [u8],
     task: Mutex<Vec<u8>>,
@@ -58,7 +68,10 @@ struct Peer<'a> {
 
 impl Select for Peer<'_> {
     fn select(&self, request: SelectRequest) -> BoxFuture<'_, Result<Box<dyn SeriesSet>, SelectError>> {
-        self.empty.select(request)
+        let mut found = series();
+        found[0].labels = samples::labels().with("__name__", "info").with("team", "t");
+        found.retain(|_| request.matchers.iter().any(|matcher| &*matcher.value == "info"));
+        Box::pin(async { Ok(Box::new(ReadySet::new(found, Vec::new())) as _) })
     }
 
     fn select_distributed<'a>(
@@ -96,7 +109,7 @@ impl Select for Peer<'_> {
 }
 
 /// Evaluates `text` over a partial result. Returns the task that the engine built for its aggregation.
-fn evaluate(text: &str, partial: &[u8]) -> Vec<u8> {
+pub(crate) fn evaluate(text: &str, partial: &[u8]) -> Vec<u8> {
     let query = Query {
         text: text.to_owned(),
         times: Times::Range {
@@ -138,6 +151,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         blocks: vec!["block".into()],
         warnings: vec!["warning".into()],
     };
+    let short = packed::write_page(
+        decode(encode(&page)).unwrap(),
+        packed::accepting_short_entries(Bytes::new()),
+    )
+    .unwrap();
+    let limit = packed::write_limit(Some(&samples::labels())).unwrap();
     let mut seeds = vec![
         (0, Command::Catalog(read()).into_bytes()),
         (
@@ -150,21 +169,24 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ),
         (1, encode(&CatalogResponse::new(Some(catalog), Some(view)))),
         (2, encode(&page)),
+        (2, [short, limit.into()].concat().into()),
     ];
     for (kind, text) in (3..).zip(QUERIES) {
         let task = evaluate(text, &[]);
+        let period = String::from_utf8_lossy(&task).replace(r#""version":2"#, r#""version":3,"steps":[1,3]"#);
         let fetched = Fetched {
-            series: packed::write_series(&series()).unwrap(),
+            series: pack(&series()),
             partial: Some(serve(&task).unwrap().into()),
         };
-        let open = Open {
+        let open = |task| Open {
             read: read(),
             key: 1,
             replica_labels: vec!["replica".into()],
             deduplication: "penalty".into(),
             task,
         };
-        seeds.extend([(0, Command::Open(open).into_bytes()), (kind, encode(&fetched))]);
+        seeds.extend([task, period.into()].map(|task| (0, Command::Open(open(task)).into_bytes())));
+        seeds.push((kind, encode(&fetched)));
     }
     seeds
         .into_iter()
@@ -184,7 +206,8 @@ pub(crate) fn read(bytes: &[u8]) -> Option<()> {
         },
         1 => drop(decode::<CatalogResponse>(message).ok()?.into_parts()),
         2 => {
-            let entries = decode::<Page>(message).ok()?.entries;
+            let _ = packed::read_limit(message.clone());
+            let entries = packed::read_page(message).ok()?.0.entries;
             let mut written = Vec::new();
             packed::Entry::read(&entries)?.write(&mut written);
             assert!(entries.starts_with(&written));

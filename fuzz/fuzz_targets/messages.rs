@@ -1,5 +1,5 @@
-//! Fuzzes the decoders for remote read requests and for messages exchanged with other nodes and with Thanos. The first
-//! byte selects the decoder.
+//! Fuzzes the decoders for remote read, for migrations, and for messages exchanged with other nodes and with Thanos.
+//! The first byte selects the decoder.
 #![no_main]
 #[allow(dead_code, reason = "the server uses more of them")]
 #[path = "../../proto/src/thanos"]
@@ -17,19 +17,33 @@ mod fanout {
     #[path = "fuzz/sessions.rs"]
     pub(crate) mod sessions;
 }
+#[path = "../env.rs"]
+mod env;
+#[path = "../groups.rs"]
+mod groups;
+#[path = "../migration.rs"]
+mod migration;
 #[path = "../samples.rs"]
 mod samples;
 #[path = "../seeds.rs"]
 mod seeds;
 
+use axum::body::{Body, to_bytes};
 use fanout::sessions;
-use model::push::{WriteBatch, WriteOutcome};
+use futures::future::BoxFuture;
+use model::push::{Push, PushError, WriteBatch, WriteOutcome};
 use proto::{
-    grpc::thanos_write::{RemoteWrite, write_request},
+    grpc::{
+        Routes,
+        push_server::PushService,
+        thanos_write::{RemoteWrite, write_request},
+    },
     protobuf,
     push::{self, ClientMessage, Name, PushWriter, Sent},
     remote_read::ReadRequest,
 };
+use std::sync::Arc;
+use tower::ServiceExt as _;
 
 struct OneNewSeries;
 
@@ -64,7 +78,11 @@ fn seeds() -> Vec<Vec<u8>> {
         b"\x03\x0a\x06\x0a\x01a\x12\x01b\x12\x0a\x08\x01\x10\x02\x1a\x04\x12\x02\x00\x00".to_vec(),
         // A remote read request with one query and one matcher.
         b"\x04\x0a\x0c\x08\x01\x10\x02\x1a\x06\x12\x01a\x1a\x01b".to_vec(),
+        // A relayed push with an origin and a fencing token.
+        [&[6], &pushed.message[..], b"\x78\x03\x80\x01\x07"].concat(),
     ];
+    seeds.extend(groups::seeds().map(|seed| [&[7], &seed[..]].concat()));
+    seeds.extend(migration::seeds().map(|seed| [&[8], &seed[..]].concat()));
     seeds.extend(sessions::seeds().iter().map(|seed| [&[5], &seed[..]].concat()));
     seeds
 }
@@ -87,11 +105,30 @@ fn check(batch: &WriteBatch) {
     );
 }
 
+struct Checked;
+
+impl Push for Checked {
+    fn push<'a>(&'a self, batch: &'a WriteBatch, _: i64) -> BoxFuture<'a, Result<WriteOutcome, PushError>> {
+        check(batch);
+        Box::pin(async { Ok(WriteOutcome::default()) })
+    }
+}
+
+/// Sends `message` in a session of relayed pushes.
+async fn relay(message: &[u8]) {
+    let service = PushService::new(Arc::new(Checked), 1).with_relay(Arc::new(Checked));
+    let frame = [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat();
+    let request = http::Request::post("/narthex.v1.Push/Relay").body(Body::from(frame));
+    let response = Routes::new(service).oneshot(request.unwrap()).await.unwrap();
+    let responses = to_bytes(Body::new(response.into_body()), usize::MAX).await.unwrap();
+    assert!(!responses.is_empty());
+}
+
 fn read(bytes: &[u8]) {
     let Some((first, message)) = bytes.split_first() else {
         return;
     };
-    match first % 6 {
+    match first % 9 {
         0 => {
             if let Ok(ClientMessage::Push(request)) = push::read_client_message(message, WriteBatch::default()) {
                 check(&request.batch);
@@ -104,6 +141,9 @@ fn read(bytes: &[u8]) {
             &mut Default::default(),
         )),
         5 => drop(sessions::read(message)),
+        6 => env::run(async |_| relay(message).await),
+        7 => drop(groups::read(message)),
+        8 => drop(migration::read(message)),
         _ => {
             if let Ok(request) = ReadRequest::decode(message) {
                 assert_eq!(ReadRequest::decode(&request.encode()), Ok(request));
