@@ -279,7 +279,9 @@ impl Overlapping {
             let (mut chosen, mut others) = schedule(family);
             others.retain(|copy| !self.is_contained(copy, &chosen));
             let coarsest = chosen.iter().chain(&others).map(|cell| self.resolution(cell)).max();
-            if let Some(resolution) = coarsest.filter(|coarsest| *coarsest > 0 && !others.is_empty()) {
+            if let Some(resolution) = coarsest.filter(|coarsest| *coarsest > 0 && !others.is_empty())
+                && !chosen.is_empty()
+            {
                 let [chosen, others] = [&chosen, &others].map(|cells| windows_of(cells));
                 uncertain.extend(uncertain::after_choice(&chosen, &others, resolution));
             }

@@ -168,10 +168,11 @@ pub(super) fn likely_end(chunk: (u32, u32), next: Option<(u32, u32)>, size_estim
         Some(next) if next.0 == chunk.0 && next.1 > chunk.1 => u64::from(next.1),
         // The next chunk is in a later segment, so this one is the last in its segment.
         Some(next) if next.0 > chunk.0 => segment_size,
-        _ => start + size_estimate,
+        _ => start.saturating_add(size_estimate),
     };
     // Cap the estimate, so that a wrong one costs a second read rather than a huge one.
-    end.min(start + size_estimate.max(64 << 10)).min(segment_size)
+    end.min(start.saturating_add(size_estimate.max(64 << 10)))
+        .min(segment_size)
 }
 
 #[cfg(test)]
@@ -290,5 +291,6 @@ mod tests {
             100 + 65_536
         );
         assert_eq!(likely_end((0, 9_900), None, 500, 10_000), 10_000);
+        assert_eq!(likely_end((0, 100), None, u64::MAX, 10_000), 10_000);
     }
 }

@@ -31,6 +31,9 @@ use ulid::Ulid;
 /// How long a tenant's blocks and their cached headers stay after its last read.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
 
+/// A listing that claims to have taken longer is not followed, because it would not become overdue in time.
+const LISTING_MAX: Duration = Duration::from_secs(24 * 3600);
+
 /// Like [`KEEP`], but after a read of all tenants or while memory is short.
 const KEEP_BRIEFLY: Duration = Duration::from_secs(600);
 
@@ -122,6 +125,9 @@ impl Shared {
 
     /// Returns the age of another gateway's listing, if it is recent enough to follow.
     fn age_of(&self, ledger: &mut Ledger, current: Current) -> Option<Duration> {
+        if current.took > LISTING_MAX {
+            return None;
+        }
         let (interval, clock) = (self.freshness.interval()?, &self.env.clock);
         // The time since this process first read `current` is a lower bound on its age, even if the lister's clock is
         // ahead.
@@ -214,7 +220,7 @@ impl Shared {
         ledger.forget_blocks();
         let unloaded = self.state().unloaded_headers();
         let report = self.install_followed(followed, read);
-        self.freshness.listed(started, started + current.took);
+        self.freshness.listed(started, started.saturating_add(current.took));
         (ledger.listed, ledger.served) = (Some((current.listed, report)), Some(current.id()));
         self.is_load_overdue.store(false, Ordering::Relaxed);
         let known = followed.inventory.known.clone();

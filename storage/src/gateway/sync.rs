@@ -494,7 +494,7 @@ impl Shared {
         state.all.take();
         state.replaced = state.by_tenant.values().flat_map(|blocks| replaced(blocks)).collect();
         let now = served(&state);
-        report.blocks = now.len() + state.unloaded.values().map(|summary| summary.blocks).sum::<usize>();
+        report.blocks = (state.unloaded.values()).fold(now.len(), |sum, summary| sum.saturating_add(summary.blocks));
         report.added = now.difference(before).count();
         report.dropped = before.difference(&now).count();
         report.aside = state.unreadable.len();
