@@ -31,11 +31,11 @@ use ulid::Ulid;
 /// How long a tenant's blocks and their cached headers stay after its last read.
 const KEEP: Duration = Duration::from_secs(24 * 3600);
 
-/// A listing that claims to have taken longer is not followed, because it would not become overdue in time.
-const LISTING_MAX: Duration = Duration::from_secs(24 * 3600);
-
 /// Like [`KEEP`], but after a read of all tenants or while memory is short.
 const KEEP_BRIEFLY: Duration = Duration::from_secs(600);
+
+/// A listing that claims to have taken longer is not followed, because it would not become overdue in time.
+const LISTING_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// How long a read waits for its tenant's shard. After one timeout, reads return a warning at once, until the next poll
 /// has loaded the shard.
