@@ -259,6 +259,12 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
             tracing::warn!("--{flag} has no effect: {reason}");
         }
     }
+    // This is no error, because the other addresses may be enough to find the ring.
+    for (number, address) in (1..).zip(&settings.cluster_join) {
+        if cluster::member::check_address(address).is_err() {
+            tracing::warn!("address {number} of --cluster.join is not of the form HOST:PORT, such as node1:10901");
+        }
+    }
     settings.base.override_labels();
     settings.given.clone_from(&arguments.given);
     settings.record_values(role_matches(arguments));

@@ -129,7 +129,8 @@ impl Build<'_> {
         let (settings, env, interval) = (&self.settings.base, &self.env, self.settings.endpoint_interval);
         let mut needed = Vec::new();
         if self.role.queries() && !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty()) {
-            let discovery = Discovery::new(settings, env.fs.clone(), dns::counted("endpoints", SystemDns::new()?))?;
+            let dns = dns::counted("endpoints", SystemDns::new()?);
+            let discovery = Discovery::new(settings, env.fs.clone(), dns).context("--endpoint")?;
             let endpoints = reading.endpoints.clone();
             needed.push(endpoints::follow(
                 discovery,

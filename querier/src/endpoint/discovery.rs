@@ -158,7 +158,7 @@ impl Discovery {
         let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
         let fixed = fixed.collect::<Result<Vec<Spec>, String>>().map_err(anyhow::Error::msg);
         Ok(Self {
-            fixed: fixed.context("--endpoint")?,
+            fixed: fixed?,
             files: targets.files,
             fs,
             dns,

@@ -101,6 +101,23 @@ fn check_config_writes_nothing_and_reports_unused_settings() {
 }
 
 #[test]
+fn check_names_the_setting_that_has_a_malformed_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let check = |settings: &str| {
+        fs::write(dir.path().join("c.yml"), settings).unwrap();
+        outcome(narthex(dir.path()).args(["check", "config", "c.yml"]))
+    };
+    let (ok, output) = check("cluster.advertise: a:1\ncluster.join: [a:1, 'http://b:1', '[::1]:1']");
+    assert!(ok && output.contains("address 2 of --cluster.join"), "{output}");
+    assert_eq!(output.matches("of --cluster.join").count(), 1, "{output}");
+
+    fs::write(dir.path().join("a.yml"), "alertmanagers: [{static_configs: ['a:b']}]").unwrap();
+    let (ok, output) = check("alertmanagers.config-file: a.yml");
+    assert!(!ok && output.contains("alertmanagers"), "{output}");
+    assert!(!output.contains("--endpoint"), "{output}");
+}
+
+#[test]
 fn flags_override_the_file_and_tools_read_it() {
     let dir = tempfile::tempdir().unwrap();
     let settings = "label: [a=1, b=1]\nwal.sync: Never\nwrite.body-bytes-max: 2MB\nobjstore.config-file: absent.yml\n";
