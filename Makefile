@@ -37,20 +37,28 @@ test-peers: lint-other site peer-tests guides ui ## the other linters, the site,
 
 test-release: peers gate release-tests api upgrade ## the gate, latency and memory bounds, the chart, the rehearsal, the Rust API and the upgrade (root, an idle machine)
 
-# TARGET@FROM..TO runs a target with those seeds, so that an interruption loses only one part of it.
-LONG_CHECKS ?= test test-peers test-release $(if $(NARTHEX_PEERS),interop differential) release compose \
-	history@0..50 history@50..100 sim@0..250 sim@250..500 sim@500..750 sim@750..1000 soak rehearsal outages overload alerts \
-	rules-differential cluster model crash planted fuzz parsers
-PASSED := $(TARGET)/passed/$(shell git rev-parse --short HEAD 2>/dev/null)
+# `sim` and `history` take seeds as TARGET@FROM..TO, so that an interruption loses only one part of them.
+LONG_CHECKS ?= test test-peers test-release $(if $(NARTHEX_SHARED),test-reference) $(if $(NARTHEX_PEERS),interop differential) \
+	deny release compose history@0..50 history@50..100 sim@0..250 sim@250..500 sim@500..750 sim@750..1000 soak rehearsal \
+	outages overload alerts rules-differential buckets cluster model crash planted fuzz parsers
+COMMIT := $(shell git rev-parse --short HEAD 2>/dev/null)
+PASSED := $(TARGET)/passed/$(COMMIT)
+# A failed property test leaves a file, which must not stop the other checks.
+REQUIRE_COMMIT = changes=$$(git status --porcelain -- ':!*proptest-regressions*'); \
+	[ -z "$$changes" ] && [ "$$(git rev-parse --short HEAD)" = "$(COMMIT)" ] || \
+	{ echo "The files differ from commit $(COMMIT), so no result can be recorded for it."; exit 1; }
 
 long: $(addprefix $(PASSED)/,$(LONG_CHECKS)) ## every tier and long check that has not yet passed on this commit, or those in LONG_CHECKS (root; most of a day)
 	@$(if $(NARTHEX_PEERS),,echo "Without NARTHEX_PEERS, interop and differential are not among the default checks.")
-	@echo "Passed on $(notdir $(PASSED)): $(LONG_CHECKS)"
+	@$(if $(NARTHEX_SHARED),,echo "Without NARTHEX_SHARED, test-reference is not among the default checks.")
+	@echo "Passed on $(COMMIT): $(LONG_CHECKS)"
 
 $(PASSED)/%:
-	@status=$$(git status --porcelain); [ -z "$$status" ] || { echo "A result belongs to a commit: commit your changes first."; exit 1; }
+	@[[ $* =~ ^(sim|history)@[0-9]+\.\.[0-9]+$$ ]] || grep -q '^$*:.*##' Makefile || { echo "$* is not a check."; exit 1; }
+	@$(REQUIRE_COMMIT)
 	@mkdir -p $(@D)
-	$(if $(findstring @,$*),NARTHEX_SEEDS=$(lastword $(subst @, ,$*))) $(MAKE) $(firstword $(subst @, ,$*)) 2>&1 | tee $@.log
+	env -u SEED -u NARTHEX_SEEDS $(addprefix NARTHEX_SEEDS=,$(word 2,$(subst @, ,$*))) $(MAKE) $(firstword $(subst @, ,$*)) 2>&1 | tee $@.log
+	@$(REQUIRE_COMMIT)
 	@touch $@
 
 test-reference: nextest ## the tests that compare with the reference data in NARTHEX_SHARED
@@ -165,7 +173,7 @@ upgrade: release-binary ## a rolling upgrade under load from the latest release 
 	NARTHEX_RELEASED_BIN=$(abspath $(TARGET)/released/$(RELEASED)/target/release/narthex) \
 		$(CARGO) test --locked --test e2e cluster::upgrade:: -- --include-ignored --nocapture
 
-compose: ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
+compose: peers ## both stacks of deploy/compose under Docker or podman, with a receiver killed under load (root; builds images where no registry is reachable)
 	./deploy/compose/try
 
 s3s: ## install s3s-fs, a third S3 server, and run the bucket conformance suite on it (minutes to build)
@@ -243,11 +251,11 @@ fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five mi
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-40} $(CARGO) test --release -p promql --test suite anything::
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
 
-parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; two hours)
-	for target in snappy write request_line messages scan wal index chunk column shard bucket template; do \
+parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; two and a half hours)
+	for target in snappy write request_line messages scan wal index chunk column shard bucket template block_files prometheus_wal; do \
 		./fuzz/run $$target -max_total_time=600 -timeout=20 -print_final_stats=1 || exit 1; done
 
-soak: ## a whole cluster on an aged bucket through 60 block cycles; fails on a lost sample, a wrong old graph, or growing memory, descriptors or disk (needs libfaketime; an hour)
+soak: peers ## a whole cluster on an aged bucket through 60 block cycles; fails on a lost sample, a wrong old graph, or growing memory, descriptors or disk (needs libfaketime; an hour)
 	$(CARGO) test --release --test e2e long_term::soak:: -- --ignored --nocapture
 
 rehearsal: peers ## a Prometheus HA pair pushes to six members on a year-old bucket through restarts, stalls, scaling and rollouts; fails on a dropped sample, a failed query, or a wrong 30-day graph or rule (a quarter of an hour)
@@ -270,11 +278,11 @@ endif
 outages: peers ## six members lose the bucket for ten minutes and then a zone, while alerts must arrive (a quarter of an hour)
 	$(CARGO) test --release --test e2e cluster::outages::alerts_arrive_after -- --ignored --nocapture
 
-alerts: ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
+alerts: peers ## causes the fault of each shipped alert and sees it fire; with THANOS_ALERTS=FILE, the Thanos mixin's too (needs strace, libfaketime, namespaces; ten minutes)
 	$(CARGO) test --release --test e2e --no-run
 	./loadtest/isolated $(CARGO) test --offline --release --test e2e alerts:: -- --include-ignored --nocapture --test-threads 5
 
-rules-differential: ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
+rules-differential: peers ## ten seeds of generated rule groups on Narthex and Prometheus (eight minutes)
 	NARTHEX_SEEDS=$${NARTHEX_SEEDS:-10} $(CARGO) test --release --test e2e rules_differential:: -- --ignored
 
 planted: ## checks that the simulation catches bugs planted in a copy of the source

@@ -40,6 +40,7 @@ jobs:
           docker.io docker-compose iptables debootstrap
       - run: cargo install cargo-fuzz --locked
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make peers
       - run: make -k long
         timeout-minutes: 330
       - uses: actions/cache/save@v4

@@ -443,7 +443,8 @@ impl Receiver {
         let request = Request {
             work: &work,
             is_throttled,
-            // Relayed series miss the cache without being new, and each member gets only a part of the slice.
+            // There is no limit while relaying: a cache miss then does not indicate a new series, and no member
+            // receives the whole slice.
             slice_misses_max: if is_throttled && !self.push.is_relaying() {
                 THROTTLED_NEW_SERIES
             } else {

@@ -110,7 +110,10 @@ impl Build<'_> {
                         _ => {}
                     }
                 }
-                tracing::warn!("skipped {}: it has neither a WAL nor blocks of Thanos", dir.display());
+                tracing::warn!(
+                    "skipped {}: it has neither a WAL nor readable blocks of Thanos",
+                    dir.display()
+                );
             }
         }
         Ok(found)

@@ -412,8 +412,8 @@ pub struct ShortEntries {
     pub member: Option<u64>,
 }
 
-/// Lets a scan list its series in ranges of their labels, and hold only the range that it has listed last. Positions
-/// then start at 0 with each [`Page`]. It is appended to an [`Open`] or [`Command::List`], and to the page.
+/// Negotiates listing by label range, so that the server holds only one range of series at a time. The positions of
+/// series are then relative to each [`Page`]. It is appended to an [`Open`] or [`Command::List`], and to the response.
 #[derive(Message)]
 #[non_exhaustive]
 pub struct LabelRanges {

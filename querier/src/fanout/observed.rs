@@ -157,8 +157,8 @@ impl Trace {
             total: Cost::default(),
             sources: Vec::new(),
         };
-        // A repeated read inherits the obstacles of the abandoned attempt. That attempt's report is dropped if it chose
-        // no plan.
+        // A retry keeps the reasons why the abandoned attempt was not pushed down, so that the query's explanation
+        // shows them. That attempt's report is dropped if it chose no plan.
         recorder.reads.lock().retain(|earlier| {
             let earlier = earlier.report.lock();
             let is_same =

@@ -50,7 +50,7 @@ pub(super) struct Evaluation<'a> {
     query: Query,
     step_ms: i64,
     read_options: ReadOptions,
-    /// Whether the replica labels are those that the endpoints announce.
+    /// Whether deduplication uses the replica labels that the sites announce, instead of the configured ones.
     has_site_labels: bool,
     /// The selectors of `storeMatch[]`.
     stores: Vec<Vec<Matcher>>,

@@ -632,7 +632,10 @@ pub fn check(settings: &RingSettings, listening: SocketAddr, env: &Env) -> anyho
 /// Returns the advertised gRPC address: `--cluster.advertise` if set, otherwise the listen address.
 fn advertised(settings: &RingSettings, listening: SocketAddr) -> anyhow::Result<String> {
     if let Some(address) = &settings.cluster_advertise {
-        check_address(address).context("--cluster.advertise")?;
+        // The value is not quoted, because a URL given by mistake may have a password.
+        if check_address(address).is_err() {
+            bail!("--cluster.advertise is not of the form HOST:PORT, such as node1:10901");
+        }
         return Ok(address.clone());
     }
     if !listening.ip().is_unspecified() {

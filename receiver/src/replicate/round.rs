@@ -196,7 +196,8 @@ impl<'a> Round<'a> {
         let mut index = 0;
         let everyone = self.placement.everyone();
         let (mut copies_min, mut stand_ins) = (usize::MAX, BTreeSet::<NodeIndex>::new());
-        // Room for twice an even share. Room for the whole batch in each part would grow with the ring.
+        // Preallocate twice each replica's even share. Preallocating the whole batch for each replica would make memory
+        // grow with the ring.
         let share = self.batch.series.len() * self.view.rule.copies() / self.view.replicas.len().max(1);
         let capacity = self.batch.series.len().min(2 * share);
         let Self {

@@ -8,8 +8,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 pub(super) const SOURCES_DIR: &str = "narthex-index/sources";
 
-/// The key in the `compaction` section of an abridged block. Its value is the [`digest`] of the whole list and the
-/// context in which the representatives were chosen.
+/// The key in the `compaction` section that marks a shortened list of sources. Its value is a pair: the [`digest`] of
+/// the full list, and an identifier of how the list was shortened.
 pub(super) const KEY: &str = "narthex_abridged";
 
 fn marker(meta: &BlockMeta) -> Option<(u64, u64)> {

@@ -111,6 +111,10 @@ fn check_names_the_setting_that_has_a_malformed_address() {
     assert!(ok && output.contains("address 2 of --cluster.join"), "{output}");
     assert_eq!(output.matches("of --cluster.join").count(), 1, "{output}");
 
+    let (ok, output) = check("cluster.advertise: https://user:hunter2@a:1");
+    assert!(!ok && output.contains("--cluster.advertise"), "{output}");
+    assert!(!output.contains("hunter2"), "{output}");
+
     fs::write(dir.path().join("a.yml"), "alertmanagers: [{static_configs: ['a:b']}]").unwrap();
     let (ok, output) = check("alertmanagers.config-file: a.yml");
     assert!(!ok && output.contains("alertmanagers"), "{output}");

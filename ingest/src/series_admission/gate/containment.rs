@@ -139,8 +139,8 @@ impl Gate<'_> {
         }
         let (has_young, mut pair) = (self.ranking(limit).has_young(), None);
         while has_young && is_beyond(self, 0.0) {
-            // Keep closing series of the last leading pair until another pair leads. Without a leading pair, close the
-            // tenant's youngest series.
+            // Close series of the label pair that dominates the excess, until another pair dominates or it has none
+            // left. Otherwise close the tenant's youngest series.
             pair = self.leader_over(limit, None).or(pair);
             if self.close(limit, pair) == 0 && pair.take().is_none() {
                 return;
