@@ -254,6 +254,9 @@ fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger
                 )
             }),
             scope.spawn(|| query(&servers[6], start)),
+            // The querier reads a block from the ruler only if the store gateway has not listed it yet. That is too
+            // rare to bring the ruler's caches and allocator to their steady state during the warm-up.
+            scope.spawn(|| query(&servers[5], start)),
         ];
         let (began, mut means) = (Instant::now(), vec![[0.0; 3]; servers.len()]);
         for second in 1..=SCRAPES {
