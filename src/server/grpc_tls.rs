@@ -42,13 +42,16 @@ struct File {
 
 /// Returns the TLS settings between nodes from the file at `path`; plain text without a file.
 pub fn security(path: Option<&PathBuf>, files: &SettingsFiles) -> anyhow::Result<Security> {
-    path.map_or_else(|| Ok(Security::default()), |path| Ok(follow(path.clone(), files)?.0))
+    path.map_or_else(
+        || Ok(Security::default()),
+        |path| Ok(follow(path.clone(), None, files)?.0),
+    )
 }
 
 /// The gRPC security of a process, and whether its listener authenticates callers.
 pub(crate) fn open(role: Role, settings: &Settings, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
     if let Some(path) = &settings.tenancy.grpc_config_file {
-        return follow(path.clone(), files);
+        return follow(path.clone(), member_host(role, settings), files);
     }
     let security = Security::default();
     // Apply the `--endpoint.tls` flags to the ring only if there are no other endpoints; otherwise they are meant for
@@ -70,7 +73,21 @@ pub(crate) fn open(role: Role, settings: &Settings, files: &SettingsFiles) -> an
     Ok((security, false))
 }
 
-fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
+/// Returns the host at which other ring members dial this process, if its settings name a ring.
+fn member_host(role: Role, settings: &Settings) -> Option<String> {
+    if !role.ingests() || settings.cluster_join.is_empty() && settings.ring_file.is_none() {
+        return None;
+    }
+    let listening = settings.grpc_address.to_string();
+    let (host, _) = settings
+        .cluster_advertise
+        .as_ref()
+        .unwrap_or(&listening)
+        .rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']']).to_owned())
+}
+
+fn follow(path: PathBuf, member_host: Option<String>, files: &SettingsFiles) -> anyhow::Result<(Security, bool)> {
     let (security, protections) = (Security::default(), Arc::<Mutex<Protections>>::default());
     let current = protections.clone();
     let (target, reload_env, file) = (security.clone(), files.env.clone(), path.clone());
@@ -82,7 +99,8 @@ fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, boo
         read_all(env, text, &file, named.collect())
     };
     let apply = move |text: &str| {
-        let (keys, new) = keys(without_digest(text), &path, &reload_env).with_context(|| path.display().to_string())?;
+        let loaded = keys(without_digest(text), &path, member_host.as_deref(), &reload_env);
+        let (keys, new) = loaded.with_context(|| path.display().to_string())?;
         new.ensure_keeps(*current.lock())?;
         *current.lock() = new;
         target.set(keys);
@@ -93,7 +111,7 @@ fn follow(path: PathBuf, files: &SettingsFiles) -> anyhow::Result<(Security, boo
     Ok((security, authenticates))
 }
 
-fn keys(text: &str, path: &Path, env: &Env) -> anyhow::Result<(Keys, Protections)> {
+fn keys(text: &str, path: &Path, member_host: Option<&str>, env: &Env) -> anyhow::Result<(Keys, Protections)> {
     let file: File = config::parse(text)?;
     let server = file.tls_server_config.and_then(ServerTls::if_configured);
     let client = match (file.tls_config, &server) {
@@ -108,15 +126,31 @@ fn keys(text: &str, path: &Path, env: &Env) -> anyhow::Result<(Keys, Protections
         outgoing_tls: client.is_some(),
         ..server.as_ref().map(ServerTls::protections).unwrap_or_default()
     };
-    let server = server
-        .map(|server| server.config(path, env).map(Arc::new))
+    let listener = (server.as_ref().map(|server| server.config(path, env).map(Arc::new)))
         .transpose()
         .context("tls_server_config")?;
+    // Open connections survive a reload, so a missing name would otherwise go unnoticed until the next restart. It is
+    // no error, because the other members may verify differently from this one.
+    if let (Some(server), Some(client), Some(host)) = (&server, &client, member_host)
+        && let Some(name) = client.required_name(host)
+        && let Err(error) = server.check_name(name, path, env)
+    {
+        tracing::warn!(
+            file = %path.display(),
+            "other members may be unable to connect to this node: add {name} to its certificate's names ({error})"
+        );
+    }
     let client = client
         .map(|client| client_keys(client, path, env))
         .transpose()
         .context("tls_config")?;
-    Ok((Keys { server, client }, protections))
+    Ok((
+        Keys {
+            server: listener,
+            client,
+        },
+        protections,
+    ))
 }
 
 fn client_keys(tls: ClientTls, path: &Path, env: &Env) -> anyhow::Result<ClientKeys> {
@@ -146,13 +180,13 @@ mod tests {
                 "tls_server_config: cert_file",
             ),
         ] {
-            let error = match keys(text, Path::new("/x/grpc.yml"), &env) {
+            let error = match keys(text, Path::new("/x/grpc.yml"), None, &env) {
                 Ok(_) => panic!("{text} was accepted"),
                 Err(error) => format!("{error:#}"),
             };
             assert!(error.contains(phrase), "{text}: {error}");
         }
-        let (open, _) = keys("", Path::new("grpc.yml"), &env).unwrap();
+        let (open, _) = keys("", Path::new("grpc.yml"), None, &env).unwrap();
         assert!(open.server.is_none() && open.client.is_none());
     }
 }

@@ -15,8 +15,9 @@ use config::{Secret, reload};
 use model::env::Env;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
-    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+    client::verify_server_name,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 use serde::Deserialize;
 use std::{
@@ -169,6 +170,13 @@ impl ServerTls {
         Ok(config)
     }
 
+    /// Fails unless the certificate is valid for `name`, a host name or an IP address.
+    pub(crate) fn check_name(&self, name: &str, path: &Path, env: &Env) -> anyhow::Result<()> {
+        let chain = Pem::new(path, env).certificates("cert", (&self.cert, &self.cert_file))?;
+        let own = ParsedCertificate::try_from(chain.first().context("cert_file is missing")?)?;
+        Ok(verify_server_name(&own, &ServerName::try_from(name)?)?)
+    }
+
     fn verifier(&self, pem: &Pem<'_>) -> anyhow::Result<Arc<dyn ClientCertVerifier>> {
         let roots = pem.authorities("client_ca", (&self.client_ca, &self.client_ca_file))?;
         let builder = roots.map(|roots| WebPkiClientVerifier::builder(Arc::new(roots)));
@@ -207,6 +215,12 @@ impl ClientTls {
     /// Returns the files that the section names.
     pub fn files(&self) -> Vec<&Path> {
         given([&self.ca_file, &self.cert_file, &self.key_file])
+    }
+
+    /// Returns the name that the certificate of a server at `host` must have; `None` if names are not checked.
+    pub(crate) fn required_name<'a>(&'a self, host: &'a str) -> Option<&'a str> {
+        let name = self.server_name.as_deref().filter(|name| !name.is_empty());
+        (!self.insecure_skip_verify && !self.ignore_server_name).then(|| name.unwrap_or(host))
     }
 
     /// The rustls configuration, for HTTP/2; `path` is the file that contains the section.

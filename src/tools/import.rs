@@ -357,6 +357,9 @@ fn print_report(tenant: &Tenant, imported: &Imported, summary: &Summary, bucket:
         say(format_args!("tenant {tenant}: {line}"));
     }
     say(format_args!("{} blocks are in {bucket}", imported.blocks.len()));
+    if !imported.blocks.is_empty() {
+        say("running servers show them within two minutes, with the default --store.sync-interval");
+    }
     let losses = imported.unreadable.iter().chain(&imported.head.damage);
     let mut code = ExitCode::SUCCESS;
     for loss in losses {

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use loadtest::harness::{
     clock::now_ms,
     http::{Client, Url},
-    process::{Launch, Server, free_port},
+    process::{Launch, Server, free_port, narthex_binary},
     wait::eventually,
 };
 use std::{io::Write as _, net::TcpStream, path::Path, process::Command};
@@ -46,6 +46,40 @@ fn expiring_certificate_is_a_problem_until_it_is_renewed_and_so_are_failing_hand
     await_problem(&node, &[r#""problems":[]"#])?;
     fail_handshakes(node.launch().grpc_address())?;
     await_problem(&node, &["fails TLS handshakes: plain_text"])
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn member_warns_of_a_certificate_that_lacks_its_address() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=node -keyout key.pem \
+        -out node.pem -addext subjectAltName=DNS:node1,IP:::1";
+    run(Command::new("openssl").args(request.split(' ')).current_dir(&home))?;
+    for (address, client, expected) in [
+        ("node1:1", "", None),
+        ("[::1]:1", "", None),
+        ("node2:1", "", Some("node2")),
+        ("node2:1", "server_name: node1", None),
+        ("node1:1", "server_name: ring", Some("ring")),
+        ("node2:1", "ignore_server_name: true", None),
+    ] {
+        let server = "tls_server_config: {cert_file: node.pem, key_file: key.pem}";
+        let tls = format!("{server}\ntls_config: {{ca_file: node.pem, {client}}}");
+        let tls = file(home.path(), "grpc.yml", &tls)?;
+        let settings = format!("grpc.config.file: {tls}\ncluster.join: [node1:1]\ncluster.advertise: '{address}'");
+        let settings = file(home.path(), "narthex.yml", &settings)?;
+        let output = Command::new(narthex_binary()?)
+            .args(["check", "config", &settings])
+            .output()?;
+        let log = String::from_utf8([output.stdout, output.stderr].concat())?;
+        let advice = log.split_once("this node: add ");
+        let missing = advice.and_then(|(_, rest)| rest.split(' ').next());
+        ensure!(
+            output.status.success() && missing == expected,
+            "{address} {client}: {log}"
+        );
+    }
+    Ok(())
 }
 
 #[test]
