@@ -164,7 +164,13 @@ fn start(dir: &Path, site: &Site, clock: &ShiftedClock) -> Result<Vec<Server>> {
             ],
             "rule" => [
                 &reader[..],
-                &[&querier, &rule_file, "--eval-interval=3s", "--rule.catch-up=0s"],
+                &[
+                    &querier,
+                    &rule_file,
+                    "--eval-interval=3s",
+                    "--rule.catch-up=0s",
+                    results,
+                ],
             ]
             .concat(),
             _ => vec![&*join, &endpoints[0], &endpoints[1], results],
@@ -254,8 +260,8 @@ fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger
                 )
             }),
             scope.spawn(|| query(&servers[6], start)),
-            // The querier reads a block from the ruler only if the store gateway has not listed it yet. That is too
-            // rare to bring the ruler's caches and allocator to their steady state during the warm-up.
+            // The querier reads from the ruler's bucket too rarely to bring the ruler's caches and allocator to their
+            // steady state during the warm-up.
             scope.spawn(|| query(&servers[5], start)),
         ];
         let (began, mut means) = (Instant::now(), vec![[0.0; 3]; servers.len()]);
@@ -275,7 +281,8 @@ fn cycle(servers: &[Server], clock: &ShiftedClock, fleet: &Continued<'_>, ledger
     })
 }
 
-/// Fails unless blocks were shipped, compacted and deleted, and the rules produced output until `end`.
+/// Fails unless blocks were shipped, compacted and deleted, the rules produced output until `end`, and alerts
+/// were resolved.
 fn check_activity(servers: &[Server], end: i64) -> Result<()> {
     let shipped = [0, 1, 2, 5].map(|index| (index, "narthex_ingest_blocks_shipped_total"));
     for (index, name) in shipped.into_iter().chain([(4, "narthex_compact_blocks_deleted_total")]) {
@@ -294,6 +301,13 @@ fn check_activity(servers: &[Server], end: i64) -> Result<()> {
         let result = servers[6].api().instant(&format!("last_over_time({name}[1h])"), end)?;
         ensure!(!result.series.is_empty(), "the ruler no longer writes {name}");
     }
+    // A replaced host's alert is resolved within the range of the rule and the delay after a clock jump.
+    let count = |query: &str| anyhow::Ok(servers[6].api().instant(query, end)?.series.len());
+    let (alerts, hosts) = (
+        count("last_over_time(ALERTS[20m])")?,
+        count("last_over_time(node_load1[2h])")?,
+    );
+    ensure!(alerts <= hosts, "{alerts} alerts fire for {hosts} hosts");
     Ok(())
 }
 

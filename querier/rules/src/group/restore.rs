@@ -71,6 +71,8 @@ pub(super) struct Restoration {
     first_resumed: Option<Timestamp>,
     /// Whether the interruption was a pause of this process, in which case the samples that it ingests arrive late.
     is_pause: bool,
+    /// Since when each evaluation has kept firing alerts from being resolved, after this pause or earlier ones.
+    held_since: Option<Timestamp>,
     /// The stored state; `None` until it has been read.
     state: Option<State>,
     timeouts: u32,
@@ -102,6 +104,7 @@ impl Restoration {
                     first_resumed: current
                         .as_ref()
                         .and_then(|earlier| earlier.first_resumed.or(earlier.resumed)),
+                    held_since: current.as_ref().and_then(|earlier| earlier.held_since),
                     known,
                     is_pause,
                     ..Self::default()
@@ -134,7 +137,10 @@ impl Restoration {
             }
         }
         self.restore(evaluation, resumed, alerts, found).await;
-        if self.is_pause && at - resumed < window_ms(inputs) {
+        // The total time is limited too, or no alert would be resolved while a pause precedes every evaluation.
+        let (window, since) = (window_ms(inputs), self.held_since.take().unwrap_or(at));
+        if self.is_pause && at - resumed < window && at - since < LATE_MS.max(window) {
+            self.held_since = Some(since);
             let was_active = |labels| (self.state.as_ref()).is_none_or(|s| s.active_at.get(labels, inputs).is_some());
             let alerts = alerts.lock();
             let firing = (alerts.active()).filter(|a| a.state == AlertState::Firing && a.keep_firing_since.is_none());

@@ -81,6 +81,19 @@ async fn paused_member_restores_the_alert_state_written_by_another_member() {
     }
 }
 
+#[tokio::test]
+async fn alert_is_resolved_even_if_a_pause_precedes_every_evaluation() {
+    let site = Site::new();
+    load(&site, "up 0x7 1x20", 0).await;
+    let mut group = start(&site, DOWN);
+    run(&mut group, 0..8).await;
+    for minute in 8..20 {
+        group.continue_after_pause();
+        run(&mut group, minute..minute + 1).await;
+        assert_eq!(states(&group).contains(&Firing), minute < 13, "{minute}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn recent_alert_state_is_restored_even_if_queries_for_older_state_hang() {
     let site = Site::new();
