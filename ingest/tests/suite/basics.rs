@@ -564,6 +564,24 @@ async fn writes_to_a_data_directory_that_was_never_synced_survive_a_power_loss()
 }
 
 #[tokio::test]
+async fn announced_handover_sends_new_queries_to_the_bucket_and_keeps_the_local_copies() {
+    let dir = tempfile::tempdir().unwrap();
+    let world = World::on_disk(dir.path());
+    let ingester = world.open().await;
+    let all = [(series(0), &[(NOW, 1.0)][..])];
+    push(&ingester, &batch(&all)).await;
+    ingester.cut_now().await.unwrap();
+    let offered = || {
+        let local = ingester.local_data(&Tenant::default(), TimeRange::ALL).unwrap();
+        (local.since <= NOW, local.blocks.len())
+    };
+    assert_eq!(offered(), (true, 1));
+    ingester.announce_hand_over();
+    assert_eq!(offered(), (false, 0));
+    assert_eq!(content(&ingester, "default-tenant").await, expected(&all));
+}
+
+#[tokio::test]
 async fn after_a_handover_only_the_bucket_has_the_samples() {
     let dir = tempfile::tempdir().unwrap();
     let world = World::on_disk(dir.path());

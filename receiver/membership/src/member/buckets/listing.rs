@@ -81,6 +81,14 @@ impl Membership {
     /// Returns once each of the `members` that responds serves a listing that began after this call, and other readers
     /// have had time to sync.
     pub(crate) async fn wait_until_listed(&self, members: Vec<String>, sync_interval: Duration) {
+        self.wait_for_listings(members, sync_interval).await;
+        // Separate store gateways and earlier releases cannot be asked to list the bucket. Within one sync interval
+        // they list it anyway, or read the index that a member has just written.
+        self.env.clock.sleep(sync_interval).await;
+    }
+
+    /// Like [`Self::wait_until_listed`], but does not wait for other readers.
+    pub(crate) async fn wait_for_listings(&self, members: Vec<String>, sync_interval: Duration) {
         let (since, silence_max) = (self.monotonic(), sync_interval.saturating_mul(SILENT_INTERVALS));
         let listing = within(&*self.env.clock, silence_max, self.renew_index(since, silence_max)).await;
         let wanted = (since, listing.flatten().map_or(Lister::Itself, Lister::Any));
@@ -93,9 +101,6 @@ impl Membership {
             }
         });
         join_all(listings).await;
-        // Separate store gateways and earlier releases cannot be asked to list the bucket. Within one sync interval
-        // they list it anyway, or read the index that a member has just written.
-        self.env.clock.sleep(sync_interval).await;
     }
 
     /// Has one member list the bucket, and returns the listing if others can read it from the index. All members ask
