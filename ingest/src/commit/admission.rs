@@ -178,7 +178,7 @@ impl<'s> Step<'s> {
     }
 
     /// Refuses the series that were resolved and then closed to make room for others of the same batch.
-    fn refuse_closed(&self, gate: &Gate<'_>, resolved: &mut [u32], committed: &mut Committed) {
+    fn refuse_closed(&self, gate: &mut Gate<'_>, resolved: &mut [u32], committed: &mut Committed) {
         if self.core.series_admission.has_closed() {
             committed.outcome.refs.retain(|(position, _)| {
                 let slot = &mut resolved[*position as usize];
@@ -186,6 +186,7 @@ impl<'s> Step<'s> {
                     if let SeriesId::New(labels) = &self.batch.series[*position as usize].id {
                         let times = self.samples(*position as usize).map(|(at, _)| at);
                         times.for_each(|at| gate.note_partial(labels, (at, at), None));
+                        gate.explain_closed(labels);
                     }
                     *slot = TOO_MANY;
                 }

@@ -141,6 +141,8 @@ pub(crate) struct Gate<'a> {
     largest_tenant: Option<u64>,
     /// Set at the batch's first refusal, to the pair that the explanation names, if any.
     explained: Option<Option<(Pair, Name)>>,
+    /// The limit under which this batch last closed series.
+    closed_under: Option<Limit>,
     /// Whether the batch may repeat histograms that were refused.
     pub(crate) may_be_retry: bool,
 }
@@ -184,6 +186,7 @@ impl<'a> Gate<'a> {
             exact: [None; 2],
             largest_tenant: None,
             explained: None,
+            closed_under: None,
             may_be_retry: admission.partial.awaits_retry(batch.tenant, batch.newest),
             admission,
             head,

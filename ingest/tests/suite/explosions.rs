@@ -54,6 +54,18 @@ async fn each_kind_of_cardinality_explosion_is_named_in_the_refusal_and_makes_ro
 }
 
 #[tokio::test(start_paused = true)]
+async fn refusal_names_the_explosion_if_its_series_are_closed_by_their_own_batch() {
+    let node = Node::with_limit(2000).await;
+    assert_eq!(node.send("a", 0..2000, users).await, 2000);
+    node.wait(MINUTE);
+    let sample = [(node.now(), 1.0)];
+    let labels = (0..2000).map(users).chain((0..10).map(pods));
+    let batch = Vec::from_iter(labels.map(|labels| (labels, &sample[..])));
+    assert_eq!(node.push("a", &batch).await, 2000);
+    node.assert_says("a", &["active_series_max: 2000", "\"user\", in job \"api\""]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn growth_of_any_shape_may_use_the_whole_limit() {
     let by_metric = |n: usize| labelled(&format!("m{}", n / 200), "n", n % 200);
     for labels in [pods as fn(usize) -> Labels, users, by_metric, singles, buckets] {

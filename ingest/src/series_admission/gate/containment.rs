@@ -163,6 +163,9 @@ impl Gate<'_> {
             self.uncount_selected(&slots);
         }
         self.ledger.close(self.head, &slots);
+        if !slots.is_empty() {
+            self.closed_under = Some(limit);
+        }
         self.admission.has_closed.fetch_or(!slots.is_empty(), Ordering::Relaxed);
         self.admission.refusals.closed.inc_by(slots.len() as u64);
         slots.len() as u64

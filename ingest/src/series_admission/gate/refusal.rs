@@ -34,6 +34,15 @@ impl Gate<'_> {
         Decision::Refuse
     }
 
+    /// Explains the refusal of a series that its own batch has closed, unless the batch already has an explanation.
+    pub(crate) fn explain_closed(&mut self, labels: &Labels) {
+        if self.explained.is_none()
+            && let Some(limit) = self.closed_under
+        {
+            self.explained = Some(self.explain(limit, Pair::of(self.batch.id, labels)));
+        }
+    }
+
     /// Explains the batch's first refusal, of a series of `pair`. Returns the pair that the explanation names.
     fn explain(&mut self, limit: Limit, pair: Pair) -> Option<(Pair, Name)> {
         let (admission, head, id) = (self.admission, self.head, self.batch.id);
