@@ -91,6 +91,8 @@ pub(super) struct Input {
     pub(super) is_share: bool,
     /// The IDs of the blocks assigned to this request. No other request of the read covers them.
     pub(super) blocks: Vec<String>,
+    /// The IDs of the local blocks that the source must still have, although the read can do without the source.
+    expected: Vec<String>,
     /// The block matchers added to [`SelectRequest::blocks`], which restrict what the source reads. If empty, the
     /// source reads everything it has.
     matchers: Vec<Matcher>,
@@ -102,6 +104,7 @@ impl Input {
             source,
             is_share: false,
             blocks: Vec::new(),
+            expected: Vec::new(),
             matchers: Vec::new(),
         }
     }
@@ -119,10 +122,10 @@ impl Input {
         let ids = Matcher::new(MatchOp::Regex, BLOCK_ID, &blocks.join("|"))?;
         let skipped = blocks.iter().filter_map(|id| skipped?.get(id)).flatten().cloned();
         Ok(Self {
-            source,
             is_share: true,
             matchers: [Origin::Bucket.matcher(), ids].into_iter().chain(skipped).collect(),
             blocks,
+            ..Self::whole(source)
         })
     }
 
@@ -141,10 +144,15 @@ impl Input {
         request
     }
 
-    /// Fails unless every block assigned to this request is in `read`, the blocks that the source says it read.
+    /// Returns whether [`Self::verify`] has any block to check.
+    pub(super) fn names_blocks(&self) -> bool {
+        self.is_needed() || !self.expected.is_empty()
+    }
+
+    /// Fails unless every assigned or expected block is in `read`, the blocks that the source says it read.
     pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
         let read: HashSet<&String> = read.iter().collect();
-        match self.blocks.iter().find(|id| !read.contains(id)) {
+        match self.blocks.iter().chain(&self.expected).find(|id| !read.contains(id)) {
             Some(id) => Err(SelectError::Unavailable(format!("block {id} was not read"))),
             None => Ok(()),
         }
@@ -221,6 +229,18 @@ impl Assignment {
             bucket_votes: gateways().filter(votes).count(),
             ..Self::default()
         })
+    }
+
+    /// Requires each source that responds to read all the local blocks that it listed. A read that skips the bucket's
+    /// copies would otherwise miss a block that the source has deleted since.
+    pub(super) fn expect_local_blocks(&mut self, offers: &[Offer<'_>]) {
+        for input in self.inputs.iter_mut().filter(|input| !input.is_share) {
+            let offers = offers.iter().filter(|offer| offer.source == input.source);
+            let listed = offers.flat_map(|offer| &offer.catalog.local_blocks);
+            let by_id = || input.matchers.iter().filter(|matcher| *matcher.name == *BLOCK_ID);
+            let requested = listed.filter(|id| by_id().all(|matcher| matcher.matches(id)));
+            input.expected = requested.cloned().collect();
+        }
     }
 
     /// Returns whether this assignment may read less than reading every source in full: several gateways serve blocks,

@@ -135,6 +135,9 @@ fn plan_by_catalogs(read: Read<'_>, mut catalogs: Catalogs) -> Result<Option<Rea
     }
     let spread = read.aggregated.map_or(Spread::Units, Spread::Together);
     let mut assignment = Assignment::new(topology, &offers, &unknown, skipped.as_ref(), spread)?;
+    if catalogs.is_narrowed {
+        assignment.expect_local_blocks(&offers);
+    }
     let has_scans =
         assignment.inputs.len() > unknown.len() || catalogs.listed.iter().any(|of| matches!(of, Listed::Site));
     let shares = assignment.inputs.iter().filter(|input| input.is_share);

@@ -81,11 +81,11 @@ impl TenantFanout {
         let (request, inputs) = (&sorted(request), &assignment.inputs);
         let open = async |input: &Input| {
             let mut set = self.open(input.source, input.request(request)).await?;
-            if input.blocks.is_empty() {
+            if !input.names_blocks() {
                 return Ok(set);
             }
+            // A source reports its blocks with its first response.
             let first = set.next().await.transpose()?;
-            input.verify(&set.blocks())?;
             Ok(Peeked(first).around(set))
         };
         let (needed, others): (Vec<_>, Vec<_>) = inputs.iter().partition(|input| input.is_needed());
@@ -93,15 +93,18 @@ impl TenantFanout {
         let others = self.call_some(&mut failures, others.collect());
         let (others, needed) = join(others, try_join_all(Vec::from_iter(needed.into_iter().map(open)))).await;
         let (mut others, mut needed) = (others?, needed?.into_iter());
-        let sets = inputs.iter().map(|input| match input.is_needed() {
+        let sets = Vec::from_iter(inputs.iter().map(|input| match input.is_needed() {
             true => needed.next(),
             false => others[input.source].take(),
-        });
+        }));
+        for (input, set) in inputs.iter().zip(&sets).filter(|(input, _)| input.names_blocks()) {
+            set.iter().try_for_each(|set| input.verify(&set.blocks()))?;
+        }
         let sources = inputs.iter().map(|input| (!input.is_needed()).then_some(input.source));
         let on_failure = ByInput(sources.collect(), failures);
         let voters = inputs.partition_point(|input| !input.is_share);
         let local_count = inputs[..voters].partition_point(|input| input.source < self.topology.local_count);
-        let merged = MergedSet::new(sets.collect(), request.limit, on_failure).of_processes(local_count);
+        let merged = MergedSet::new(sets, request.limit, on_failure).of_processes(local_count);
         Ok(Box::new(match voters < inputs.len() {
             true => merged.with_bucket_shares(voters, assignment.bucket_votes),
             false => merged,

@@ -266,6 +266,29 @@ async fn result_is_complete_when_any_one_process_fails_at_any_stage() {
 }
 
 #[tokio::test]
+async fn bucket_is_read_after_all_if_members_delete_the_local_blocks_that_they_listed() {
+    let bucket = ["a", "b", "c"].map(|id| (id.to_owned(), 0, counters(40, 0..8)));
+    for (deleting, is_local) in (0..=3).flat_map(|deleting| [(deleting, false), (deleting, true)]) {
+        let mut nodes = bucket.clone().map(|block| {
+            let mut node = Node::member(counters(40, 8..11)).with_local(block).with_bucket(&bucket);
+            node.is_covered = true;
+            node
+        });
+        nodes[0].is_local = is_local;
+        let cluster = Cluster::start(nodes.into()).await;
+        for node in &cluster.nodes[..deleting] {
+            *node.fault.lock() = Some(Fault::DeletesLocalBlocks);
+        }
+        let (engine, query) = (Engine::default(), graph(TOTAL));
+        let result = cluster.evaluate(&engine, &query, &plain(), true).await.unwrap();
+        assert_eq!(last_value(&result), 40.0 * 55.0, "{deleting} deleting");
+        assert_eq!(result.warnings, [""; 0], "{deleting} deleting");
+        assert_eq!(cluster.read_sorted().await, (40, 40 * 11, Vec::new()));
+        assert_eq!(cluster.count("fallbacks") == 0, deleting == 0, "{deleting} deleting");
+    }
+}
+
+#[tokio::test]
 async fn failed_gateway_causes_a_warning_unless_another_serves_the_same_blocks() {
     let bucket = [("a".to_owned(), 0, counters(5, 0..2))];
     let (other, same) = (Node::store(&[]), Node::store(&bucket));

@@ -9,8 +9,8 @@ use model::{
     matcher::Matcher,
     sample::SampleBuffer,
     select::{
-        BucketView, Catalog, CatalogBlock, IdentifiedSet, LabelList, Origin, Pending, Select, SelectError,
-        SelectRequest, SelectTenants, Series, SeriesSet, Session,
+        BucketStatus, BucketView, Catalog, CatalogBlock, IdentifiedSet, LabelList, Origin, Pending, Select,
+        SelectError, SelectRequest, SelectTenants, Series, SeriesSet, Session,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -49,6 +49,8 @@ pub(super) enum Fault {
     Down,
     /// The node lists blocks as available, but does not find them when it is asked to read them.
     MissesBlocks,
+    /// The node deletes its local blocks after it has listed them.
+    DeletesLocalBlocks,
     /// Every read fails after its first series.
     FailsMidway,
     /// A push-down fails when series are fetched, after their summaries were listed.
@@ -64,6 +66,8 @@ pub(super) struct Node {
     /// Whether it is the querier's own process. Only the first node may be.
     pub is_local: bool,
     pub serves_sessions: bool,
+    /// Whether it reports that the ring's members still have all the blocks of its bucket.
+    pub is_covered: bool,
     /// Whether push-downs load its series on demand, which lets the first response carry the data.
     has_inventory: bool,
     pub view: AtomicU64,
@@ -137,7 +141,8 @@ impl Part {
     fn read(&self, request: &SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         let Self(node, origin) = self;
         let (head, is_local) = (node.head.lock(), *origin == Origin::Local);
-        let is_missed = node.has(Fault::MissesBlocks) && request.origin().is_some();
+        let is_missed = (node.has(Fault::MissesBlocks) && request.origin().is_some())
+            || (node.has(Fault::DeletesLocalBlocks) && is_local);
         let blocks = if is_local { &node.local } else { &node.bucket };
         let is_requested = |id: &str| {
             if is_local {
@@ -215,6 +220,12 @@ impl Select for Part {
                 stream: 0,
                 range: TimeRange::new(window * 7_200_000, (window + 1) * 7_200_000 - 1),
             }));
+            catalog.bucket = node.is_covered.then(|| {
+                let mut status = BucketStatus::default();
+                (status.is_covered, status.is_current, status.is_whole) = (true, true, true);
+                status.ring_blocks = node.bucket.iter().map(|block| block.0.clone()).collect();
+                status
+            });
         }
         Box::pin(std::future::ready(Ok(Some(catalog))))
     }
