@@ -252,7 +252,7 @@ fuzz: ## hundreds of thousands of mutated queries; with cargo-fuzz, also five mi
 	if command -v cargo-fuzz >/dev/null; then ./fuzz/run query -max_total_time=300 -max_len=400 -timeout=20; fi
 
 parsers: ## coverage-guided fuzzing of the parsers of network and disk bytes, ten minutes each (needs cargo-fuzz; two and a half hours)
-	for target in snappy write request_line messages scan wal index chunk column shard bucket template block_files prometheus_wal; do \
+	for target in snappy write request_line messages scan wal index chunk column shard bucket state template block_files prometheus_wal; do \
 		./fuzz/run $$target -max_total_time=600 -timeout=20 -print_final_stats=1 || exit 1; done
 
 soak: peers ## a whole cluster on an aged bucket through 60 block cycles; fails on a lost sample, a wrong old graph, or growing memory, descriptors or disk (needs libfaketime; an hour)

@@ -20,7 +20,7 @@ impl Numbers {
     /// Adds the number of a series that was just created.
     pub(super) fn push(&mut self, number: u64) {
         match self.0.last_mut() {
-            Some((_, last)) if number <= *last + 1 => *last = number.max(*last),
+            Some((_, last)) if number <= last.saturating_add(1) => *last = number.max(*last),
             _ => self.0.push((number, number)),
         }
     }
@@ -60,7 +60,7 @@ impl Ages {
     /// Records that the series up to `number` exist at `now`.
     pub(crate) fn note(&mut self, now: Timestamp, number: u64) {
         let (at, reached) = self.milestones.last().copied().unwrap_or((Timestamp::MIN, 0));
-        if number > reached && now >= at + MILESTONE_MS {
+        if number > reached && now >= at.saturating_add(MILESTONE_MS) {
             self.milestones.push((now, number));
         }
         let established = self.milestones.partition_point(|(at, _)| *at < now - ESTABLISHED_MS);

@@ -34,7 +34,7 @@ struct History(BTreeMap<i64, u64>);
 impl History {
     /// Returns whether this is the first record of its hour.
     fn record(&mut self, hour: i64, free: u64) -> bool {
-        self.0.retain(|at, _| (0..=WINDOWS[1]).contains(&(hour - at)));
+        self.0.retain(|at, _| (hour - WINDOWS[1]..=hour).contains(at));
         let earlier = self.0.get(&hour).copied();
         self.0.insert(hour, free.min(earlier.unwrap_or(free)));
         earlier.is_none()
