@@ -273,6 +273,9 @@ impl Maintenance {
             let is_removable =
                 |state: BlockState| state.shipped().is_some() && state.is_absorbed() && state.is_forgotten();
             copies.retain(|local| is_removable(local.state()));
+            if copies.len() == this.core.blocks.count() {
+                this.core.blocks.mark_handed_over();
+            }
             let core = Arc::clone(&this.core);
             this.background("retention", move || local_retention::remove(&core, &copies))
                 .await;

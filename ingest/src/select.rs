@@ -26,8 +26,8 @@ use model::{
     metadata::Metadata,
     quota,
     select::{
-        Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Select, SelectError, SelectRequest,
-        SelectTenants, SeriesSet,
+        Catalog, ExemplarSeries, FirstTexts, IdentifiedSet, LabelList, Listed, Origin, Select, SelectError,
+        SelectRequest, SelectTenants, SeriesSet,
     },
     tenant::Tenant,
     time::TimeRange,
@@ -97,11 +97,30 @@ impl TenantSelect {
         }
     }
 
+    /// Returns whether the node has handed all its samples over to the bucket, and has received none since.
+    fn has_handed_over(&self) -> bool {
+        // A cut adds its block before it closes its window, so the blocks are checked again after the head.
+        let is_head_empty = || (self.core.committer.lock().tenants.iter()).all(|own| own.oldest_window().is_none());
+        self.core.blocks.are_handed_over() && is_head_empty() && self.core.blocks.are_handed_over()
+    }
+
+    /// Returns the local blocks that `request` reads. After a handover the catalog offers no local data, so a request
+    /// for only that was planned earlier and does not read the bucket's copies. It fails.
+    fn requested_blocks(&self, request: &SelectRequest) -> Result<(Vec<Arc<LocalBlock>>, Arc<Pin>), SelectError> {
+        let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
+        if request.origin() == Some(Origin::Local) && self.has_handed_over() {
+            return Err(SelectError::Unavailable(
+                "this node moved its samples to the bucket during the query".to_owned(),
+            ));
+        }
+        blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
+        Ok((blocks, pin))
+    }
+
     async fn select_series(&self, mut request: SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         self.check_range(request.range)?;
         request.range = self.core.retained(&self.tenant, request.range);
-        let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
-        blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
+        let (blocks, pin) = self.requested_blocks(&request)?;
         if !blocks.is_empty() && !request.sorted {
             let joined = self.join(&request, self.core.env.rng.next_u64(), &blocks, &pin).await?;
             if joined.table_max() <= JOINED_SERIES_MAX {
@@ -303,8 +322,7 @@ impl Select for TenantSelect {
         request.range = self.core.retained(&self.tenant, request.range);
         Some(Box::pin(async move {
             self.check_range(request.range)?;
-            let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
-            blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
+            let (blocks, pin) = self.requested_blocks(&request)?;
             Ok(Box::new(self.join(&request, key, &blocks, &pin).await?) as Box<dyn IdentifiedSet>)
         }))
     }
@@ -312,6 +330,9 @@ impl Select for TenantSelect {
     fn catalog<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Option<Catalog>, SelectError>> {
         Box::pin(async move {
             self.check_range(request.range)?;
+            if self.has_handed_over() {
+                return Ok(Some(Catalog::default()));
+            }
             let range = self.core.retained(&self.tenant, request.range);
             let (mut blocks, _) = self.core.blocks.read(&self.tenant, range);
             // Omit a block if local retention hides some of its requested samples. Listing it would make the querier

@@ -242,6 +242,8 @@ pub(crate) struct LocalBlocks {
     /// Whether a block was quarantined whose samples are otherwise only in the WAL.
     needs_log: AtomicBool,
     dropped_until: Mutex<Option<Timestamp>>,
+    /// The value of `added` at the last handover, or `u64::MAX`.
+    handed_over: AtomicU64,
     pub(crate) quarantine: Quarantine,
 }
 
@@ -271,6 +273,7 @@ impl LocalBlocks {
             last_mark: Mutex::new(0),
             needs_log: AtomicBool::new(false),
             dropped_until: Mutex::new(None),
+            handed_over: AtomicU64::new(u64::MAX),
         };
         let shipped = blocks.read_shipped()?;
         *blocks.dropped_until.lock() = shipped.dropped_until;
@@ -479,6 +482,17 @@ impl LocalBlocks {
     pub(crate) fn announce_drop(&self, until: Option<Timestamp>) {
         let mut dropped_until = self.dropped_until.lock();
         *dropped_until = until.max(*dropped_until);
+    }
+
+    /// Records that the bucket has all blocks, and that their local copies are about to be deleted.
+    pub(crate) fn mark_handed_over(&self) {
+        let added = self.added.load(Ordering::SeqCst);
+        self.handed_over.store(added, Ordering::SeqCst);
+    }
+
+    /// Returns whether [`Self::mark_handed_over`] was called, and no block has been added since.
+    pub(crate) fn are_handed_over(&self) -> bool {
+        self.handed_over.load(Ordering::SeqCst) == self.added.load(Ordering::SeqCst)
     }
 
     /// Replaces `old` with its rewrite `new`, or just removes it if there is none. If `lost` describes lost samples,

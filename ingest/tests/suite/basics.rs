@@ -6,7 +6,7 @@ use model::{
     metadata::{Metadata, MetricType},
     push::{Exception, Push, PushError, SampleKind, SeriesId, WriteBatch},
     sample::{Exemplar, FloatSample},
-    select::{SelectError, SelectRequest, SelectTenants},
+    select::{Origin, SelectError, SelectRequest, SelectTenants},
     tenant::Tenant,
     time::{BLOCK_RANGE_MS, TimeRange},
     verdict::{Reason, Verdict},
@@ -579,6 +579,34 @@ async fn announced_handover_sends_new_queries_to_the_bucket_and_keeps_the_local_
     ingester.announce_hand_over();
     assert_eq!(offered(), (false, 0));
     assert_eq!(content(&ingester, "default-tenant").await, expected(&all));
+}
+
+#[tokio::test]
+async fn read_that_was_planned_before_a_handover_fails_until_the_node_receives_samples_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut world = World::on_disk(dir.path());
+    world.settings.out_of_order = ingest::OutOfOrderWindows::all(Duration::from_secs(3600));
+    let ingester = world.open().await;
+    let offered_and_served = async || {
+        let source = ingester.tenant(&Tenant::default());
+        let mut request = SelectRequest::new(vec![model::matcher::Matcher::equal("job", "test")], TimeRange::ALL);
+        let catalog = source.catalog(&request).await.unwrap().unwrap();
+        request.blocks.push(Origin::Local.matcher());
+        (catalog.has_local, source.select(request).await.is_ok())
+    };
+    for (tenant, at) in [
+        ("default-tenant", NOW),
+        ("default-tenant", NOW + 1),
+        ("default-tenant", NOW - 1),
+        ("b", NOW),
+    ] {
+        push(&ingester, &batch_of(tenant, &[(series(0), &[(at, 1.0)])])).await;
+        assert_eq!(offered_and_served().await, (true, true), "{tenant} {at}");
+        ingester.cut_now().await.unwrap();
+        assert_eq!(offered_and_served().await, (true, true), "{tenant} {at}");
+        ingester.hand_over().await.unwrap();
+        assert_eq!(offered_and_served().await, (false, false), "{tenant} {at}");
+    }
 }
 
 #[tokio::test]
