@@ -218,6 +218,47 @@ fn increase_in_a_gap_does_not_depend_on_an_earlier_gap() {
 }
 
 #[test]
+fn choice_among_replicas_does_not_depend_on_a_replica_that_ended_earlier() {
+    let points = counter([10; 1440]);
+    let replica = |shift: i64, base: f64, skipped: usize| {
+        let kept = points.iter().enumerate().filter(|(index, _)| index % 97 != skipped);
+        let shifted = Points::from_iter(kept.map(|(_, (at, value))| (at + shift, value + base)));
+        stored(&shifted, HOUR)
+    };
+    let replicas = [
+        stored(&points[..120], HOUR),
+        replica(0, 0.0, 5),
+        replica(20_000, 1e6, 70),
+    ];
+    let later = |replicas: &[Vec<Chunk>]| read(replicas, "max_over_time").values.split_off(2);
+    assert_eq!(later(&replicas), later(&replicas[1..]));
+    assert_eq!(later(&replicas), later(&replicas[1..2]));
+}
+
+#[test]
+fn return_of_a_replica_that_counts_faster_causes_no_spike() {
+    let (fast, slow) = (counter([20; 1440]), counter([10; 1440]));
+    let with_outage = [&fast[..120], &fast[1320..]].concat();
+    let replicas = [stored(&with_outage, RESOLUTION_5M), stored(&slow, RESOLUTION_5M)];
+    let totals = read(&replicas, "increase").values;
+    assert_eq!(totals.windows(2).map(increase).fold(0.0, f64::max), 5.0 * 20.0);
+}
+
+#[test]
+fn increase_during_an_outage_of_both_replicas_is_kept() {
+    let points = counter([10; 1440]);
+    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, *value)));
+    let first = [&points[..119], &points[1320..]].map(|part| stored(part, RESOLUTION_5M));
+    let replicas = [first.concat(), stored(&other[..600], RESOLUTION_5M)];
+    assert_eq!(increase(&read(&replicas, "increase").values), 14_390.0);
+
+    // The first replica never returns, and the second has raw samples after the outage.
+    let second = [stored(&other[..600], RESOLUTION_5M), stored(&other[1320..], 0)];
+    let replicas = [stored(&points[..120], RESOLUTION_5M), second.concat()];
+    assert_eq!(increase(&read(&replicas, "increase").values), 14_390.0);
+}
+
+#[test]
 fn increase_of_a_histogram_that_begins_in_the_range_reports_the_missing_first_value() {
     for (is_histogram, range_ms, expected) in [
         (true, 20 * HOUR, true),

@@ -21,6 +21,7 @@ use std::{
 /// A sequence of counter values: the running totals of one aggregate chunk, or the raw samples if `chunk` is `None`.
 struct Run<'a> {
     chunk: Option<&'a AggregateChunk>,
+    replica: usize,
     samples: Cow<'a, SampleBuffer>,
     /// The raw value at the end of a float chunk.
     last_raw: Option<f64>,
@@ -31,19 +32,16 @@ impl<'a> Run<'a> {
         let (samples, last_raw) = read_counter(&chunk.chunk)?;
         Ok(Self {
             chunk: Some(chunk),
+            replica: chunk.replica,
             samples: Cow::Owned(samples),
             last_raw,
         })
     }
 
-    fn replica(&self) -> usize {
-        self.chunk.map_or(0, |chunk| chunk.replica)
-    }
-
     /// Returns whether this is a preferred replica that takes over from `other` again. Its previous window was then
     /// incomplete, so that window's total is older than its timestamp.
     fn is_back_after(&self, other: &Self) -> bool {
-        self.chunk.is_some() && self.replica() < other.replica()
+        self.chunk.is_some() && self.replica < other.replica
     }
 
     /// Returns the counter's raw value, without reset corrections, at the float sample `index`, if it is known.
@@ -64,6 +62,12 @@ impl<'a> Run<'a> {
         let (before, after) = (values[index], *values.get(index + 1)?);
         let share = (elapsed as f64 / times[index + 1].saturating_sub(times[index]) as f64).min(1.0);
         Some(share * if after >= before { after - before } else { after }).filter(|increase| !increase.is_nan())
+    }
+
+    /// Returns whether the float counter can grow by `increase` in `elapsed` milliseconds at the highest rate it shows.
+    fn can_grow(&self, increase: f64, elapsed: i64) -> bool {
+        let mut rates = (0..self.samples.values.len()).filter_map(|index| self.increase_after(index, 1));
+        increase <= 0.0 || rates.any(|per_ms| increase <= per_ms * elapsed as f64)
     }
 
     /// The average of the histograms in the window that ends at `sample`.
@@ -97,7 +101,7 @@ struct Last<'a, T> {
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
     chunks: &[AggregateChunk],
-    raw: &SampleBuffer,
+    (raw, replica): (&SampleBuffer, usize),
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
@@ -110,6 +114,7 @@ pub(super) fn read(
     }
     let raw = Run {
         chunk: None,
+        replica,
         samples: Cow::Borrowed(raw),
         last_raw: None,
     };
@@ -171,15 +176,19 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
     // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an earlier
     // gap, and may have drifted from the preferred one since.
     if let [earlier @ .., last] = &lasts[..]
-        && let Some(own) = earlier.iter().find(|own| own.run.replica() == run.replica())
-        && own.run.chunk.is_some()
+        && let Some(own) = earlier.iter().find(|own| own.run.replica == run.replica)
+        && let Some(chunk) = own.run.chunk
         && run.is_back_after(last.run)
     {
         let resumed = match std::ptr::eq(own.run, run) {
             true => own.offset,
             false => float_offset(own, run, first),
         };
-        if values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
+        // Only the last window before the gap and the time since the substitute's last sample were estimated. A larger
+        // correction means that the replicas count at different speeds, and would show as a spike.
+        let elapsed = times[first].saturating_sub(last.run.samples.timestamps[last.index]);
+        let is_plausible = (last.run).can_grow(resumed - offset, elapsed.saturating_add(chunk.resolution));
+        if is_plausible && values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
             offset = resumed;
         }
     }
@@ -193,7 +202,7 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
         out.push_float(times[index], previous + offset);
     }
     let index = numbers.next_back().unwrap_or(first);
-    lasts.retain(|last| last.run.replica() != run.replica());
+    lasts.retain(|last| last.run.replica != run.replica);
     lasts.push(Last { run, index, offset });
 }
 
@@ -207,7 +216,7 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let written = last_total + last.offset;
     let (before, after) = (last.run.raw_value(last.index), run.raw_value(index));
     let after = if index == 0 { Some(total) } else { after };
-    let is_same_counter = last.run.replica() == run.replica();
+    let is_same_counter = last.run.replica == run.replica;
     // If this run also has a sample at the last written timestamp, its own totals give the exact increase from there,
     // including any resets.
     let previous = index

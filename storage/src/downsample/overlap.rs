@@ -21,8 +21,9 @@ use model::{
 };
 use std::ops::Range;
 
-/// Weight factor for the windows of an HA replica other than the preferred one. It is below 1 so that scrape jitter
-/// alone does not cause a switch of replica.
+/// Weight factor for a window that overlaps data of a more preferred HA replica. It is below 1 so that scrape jitter
+/// alone does not cause a switch of replica. Replicas without data at that time have no effect, because whether a query
+/// reads them depends on its range.
 const OTHER_REPLICA_WEIGHT: f64 = 0.75;
 
 /// A tie-breaking weight, added once per window and twice per raw sample, so that finer data is preferred.
@@ -34,6 +35,8 @@ pub struct Overlapping {
     chunks: Vec<AggregateChunk>,
     /// The raw samples of each HA replica.
     raw: Vec<Vec<Window>>,
+    /// The most preferred HA replica that has raw chunks.
+    raw_replica: Option<usize>,
     /// Pairs of input blocks, by index, that are known to share samples.
     related: Vec<(usize, usize)>,
     /// Pairs of input blocks of which the first has every sample of the second.
@@ -62,7 +65,11 @@ impl Overlapping {
 
     /// [`Self::add_chunks`] for the chunks of one block.
     pub(crate) fn add_origin(&mut self, replica: usize, origin: usize, chunks: &[Chunk]) {
+        let before = self.chunks.len();
         self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
+        if self.chunks.len() - before < chunks.len() {
+            self.raw_replica = Some(self.raw_replica.map_or(replica, |first| first.min(replica)));
+        }
     }
 
     /// Records that the blocks `a` and `b` have a source block in common.
@@ -159,6 +166,7 @@ impl Overlapping {
         Ok(Resolved {
             note,
             chunks: self.chunks,
+            raw_replica: self.raw_replica.unwrap_or(0),
             pieces,
             amended,
         })
@@ -173,7 +181,8 @@ impl Overlapping {
         note: &mut Note,
     ) -> Result<Vec<Cell>, ChunkError> {
         let replicas = self.chunks[group.clone()].iter().map(|chunk| chunk.replica + 1);
-        let (replicas, mut candidates) = (replicas.fold(self.raw.len(), usize::max), Vec::new());
+        let replicas = replicas.fold(self.raw.len(), usize::max);
+        let mut candidates: Vec<Vec<(Cell, f64)>> = Vec::new();
         for replica in 0..replicas {
             let own = group.clone().filter(|index| self.chunks[*index].replica == replica);
             let raw = self.raw.get(replica).map_or(&[][..], |raw| within(raw, span));
@@ -183,16 +192,23 @@ impl Overlapping {
             if replicas == 1 {
                 return Ok(cells);
             }
-            candidates.extend(cells.into_iter().map(|cell| {
+            let has_preferred = |span: TimeRange| {
+                candidates.iter().any(|cells| {
+                    let next = cells.get(cells.partition_point(|(cell, _)| cell.window.span.max < span.min));
+                    next.is_some_and(|(cell, _)| cell.window.span.overlaps(span))
+                })
+            };
+            let weighted = Vec::from_iter(cells.into_iter().map(|cell| {
                 let weight = match cell.chunk {
                     None => 1.0 / OTHER_REPLICA_WEIGHT,
-                    Some(_) if replica == 0 => 1.0,
-                    Some(_) => OTHER_REPLICA_WEIGHT,
+                    Some(_) if has_preferred(cell.window.span) => OTHER_REPLICA_WEIGHT,
+                    Some(_) => 1.0,
                 };
                 (cell, weight)
             }));
+            candidates.push(weighted);
         }
-        Ok(schedule(candidates).0)
+        Ok(schedule(candidates.into_iter().flatten().collect()).0)
     }
 
     /// Groups one replica's chunks and raw samples into families, whose members are copies of the same data, and
@@ -452,6 +468,8 @@ fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
 /// The windows of a series after overlaps were resolved. Raw samples are used for all other times.
 pub struct Resolved {
     pub(super) chunks: Vec<AggregateChunk>,
+    /// The HA replica whose counter the deduplicated raw samples continue.
+    raw_replica: usize,
     /// The time spans that are read from aggregate chunks, sorted and disjoint. `Piece::chunk` is always set.
     pub(super) pieces: Vec<Piece>,
     /// The downsampling windows whose aggregates were changed by resolving overlaps, and so differ from those stored in
@@ -491,7 +509,7 @@ impl Resolved {
         }
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
         if projection == Projection::Counter {
-            return counter::read(&self.chunks, raw, &pieces, (range, spacing), out);
+            return counter::read(&self.chunks, (raw, self.raw_replica), &pieces, (range, spacing), out);
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {
