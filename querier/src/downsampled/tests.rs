@@ -56,7 +56,10 @@ fn projected_for(replicas: &[Vec<Chunk>], function: &str, range_ms: i64, on_use:
         range_ms,
         ..Hints::default()
     };
-    let join = |replicas| Box::new(ReplicaSamples::new(replicas)) as Box<dyn Samples>;
+    let join = |replicas| match function {
+        "increase" => Box::new(ReplicaSamples::of_counter(replicas)) as Box<dyn Samples>,
+        _ => Box::new(ReplicaSamples::new(replicas)),
+    };
     project(
         replicas.iter().map(samples).collect(),
         &Replicas::ByWindow(&join),
@@ -247,15 +250,44 @@ fn return_of_a_replica_that_counts_faster_causes_no_spike() {
 #[test]
 fn increase_during_an_outage_of_both_replicas_is_kept() {
     let points = counter([10; 1440]);
-    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, *value)));
-    let first = [&points[..119], &points[1320..]].map(|part| stored(part, RESOLUTION_5M));
-    let replicas = [first.concat(), stored(&other[..600], RESOLUTION_5M)];
-    assert_eq!(increase(&read(&replicas, "increase").values), 14_390.0);
+    // The minutes at which each replica stops and resumes, and the second replica's counter base.
+    for (first, second, base) in [
+        ((119, 1320), (600, 1440), 1e6),
+        ((600, 1330), (600, 1320), 1e6),
+        ((600, 1440), (600, 1320), 1e6),
+        ((120, 1440), (600, 1320), 1e6),
+        ((120, 1320), (600, 1320), 1e6),
+        ((600, 1330), (0, 1320), 0.0),
+        ((600, 1440), (0, 1320), 0.0),
+    ] {
+        let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, value + base)));
+        for later in [RESOLUTION_5M, 0] {
+            let replica = |points: &Points, (end, start): (usize, usize)| {
+                [stored(&points[..end], RESOLUTION_5M), stored(&points[start..], later)].concat()
+            };
+            let found = increase(&read(&[replica(&points, first), replica(&other, second)], "increase").values);
+            // The increase at a switch is an estimate, which can miss the end of an incomplete window.
+            assert!(
+                (found - 14_390.0).abs() <= 20.0,
+                "{first:?} {second:?} {later}: {found}"
+            );
+        }
+    }
+}
 
-    // The first replica never returns, and the second has raw samples after the outage.
-    let second = [stored(&other[..600], RESOLUTION_5M), stored(&other[1320..], 0)];
-    let replicas = [stored(&points[..120], RESOLUTION_5M), second.concat()];
-    assert_eq!(increase(&read(&replicas, "increase").values), 14_390.0);
+#[test]
+fn counter_does_not_jump_where_raw_samples_of_another_replica_follow_windows() {
+    let points = counter([10; 1440]);
+    let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, value + 1e6)));
+    let (windows, raw) = (stored(&points[..600], RESOLUTION_5M), &points[1300..]);
+    let replicas = [
+        [windows, stored(raw, 0)].concat(),
+        [stored(&other[..600], RESOLUTION_5M), stored(&other[600..], 0)].concat(),
+    ];
+    let (samples, mut out) = (projected(&replicas, "increase", 1000 * HOUR), SampleBuffer::default());
+    samples.read(TimeRange::new(0, 1200 * MINUTE), &mut out).unwrap();
+    let found = increase(&out.values);
+    assert!((found - 11_990.0).abs() <= 10.0, "{found}");
 }
 
 #[test]

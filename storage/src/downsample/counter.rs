@@ -5,10 +5,15 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::part::{AggregateChunk, Piece, Projection, within};
-use crate::chunk::{ChunkError, downsampled::read_counter, windows::window_of};
+use crate::chunk::{
+    ChunkError, ChunkSamples,
+    downsampled::{is_downsampled, read_counter},
+    windows::window_of,
+};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
+    select::{Chunk, Samples},
     time::{TimeRange, Timestamp},
 };
 use std::{
@@ -17,6 +22,33 @@ use std::{
     ops::Range,
     sync::Arc,
 };
+
+/// The raw chunks of each HA replica. They tell whose counter the deduplicated raw samples continue.
+#[derive(Default)]
+pub(super) struct RawChunks(Vec<Vec<Chunk>>);
+
+impl RawChunks {
+    pub(super) fn add(&mut self, replica: usize, chunks: &[Chunk]) {
+        self.0.resize(self.0.len().max(replica + 1), Vec::new());
+        self.0[replica].extend(chunks.iter().filter(|chunk| !is_downsampled(chunk)).cloned());
+    }
+
+    /// Returns the most preferred replica that has this float sample, or else the first replica.
+    fn replica_with(&self, at: Timestamp, value: f64) -> usize {
+        if self.0.len() == 1 {
+            return 0;
+        }
+        let has_sample = |chunks: &Vec<Chunk>| {
+            let chunks = chunks
+                .iter()
+                .filter(|chunk| (chunk.min_time..=chunk.max_time).contains(&at));
+            let mut found = SampleBuffer::default();
+            let samples = ChunkSamples::new(Vec::from_iter(chunks.cloned()), "replica".into());
+            samples.read(TimeRange::new(at, at), &mut found).is_ok() && found.values.contains(&value)
+        };
+        self.0.iter().position(has_sample).unwrap_or(0)
+    }
+}
 
 /// A sequence of counter values: the running totals of one aggregate chunk, or the raw samples if `chunk` is `None`.
 struct Run<'a> {
@@ -59,9 +91,24 @@ impl<'a> Run<'a> {
     /// never more than the full increase.
     fn increase_after(&self, index: usize, elapsed: i64) -> Option<f64> {
         let (times, values) = (&self.samples.timestamps, &self.samples.values);
-        let (before, after) = (values[index], *values.get(index + 1)?);
-        let share = (elapsed as f64 / times[index + 1].saturating_sub(times[index]) as f64).min(1.0);
-        Some(share * if after >= before { after - before } else { after }).filter(|increase| !increase.is_nan())
+        prorated(
+            (times[index], values[index]),
+            (*times.get(index + 1)?, values[index + 1]),
+            elapsed,
+        )
+    }
+
+    /// [`Self::increase_after`] for the step from the replica's previous chunk to the first float sample. Another replica
+    /// may have been chosen instead of that chunk.
+    fn increase_before(&self, chunks: &[AggregateChunk], elapsed: i64) -> Option<f64> {
+        let first = (self.samples.timestamps[0], self.samples.values[0]);
+        let earlier = (chunks.iter()).filter(|chunk| chunk.replica == self.replica && chunk.span.max < first.0);
+        let previous = Run::of(earlier.max_by_key(|chunk| chunk.span.max)?).ok()?;
+        prorated(
+            (*previous.samples.timestamps.last()?, previous.last_raw?),
+            first,
+            elapsed,
+        )
     }
 
     /// Returns whether the float counter can grow by `increase` in `elapsed` milliseconds at the highest rate it shows.
@@ -78,6 +125,12 @@ impl<'a> Run<'a> {
         }
         Ok(Arc::clone(&average.histograms.first().unwrap_or(sample).histogram))
     }
+}
+
+/// Returns the share of a counter's increase between two samples that falls into `elapsed` milliseconds.
+fn prorated((from, before): (Timestamp, f64), (to, after): (Timestamp, f64), elapsed: i64) -> Option<f64> {
+    let share = (elapsed as f64 / to.saturating_sub(from) as f64).min(1.0);
+    Some(share * if after >= before { after - before } else { after }).filter(|increase| !increase.is_nan())
 }
 
 /// Selects which counter samples are kept where two chunks meet.
@@ -101,7 +154,7 @@ struct Last<'a, T> {
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
     chunks: &[AggregateChunk],
-    (raw, replica): (&SampleBuffer, usize),
+    (raw, raw_chunks): (&SampleBuffer, &RawChunks),
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
@@ -112,18 +165,25 @@ pub(super) fn read(
             slot.insert(Run::of(&chunks[chunk])?);
         }
     }
-    let raw = Run {
+    let raw_runs = Vec::from_iter((0..raw_chunks.0.len().max(1)).map(|replica| Run {
         chunk: None,
         replica,
         samples: Cow::Borrowed(raw),
         last_raw: None,
+    }));
+    let raw_run = |span: TimeRange| {
+        let first = within(raw, span).0.find(|index| !raw.values[*index].is_nan());
+        &raw_runs[first.map_or(0, |index| {
+            raw_chunks.replica_with(raw.timestamps[index], raw.values[index])
+        })]
     };
     let (mut last_floats, mut last_histogram) = (Vec::new(), None);
     for piece in pieces {
-        let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
-        let (floats, histograms) = within(&run.samples, piece.span.intersect(range));
+        let span = piece.span.intersect(range);
+        let run = piece.chunk.map_or_else(|| raw_run(span), |chunk| &runs[&chunk]);
+        let (floats, histograms) = within(&run.samples, span);
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
-        append_floats(run, floats, &mut last_floats, out);
+        append_floats(chunks, run, floats, &mut last_floats, out);
         append_histograms(run, histograms, &mut last_histogram, out)?;
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
@@ -167,11 +227,17 @@ fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Time
 }
 
 /// Appends the floats of `run` at `indexes`. `lasts` has the last sample written from each HA replica, oldest first.
-fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<Last<'a, f64>>, out: &mut SampleBuffer) {
+fn append_floats<'a>(
+    chunks: &[AggregateChunk],
+    run: &'a Run<'a>,
+    indexes: Range<usize>,
+    lasts: &mut Vec<Last<'a, f64>>,
+    out: &mut SampleBuffer,
+) {
     let (times, values) = (&run.samples.timestamps, &run.samples.values);
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return };
-    let mut offset = lasts.last().map_or(0.0, |last| float_offset(last, run, first));
+    let mut offset = lasts.last().map_or(0.0, |last| float_offset(chunks, last, run, first));
     // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
     // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an earlier
     // gap, and may have drifted from the preferred one since.
@@ -182,13 +248,19 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
     {
         let resumed = match std::ptr::eq(own.run, run) {
             true => own.offset,
-            false => float_offset(own, run, first),
+            false => float_offset(chunks, own, run, first),
         };
-        // Only the last window before the gap and the time since the substitute's last sample were estimated. A larger
-        // correction means that the replicas count at different speeds, and would show as a spike.
-        let elapsed = times[first].saturating_sub(last.run.samples.timestamps[last.index]);
-        let is_plausible = (last.run).can_grow(resumed - offset, elapsed.saturating_add(chunk.resolution));
-        if is_plausible && values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
+        // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger correction
+        // then means that the replicas count at different speeds, and would show as a spike.
+        let window = (last.run.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
+        let since = out
+            .timestamps
+            .partition_point(|at| *at < own.run.samples.timestamps[own.index]);
+        let written = &out.timestamps[since..];
+        let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
+        let is_covered = intervals.all(|(from, to)| to.saturating_sub(*from) <= 2 * window);
+        let is_spike = is_covered && !last.run.can_grow(resumed - offset, 2 * window);
+        if !is_spike && values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
             offset = resumed;
         }
     }
@@ -207,7 +279,7 @@ fn append_floats<'a>(run: &'a Run<'a>, indexes: Range<usize>, lasts: &mut Vec<La
 }
 
 /// Returns the offset to add to the floats of `run` from `index` on.
-fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
+fn float_offset(chunks: &[AggregateChunk], last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     let (last_at, last_total) = (
         last.run.samples.timestamps[last.index],
         last.run.samples.values[last.index],
@@ -232,16 +304,25 @@ fn float_offset(last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
     // The raw counter values before and after the switch of source cannot be compared, so estimate the increase from
     // whichever source has samples on both sides of the switch.
     let elapsed = at.saturating_sub(last_at);
-    let ours = index
-        .checked_sub(1)
-        .and_then(|previous| run.increase_after(previous, elapsed));
+    let ours = match index.checked_sub(1) {
+        Some(previous) => run.increase_after(previous, elapsed),
+        None if is_same_counter => None,
+        None => run.increase_before(chunks, elapsed),
+    };
     let theirs = last.run.increase_after(last.index, elapsed);
     let increase = match run.is_back_after(last.run) {
         true => theirs.or(ours),
         false => ours.or(theirs),
     };
-    // The counters of two replicas can differ by an offset, so the difference between their values is not an increase.
-    let increase = increase.or_else(|| (!is_same_counter).then(|| run.increase_after(index, elapsed).unwrap_or(0.0)));
+    // The counters of two replicas can differ by an offset. As on raw data, the difference between their values is an
+    // increase only if it is at most ten times steeper than any that either saw.
+    let step = || {
+        let step = after? - before?;
+        let is_possible = |run: &Run<'_>| run.can_grow(step, elapsed.saturating_mul(10));
+        (step >= 0.0 && (is_possible(last.run) || is_possible(run))).then_some(step)
+    };
+    let guess = || step().or_else(|| run.increase_after(index, elapsed)).unwrap_or(0.0);
+    let increase = increase.or_else(|| (!is_same_counter).then(guess));
     written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
 }
 

@@ -9,7 +9,7 @@
 
 use super::{
     copies::{Run, are_copies, matched_by_value},
-    counter::{self, Spacing},
+    counter::{self, RawChunks, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
     uncertain,
 };
@@ -35,8 +35,7 @@ pub struct Overlapping {
     chunks: Vec<AggregateChunk>,
     /// The raw samples of each HA replica.
     raw: Vec<Vec<Window>>,
-    /// The most preferred HA replica that has raw chunks.
-    raw_replica: Option<usize>,
+    raw_chunks: RawChunks,
     /// Pairs of input blocks, by index, that are known to share samples.
     related: Vec<(usize, usize)>,
     /// Pairs of input blocks of which the first has every sample of the second.
@@ -65,11 +64,8 @@ impl Overlapping {
 
     /// [`Self::add_chunks`] for the chunks of one block.
     pub(crate) fn add_origin(&mut self, replica: usize, origin: usize, chunks: &[Chunk]) {
-        let before = self.chunks.len();
         self.chunks.extend(AggregateChunk::all(chunks, replica, origin));
-        if self.chunks.len() - before < chunks.len() {
-            self.raw_replica = Some(self.raw_replica.map_or(replica, |first| first.min(replica)));
-        }
+        self.raw_chunks.add(replica, chunks);
     }
 
     /// Records that the blocks `a` and `b` have a source block in common.
@@ -166,7 +162,7 @@ impl Overlapping {
         Ok(Resolved {
             note,
             chunks: self.chunks,
-            raw_replica: self.raw_replica.unwrap_or(0),
+            raw_chunks: self.raw_chunks,
             pieces,
             amended,
         })
@@ -468,8 +464,7 @@ fn schedule(mut candidates: Vec<(Cell, f64)>) -> (Vec<Cell>, Vec<Cell>) {
 /// The windows of a series after overlaps were resolved. Raw samples are used for all other times.
 pub struct Resolved {
     pub(super) chunks: Vec<AggregateChunk>,
-    /// The HA replica whose counter the deduplicated raw samples continue.
-    raw_replica: usize,
+    raw_chunks: RawChunks,
     /// The time spans that are read from aggregate chunks, sorted and disjoint. `Piece::chunk` is always set.
     pub(super) pieces: Vec<Piece>,
     /// The downsampling windows whose aggregates were changed by resolving overlaps, and so differ from those stored in
@@ -509,7 +504,7 @@ impl Resolved {
         }
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
         if projection == Projection::Counter {
-            return counter::read(&self.chunks, (raw, self.raw_replica), &pieces, (range, spacing), out);
+            return counter::read(&self.chunks, (raw, &self.raw_chunks), &pieces, (range, spacing), out);
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {
