@@ -37,20 +37,16 @@ impl Healthcheck {
         let target = ready_url(self.http_address);
         let reply = match &self.url {
             Some(url) => client.get(url).send().await,
-            None if self.credentials.uses_tls() => client.get(format!("https://{target}")).send().await,
-            None => {
-                let plain = client.get(format!("http://{target}")).send().await;
-                // A TLS listener responds with 426, or in earlier versions with something other than HTTP.
-                let needs_tls = match &plain {
-                    Ok(response) => response.status() == reqwest::StatusCode::UPGRADE_REQUIRED,
-                    Err(error) => !error.is_connect() && !error.is_timeout(),
-                };
-                if needs_tls {
-                    client.get(format!("https://{target}")).send().await
-                } else {
-                    plain
+            // Try TLS first, because a TLS listener counts plain requests as failed handshakes, which raises an alert.
+            None => match client.get(format!("https://{target}")).send().await {
+                Err(error) if error.is_connect() && !error.is_timeout() && !self.credentials.uses_tls() => {
+                    match client.get(format!("http://{target}")).send().await {
+                        Ok(response) if response.status() == reqwest::StatusCode::UPGRADE_REQUIRED => Err(error),
+                        plain => plain,
+                    }
                 }
-            }
+                secure => secure,
+            },
         };
         let reply = reply.context("check readiness")?;
         let status = reply.status();

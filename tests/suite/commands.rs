@@ -81,6 +81,8 @@ fn healthcheck_reports_whether_the_process_is_ready() {
     let url = format!("http://{}/-/ready", server.http);
     let output = run(&["healthcheck", "--url", &url]);
     assert!(output.status.success(), "{}", text(&output.stderr));
+    let output = run(&["healthcheck", &format!("--http.address={}", server.http)]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
     drop(server);
     let output = run(&["healthcheck", "--url", &url, "--timeout", "1"]);
     assert!(!output.status.success());
