@@ -451,14 +451,13 @@ async fn client_certificate_determines_the_tenant() {
         .args(["healthcheck", "--http.address", &server.address.to_string()])
         .output();
     assert!(checked.unwrap().status.success());
-    let metrics = server
-        .client
-        .get(format!("https://{}/metrics", server.address))
-        .send()
-        .await;
-    let metrics = metrics.unwrap().text().await.unwrap();
-    assert!(metrics.contains("narthex_tls_handshake_failures_total{reason=\"plain_text\"} 0\n"));
+    let has_failed_handshake = || {
+        let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+        log.contains("the TLS handshake failed")
+    };
+    assert!(!has_failed_handshake());
     // This port rejects plain HTTP.
     server.scheme = "http";
     assert_eq!(status(server.write("a")).await, 503, "a sender must retry");
+    until_async("the failure is logged", || async { has_failed_handshake() }).await;
 }
