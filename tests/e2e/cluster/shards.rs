@@ -56,7 +56,12 @@ fn query_needs_only_the_members_that_hold_its_tenant() -> Result<()> {
     wait_for_sources(node, "first", 0)?;
 
     set_shard(node, 2)?;
-    write(node, "second", "")?;
+    // Until the new member has entered the shard, the first one stands in for it.
+    eventually(|| {
+        write(node, "second", "")?;
+        ensure!(holders(&cluster)?.iter().filter(|holds| **holds).count() == 2);
+        Ok(())
+    })?;
     wait_for_sources(node, "second", 1)?;
     // The member that leaves the shard keeps its series.
     set_shard(node, 1)?;

@@ -108,10 +108,15 @@ async fn ring_uploads_and_drains_and_the_blocks_are_read_and_compacted() -> Resu
             Ok(())
         })?;
     }
-    // The members have checked their bucket once, and do so again for the drain.
-    until("a marker is left", || {
-        server.objects().keys().any(|key| key.starts_with("narthex-mark-"))
-    })?;
+    // Each member has checked its bucket and left a marker. The second does so again for its drain.
+    for member in [&first, &second] {
+        eventually(|| {
+            let metrics = member.api().get("/metrics")?.text();
+            ensure!(metrics.contains(r#"permission="delete",prefix="narthex-mark-""#));
+            Ok(())
+        })?;
+    }
+    assert!(server.objects().keys().any(|key| key.starts_with("narthex-mark-")));
     tool(
         &first,
         &["ring", "drain-others", first.launch().grpc_address(), "--timeout=2m"],
