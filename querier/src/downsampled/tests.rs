@@ -276,6 +276,35 @@ fn increase_during_an_outage_of_both_replicas_is_kept() {
 }
 
 #[test]
+fn step_from_one_replica_to_the_next_counts_as_it_does_on_raw_data() {
+    // The increase per minute of both replicas, the step between them, and the total.
+    for (slope, step, expected) in [(0.0, 3.0, 3.0), (1.0, 500.0, 1939.0), (1.0, 1e6, 1439.0)] {
+        let points = |minutes: std::ops::Range<i64>, base: f64| {
+            Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, base + slope * minute as f64)))
+        };
+        for resolution in [0, RESOLUTION_5M, HOUR] {
+            let replicas = [points(0..600, 5.0), points(720..1440, 5.0 + step)].map(|of| stored(&of, resolution));
+            let mut out = SampleBuffer::default();
+            match resolution {
+                0 => {
+                    let samples = |chunks| Box::new(ChunkSamples::new(chunks, "test".into())) as Box<dyn Samples>;
+                    let joined = ReplicaSamples::of_counter(replicas.map(samples).into());
+                    joined.read(TimeRange::ALL, &mut out).unwrap();
+                }
+                _ => out = read(&replicas, "increase"),
+            }
+            let found = increase(&out.values);
+            // After a change of base, the increase at the switch is estimated from at most one window.
+            let shortfall = if step > 1e5 { 121.0 } else { 0.0 };
+            assert!(
+                (expected - shortfall..=expected + 1e-6).contains(&found),
+                "{slope} {step} {resolution}: {found}"
+            );
+        }
+    }
+}
+
+#[test]
 fn counter_does_not_jump_where_raw_samples_of_another_replica_follow_windows() {
     let points = counter([10; 1440]);
     let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, value + 1e6)));

@@ -5,6 +5,7 @@
 //! as for a gauge. The filling samples are then shifted to the base of the preferred replica, which the neighbouring
 //! blocks have too.
 
+use crate::downsample::BURST_FACTOR;
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
@@ -20,10 +21,6 @@ const SKEW_SAMPLES: usize = 2;
 /// Maximum time between a switch of HA replica and the samples that are used to detect an offset between the replicas'
 /// counters.
 const NEAR_MS: i64 = 300_000;
-
-/// Maximum ratio between the rate of a counter's step and the steepest rate observed, for the step to count as a real
-/// increase rather than an offset between replicas. Used where no replica has samples on both sides of the step.
-const BURST_FACTOR: f64 = 10.0;
 
 /// Length of a level-1 block in milliseconds. Block boundaries are multiples of it.
 const BLOCK_MS: i64 = super::plan::RANGES[0];

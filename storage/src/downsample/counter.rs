@@ -6,14 +6,14 @@
 
 use super::part::{AggregateChunk, Piece, Projection, within};
 use crate::chunk::{
-    ChunkError, ChunkSamples,
+    ChunkError, decode,
     downsampled::{is_downsampled, read_counter},
     windows::window_of,
 };
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
-    select::{Chunk, Samples},
+    select::Chunk,
     time::{TimeRange, Timestamp},
 };
 use std::{
@@ -22,6 +22,17 @@ use std::{
     ops::Range,
     sync::Arc,
 };
+
+/// How many times steeper than any step within an HA replica a step between two replicas may be, and still count as an
+/// increase. Used where no replica has samples on both sides of the step.
+pub(crate) const BURST_FACTOR: f64 = 10.0;
+
+/// Returns whether a step of this `slope` between the counters of two HA replicas is a difference in counter base, not
+/// an increase. `steepest` is the highest slope within a replica. Flat counters give nothing to compare with, so their
+/// step is an increase.
+pub fn is_change_of_base(slope: f64, steepest: f64) -> bool {
+    steepest > 0.0 && slope > BURST_FACTOR * steepest
+}
 
 /// The raw chunks of each HA replica. They tell whose counter the deduplicated raw samples continue.
 #[derive(Default)]
@@ -34,19 +45,20 @@ impl RawChunks {
     }
 
     /// Returns the most preferred replica that has this float sample, or else the first replica.
-    fn replica_with(&self, at: Timestamp, value: f64) -> usize {
+    fn replica_with(&self, at: Timestamp, value: f64) -> Result<usize, ChunkError> {
         if self.0.len() == 1 {
-            return 0;
+            return Ok(0);
         }
-        let has_sample = |chunks: &Vec<Chunk>| {
-            let chunks = chunks
-                .iter()
-                .filter(|chunk| (chunk.min_time..=chunk.max_time).contains(&at));
-            let mut found = SampleBuffer::default();
-            let samples = ChunkSamples::new(Vec::from_iter(chunks.cloned()), "replica".into());
-            samples.read(TimeRange::new(at, at), &mut found).is_ok() && found.values.contains(&value)
-        };
-        self.0.iter().position(has_sample).unwrap_or(0)
+        for (replica, chunks) in self.0.iter().enumerate() {
+            for chunk in (chunks.iter()).filter(|chunk| (chunk.min_time..=chunk.max_time).contains(&at)) {
+                let mut found = SampleBuffer::default();
+                decode(chunk.encoding, &chunk.data, TimeRange::new(at, at), &mut found)?;
+                if found.values.contains(&value) {
+                    return Ok(replica);
+                }
+            }
+        }
+        Ok(0)
     }
 }
 
@@ -77,13 +89,15 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the counter's raw value, without reset corrections, at the float sample `index`, if it is known.
-    fn raw_value(&self, index: usize) -> Option<f64> {
+    fn raw_value(&self, index: usize) -> Result<Option<f64>, ChunkError> {
         let values = &self.samples.values;
-        let has_no_reset = self.chunk.is_none() || self.last_raw == values.last().copied();
-        match index {
-            _ if index + 1 == values.len() && self.chunk.is_some() => self.last_raw,
-            _ if has_no_reset || index == 0 => Some(values[index]),
-            _ => self.chunk?.last_raw(self.samples.timestamps[index]).ok()?,
+        match self.chunk {
+            Some(_) if index + 1 == values.len() => Ok(self.last_raw),
+            Some(chunk) if index > 0 && self.last_raw != values.last().copied() => {
+                chunk.last_raw(self.samples.timestamps[index])
+            }
+            // The counter was not reset up to here, so its total is its raw value.
+            _ => Ok(Some(values[index])),
         }
     }
 
@@ -100,21 +114,18 @@ impl<'a> Run<'a> {
 
     /// [`Self::increase_after`] for the step from the replica's previous chunk to the first float sample. Another replica
     /// may have been chosen instead of that chunk.
-    fn increase_before(&self, chunks: &[AggregateChunk], elapsed: i64) -> Option<f64> {
+    fn increase_before(&self, chunks: &[AggregateChunk], elapsed: i64) -> Result<Option<f64>, ChunkError> {
         let first = (self.samples.timestamps[0], self.samples.values[0]);
         let earlier = (chunks.iter()).filter(|chunk| chunk.replica == self.replica && chunk.span.max < first.0);
-        let previous = Run::of(earlier.max_by_key(|chunk| chunk.span.max)?).ok()?;
-        prorated(
-            (*previous.samples.timestamps.last()?, previous.last_raw?),
-            first,
-            elapsed,
-        )
+        let previous = earlier.max_by_key(|chunk| chunk.span.max).map(Run::of).transpose()?;
+        let last = previous.and_then(|run| run.samples.timestamps.last().copied().zip(run.last_raw));
+        Ok(last.and_then(|last| prorated(last, first, elapsed)))
     }
 
-    /// Returns whether the float counter can grow by `increase` in `elapsed` milliseconds at the highest rate it shows.
-    fn can_grow(&self, increase: f64, elapsed: i64) -> bool {
-        let mut rates = (0..self.samples.values.len()).filter_map(|index| self.increase_after(index, 1));
-        increase <= 0.0 || rates.any(|per_ms| increase <= per_ms * elapsed as f64)
+    /// Returns the float counter's highest increase per millisecond.
+    fn steepest(&self) -> f64 {
+        let slopes = (0..self.samples.values.len()).filter_map(|index| self.increase_after(index, 1));
+        slopes.fold(0.0, f64::max)
     }
 
     /// The average of the histograms in the window that ends at `sample`.
@@ -173,17 +184,18 @@ pub(super) fn read(
     }));
     let raw_run = |span: TimeRange| {
         let first = within(raw, span).0.find(|index| !raw.values[*index].is_nan());
-        &raw_runs[first.map_or(0, |index| {
+        let replica = first.map_or(Ok(0), |index| {
             raw_chunks.replica_with(raw.timestamps[index], raw.values[index])
-        })]
+        });
+        replica.map(|replica| &raw_runs[replica])
     };
     let (mut last_floats, mut last_histogram) = (Vec::new(), None);
     for piece in pieces {
         let span = piece.span.intersect(range);
-        let run = piece.chunk.map_or_else(|| raw_run(span), |chunk| &runs[&chunk]);
+        let run = piece.chunk.map_or_else(|| raw_run(span), |chunk| Ok(&runs[&chunk]))?;
         let (floats, histograms) = within(&run.samples, span);
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
-        append_floats(chunks, run, floats, &mut last_floats, out);
+        append_floats(chunks, run, floats, &mut last_floats, out)?;
         append_histograms(run, histograms, &mut last_histogram, out)?;
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
@@ -233,11 +245,13 @@ fn append_floats<'a>(
     indexes: Range<usize>,
     lasts: &mut Vec<Last<'a, f64>>,
     out: &mut SampleBuffer,
-) {
+) -> Result<(), ChunkError> {
     let (times, values) = (&run.samples.timestamps, &run.samples.values);
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
-    let Some(first) = numbers.next() else { return };
-    let mut offset = lasts.last().map_or(0.0, |last| float_offset(chunks, last, run, first));
+    let Some(first) = numbers.next() else { return Ok(()) };
+    let mut offset = lasts
+        .last()
+        .map_or(Ok(0.0), |last| float_offset(chunks, last, run, first))?;
     // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
     // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an earlier
     // gap, and may have drifted from the preferred one since.
@@ -248,10 +262,11 @@ fn append_floats<'a>(
     {
         let resumed = match std::ptr::eq(own.run, run) {
             true => own.offset,
-            false => float_offset(chunks, own, run, first),
+            false => float_offset(chunks, own, run, first)?,
         };
         // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger correction
-        // then means that the replicas count at different speeds, and would show as a spike.
+        // then means that the replicas count at different speeds, and would show as a spike. If all replicas were down
+        // for part of the gap, the correction may be a real increase of any size, and is kept.
         let window = (last.run.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
         let since = out
             .timestamps
@@ -259,7 +274,7 @@ fn append_floats<'a>(
         let written = &out.timestamps[since..];
         let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
         let is_covered = intervals.all(|(from, to)| to.saturating_sub(*from) <= 2 * window);
-        let is_spike = is_covered && !last.run.can_grow(resumed - offset, 2 * window);
+        let is_spike = is_covered && resumed - offset > last.run.steepest() * (2 * window) as f64;
         if !is_spike && values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
             offset = resumed;
         }
@@ -276,30 +291,37 @@ fn append_floats<'a>(
     let index = numbers.next_back().unwrap_or(first);
     lasts.retain(|last| last.run.replica != run.replica);
     lasts.push(Last { run, index, offset });
+    Ok(())
 }
 
 /// Returns the offset to add to the floats of `run` from `index` on.
-fn float_offset(chunks: &[AggregateChunk], last: &Last<'_, f64>, run: &Run<'_>, index: usize) -> f64 {
+fn float_offset(
+    chunks: &[AggregateChunk],
+    last: &Last<'_, f64>,
+    run: &Run<'_>,
+    index: usize,
+) -> Result<f64, ChunkError> {
     let (last_at, last_total) = (
         last.run.samples.timestamps[last.index],
         last.run.samples.values[last.index],
     );
     let (at, total) = (run.samples.timestamps[index], run.samples.values[index]);
     let written = last_total + last.offset;
-    let (before, after) = (last.run.raw_value(last.index), run.raw_value(index));
+    let (before, after) = (last.run.raw_value(last.index)?, run.raw_value(index)?);
     let after = if index == 0 { Some(total) } else { after };
     let is_same_counter = last.run.replica == run.replica;
     // If this run also has a sample at the last written timestamp, its own totals give the exact increase from there,
     // including any resets.
-    let previous = index
-        .checked_sub(1)
-        .filter(|previous| run.samples.timestamps[*previous] == last_at);
-    let is_level = |previous: &usize| run.chunk.is_some() && is_same_counter && run.raw_value(*previous) == before;
-    if let Some(previous) = previous.filter(is_level) {
-        return written - run.samples.values[previous];
+    if let Some(previous) = index.checked_sub(1)
+        && run.samples.timestamps[previous] == last_at
+        && run.chunk.is_some()
+        && is_same_counter
+        && run.raw_value(previous)? == before
+    {
+        return Ok(written - run.samples.values[previous]);
     }
     if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
-        return written + (after - total) - if after >= before { before } else { 0.0 };
+        return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
     }
     // The raw counter values before and after the switch of source cannot be compared, so estimate the increase from
     // whichever source has samples on both sides of the switch.
@@ -307,23 +329,21 @@ fn float_offset(chunks: &[AggregateChunk], last: &Last<'_, f64>, run: &Run<'_>, 
     let ours = match index.checked_sub(1) {
         Some(previous) => run.increase_after(previous, elapsed),
         None if is_same_counter => None,
-        None => run.increase_before(chunks, elapsed),
+        None => run.increase_before(chunks, elapsed)?,
     };
     let theirs = last.run.increase_after(last.index, elapsed);
     let increase = match run.is_back_after(last.run) {
         true => theirs.or(ours),
         false => ours.or(theirs),
     };
-    // The counters of two replicas can differ by an offset. As on raw data, the difference between their values is an
-    // increase only if it is at most ten times steeper than any that either saw.
     let step = || {
         let step = after? - before?;
-        let is_possible = |run: &Run<'_>| run.can_grow(step, elapsed.saturating_mul(10));
-        (step >= 0.0 && (is_possible(last.run) || is_possible(run))).then_some(step)
+        let steepest = last.run.steepest().max(run.steepest());
+        (step >= 0.0 && !is_change_of_base(step / elapsed as f64, steepest)).then_some(step)
     };
     let guess = || step().or_else(|| run.increase_after(index, elapsed)).unwrap_or(0.0);
     let increase = increase.or_else(|| (!is_same_counter).then(guess));
-    written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total
+    Ok(written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total)
 }
 
 type HistogramOffset = Option<Histogram>;

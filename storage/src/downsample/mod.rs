@@ -18,7 +18,8 @@ mod backfill;
 mod gaps;
 
 pub(crate) use backfill::Backfill;
-pub use counter::Spacing;
+pub(crate) use counter::BURST_FACTOR;
+pub use counter::{Spacing, is_change_of_base};
 pub(crate) use gaps::{gaps_of, record_gaps};
 pub use overlap::{Overlapping, Resolved};
 pub use part::Projection;

@@ -10,16 +10,13 @@ use super::{
     run::Run,
 };
 use model::time::Timestamp;
+use storage::downsample::is_change_of_base;
 
 /// How far scrape latency and clock skew are expected to displace a value, in scrape intervals.
 const SKEW_INTERVALS: i64 = 2;
 
 /// Resets that two replicas saw this close together may be one restart of the target, and count once.
 const SAME_RESET_MS: i64 = 300_000;
-
-/// If the step from one replica to the other is this many times steeper than any step within a replica, it is treated
-/// as a difference in counter base, not as an increase.
-const BURST_FACTOR: f64 = 10.0;
 
 /// Returns how far from a gap a sample can still affect how the gap is filled, given that consecutive samples are at
 /// most `distance` apart.
@@ -158,7 +155,7 @@ impl Gap<'_> {
             .last()
             .zip(fill.first())
             .or(fill.last().zip(self.after.first()));
-        steepest > 0.0 && step.is_some_and(|(a, b)| slope(a, b) > BURST_FACTOR * steepest)
+        step.is_some_and(|(a, b)| is_change_of_base(slope(a, b), steepest))
     }
 
     /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's
