@@ -5,8 +5,17 @@ use model::{
     sample::HistogramSample,
     select::WindowUse,
 };
-use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-use std::sync::atomic::{AtomicBool, Ordering};
+use proptest::{
+    collection::vec,
+    prelude::*,
+    sample::select,
+    strategy::ValueTree,
+    test_runner::{RngSeed, TestRunner},
+};
+use std::{
+    ops::Range,
+    sync::atomic::{AtomicBool, Ordering},
+};
 use storage::{
     bucket::remove_intervals,
     chunk::{
@@ -101,7 +110,7 @@ fn totals(replicas: &[Vec<Chunk>]) -> [f64; 4] {
 }
 
 fn level() -> impl Strategy<Value = i64> {
-    prop::sample::select(vec![0, RESOLUTION_5M, HOUR])
+    select(vec![0, RESOLUTION_5M, HOUR])
 }
 
 proptest! {
@@ -146,7 +155,7 @@ proptest! {
 #[test]
 fn downsampled_copies_with_different_outages_give_the_complete_totals() {
     let points = counter((0..1440).map(|minute| u8::from(minute != 500) * 10));
-    let without = |hours: std::ops::Range<i64>| {
+    let without = |hours: Range<i64>| {
         let kept: Points = points
             .iter()
             .copied()
@@ -196,7 +205,7 @@ fn histograms(points: &[(i64, f64)], resolution: i64) -> Vec<Chunk> {
 fn outage_of_one_ha_replica_does_not_change_the_increase() {
     let points = counter([10; 720]);
     let other = Points::from_iter(points.iter().map(|(at, value)| (at + 23_000, *value)));
-    let without = |gap: std::ops::Range<usize>| [&points[..gap.start], &points[gap.end..]].concat();
+    let without = |gap: Range<usize>| [&points[..gap.start], &points[gap.end..]].concat();
     for gap in [330..360, 300..330, 315..345, 350..380, 350..360, 350..500] {
         let replicas = [stored(&without(gap.clone()), HOUR), stored(&other, HOUR)];
         assert_eq!(increase(&read(&replicas, "increase").values), 7190.0, "{gap:?}");
@@ -279,7 +288,7 @@ fn increase_during_an_outage_of_both_replicas_is_kept() {
 fn step_from_one_replica_to_the_next_counts_as_it_does_on_raw_data() {
     // The increase per minute of both replicas, the step between them, and the total.
     for (slope, step, expected) in [(0.0, 3.0, 3.0), (1.0, 500.0, 1939.0), (1.0, 1e6, 1439.0)] {
-        let points = |minutes: std::ops::Range<i64>, base: f64| {
+        let points = |minutes: Range<i64>, base: f64| {
             Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, base + slope * minute as f64)))
         };
         for resolution in [0, RESOLUTION_5M, HOUR] {
@@ -299,6 +308,88 @@ fn step_from_one_replica_to_the_next_counts_as_it_does_on_raw_data() {
             assert!(
                 (expected - shortfall..=expected + 1e-6).contains(&found),
                 "{slope} {step} {resolution}: {found}"
+            );
+        }
+    }
+}
+
+/// Returns one HA replica of a counter that grows by one a second, scraped for four days except during `outage`. It
+/// counts from `base`, and from zero after the outage if it `restarts`.
+fn self_scraped(offset: i64, base: f64, outage: &Range<i64>, restarts: bool) -> Points {
+    let times = (0..96 * 60).map(|minute| minute * MINUTE + offset);
+    let value = |at: i64| {
+        if restarts && at >= outage.end {
+            ((at - outage.end) / 1000) as f64
+        } else {
+            base + (at / 1000) as f64
+        }
+    };
+    Points::from_iter(times.filter(|at| !outage.contains(at)).map(|at| (at, value(at))))
+}
+
+#[test]
+fn increase_of_an_ha_pair_does_not_depend_on_bases_or_on_where_an_outage_falls() {
+    let mut random = TestRunner::deterministic();
+    for case in 0..400 {
+        let (resolution, is_histogram) = ([RESOLUTION_5M, HOUR][case % 2], case / 2 % 2 == 1);
+        let encode = [stored, histograms][usize::from(is_histogram)];
+        // Outages gather around the end of a chunk, and around the start of the raw samples.
+        let near = (
+            select(&[20 * HOUR, 48 * HOUR]),
+            select(&[3 * MINUTE, 2 * HOUR, 15 * HOUR]),
+        );
+        let outage = near.prop_flat_map(|(at, reach)| (at - reach..at + reach, 2 * MINUTE..2 * reach));
+        let bases = select(&[[0.0, 1e7], [1e7, 0.0], [0.0, 0.0]]);
+        let input = (
+            outage,
+            0..2_usize,
+            any::<bool>(),
+            bases,
+            select(&[48 * HOUR, 96 * HOUR]),
+        );
+        let input = input.new_tree(&mut random).unwrap().current();
+        let ((start, length), failing, restarts, bases, raw_from) = input;
+        let replicas = [0, 1].map(|replica| {
+            let outage = if replica == failing {
+                start..start + length
+            } else {
+                0..0
+            };
+            let points = self_scraped(
+                [7_000, 29_000][replica],
+                bases[replica],
+                &outage,
+                restarts && replica == failing,
+            );
+            let (old, raw) = points.split_at(points.partition_point(|(at, _)| *at < raw_from));
+            [encode(old, resolution), encode(raw, 0)].concat()
+        });
+        let out = read(&replicas, "increase");
+        let counts = out.histograms.iter().map(|sample| sample.histogram.count);
+        let found = increase(&Vec::from_iter(counts.chain(out.values)));
+        // Each switch is estimated, and a histogram lacks the increase within its first window.
+        let tolerance = 3.0 * resolution as f64 / 1000.0;
+        assert!(
+            (found - 96.0 * 3600.0).abs() <= tolerance,
+            "case {case}, {input:?}: {found}"
+        );
+    }
+}
+
+#[test]
+fn replica_that_starts_with_another_base_does_not_make_a_flat_counter_grow() {
+    let flat = |minutes: Range<i64>, offset: i64, value: f64| {
+        Points::from_iter(minutes.map(|minute| (minute * MINUTE + offset, value)))
+    };
+    for (start, encode) in (560..640).flat_map(|start| [stored, histograms].map(|encode| (start, encode))) {
+        for end in [start + 3, 1440] {
+            let replicas = [flat(start..1440, 7_000, 5000.0), flat(0..end, 29_000, 5.0)];
+            let out = read(&replicas.map(|points| encode(&points, RESOLUTION_5M)), "increase");
+            let counts = out.histograms.iter().map(|sample| sample.histogram.count);
+            assert_eq!(
+                increase(&Vec::from_iter(counts.chain(out.values))),
+                0.0,
+                "{start} {end}"
             );
         }
     }

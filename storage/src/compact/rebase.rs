@@ -5,7 +5,7 @@
 //! as for a gauge. The filling samples are then shifted to the base of the preferred replica, which the neighbouring
 //! blocks have too.
 
-use crate::downsample::BURST_FACTOR;
+use crate::counter::{BURST_FACTOR, Point, Value};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
@@ -27,85 +27,6 @@ const BLOCK_MS: i64 = super::plan::RANGES[0];
 
 /// Maximum number of points at which two replicas' counters are compared to detect an offset.
 const BASE_CHECKS: usize = 8;
-
-/// A counter's value.
-trait Value: Clone {
-    fn size(&self) -> f64;
-    fn is_reset_since(&self, earlier: &Self) -> bool;
-    /// `self + plus - minus`; `None` if they cannot be combined.
-    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self>;
-    /// Interpolates linearly from `self` to `other` by the fraction `share`. The counts of an integer histogram stay
-    /// integers.
-    fn towards(&self, other: &Self, share: f64) -> Self;
-}
-
-impl Value for f64 {
-    fn size(&self) -> f64 {
-        *self
-    }
-
-    fn is_reset_since(&self, earlier: &Self) -> bool {
-        self < earlier
-    }
-
-    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self> {
-        Some(self + (plus - minus.unwrap_or(&0.0)))
-    }
-
-    fn towards(&self, other: &Self, share: f64) -> Self {
-        self + (other - self) * share
-    }
-}
-
-impl Value for Arc<Histogram> {
-    fn size(&self) -> f64 {
-        self.count
-    }
-
-    fn is_reset_since(&self, earlier: &Self) -> bool {
-        // Ignore the reset hint, which refers to the previous sample of the same replica.
-        let mut plain = Histogram::clone(self);
-        plain.reset_hint = ResetHint::Unknown;
-        Histogram::is_reset_since(&plain, earlier)
-    }
-
-    fn shifted(&self, plus: &Self, minus: Option<&Self>) -> Option<Self> {
-        let mut sum = Histogram::clone(self);
-        sum.add(plus).ok()?;
-        minus.map(|minus| sum.subtract(minus)).transpose().ok()?;
-        sum.compact();
-        (sum.integer, sum.reset_hint) = (self.integer && plus.integer, ResetHint::Unknown);
-        let is_negative = sum
-            .positive_buckets
-            .iter()
-            .chain(&sum.negative_buckets)
-            .any(|count| *count < 0.0);
-        (!is_negative && sum.zero_count >= 0.0).then(|| Arc::new(sum))
-    }
-
-    fn towards(&self, other: &Self, share: f64) -> Self {
-        let (mut between, mut step) = (Histogram::clone(self), Histogram::clone(other));
-        if step.subtract(self).is_err() {
-            return Arc::clone(self);
-        }
-        step.multiply(share);
-        if self.integer {
-            let counts = step.positive_buckets.iter_mut().chain(&mut step.negative_buckets);
-            let truncate = |count: &mut f64| {
-                *count = count.trunc();
-                *count
-            };
-            step.count = counts.chain([&mut step.zero_count]).map(truncate).sum();
-        }
-        if between.add(&step).is_err() {
-            return Arc::clone(self);
-        }
-        (between.integer, between.reset_hint) = (self.integer, ResetHint::Unknown);
-        Arc::new(between)
-    }
-}
-
-type Point<V> = (Timestamp, V);
 
 fn floats(samples: &SampleBuffer) -> Vec<Point<f64>> {
     let all = samples.timestamps.iter().copied().zip(samples.values.iter().copied());

@@ -4,16 +4,15 @@
 //! resets inside the chunk. The totals of different chunks therefore differ by an offset. Each piece is shifted to
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
-use super::part::{AggregateChunk, Piece, Projection, within};
-use crate::chunk::{
-    ChunkError, decode,
-    downsampled::{is_downsampled, read_counter},
-    windows::window_of,
+use super::{
+    part::{Piece, within},
+    replicas::{Edge, Replicas},
+    run::{Run, Sample},
 };
+use crate::chunk::{ChunkError, windows::window_of};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
-    select::Chunk,
     time::{TimeRange, Timestamp},
 };
 use std::{
@@ -22,127 +21,6 @@ use std::{
     ops::Range,
     sync::Arc,
 };
-
-/// How many times steeper than any step within an HA replica a step between two replicas may be, and still count as an
-/// increase. Used where no replica has samples on both sides of the step.
-pub(crate) const BURST_FACTOR: f64 = 10.0;
-
-/// Returns whether a step of this `slope` between the counters of two HA replicas is a difference in counter base, not
-/// an increase. `steepest` is the highest slope within a replica. Flat counters give nothing to compare with, so their
-/// step is an increase.
-pub fn is_change_of_base(slope: f64, steepest: f64) -> bool {
-    steepest > 0.0 && slope > BURST_FACTOR * steepest
-}
-
-/// The raw chunks of each HA replica. They tell whose counter the deduplicated raw samples continue.
-#[derive(Default)]
-pub(super) struct RawChunks(Vec<Vec<Chunk>>);
-
-impl RawChunks {
-    pub(super) fn add(&mut self, replica: usize, chunks: &[Chunk]) {
-        self.0.resize(self.0.len().max(replica + 1), Vec::new());
-        self.0[replica].extend(chunks.iter().filter(|chunk| !is_downsampled(chunk)).cloned());
-    }
-
-    /// Returns the most preferred replica that has this float sample, or else the first replica.
-    fn replica_with(&self, at: Timestamp, value: f64) -> Result<usize, ChunkError> {
-        if self.0.len() == 1 {
-            return Ok(0);
-        }
-        for (replica, chunks) in self.0.iter().enumerate() {
-            for chunk in (chunks.iter()).filter(|chunk| (chunk.min_time..=chunk.max_time).contains(&at)) {
-                let mut found = SampleBuffer::default();
-                decode(chunk.encoding, &chunk.data, TimeRange::new(at, at), &mut found)?;
-                if found.values.contains(&value) {
-                    return Ok(replica);
-                }
-            }
-        }
-        Ok(0)
-    }
-}
-
-/// A sequence of counter values: the running totals of one aggregate chunk, or the raw samples if `chunk` is `None`.
-struct Run<'a> {
-    chunk: Option<&'a AggregateChunk>,
-    replica: usize,
-    samples: Cow<'a, SampleBuffer>,
-    /// The raw value at the end of a float chunk.
-    last_raw: Option<f64>,
-}
-
-impl<'a> Run<'a> {
-    fn of(chunk: &'a AggregateChunk) -> Result<Self, ChunkError> {
-        let (samples, last_raw) = read_counter(&chunk.chunk)?;
-        Ok(Self {
-            chunk: Some(chunk),
-            replica: chunk.replica,
-            samples: Cow::Owned(samples),
-            last_raw,
-        })
-    }
-
-    /// Returns whether this is a preferred replica that takes over from `other` again. Its previous window was then
-    /// incomplete, so that window's total is older than its timestamp.
-    fn is_back_after(&self, other: &Self) -> bool {
-        self.chunk.is_some() && self.replica < other.replica
-    }
-
-    /// Returns the counter's raw value, without reset corrections, at the float sample `index`, if it is known.
-    fn raw_value(&self, index: usize) -> Result<Option<f64>, ChunkError> {
-        let values = &self.samples.values;
-        match self.chunk {
-            Some(_) if index + 1 == values.len() => Ok(self.last_raw),
-            Some(chunk) if index > 0 && self.last_raw != values.last().copied() => {
-                chunk.last_raw(self.samples.timestamps[index])
-            }
-            // The counter was not reset up to here, so its total is its raw value.
-            _ => Ok(Some(values[index])),
-        }
-    }
-
-    /// Returns the increase from the float sample at `index` to the next one, prorated to `elapsed` milliseconds but
-    /// never more than the full increase.
-    fn increase_after(&self, index: usize, elapsed: i64) -> Option<f64> {
-        let (times, values) = (&self.samples.timestamps, &self.samples.values);
-        prorated(
-            (times[index], values[index]),
-            (*times.get(index + 1)?, values[index + 1]),
-            elapsed,
-        )
-    }
-
-    /// [`Self::increase_after`] for the step from the replica's previous chunk to the first float sample. Another replica
-    /// may have been chosen instead of that chunk.
-    fn increase_before(&self, chunks: &[AggregateChunk], elapsed: i64) -> Result<Option<f64>, ChunkError> {
-        let first = (self.samples.timestamps[0], self.samples.values[0]);
-        let earlier = (chunks.iter()).filter(|chunk| chunk.replica == self.replica && chunk.span.max < first.0);
-        let previous = earlier.max_by_key(|chunk| chunk.span.max).map(Run::of).transpose()?;
-        let last = previous.and_then(|run| run.samples.timestamps.last().copied().zip(run.last_raw));
-        Ok(last.and_then(|last| prorated(last, first, elapsed)))
-    }
-
-    /// Returns the float counter's highest increase per millisecond.
-    fn steepest(&self) -> f64 {
-        let slopes = (0..self.samples.values.len()).filter_map(|index| self.increase_after(index, 1));
-        slopes.fold(0.0, f64::max)
-    }
-
-    /// The average of the histograms in the window that ends at `sample`.
-    fn average(&self, sample: &HistogramSample) -> Result<Arc<Histogram>, ChunkError> {
-        let mut average = SampleBuffer::default();
-        if let Some(chunk) = self.chunk {
-            chunk.read(Projection::Average, TimeRange::new(sample.at, sample.at), &mut average)?;
-        }
-        Ok(Arc::clone(&average.histograms.first().unwrap_or(sample).histogram))
-    }
-}
-
-/// Returns the share of a counter's increase between two samples that falls into `elapsed` milliseconds.
-fn prorated((from, before): (Timestamp, f64), (to, after): (Timestamp, f64), elapsed: i64) -> Option<f64> {
-    let share = (elapsed as f64 / to.saturating_sub(from) as f64).min(1.0);
-    Some(share * if after >= before { after - before } else { after }).filter(|increase| !increase.is_nan())
-}
 
 /// Selects which counter samples are kept where two chunks meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,17 +33,25 @@ pub enum Spacing {
     Stored,
 }
 
-/// The last sample written: its run, its index in the run, and the offset that was added to it.
-struct Last<'a, T> {
+/// The last float written from an HA replica.
+struct LastFloat<'a> {
+    edge: Edge<'a, f64>,
+    /// The offset that was added to it, and the result.
+    offset: f64,
+    written: f64,
+}
+
+/// The last histogram written: its run, its index in the run, and the offset that was added to it.
+struct LastHistogram<'a> {
     run: &'a Run<'a>,
     index: usize,
-    offset: T,
+    offset: HistogramOffset,
 }
 
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
-    chunks: &[AggregateChunk],
-    (raw, raw_chunks): (&SampleBuffer, &RawChunks),
+    replicas: Replicas<'_>,
+    raw: &SampleBuffer,
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
@@ -173,30 +59,18 @@ pub(super) fn read(
     let mut runs = BTreeMap::new();
     for chunk in pieces.iter().filter_map(|piece| piece.chunk) {
         if let Entry::Vacant(slot) = runs.entry(chunk) {
-            slot.insert(Run::of(&chunks[chunk])?);
+            slot.insert(Run::of(&replicas.aggregates[chunk])?);
         }
     }
-    let raw_runs = Vec::from_iter((0..raw_chunks.0.len().max(1)).map(|replica| Run {
-        chunk: None,
-        replica,
-        samples: Cow::Borrowed(raw),
-        last_raw: None,
-    }));
-    let raw_run = |span: TimeRange| {
-        let first = within(raw, span).0.find(|index| !raw.values[*index].is_nan());
-        let replica = first.map_or(Ok(0), |index| {
-            raw_chunks.replica_with(raw.timestamps[index], raw.values[index])
-        });
-        replica.map(|replica| &raw_runs[replica])
-    };
+    let raw = Run::of_raw(Cow::Borrowed(raw));
     let (mut last_floats, mut last_histogram) = (Vec::new(), None);
     for piece in pieces {
         let span = piece.span.intersect(range);
-        let run = piece.chunk.map_or_else(|| raw_run(span), |chunk| Ok(&runs[&chunk]))?;
+        let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
         let (floats, histograms) = within(&run.samples, span);
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
-        append_floats(chunks, run, floats, &mut last_floats, out)?;
-        append_histograms(run, histograms, &mut last_histogram, out)?;
+        append_floats(replicas, run, floats, &mut last_floats, out)?;
+        append_histograms(replicas, run, histograms, &mut last_histogram, out)?;
         let Some(chunk) = run.chunk.filter(|_| spacing == Spacing::Even) else {
             continue;
         };
@@ -240,43 +114,46 @@ fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Time
 
 /// Appends the floats of `run` at `indexes`. `lasts` has the last sample written from each HA replica, oldest first.
 fn append_floats<'a>(
-    chunks: &[AggregateChunk],
+    replicas: Replicas<'a>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
-    lasts: &mut Vec<Last<'a, f64>>,
+    lasts: &mut Vec<LastFloat<'a>>,
     out: &mut SampleBuffer,
 ) -> Result<(), ChunkError> {
     let (times, values) = (&run.samples.timestamps, &run.samples.values);
     let mut numbers = indexes.clone().filter(|index| !values[*index].is_nan());
     let Some(first) = numbers.next() else { return Ok(()) };
-    let mut offset = lasts
-        .last()
-        .map_or(Ok(0.0), |last| float_offset(chunks, last, run, first))?;
-    // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
-    // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an earlier
-    // gap, and may have drifted from the preferred one since.
-    if let [earlier @ .., last] = &lasts[..]
-        && let Some(own) = earlier.iter().find(|own| own.run.replica == run.replica)
-        && let Some(chunk) = own.run.chunk
-        && run.is_back_after(last.run)
-    {
-        let resumed = match std::ptr::eq(own.run, run) {
-            true => own.offset,
-            false => float_offset(chunks, own, run, first)?,
-        };
-        // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger correction
-        // then means that the replicas count at different speeds, and would show as a spike. If all replicas were down
-        // for part of the gap, the correction may be a real increase of any size, and is kept.
-        let window = (last.run.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
-        let since = out
-            .timestamps
-            .partition_point(|at| *at < own.run.samples.timestamps[own.index]);
-        let written = &out.timestamps[since..];
-        let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
-        let is_covered = intervals.all(|(from, to)| to.saturating_sub(*from) <= 2 * window);
-        let is_spike = is_covered && resumed - offset > last.run.steepest() * (2 * window) as f64;
-        if !is_spike && values[first] + resumed >= last.run.samples.values[last.index] + last.offset {
-            offset = resumed;
+    let mut offset = 0.0;
+    if let [earlier @ .., last] = &lasts[..] {
+        let edge = replicas.edge(run, first)?;
+        offset = float_offset(replicas, last, &edge)?;
+        // Deduplication may have shifted a raw sample away from the value that its replica has.
+        if edge.point.1 != values[first] {
+            offset += edge.point.1 - values[first];
+        }
+        // The increase across a switch of replicas is only an estimate. When the series switches back to a preferred
+        // replica, that replica's own counter corrects the estimate. A substitute's does not: it was last used in an
+        // earlier gap, and may have drifted from the preferred one since.
+        if let Some(own) = earlier.iter().find(|own| own.edge.replica == edge.replica)
+            && let Some(chunk) = own.edge.run.chunk
+            && edge.is_back_after(&last.edge)
+        {
+            let resumed = match run.chunk {
+                Some(current) if std::ptr::eq(current, chunk) => own.offset,
+                _ => float_offset(replicas, own, &edge)?,
+            };
+            // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger
+            // correction then means that the replicas count at different speeds, and would show as a spike. If all
+            // replicas were down for part of the gap, the correction may be a real increase of any size, and is kept.
+            let substitute = &last.edge.run;
+            let window = (substitute.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
+            let written = &out.timestamps[out.timestamps.partition_point(|at| *at < own.edge.point.0)..];
+            let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
+            let is_covered = intervals.all(|(from, to)| to.saturating_sub(*from) <= 2 * window);
+            let is_spike = is_covered && resumed - offset > substitute.steepest::<f64>() * (2 * window) as f64;
+            if !is_spike && values[first] + resumed >= last.written {
+                offset = resumed;
+            }
         }
     }
     let mut previous = values[first];
@@ -288,70 +165,45 @@ fn append_floats<'a>(
         previous = values[index];
         out.push_float(times[index], previous + offset);
     }
-    let index = numbers.next_back().unwrap_or(first);
-    lasts.retain(|last| last.run.replica != run.replica);
-    lasts.push(Last { run, index, offset });
+    let edge = replicas.edge(run, numbers.next_back().unwrap_or(first))?;
+    lasts.retain(|last| last.edge.replica != edge.replica);
+    let written = previous + offset;
+    lasts.push(LastFloat { edge, offset, written });
     Ok(())
 }
 
-/// Returns the offset to add to the floats of `run` from `index` on.
-fn float_offset(
-    chunks: &[AggregateChunk],
-    last: &Last<'_, f64>,
-    run: &Run<'_>,
-    index: usize,
-) -> Result<f64, ChunkError> {
-    let (last_at, last_total) = (
-        last.run.samples.timestamps[last.index],
-        last.run.samples.values[last.index],
-    );
-    let (at, total) = (run.samples.timestamps[index], run.samples.values[index]);
-    let written = last_total + last.offset;
-    let (before, after) = (last.run.raw_value(last.index)?, run.raw_value(index)?);
-    let after = if index == 0 { Some(total) } else { after };
-    let is_same_counter = last.run.replica == run.replica;
-    // If this run also has a sample at the last written timestamp, its own totals give the exact increase from there,
-    // including any resets.
-    if let Some(previous) = index.checked_sub(1)
-        && run.samples.timestamps[previous] == last_at
-        && run.chunk.is_some()
-        && is_same_counter
-        && run.raw_value(previous)? == before
-    {
-        return Ok(written - run.samples.values[previous]);
-    }
-    if let Some((before, after)) = before.zip(after).filter(|_| is_same_counter) {
-        return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
-    }
-    // The raw counter values before and after the switch of source cannot be compared, so estimate the increase from
-    // whichever source has samples on both sides of the switch.
-    let elapsed = at.saturating_sub(last_at);
-    let ours = match index.checked_sub(1) {
-        Some(previous) => run.increase_after(previous, elapsed),
-        None if is_same_counter => None,
-        None => run.increase_before(chunks, elapsed)?,
+/// Returns the offset to add to the floats from `edge` on.
+fn float_offset(replicas: Replicas<'_>, last: &LastFloat<'_>, edge: &Edge<'_, f64>) -> Result<f64, ChunkError> {
+    let (written, total) = (last.written, edge.point.1);
+    let unknown = if last.edge.replica == edge.replica {
+        let (run, before) = (&edge.run, last.edge.raw()?);
+        // If this run also has a sample at the last written timestamp, its own totals give the exact increase from
+        // there, including any resets.
+        if let Some(previous) = edge.index.checked_sub(1)
+            && run.samples.timestamps[previous] == last.edge.point.0
+            && run.chunk.is_some()
+            && f64::raw(run, previous)? == before
+        {
+            return Ok(written - run.samples.values[previous]);
+        }
+        if let Some((before, after)) = before.zip(edge.raw()?) {
+            return Ok(written + (after - total) - if after >= before { before } else { 0.0 });
+        }
+        (total - before.unwrap_or(last.edge.point.1)).max(0.0)
+    } else {
+        0.0
     };
-    let theirs = last.run.increase_after(last.index, elapsed);
-    let increase = match run.is_back_after(last.run) {
-        true => theirs.or(ours),
-        false => ours.or(theirs),
-    };
-    let step = || {
-        let step = after? - before?;
-        let steepest = last.run.steepest().max(run.steepest());
-        (step >= 0.0 && !is_change_of_base(step / elapsed as f64, steepest)).then_some(step)
-    };
-    let guess = || step().or_else(|| run.increase_after(index, elapsed)).unwrap_or(0.0);
-    let increase = increase.or_else(|| (!is_same_counter).then(guess));
-    Ok(written + increase.unwrap_or_else(|| (total - before.unwrap_or(last_total)).max(0.0)) - total)
+    let step = replicas.estimate(&last.edge, edge)?;
+    Ok(written + step.map_or(unknown, |step| step.high - step.low) - total)
 }
 
 type HistogramOffset = Option<Histogram>;
 
 fn append_histograms<'a>(
+    replicas: Replicas<'_>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
-    last: &mut Option<Last<'a, HistogramOffset>>,
+    last: &mut Option<LastHistogram<'a>>,
     out: &mut SampleBuffer,
 ) -> Result<(), ChunkError> {
     let samples = &run.samples.histograms;
@@ -366,7 +218,7 @@ fn append_histograms<'a>(
             (None, last) => {
                 sample.forget_reset();
                 offset = last
-                    .map(|last| histogram_offset(last, run, index, &sample))
+                    .map(|last| histogram_offset(replicas, last, run, index, &sample))
                     .transpose()?
                     .flatten();
             }
@@ -381,7 +233,7 @@ fn append_histograms<'a>(
         previous = Some(index);
     }
     if let Some(index) = previous {
-        *last = Some(Last { run, index, offset });
+        *last = Some(LastHistogram { run, index, offset });
     }
     Ok(())
 }
@@ -389,18 +241,21 @@ fn append_histograms<'a>(
 /// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`, so that they continue
 /// the previous run's counter. `None` means no offset, so a drop in the counter appears as a reset.
 fn histogram_offset(
-    last: Last<'_, HistogramOffset>,
+    replicas: Replicas<'_>,
+    last: LastHistogram<'_>,
     run: &Run<'_>,
     index: usize,
     first: &HistogramSample,
 ) -> Result<HistogramOffset, ChunkError> {
     let before = &last.run.samples.histograms[last.index];
     let carried = || last.offset.iter().map(|offset| (offset, 1.0));
-    let next = last.run.samples.histograms.get(last.index + 1);
-    if let Some(next) = next.filter(|next| next.at == first.at && run.is_back_after(last.run))
-        && !next.histogram.is_reset_since(&before.histogram)
-    {
-        return Ok(combined(&next.histogram, carried().chain([(&*first.histogram, -1.0)])));
+    let from = replicas.edge::<Arc<Histogram>>(last.run, last.index)?;
+    let to = replicas.edge(run, index)?;
+    if from.replica != to.replica {
+        let step = replicas.estimate(&from, &to)?;
+        let increase = step.iter().flat_map(|step| [(&*step.high, 1.0), (&*step.low, -1.0)]);
+        let terms = carried().chain(increase).chain([(&*first.histogram, -1.0)]);
+        return Ok(combined(&before.histogram, terms));
     }
     let shared = run.samples.histograms[..index].last().filter(|own| own.at == before.at);
     if let Some(shared) = shared {

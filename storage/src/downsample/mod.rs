@@ -9,6 +9,8 @@ mod window;
 mod floats;
 mod histograms;
 mod part;
+mod run;
+mod replicas;
 mod counter;
 mod copies;
 mod uncertain;
@@ -18,8 +20,7 @@ mod backfill;
 mod gaps;
 
 pub(crate) use backfill::Backfill;
-pub(crate) use counter::BURST_FACTOR;
-pub use counter::{Spacing, is_change_of_base};
+pub use counter::Spacing;
 pub(crate) use gaps::{gaps_of, record_gaps};
 pub use overlap::{Overlapping, Resolved};
 pub use part::Projection;

@@ -9,8 +9,9 @@
 
 use super::{
     copies::{Run, are_copies, matched_by_value},
-    counter::{self, RawChunks, Spacing},
+    counter::{self, Spacing},
     part::{AggregateChunk, Piece, Projection, Window, read_raw},
+    replicas::{RawChunks, Replicas},
     uncertain,
 };
 use crate::chunk::{ChunkError, note::Note};
@@ -504,7 +505,11 @@ impl Resolved {
         }
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
         if projection == Projection::Counter {
-            return counter::read(&self.chunks, (raw, &self.raw_chunks), &pieces, (range, spacing), out);
+            let replicas = Replicas {
+                aggregates: &self.chunks,
+                raw: &self.raw_chunks,
+            };
+            return counter::read(replicas, raw, &pieces, (range, spacing), out);
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {

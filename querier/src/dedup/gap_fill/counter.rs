@@ -10,7 +10,7 @@ use super::{
     run::Run,
 };
 use model::time::Timestamp;
-use storage::downsample::is_change_of_base;
+use storage::counter::is_change_of_base;
 
 /// How far scrape latency and clock skew are expected to displace a value, in scrape intervals.
 const SKEW_INTERVALS: i64 = 2;
