@@ -5,6 +5,9 @@ use crate::{ops::banner::say, settings::listening};
 use anyhow::Context;
 use clap::Args;
 use std::{
+    error::Error,
+    io,
+    iter::successors,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     process::ExitCode,
     time::Duration,
@@ -29,6 +32,17 @@ pub struct Healthcheck {
     credentials: Credentials,
 }
 
+/// Returns whether a TLS request failed without showing that the server uses TLS.
+fn may_be_plain(error: &reqwest::Error) -> bool {
+    // An I/O error's `source` skips the error that it wraps.
+    let mut causes = successors(error.source(), |&cause| match cause.downcast_ref::<io::Error>() {
+        Some(wrapper) => wrapper.get_ref().map(|inner| inner as &(dyn Error + 'static)),
+        None => cause.source(),
+    });
+    let tls = causes.find_map(|cause| cause.downcast_ref::<rustls::Error>());
+    error.is_connect() && !error.is_timeout() && matches!(tls, None | Some(rustls::Error::InvalidMessage(_)))
+}
+
 impl Healthcheck {
     /// Runs the probe, which succeeds on a 2xx response.
     pub async fn run(self) -> anyhow::Result<ExitCode> {
@@ -39,11 +53,8 @@ impl Healthcheck {
             Some(url) => client.get(url).send().await,
             // Try TLS first, because a TLS listener counts plain requests as failed handshakes, which raises an alert.
             None => match client.get(format!("https://{target}")).send().await {
-                Err(error) if error.is_connect() && !error.is_timeout() && !self.credentials.uses_tls() => {
-                    match client.get(format!("http://{target}")).send().await {
-                        Ok(response) if response.status() == reqwest::StatusCode::UPGRADE_REQUIRED => Err(error),
-                        plain => plain,
-                    }
+                Err(error) if may_be_plain(&error) && !self.credentials.uses_tls() => {
+                    client.get(format!("http://{target}")).send().await
                 }
                 secure => secure,
             },

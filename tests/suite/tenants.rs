@@ -460,4 +460,8 @@ async fn client_certificate_determines_the_tenant() {
     server.scheme = "http";
     assert_eq!(status(server.write("a")).await, 503, "a sender must retry");
     until_async("the failure is logged", || async { has_failed_handshake() }).await;
+    // With a token, the check verifies the certificate. When that fails, it must not send the token in plain text.
+    let checked = check.env("NARTHEX_TOKEN", "secret").output().unwrap();
+    let error = String::from_utf8_lossy(&checked.stderr);
+    assert!(!checked.status.success() && error.contains("certificate"), "{error}");
 }
