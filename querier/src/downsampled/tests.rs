@@ -182,15 +182,20 @@ fn downsampled_ha_replicas_with_different_counter_bases_give_the_true_increase()
 }
 
 fn histograms(points: &[(i64, f64)], resolution: i64) -> Vec<Chunk> {
+    histograms_with(points, resolution, |_, _| {})
+}
+
+fn histograms_with(points: &[(i64, f64)], resolution: i64, change: impl Fn(i64, &mut Histogram)) -> Vec<Chunk> {
     let mut samples = SampleBuffer::default();
     for &(at, count) in points {
-        let histogram = Histogram {
+        let mut histogram = Histogram {
             count,
             sum: count,
             positive_spans: vec![Span { offset: 0, length: 1 }],
             positive_buckets: vec![count],
             ..Histogram::default()
         };
+        change(at, &mut histogram);
         let histogram = Arc::new(histogram);
         samples.histograms.push(HistogramSample {
             at,
@@ -374,6 +379,73 @@ fn increase_of_an_ha_pair_does_not_depend_on_bases_or_on_where_an_outage_falls()
             "case {case}, {input:?}: {found}"
         );
     }
+}
+
+#[test]
+fn replica_with_another_base_fills_the_gaps_in_raw_data_that_follows_downsampled_data() {
+    // Each replica's outage: a rolling restart, and a replacement.
+    for outages in [
+        [60 * HOUR..61 * HOUR, 70 * HOUR..72 * HOUR],
+        [80 * HOUR..99 * HOUR, 0..78 * HOUR],
+    ] {
+        for encode in [stored, histograms] {
+            let replicas = [0, 1].map(|replica| {
+                let points = self_scraped([7_000, 29_000][replica], [0.0, 1e7][replica], &outages[replica], false);
+                let (old, raw) = points.split_at(points.partition_point(|(at, _)| *at < 48 * HOUR));
+                [encode(old, RESOLUTION_5M), encode(raw, 0)].concat()
+            });
+            let out = read(&replicas, "increase");
+            let counts = out.histograms.iter().map(|sample| (sample.at, sample.histogram.count));
+            let mut points = Points::from_iter(counts.chain(out.timestamps.into_iter().zip(out.values)));
+            points.retain(|(at, _)| *at > 48 * HOUR);
+            assert!(points.last().unwrap().0 > 96 * HOUR - 2 * MINUTE, "{outages:?}");
+            for pair in points.windows(2) {
+                let (seconds, rise) = ((pair[1].0 - pair[0].0) as f64 / 1000.0, pair[1].1 - pair[0].1);
+                assert!(
+                    seconds <= 120.0 && (rise - seconds).abs() < 1e-3,
+                    "{outages:?}: {pair:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn substitute_with_coarser_buckets_does_not_change_later_histograms() {
+    let fine = self_scraped(7_000, 0.0, &(30 * HOUR..31 * HOUR), false);
+    let replicas = [
+        histograms_with(&fine, RESOLUTION_5M, |_, histogram| histogram.schema = 3),
+        histograms(&self_scraped(29_000, 1e7, &(0..0), false), RESOLUTION_5M),
+    ];
+    let found = read(&replicas, "increase").histograms;
+    assert!(
+        found
+            .iter()
+            .all(|sample| sample.at < 31 * HOUR || sample.histogram.schema == 3)
+    );
+    let step = |pair: &[HistogramSample]| {
+        let (before, after) = (&pair[0].histogram, &pair[1].histogram);
+        after.count
+            - if after.is_reset_since(before) {
+                0.0
+            } else {
+                before.count
+            }
+    };
+    assert!(found.windows(2).all(|pair| (0.0..=600.0).contains(&step(pair))));
+    assert!((found.windows(2).map(step).sum::<f64>() - 96.0 * 3600.0).abs() <= 900.0);
+}
+
+#[test]
+fn histogram_sum_that_is_nan_until_a_restart_does_not_spoil_later_sums() {
+    let points = self_scraped(7_000, 0.0, &(30 * HOUR..31 * HOUR), true);
+    let spoil = |at, histogram: &mut Histogram| {
+        if at < 30 * HOUR {
+            histogram.sum = f64::NAN;
+        }
+    };
+    let found = read(&[histograms_with(&points, RESOLUTION_5M, spoil)], "increase").histograms;
+    assert!(found.last().unwrap().histogram.sum.is_finite());
 }
 
 #[test]

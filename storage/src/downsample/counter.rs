@@ -5,8 +5,9 @@
 //! continue the one before it, so that `rate` sees neither a false reset nor a false jump.
 
 use super::{
+    histograms::same_layout,
     part::{Piece, within},
-    replicas::{Edge, Replicas},
+    replicas::{Edge, Replicas, Step},
     run::{Run, Sample},
 };
 use crate::chunk::{ChunkError, windows::window_of};
@@ -16,7 +17,6 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, btree_map::Entry},
     ops::Range,
     sync::Arc,
@@ -50,8 +50,7 @@ struct LastHistogram<'a> {
 
 /// Appends the samples of `pieces` that lie in `range`.
 pub(super) fn read(
-    replicas: Replicas<'_>,
-    raw: &SampleBuffer,
+    replicas: &Replicas<'_>,
     pieces: &[Piece],
     (range, spacing): (TimeRange, Spacing),
     out: &mut SampleBuffer,
@@ -62,11 +61,14 @@ pub(super) fn read(
             slot.insert(Run::of(&replicas.aggregates[chunk])?);
         }
     }
-    let raw = Run::of_raw(Cow::Borrowed(raw));
+    let parts = pieces
+        .iter()
+        .flat_map(|piece| match (piece.chunk, piece.span.intersect(range)) {
+            (Some(chunk), span) => vec![(&runs[&chunk], span)],
+            (None, span) => replicas.raw_parts(span),
+        });
     let (mut last_floats, mut last_histogram) = (Vec::new(), None);
-    for piece in pieces {
-        let span = piece.span.intersect(range);
-        let run = piece.chunk.map_or(&raw, |chunk| &runs[&chunk]);
+    for (run, span) in parts {
         let (floats, histograms) = within(&run.samples, span);
         let (first_float, first_histogram) = (out.timestamps.len(), out.histograms.len());
         append_floats(replicas, run, floats, &mut last_floats, out)?;
@@ -114,7 +116,7 @@ fn is_surplus(index: usize, resolution: i64, time: impl Fn(usize) -> Option<Time
 
 /// Appends the floats of `run` at `indexes`. `lasts` has the last sample written from each HA replica, oldest first.
 fn append_floats<'a>(
-    replicas: Replicas<'a>,
+    replicas: &'a Replicas<'a>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
     lasts: &mut Vec<LastFloat<'a>>,
@@ -125,7 +127,7 @@ fn append_floats<'a>(
     let Some(first) = numbers.next() else { return Ok(()) };
     let mut offset = 0.0;
     if let [earlier @ .., last] = &lasts[..] {
-        let edge = replicas.edge(run, first)?;
+        let edge = replicas.edge(run, first);
         offset = float_offset(replicas, last, &edge)?;
         // Deduplication may have shifted a raw sample away from the value that its replica has.
         if edge.point.1 != values[first] {
@@ -145,7 +147,7 @@ fn append_floats<'a>(
             // If substitutes cover the whole gap, the estimates miss at most a window at each switch. A larger
             // correction then means that the replicas count at different speeds, and would show as a spike. If all
             // replicas were down for part of the gap, the correction may be a real increase of any size, and is kept.
-            let substitute = &last.edge.run;
+            let substitute = last.edge.run;
             let window = (substitute.chunk.iter()).fold(chunk.resolution, |widest, other| widest.max(other.resolution));
             let written = &out.timestamps[out.timestamps.partition_point(|at| *at < own.edge.point.0)..];
             let mut intervals = written.iter().zip(written.iter().skip(1).chain([&times[first]]));
@@ -165,7 +167,7 @@ fn append_floats<'a>(
         previous = values[index];
         out.push_float(times[index], previous + offset);
     }
-    let edge = replicas.edge(run, numbers.next_back().unwrap_or(first))?;
+    let edge = replicas.edge(run, numbers.next_back().unwrap_or(first));
     lasts.retain(|last| last.edge.replica != edge.replica);
     let written = previous + offset;
     lasts.push(LastFloat { edge, offset, written });
@@ -173,10 +175,10 @@ fn append_floats<'a>(
 }
 
 /// Returns the offset to add to the floats from `edge` on.
-fn float_offset(replicas: Replicas<'_>, last: &LastFloat<'_>, edge: &Edge<'_, f64>) -> Result<f64, ChunkError> {
+fn float_offset(replicas: &Replicas<'_>, last: &LastFloat<'_>, edge: &Edge<'_, f64>) -> Result<f64, ChunkError> {
     let (written, total) = (last.written, edge.point.1);
     let unknown = if last.edge.replica == edge.replica {
-        let (run, before) = (&edge.run, last.edge.raw()?);
+        let (run, before) = (edge.run, last.edge.raw()?);
         // If this run also has a sample at the last written timestamp, its own totals give the exact increase from
         // there, including any resets.
         if let Some(previous) = edge.index.checked_sub(1)
@@ -200,7 +202,7 @@ fn float_offset(replicas: Replicas<'_>, last: &LastFloat<'_>, edge: &Edge<'_, f6
 type HistogramOffset = Option<Histogram>;
 
 fn append_histograms<'a>(
-    replicas: Replicas<'_>,
+    replicas: &Replicas<'_>,
     run: &'a Run<'a>,
     indexes: Range<usize>,
     last: &mut Option<LastHistogram<'a>>,
@@ -210,23 +212,31 @@ fn append_histograms<'a>(
     let mut previous: Option<usize> = None;
     let mut offset = None;
     for index in indexes.filter(|index| !is_stale(samples[*index].histogram.sum)) {
-        let mut sample = samples[index].clone();
+        let (mut sample, mut hint) = (samples[index].clone(), ResetHint::NotReset);
         match (previous, last.take()) {
             (Some(previous), _) => {
                 offset = offset.filter(|_| !sample.histogram.is_reset_since(&samples[previous].histogram))
             }
-            (None, last) => {
+            (None, None) => sample.forget_reset(),
+            (None, Some(last)) => {
                 sample.forget_reset();
-                offset = last
-                    .map(|last| histogram_offset(replicas, last, run, index, &sample))
-                    .transpose()?
-                    .flatten();
+                let (from, to) = (replicas.edge(last.run, last.index), replicas.edge(run, index));
+                if from.replica == to.replica {
+                    offset = histogram_offset(last, run, index, &sample)?;
+                } else {
+                    (offset, hint) = switch_offset(&last, &sample.histogram, replicas.estimate(&from, &to)?);
+                }
+                // An earlier NaN or infinite observation must not spoil the sum of all later samples.
+                if let Some(offset) = offset.as_mut().filter(|offset| !offset.sum.is_finite()) {
+                    offset.sum = 0.0;
+                }
             }
         }
-        if let Some(shifted) = offset
+        if let Some(mut shifted) = offset
             .as_ref()
             .and_then(|offset| combined(&sample.histogram, [(offset, 1.0)]))
         {
+            shifted.reset_hint = hint;
             sample.histogram = Arc::new(shifted);
         }
         out.histograms.push(sample);
@@ -238,10 +248,32 @@ fn append_histograms<'a>(
     Ok(())
 }
 
+/// Returns the offset to add to the histograms of another HA replica from `first` on, so that they continue from `last`
+/// by `step`, and the reset hint for `first`.
+fn switch_offset(
+    last: &LastHistogram<'_>,
+    first: &Arc<Histogram>,
+    step: Option<Step<Arc<Histogram>>>,
+) -> (HistogramOffset, ResetHint) {
+    let increase = || step.iter().flat_map(|step| [(&*step.high, 1.0), (&*step.low, -1.0)]);
+    let before = &*last.run.samples.histograms[last.index].histogram;
+    let written = last.offset.iter().chain([before]).map(|term| (term, 1.0));
+    let mut start = Histogram::clone(first);
+    start.multiply(-1.0);
+    // An offset in another bucket layout would make all later samples coarser. The counter then restarts from zero.
+    let keeps_layout = |offset: &Histogram| same_layout(offset, first);
+    match combined(&start, written.chain(increase())).filter(keeps_layout) {
+        Some(offset) => (Some(offset), ResetHint::NotReset),
+        None => (
+            combined(&start, increase()).filter(keeps_layout).or(Some(start)),
+            ResetHint::Reset,
+        ),
+    }
+}
+
 /// Returns the offset to add to the histograms of `run` from `index` on, starting with `first`, so that they continue
-/// the previous run's counter. `None` means no offset, so a drop in the counter appears as a reset.
+/// the previous run of the same replica. `None` means no offset, so a drop in the counter appears as a reset.
 fn histogram_offset(
-    replicas: Replicas<'_>,
     last: LastHistogram<'_>,
     run: &Run<'_>,
     index: usize,
@@ -249,14 +281,6 @@ fn histogram_offset(
 ) -> Result<HistogramOffset, ChunkError> {
     let before = &last.run.samples.histograms[last.index];
     let carried = || last.offset.iter().map(|offset| (offset, 1.0));
-    let from = replicas.edge::<Arc<Histogram>>(last.run, last.index)?;
-    let to = replicas.edge(run, index)?;
-    if from.replica != to.replica {
-        let step = replicas.estimate(&from, &to)?;
-        let increase = step.iter().flat_map(|step| [(&*step.high, 1.0), (&*step.low, -1.0)]);
-        let terms = carried().chain(increase).chain([(&*first.histogram, -1.0)]);
-        return Ok(combined(&before.histogram, terms));
-    }
     let shared = run.samples.histograms[..index].last().filter(|own| own.at == before.at);
     if let Some(shared) = shared {
         return Ok(combined(
@@ -274,10 +298,8 @@ fn histogram_offset(
     if last.run.chunk.is_none() || later.count < earlier.count {
         // The counter was really reset. For downsampled data with an unchanged bucket layout, carry the previous total
         // over as the offset; otherwise leave the reset visible.
-        let (old, new) = (&before.histogram, &first.histogram);
-        let is_same_layout = (old.schema, old.zero_threshold, &old.custom_values)
-            == (new.schema, new.zero_threshold, &new.custom_values);
-        return Ok(combined(old, carried()).filter(|_| is_same_layout && run.chunk.is_some()));
+        let is_carried = run.chunk.is_some() && same_layout(&before.histogram, &first.histogram);
+        return Ok(combined(&before.histogram, carried()).filter(|_| is_carried));
     }
     let increase = [(&*later, 1.0), (&*earlier, -1.0), (&*first.histogram, -1.0)];
     Ok(combined(&before.histogram, carried().chain(increase)))

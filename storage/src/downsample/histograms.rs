@@ -151,6 +151,6 @@ fn is_gauge(histogram: &Histogram) -> bool {
     histogram.reset_hint == ResetHint::Gauge
 }
 
-fn same_layout(a: &Histogram, b: &Histogram) -> bool {
+pub(super) fn same_layout(a: &Histogram, b: &Histogram) -> bool {
     a.schema == b.schema && a.zero_threshold == b.zero_threshold && a.custom_values == b.custom_values
 }

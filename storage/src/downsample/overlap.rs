@@ -505,11 +505,8 @@ impl Resolved {
         }
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
         if projection == Projection::Counter {
-            let replicas = Replicas {
-                aggregates: &self.chunks,
-                raw: &self.raw_chunks,
-            };
-            return counter::read(replicas, raw, &pieces, (range, spacing), out);
+            let replicas = Replicas::new(&self.chunks, raw, &self.raw_chunks)?;
+            return counter::read(&replicas, &pieces, (range, spacing), out);
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {

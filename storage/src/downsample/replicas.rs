@@ -1,4 +1,4 @@
-//! Estimates a counter's increase where a downsampled series switches from one HA replica to another.
+//! Switches a counter with downsampled data from one HA replica to another, and estimates the increase at the switch.
 //!
 //! The replicas may count from different bases, so their values cannot be compared. The increase comes from a replica
 //! that has samples on both sides of the switch, wherever those are stored.
@@ -10,6 +10,7 @@ use super::{
 use crate::{
     chunk::{ChunkError, decode, downsampled::is_downsampled},
     counter::{Point, is_change_of_base},
+    merge::{Conflict, read_merged},
 };
 use model::{
     sample::SampleBuffer,
@@ -29,16 +30,10 @@ impl RawChunks {
     }
 }
 
-fn decoded<'a>(chunk: &Chunk) -> Result<Run<'a>, ChunkError> {
-    let mut samples = SampleBuffer::default();
-    decode(chunk.encoding, &chunk.data, TimeRange::ALL, &mut samples)?;
-    Ok(Run::of_raw(Cow::Owned(samples)))
-}
-
 /// A sample next to a switch of source, as its replica stores it.
 pub(super) struct Edge<'a, V> {
     pub(super) replica: usize,
-    pub(super) run: Run<'a>,
+    pub(super) run: &'a Run<'a>,
     pub(super) index: usize,
     pub(super) point: Point<V>,
 }
@@ -51,7 +46,7 @@ impl<V: Sample> Edge<'_, V> {
     }
 
     pub(super) fn raw(&self) -> Result<Option<V>, ChunkError> {
-        V::raw(&self.run, self.index)
+        V::raw(self.run, self.index)
     }
 }
 
@@ -85,67 +80,112 @@ enum Side {
 }
 
 impl Side {
-    /// Returns how far `span` is from `at`, if it reaches beyond `at` on this side.
-    fn distance(self, at: Timestamp, span: TimeRange) -> Option<i64> {
-        match self {
-            Self::Before => (span.min < at).then(|| at.saturating_sub(span.max)),
-            Self::After => (span.max > at).then(|| span.min.saturating_sub(at)),
-        }
-    }
-
     /// Returns the sample of `run` that is nearest to `at` on this side, with its index.
     fn nearest<V: Sample>(self, at: Timestamp, run: &Run<'_>) -> Option<(usize, Point<V>)> {
         match self {
-            Self::Before => run.points().rfind(|(_, point)| point.0 < at),
-            Self::After => run.points().find(|(_, point)| point.0 > at),
+            Self::Before => run
+                .points(TimeRange::new(Timestamp::MIN, at.checked_sub(1)?))
+                .next_back(),
+            Self::After => run.points(TimeRange::new(at.checked_add(1)?, Timestamp::MAX)).next(),
         }
     }
 }
 
-enum Stored<'a> {
-    Aggregate(&'a AggregateChunk),
-    Raw(&'a Chunk),
-}
-
-/// All chunks of a series, including those that were not chosen for the result.
-#[derive(Clone, Copy)]
+/// All data of a series, including what was not chosen for the result.
 pub(super) struct Replicas<'a> {
+    /// Sorted by their start.
     pub(super) aggregates: &'a [AggregateChunk],
-    pub(super) raw: &'a RawChunks,
+    /// The raw samples, deduplicated.
+    merged: Run<'a>,
+    /// The raw samples of each replica; empty if there is only one.
+    raw: Vec<Run<'a>>,
+    /// The longest time between two `merged` samples that is not a gap: two scrape intervals.
+    spacing_max: i64,
 }
 
-impl Replicas<'_> {
-    /// Returns the sample `index` of `run`. A raw sample is looked up in the replicas' own chunks, because
-    /// deduplication does not record where it came from, and may have shifted its value.
-    pub(super) fn edge<'r, V: Sample>(self, run: &'r Run<'_>, index: usize) -> Result<Edge<'r, V>, ChunkError> {
-        let (at, value) = V::point(&run.samples, index);
-        let mut found = Vec::new();
-        if run.chunk.is_none() && self.raw.0.len() > 1 {
-            for (replica, chunks) in self.raw.0.iter().enumerate() {
-                for chunk in (chunks.iter()).filter(|chunk| (chunk.min_time..=chunk.max_time).contains(&at)) {
-                    let run = decoded(chunk)?;
-                    let own = run.points::<V>().find(|(_, point)| point.0 == at);
-                    found.extend(own.map(|(index, point)| Edge {
-                        replica,
-                        run,
-                        index,
-                        point,
-                    }));
-                }
+/// A time span of the result, and the samples to use for it.
+pub(super) type Part<'a> = (&'a Run<'a>, TimeRange);
+
+impl<'a> Replicas<'a> {
+    pub(super) fn new(
+        aggregates: &'a [AggregateChunk],
+        merged: &'a SampleBuffer,
+        chunks: &RawChunks,
+    ) -> Result<Self, ChunkError> {
+        let (merged, mut raw, mut spacing_max) = (Run::of_raw(Cow::Borrowed(merged)), Vec::new(), i64::MAX);
+        if chunks.0.len() > 1 {
+            for chunks in &chunks.0 {
+                let mut samples = SampleBuffer::default();
+                let read = |chunk: &Chunk, out: &mut _| decode(chunk.encoding, &chunk.data, TimeRange::ALL, out);
+                read_merged(chunks.iter(), read, Conflict::Majority, &mut samples)?;
+                raw.push(Run::of_raw(Cow::Owned(samples)));
             }
+            let times = merged.times(TimeRange::ALL);
+            let mut intervals = Vec::from_iter(times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])));
+            intervals.sort_unstable();
+            spacing_max = intervals
+                .get(intervals.len() / 2)
+                .map_or(0, |median| median.saturating_mul(2));
         }
-        let best = found.into_iter().min_by_key(|edge| edge.point.1.size() != value.size());
-        Ok(best.unwrap_or_else(|| Edge {
+        Ok(Self {
+            aggregates,
+            merged,
+            raw,
+            spacing_max,
+        })
+    }
+
+    /// Returns the raw samples to use for `span`. Deduplication leaves a gap where only a replica with another base has
+    /// samples, so the replicas' own samples fill such gaps.
+    pub(super) fn raw_parts(&self, span: TimeRange) -> Vec<Part<'_>> {
+        let mut parts = vec![(&self.merged, span)];
+        for substitute in &self.raw {
+            parts = Vec::from_iter(parts.into_iter().flat_map(|part| self.filled(part, substitute)));
+        }
+        parts
+    }
+
+    /// Splits a part at each of its gaps in which `substitute` has samples.
+    fn filled<'r>(&self, (run, span): Part<'r>, substitute: &'r Run<'r>) -> Vec<Part<'r>> {
+        let (mut parts, mut start, mut previous) = (Vec::new(), span.min, span.min.saturating_sub(1));
+        for at in run.times(span).into_iter().chain([span.max.saturating_add(1)]) {
+            let gap = TimeRange::new(previous.saturating_add(1), at.saturating_sub(1));
+            if at.saturating_sub(previous) > self.spacing_max && !substitute.times(gap).is_empty() {
+                parts.extend([(run, TimeRange::new(start, previous)), (substitute, gap)]);
+                start = at;
+            }
+            previous = at;
+        }
+        parts.push((run, TimeRange::new(start, span.max)));
+        parts
+    }
+
+    /// Returns the sample `index` of `run`. A raw sample is looked up among the replicas' own, because deduplication
+    /// does not record where it came from, and may have shifted its value.
+    pub(super) fn edge<'r, V: Sample>(&'r self, run: &'r Run<'r>, index: usize) -> Edge<'r, V> {
+        let (at, value) = V::point(&run.samples, index);
+        let candidates = self.raw.iter().enumerate().filter(|_| run.chunk.is_none());
+        let found = candidates.filter_map(|(replica, run)| {
+            let (index, point) = run.points::<V>(TimeRange::new(at, at)).next()?;
+            Some(Edge {
+                replica,
+                run,
+                index,
+                point,
+            })
+        });
+        let best = found.min_by_key(|edge| edge.point.1.size() != value.size());
+        best.unwrap_or_else(|| Edge {
             replica: run.chunk.map_or(0, |chunk| chunk.replica),
-            run: run.borrowed(),
+            run,
             index,
             point: (at, value),
-        }))
+        })
     }
 
     /// Estimates the increase between two samples whose raw values cannot be compared.
     pub(super) fn estimate<V: Sample>(
-        self,
+        &self,
         from: &Edge<'_, V>,
         to: &Edge<'_, V>,
     ) -> Result<Option<Step<V>>, ChunkError> {
@@ -155,7 +195,7 @@ impl Replicas<'_> {
             sides.reverse();
         }
         let within_run = |edge: &Edge<'_, V>, side: Side| {
-            let (_, neighbour) = side.nearest(edge.point.0, &edge.run)?;
+            let (_, neighbour) = side.nearest(edge.point.0, edge.run)?;
             Step::prorated(neighbour, edge.point.clone(), elapsed)
         };
         if from.replica == to.replica {
@@ -179,24 +219,24 @@ impl Replicas<'_> {
     }
 
     /// Returns the raw value of the sample next to `edge` in any chunk of its replica.
-    fn neighbour<V: Sample>(self, edge: &Edge<'_, V>, side: Side) -> Result<Option<Point<V>>, ChunkError> {
+    fn neighbour<V: Sample>(&self, edge: &Edge<'_, V>, side: Side) -> Result<Option<Point<V>>, ChunkError> {
         let at = edge.point.0;
-        let aggregates = self.aggregates.iter().filter(|chunk| chunk.replica == edge.replica);
-        let aggregates = aggregates.map(|chunk| (chunk.span, Stored::Aggregate(chunk)));
-        let raw = self.raw.0[edge.replica].iter();
-        let raw = raw.map(|chunk| (TimeRange::new(chunk.min_time, chunk.max_time), Stored::Raw(chunk)));
-        let by_distance = |(span, chunk)| Some((side.distance(at, span)?, chunk));
-        let mut chunks = Vec::from_iter(aggregates.chain(raw).filter_map(by_distance));
-        chunks.sort_by_key(|(distance, _)| *distance);
-        for (_, chunk) in chunks {
-            let run = match chunk {
-                Stored::Aggregate(chunk) => Run::of(chunk)?,
-                Stored::Raw(chunk) => decoded(chunk)?,
-            };
-            if let Some((index, (at, _))) = side.nearest::<V>(at, &run) {
-                return Ok(V::raw(&run, index)?.map(|raw| (at, raw)));
-            }
-        }
-        Ok(None)
+        let start = edge.run.chunk.map_or(at, |chunk| chunk.span.min);
+        let (all, is_own) = (self.aggregates, |chunk: &&AggregateChunk| chunk.replica == edge.replica);
+        let chunk = match side {
+            Side::Before => all[..all.partition_point(|chunk| chunk.span.min < start)]
+                .iter()
+                .rfind(is_own),
+            Side::After => all[all.partition_point(|chunk| chunk.span.min <= at)..]
+                .iter()
+                .find(is_own),
+        };
+        let chunk = chunk.map(Run::of).transpose()?;
+        let runs = chunk.iter().chain(self.raw.get(edge.replica));
+        let found = runs.filter_map(|run| Some((run, side.nearest::<V>(at, run)?)));
+        let Some((run, (index, (time, _)))) = found.min_by_key(|(_, (_, point))| point.0.abs_diff(at)) else {
+            return Ok(None);
+        };
+        Ok(V::raw(run, index)?.map(|raw| (time, raw)))
     }
 }

@@ -1,6 +1,6 @@
 //! The counter values of one aggregate chunk, or of raw samples, as floats or histograms.
 
-use super::part::{AggregateChunk, Projection};
+use super::part::{AggregateChunk, Projection, within};
 use crate::{
     chunk::{ChunkError, downsampled::read_counter},
     counter::{Point, Value},
@@ -8,9 +8,9 @@ use crate::{
 use model::{
     histogram::Histogram,
     sample::{HistogramSample, SampleBuffer},
-    time::TimeRange,
+    time::{TimeRange, Timestamp},
 };
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, ops::Range, sync::Arc};
 
 /// A sequence of counter values: the running totals of one aggregate chunk, or raw samples if `chunk` is `None`.
 pub(super) struct Run<'a> {
@@ -38,17 +38,18 @@ impl<'a> Run<'a> {
         }
     }
 
-    pub(super) fn borrowed(&self) -> Run<'_> {
-        Run {
-            samples: Cow::Borrowed(&*self.samples),
-            ..*self
-        }
+    /// Returns the samples of type `V` in `range` with their indexes, without NaNs and stale markers.
+    pub(super) fn points<V: Sample>(&self, range: TimeRange) -> impl DoubleEndedIterator<Item = (usize, Point<V>)> {
+        let all = V::indexes(&self.samples, range).map(|index| (index, V::point(&self.samples, index)));
+        all.filter(|(_, (_, value))| value.is_number())
     }
 
-    /// Returns the samples of type `V` with their indexes, without NaNs and stale markers.
-    pub(super) fn points<V: Sample>(&self) -> impl DoubleEndedIterator<Item = (usize, Point<V>)> {
-        let all = (0..V::count(&self.samples)).map(|index| (index, V::point(&self.samples, index)));
-        all.filter(|(_, (_, value))| value.is_number())
+    /// Returns the ascending timestamps of the [`Self::points`] of both types.
+    pub(super) fn times(&self, range: TimeRange) -> Vec<Timestamp> {
+        let mut times = Vec::from_iter(self.points::<f64>(range).map(|(_, (at, _))| at));
+        times.extend(self.points::<Arc<Histogram>>(range).map(|(_, (at, _))| at));
+        times.sort_unstable();
+        times
     }
 
     /// Returns the counter's highest increase per millisecond.
@@ -57,7 +58,8 @@ impl<'a> Run<'a> {
             let rise = after.size() - before.size();
             (if rise < 0.0 { after.size() } else { rise }) / to.saturating_sub(from) as f64
         };
-        self.points().zip(self.points().skip(1)).map(slope).fold(0.0, f64::max)
+        let points = || self.points(TimeRange::ALL);
+        points().zip(points().skip(1)).map(slope).fold(0.0, f64::max)
     }
 
     /// The average of the histograms in the window that ends at `sample`.
@@ -72,7 +74,7 @@ impl<'a> Run<'a> {
 
 /// A type of counter value that a [`Run`] holds.
 pub(super) trait Sample: Value {
-    fn count(samples: &SampleBuffer) -> usize;
+    fn indexes(samples: &SampleBuffer, range: TimeRange) -> Range<usize>;
     fn point(samples: &SampleBuffer, index: usize) -> Point<Self>;
     /// Returns the counter's raw value, without reset corrections, at the sample `index`, if it is known.
     fn raw(run: &Run<'_>, index: usize) -> Result<Option<Self>, ChunkError>;
@@ -82,8 +84,8 @@ pub(super) trait Sample: Value {
 }
 
 impl Sample for f64 {
-    fn count(samples: &SampleBuffer) -> usize {
-        samples.values.len()
+    fn indexes(samples: &SampleBuffer, range: TimeRange) -> Range<usize> {
+        within(samples, range).0
     }
 
     fn point(samples: &SampleBuffer, index: usize) -> Point<Self> {
@@ -110,8 +112,8 @@ impl Sample for f64 {
 }
 
 impl Sample for Arc<Histogram> {
-    fn count(samples: &SampleBuffer) -> usize {
-        samples.histograms.len()
+    fn indexes(samples: &SampleBuffer, range: TimeRange) -> Range<usize> {
+        within(samples, range).1
     }
 
     fn point(samples: &SampleBuffer, index: usize) -> Point<Self> {
