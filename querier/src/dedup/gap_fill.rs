@@ -8,6 +8,7 @@ mod point;
 mod spacing;
 mod run;
 mod gaps;
+mod shift;
 mod counter;
 mod window;
 

@@ -211,11 +211,65 @@ async fn rate_stays_correct_when_switching_between_replicas_with_different_count
     for (base, overlap) in [(9000.0, 60), (11_000.0, 60), (0.0, 0)] {
         let a = scrapes((0..900 + overlap).step_by(15), |at| 10_000.0 + at as f64);
         let b = scrapes((907..END).step_by(15), |at| base + at as f64);
-        let rates = graph(&serve(&[a, b]), "rate(c[5m])", (600, 1500, 10), true).await;
+        let api = serve(&[a, b]);
+        for query in [
+            "rate(c[5m])",
+            "histogram_count(rate(h[5m]))",
+            "histogram_sum(rate(h[5m]))",
+        ] {
+            let rates = graph(&api, query, (600, 1500, 10), true).await;
+            assert_eq!(
+                rates.values().filter(|rate| (**rate - 1.0).abs() < 0.08).count(),
+                91,
+                "{query} from {base}: {rates:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn increase_includes_the_outages_of_a_rolling_restart_of_replicas_that_scrape_themselves() {
+    let replica = |phase: i64, base: f64, (stop, start): (i64, i64)| {
+        let times = (phase..END).step_by(15).filter(move |at| !(stop..start).contains(at));
+        scrapes(times, |at| {
+            if at < stop {
+                base + at as f64
+            } else {
+                (at - start) as f64
+            }
+        })
+    };
+    let api = serve(&[replica(0, 10_000.0, (400, 700)), replica(7, 90_000.0, (900, 1200))]);
+    for query in ["increase(c[25m])", "histogram_count(increase(h[25m]))"] {
+        let increases = graph(&api, query, (1500, 1790, 10), true).await;
+        let is_close = |increase: &&f64| (**increase - 1500.0).abs() <= 20.0;
         assert_eq!(
-            rates.values().filter(|rate| (**rate - 1.0).abs() < 0.08).count(),
-            91,
-            "{base}: {rates:?}"
+            increases.values().filter(is_close).count(),
+            30,
+            "{query}: {increases:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn increase_after_a_restart_of_the_target_in_a_gap_is_counted_once() {
+    let value = |base: f64| move |at: i64| if at < 500 { base + at as f64 } else { (at - 500) as f64 };
+    let a = scrapes(
+        (0..END).step_by(15).filter(|at| !(400..700).contains(at)),
+        value(10_000.0),
+    );
+    let b = scrapes(
+        (7..END).step_by(15).filter(|at| !(900..1300).contains(at)),
+        value(90_000.0),
+    );
+    let api = serve(&[a, b]);
+    for query in ["increase(c[25m])", "histogram_count(increase(h[25m]))"] {
+        let increases = graph(&api, query, (1500, 1790, 10), true).await;
+        let is_close = |increase: &&f64| (**increase - 1500.0).abs() <= 20.0;
+        assert_eq!(
+            increases.values().filter(is_close).count(),
+            30,
+            "{query}: {increases:?}"
         );
     }
 }

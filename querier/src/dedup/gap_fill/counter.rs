@@ -2,12 +2,14 @@
 //!
 //! Timestamps come from the scrapers' clocks and precede the target's response, so values of two replicas can be out
 //! of order. Self-scrapes and recording rules even count from different bases. A fill is therefore accepted only if
-//! the result has no more resets and no larger increase than one replica saw by itself around that time.
+//! the result has no more resets and no larger increase than one replica saw by itself around that time. Otherwise its
+//! values are [shifted](super::shift) to the primary replica's base.
 
 use super::{
     gaps::{Pair, splice},
-    point::{Decoded, Point},
+    point::{Decoded, Lookup, Point},
     run::Run,
+    shift::{Shifted, shift},
 };
 use model::time::Timestamp;
 use storage::counter::is_change_of_base;
@@ -38,7 +40,7 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
     splice(primary, &fills, run, |run, fill, after| {
         let gap = Gap {
-            decoded,
+            lookup: run.lookup(decoded),
             before: run.chosen(),
             after,
             other,
@@ -47,10 +49,8 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
         match [fill, gap.trim(fill)].into_iter().find(|fill| gap.accepts(fill)) {
             Some(fill) => run.extend(fill),
             None => {
-                let rebased = gap.rebase(fill);
-                if !rebased.is_empty() {
-                    run.close();
-                    run.extend(&rebased);
+                if let Some(Shifted { points, histograms }) = gap.rebase(fill) {
+                    run.extend_shifted(&points, histograms);
                 }
             }
         }
@@ -65,7 +65,7 @@ fn enclosing(points: &[Point], min: Timestamp, max: Timestamp) -> &[Point] {
 
 /// A gap in the primary replica.
 struct Gap<'a> {
-    decoded: &'a Decoded,
+    lookup: Lookup<'a>,
     /// The merged samples before the gap.
     before: &'a [Point],
     /// The primary replica's samples after the gap.
@@ -87,7 +87,7 @@ impl Gap<'_> {
         let points = parts.iter().copied().flatten();
         let mut growth = Growth::default();
         for (before, after) in points.clone().zip(points.skip(1)) {
-            let is_reset = self.decoded.is_reset(before, after);
+            let is_reset = self.lookup.is_reset(before, after);
             growth.resets += usize::from(is_reset);
             growth.increase += after.value - if is_reset { 0.0 } else { before.value };
         }
@@ -161,7 +161,7 @@ impl Gap<'_> {
     /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's
     /// samples, merely because of scrape latency or clock skew.
     fn trim<'f>(&self, mut fill: &'f [Point]) -> &'f [Point] {
-        let is_inverted = |a: &Point, b: &Point| b.since(a) <= self.skew && self.decoded.is_reset(a, b);
+        let is_inverted = |a: &Point, b: &Point| b.since(a) <= self.skew && self.lookup.is_reset(a, b);
         while let (Some(last), [first, rest @ ..]) = (self.before.last(), fill)
             && is_inverted(last, first)
         {
@@ -175,33 +175,38 @@ impl Gap<'_> {
         fill
     }
 
-    /// Shifts the values of a rejected float `fill` at either end of the evaluation window, so that they continue from
-    /// the primary's value with the same increases. A fill in the middle of the window is dropped, because the
-    /// primary's next sample includes the increase.
-    fn rebase(&self, fill: &[Point]) -> Vec<Point> {
-        let (anchor, mut points) = match (self.before.last(), self.after.first()) {
-            (Some(last), None) => (last, fill.to_vec()),
-            (None, Some(next)) => (next, fill.iter().rev().copied().collect()),
-            _ => return Vec::new(),
+    /// Shifts the values of a rejected `fill`, so that they continue from the primary's value with the same increases.
+    fn rebase(&self, fill: &[Point]) -> Option<Shifted> {
+        let (anchor, fill) = match (self.before.last(), self.after.first()) {
+            (Some(last), Some(next)) => (last, self.before_restart(fill, last, next)),
+            (last, next) => (last.or(next)?, fill),
         };
-        // Estimate the increase across the switch of replica from the counter's average rate.
-        let rate = [self.other, self.before, self.after]
-            .into_iter()
-            .find_map(|points| match points {
-                [first, .., last] => Some(self.growth(&[points]).increase / last.since(first) as f64),
-                _ => None,
-            });
-        let (mut value, mut previous) = (anchor.value, None);
-        for point in &mut points {
-            value += match previous.replace(*point) {
-                None => rate.unwrap_or(f64::NAN) * point.since(anchor) as f64,
-                Some(earlier) if earlier.at < point.at => self.growth(&[&[earlier, *point]]).increase,
-                Some(later) => -self.growth(&[&[*point, later]]).increase,
-            };
-            point.value = value;
+        // Take the rate at the switch from the other replica's samples around it, or else from a replica's average.
+        let (min, max) = (anchor.at.min(fill.last()?.at), anchor.at.max(fill.first()?.at));
+        let reference = match enclosing(self.other, min, max) {
+            around @ [first, .., last] if first.at <= min && max <= last.at => around,
+            _ => [self.other, self.before, self.after]
+                .into_iter()
+                .find(|points| points.len() >= 2)?,
+        };
+        shift(self.lookup, anchor, fill, reference)
+    }
+
+    /// Returns the part of a `fill` between the primary's samples `last` and `next` whose increase `next` does not
+    /// include. Without a reset it includes all. After a reset, its value stands for the end of the gap.
+    fn before_restart<'f>(&self, mut fill: &'f [Point], last: &Point, next: &Point) -> &'f [Point] {
+        if next.value >= last.value {
+            return &[];
         }
-        points.retain(|point| point.value.is_finite() && !point.is_histogram() && !anchor.is_histogram());
-        points.sort_by_key(|point| point.at);
-        points
+        let mut included = next.value;
+        while let [.., earlier, later] = fill
+            && let increase = self.growth(&[&[*earlier, *later]]).increase
+            && included >= increase
+            && included > 0.0
+        {
+            included -= increase;
+            fill = &fill[..fill.len() - 1];
+        }
+        if fill.len() < 2 { &[] } else { fill }
     }
 }

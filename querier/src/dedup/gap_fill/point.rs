@@ -1,6 +1,7 @@
 //! A uniform view of the float and histogram samples of decoded replicas.
 
 use model::{
+    histogram::{Histogram, ResetHint},
     sample::{HistogramSample, SampleBuffer, is_stale},
     time::{TimeRange, Timestamp},
 };
@@ -13,19 +14,32 @@ pub(super) struct Point {
     /// The float, or the count of the histogram.
     pub(super) value: f64,
     pub(super) replica: u32,
-    /// Position among the floats of its replica, or among its histograms if [`HISTOGRAM`] is set.
+    /// Position among the floats of its replica, or among its histograms if [`HISTOGRAM`] is set. If
+    /// [`SHIFTED`] is set too, the position in [`Lookup::shifted`].
     index: u32,
 }
 
 const HISTOGRAM: u32 = 1 << 31;
+const SHIFTED: u32 = 1 << 30;
 
 impl Point {
     pub(super) fn is_histogram(&self) -> bool {
         self.index & HISTOGRAM != 0
     }
 
+    pub(super) fn is_shifted(&self) -> bool {
+        self.index & SHIFTED != 0
+    }
+
+    /// Returns this point with a `value` that continues another replica's counter. `index` is the position of its
+    /// histogram in [`Lookup::shifted`], and is ignored for a float.
+    pub(super) fn shifted(self, value: f64, index: usize) -> Self {
+        let index = (self.index & HISTOGRAM) | SHIFTED | index as u32;
+        Self { value, index, ..self }
+    }
+
     fn index(&self) -> usize {
-        (self.index & !HISTOGRAM) as usize
+        (self.index & !(HISTOGRAM | SHIFTED)) as usize
     }
 
     /// Milliseconds since `earlier`.
@@ -123,32 +137,71 @@ impl Decoded {
         samples.clear();
         Replica { values, stale_markers }
     }
+}
+
+/// Resolves points to their samples.
+#[derive(Clone, Copy)]
+pub(super) struct Lookup<'a> {
+    pub(super) decoded: &'a Decoded,
+    /// The histograms of the [shifted](Point::shifted) points.
+    pub(super) shifted: &'a [Histogram],
+}
+
+impl<'a> Lookup<'a> {
+    fn stored_histograms(&self, point: &Point) -> &'a [HistogramSample] {
+        &self.decoded.0[point.replica as usize].histograms
+    }
+
+    pub(super) fn histogram(&self, point: &Point) -> Option<&'a Histogram> {
+        point.is_histogram().then(|| {
+            if point.is_shifted() {
+                &self.shifted[point.index()]
+            } else {
+                &*self.stored_histograms(point)[point.index()].histogram
+            }
+        })
+    }
 
     /// Appends the samples of `points` to `buffer`.
     pub(super) fn write(&self, points: &[Point], buffer: &mut SampleBuffer) {
         let is_plain = |samples: &SampleBuffer| samples.starts.is_empty() && samples.histograms.is_empty();
-        if is_plain(buffer) && self.0.iter().all(is_plain) {
+        if is_plain(buffer) && self.decoded.0.iter().all(is_plain) {
             buffer.timestamps.extend(points.iter().map(|point| point.at));
             buffer.values.extend(points.iter().map(|point| point.value));
             return;
         }
+        let mut previous = None;
         for point in points {
-            let samples = &self.0[point.replica as usize];
-            if point.is_histogram() {
-                buffer.push_histogram_of(&samples.histograms, point.index());
-            } else {
-                let start = samples.starts.get(point.index()).copied().unwrap_or(0);
-                buffer.push_float_started(point.at, point.value, start);
+            let before = previous.replace(point).unwrap_or(point);
+            match self.histogram(point) {
+                Some(histogram) if point.is_shifted() || before.is_shifted() => {
+                    let mut histogram = histogram.clone();
+                    histogram.reset_hint = match histogram.reset_hint {
+                        ResetHint::Gauge => ResetHint::Gauge,
+                        _ if self.is_reset(before, point) => ResetHint::Reset,
+                        _ => ResetHint::NotReset,
+                    };
+                    let (at, start, histogram) = (point.at, 0, histogram.into());
+                    buffer.histograms.push(HistogramSample { at, start, histogram });
+                }
+                Some(_) => buffer.push_histogram_of(self.stored_histograms(point), point.index()),
+                // A start timestamp would show the resets that the shift has already accounted for.
+                None if point.is_shifted() => buffer.push_float(point.at, point.value),
+                None => {
+                    let starts = &self.decoded.0[point.replica as usize].starts;
+                    buffer.push_float_started(point.at, point.value, starts.get(point.index()).copied().unwrap_or(0));
+                }
             }
         }
     }
 
-    /// Whether PromQL sees a counter reset when `after` follows `before`.
+    /// Whether PromQL sees a counter reset when `after` follows `before`. Next to a shifted histogram only the count
+    /// decides, because the shift can change the bucket layout.
     pub(super) fn is_reset(&self, before: &Point, after: &Point) -> bool {
-        if !(before.is_histogram() && after.is_histogram()) {
+        if !(before.is_histogram() && after.is_histogram()) || before.is_shifted() || after.is_shifted() {
             return after.value < before.value;
         }
-        let sample = |point: &Point| &self.0[point.replica as usize].histograms[point.index()];
+        let sample = |point: &Point| &self.stored_histograms(point)[point.index()];
         let mut later = sample(after).clone();
         if (before.replica, before.index + 1) != (after.replica, after.index) {
             later.forget_reset();

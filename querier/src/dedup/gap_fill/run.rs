@@ -4,8 +4,11 @@
 //! Each window chooses its samples independently. Where it overlaps earlier windows, its choice is only compared with
 //! theirs, one stretch of a replica at a time, so each sample is copied once for the whole run.
 
-use super::point::Point;
-use model::time::{TimeRange, Timestamp};
+use super::point::{Decoded, Lookup, Point};
+use model::{
+    histogram::Histogram,
+    time::{TimeRange, Timestamp},
+};
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
@@ -21,6 +24,8 @@ enum State {
 #[derive(Default)]
 pub(super) struct Run {
     points: Vec<Point>,
+    /// The histograms of the shifted points.
+    shifted: Vec<Histogram>,
     /// The ascending positions of the points that come from a different replica than the preceding point.
     switches: Vec<usize>,
     /// The end of the previous window, and the number of points up to there.
@@ -95,6 +100,14 @@ impl Run {
         self.cursor += points.len();
     }
 
+    /// [Closes](Self::close) the current window and appends shifted `points`, whose `histograms` follow the earlier
+    /// ones in [`Lookup::shifted`].
+    pub(super) fn extend_shifted(&mut self, points: &[Point], histograms: Vec<Histogram>) {
+        self.close();
+        self.extend(points);
+        self.shifted.extend(histograms);
+    }
+
     /// Returns whether the stored points at the cursor equal `points`, which must all be from one replica.
     fn continues_with(&self, points: &[Point]) -> bool {
         let known = &self.points[self.cursor..][..points.len()];
@@ -119,7 +132,13 @@ impl Run {
         std::mem::take(&mut self.points)
     }
 
-    pub(super) fn into_points(self) -> Vec<Point> {
-        self.points
+    /// Returns the samples of all windows.
+    pub(super) fn points(&self) -> &[Point] {
+        &self.points
+    }
+
+    pub(super) fn lookup<'a>(&'a self, decoded: &'a Decoded) -> Lookup<'a> {
+        let shifted = &self.shifted;
+        Lookup { decoded, shifted }
     }
 }

@@ -80,7 +80,9 @@ impl Replicas {
         };
         let mut run = Run::default();
         run.add(range, |run| self.choose(range, usage, run));
-        let mut points = run.into_points();
+        // The reader of downsampled counters fills gaps in histograms itself, and expects each replica's own values.
+        let is_kept = |point: &Point| !(point.is_shifted() && point.is_histogram());
+        let mut points = Vec::from_iter(run.points().iter().copied().filter(is_kept));
         points.extend(
             self.replicas
                 .iter()
@@ -89,7 +91,7 @@ impl Replicas {
         );
         points.sort_by_key(|point| point.at);
         points.dedup_by_key(|point| point.at);
-        self.decoded.write(&points, buffer);
+        run.lookup(&self.decoded).write(&points, buffer);
     }
 
     /// Chooses, from all replicas, the samples to evaluate for `window`. The choice depends only on samples inside
@@ -210,7 +212,7 @@ impl WindowReader for Replicas {
         buffer: &mut SampleBuffer,
     ) -> Timestamp {
         if let Some((points, until)) = self.steady(window) {
-            self.decoded.write(points, buffer);
+            Run::default().lookup(&self.decoded).write(points, buffer);
             return until;
         }
         // Reserve room for two windows of the replica with the most samples, because growing the run would copy it.
@@ -231,7 +233,7 @@ impl WindowReader for Replicas {
             }
             (until, previous) = (next.max, interior);
         }
-        self.decoded.write(&run.into_points(), buffer);
+        run.lookup(&self.decoded).write(run.points(), buffer);
         until
     }
 }
