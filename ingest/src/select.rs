@@ -22,6 +22,7 @@ use futures::future::BoxFuture;
 use head::HeadSeries;
 use join::IdentityJoin;
 use model::{
+    error::ErrorKind::HandedOver,
     matcher::{Matcher, Pace},
     metadata::Metadata,
     quota,
@@ -109,9 +110,7 @@ impl TenantSelect {
     fn requested_blocks(&self, request: &SelectRequest) -> Result<(Vec<Arc<LocalBlock>>, Arc<Pin>), SelectError> {
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
         if request.origin() == Some(Origin::Local) && self.has_handed_over() {
-            return Err(SelectError::Unavailable(
-                "this node moved its samples to the bucket during the query".to_owned(),
-            ));
+            return Err(SelectError::Unavailable(HandedOver.to_string()));
         }
         blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
         Ok((blocks, pin))

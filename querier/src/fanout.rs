@@ -19,7 +19,7 @@ mod hash_join;
 mod pushdown;
 mod lookup;
 mod served;
-mod narrowed;
+mod replicas;
 
 pub use completeness::{FailureTolerance, Partners, Zone};
 pub use pushdown::Scans;
@@ -53,9 +53,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
+use tokio::sync::watch;
 use tracing_mutex::parkinglot::RwLock;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -112,7 +113,7 @@ pub struct Unqueried {
 
 /// Presents several sources as one. The sources may be changed while queries run.
 pub struct Fanout {
-    groups: RwLock<Groups>,
+    groups: watch::Sender<Groups>,
     options: Options,
 }
 
@@ -158,6 +159,8 @@ struct Options {
     tenant: Option<Tenant>,
     /// The replicas that this read leaves out, because they have no data of its tenant.
     left_out: Option<Arc<BTreeSet<String>>>,
+    /// Whether a read of this query was incomplete while the ring had members that it did not query.
+    needs_unqueried: Arc<AtomicBool>,
     /// The state for push-down; `None` if it is disabled and every source is read in full.
     scans: Option<Arc<Scans>>,
     /// The zone whose replicas are preferred, for a process outside the ring.
@@ -224,7 +227,7 @@ impl Fanout {
         let mut groups = Groups::default();
         groups.set(LOCAL_GROUP, sources);
         Self {
-            groups: RwLock::new(groups),
+            groups: watch::Sender::new(groups),
             options: Options::default(),
         }
     }
@@ -285,7 +288,8 @@ impl Fanout {
     }
 
     /// Sets the check for replicas that a read has left out. It runs once the sources have responded, with the names
-    /// of all replicated ones and of those that have not failed.
+    /// of all replicated ones and of those that have not failed. If the read is incomplete without them, it is repeated
+    /// once the fan-out gains a replica.
     pub fn set_replica_check(&self, check: impl Fn(&[&str], &[&str]) -> Unqueried + Send + Sync + 'static) {
         *self.options.replica_check.write() = Some(Box::new(check));
     }
@@ -310,7 +314,7 @@ impl Fanout {
     /// Returns the replicas that the reads of all `tenants` skip. The set is empty in a ring member: its own data
     /// version always counts, so members agree on versions only if each asks all members.
     pub(crate) fn left_out(&self, tenants: &[Tenant]) -> BTreeSet<String> {
-        let has_data = self.groups.read().local_count() > 0;
+        let has_data = self.groups.borrow().local_count() > 0;
         let of_each = tenants
             .iter()
             .filter(|_| !has_data)
@@ -325,7 +329,7 @@ impl Fanout {
         let sources: Arc<[Source]> = self.sources().iter().filter(is_queried).cloned().collect();
         let mut options = self.options.clone();
         options.left_out = Some(Arc::new(left_out));
-        let local_count = self.groups.read().local_count();
+        let local_count = self.groups.borrow().local_count();
         let mut failures = Failures::new(sources.clone(), local_count, options, range);
         let is_absent = |index: &usize| absent.iter().any(|name| *name == *sources[*index].name);
         let failed = (local_count..sources.len()).filter(is_absent);
@@ -353,7 +357,7 @@ impl Fanout {
 
     /// Replaces the sources of one group, such as the configured endpoints. Groups are ordered by name.
     pub fn set_group(&self, group: &'static str, sources: Vec<Source>) {
-        self.groups.write().set(group, sources);
+        self.groups.send_modify(|groups| groups.set(group, sources));
     }
 
     /// Sets how many replicated sources may fail before a result counts as incomplete.
@@ -376,25 +380,20 @@ impl Fanout {
 
     /// Returns the current sources.
     pub fn sources(&self) -> Arc<[Source]> {
-        self.groups.read().all.clone()
-    }
-}
-
-impl SelectTenants for Fanout {
-    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
-        self.tenant_at(tenant, Resolution::RAW)
+        self.groups.borrow().all.clone()
     }
 
-    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+    /// Returns the view of `tenant` over the current sources.
+    fn current(&self, tenant: &Tenant, resolution: Resolution) -> TenantFanout {
         // If the list of sources is incomplete now, keep that warning for this read, even if the fan-out learns of the
         // other sources meanwhile.
         let (mut options, incomplete_reason) = (self.options.clone(), *self.options.incomplete_reason.read());
-        options.tenant = Some(tenant.clone());
+        (options.tenant, options.needs_unqueried) = (Some(tenant.clone()), Arc::default());
         if incomplete_reason.is_some() {
             options.incomplete_reason = Arc::new(RwLock::new(incomplete_reason));
         }
         let (sources, local_count) = {
-            let groups = self.groups.read();
+            let groups = self.groups.borrow();
             (groups.all.clone(), groups.local_count())
         };
         let selects: Arc<[_]> = (sources.iter().map(|source| source.select.tenant_at(tenant, resolution))).collect();
@@ -403,7 +402,7 @@ impl SelectTenants for Fanout {
             is_replica: source.replicated,
             is_store: index >= local_count && selects[index].bucket_view().is_some_and(|view| view.is_all),
         };
-        narrowed::narrow(TenantFanout {
+        TenantFanout {
             topology: Topology {
                 peers: sources.iter().enumerate().map(peer).collect(),
                 local_count,
@@ -415,7 +414,17 @@ impl SelectTenants for Fanout {
             selects,
             resolution,
             options,
-        })
+        }
+    }
+}
+
+impl SelectTenants for Fanout {
+    fn tenant(&self, tenant: &Tenant) -> Arc<dyn Select> {
+        self.tenant_at(tenant, Resolution::RAW)
+    }
+
+    fn tenant_at(&self, tenant: &Tenant, resolution: Resolution) -> Arc<dyn Select> {
+        replicas::checked(self, self.current(tenant, resolution))
     }
 
     fn tenants(&self) -> Vec<Tenant> {

@@ -37,10 +37,12 @@ pub enum ErrorKind {
     RestrictedCredential,
     /// One source of a fan-out failed. The marker stands between its name and its error.
     SourceFailed,
+    /// A draining member no longer has the local data that a read was planned with. The read must be planned again.
+    HandedOver,
 }
 
 /// The kinds that [`KIND_HEADER`] can name. If an error has several kinds, the header names the first in this list.
-const IDS: [(ErrorKind, &str); 9] = [
+const IDS: [(ErrorKind, &str); 10] = [
     (ErrorKind::Overload, "overload"),
     (ErrorKind::MemoryLimit, "memory_limit"),
     (ErrorKind::TooLargeToHold, "too_large_to_hold"),
@@ -50,6 +52,7 @@ const IDS: [(ErrorKind, &str); 9] = [
     (ErrorKind::UnknownMembers, "unknown_members"),
     (ErrorKind::TooDeep, "too_deep"),
     (ErrorKind::UnknownFunction, "unknown_function"),
+    (ErrorKind::HandedOver, "handed_over"),
 ];
 
 impl fmt::Display for ErrorKind {

@@ -10,7 +10,7 @@ use crate::merge::OnFailure;
 use futures::future::BoxFuture;
 use model::{
     error::{
-        ErrorKind::{MemoryLimit, Overload, SourceFailed, UnknownMembers},
+        ErrorKind::{HandedOver, MemoryLimit, Overload, SourceFailed, UnknownMembers},
         compat::{SUBSTITUTED, TIED_VALUES},
     },
     matcher::Matcher,
@@ -276,7 +276,12 @@ impl Failures {
             _ => return Ok(()),
         };
         self.unqueried = self.unqueried.max(unqueried.replicas + unqueried.arriving);
-        if unqueried.replicas > 0 && self.with_read(&[], unqueried.replicas, |read| read.lacks_members()) {
+        let lacks_members =
+            unqueried.replicas > 0 && self.with_read(&[], unqueried.replicas, |read| read.lacks_members());
+        if lacks_members || (self.unqueried > 0 && self.uncovered().next().is_some()) {
+            self.options.needs_unqueried.store(true, Ordering::SeqCst);
+        }
+        if lacks_members {
             if self.options.policy == Policy::Strict {
                 return Err(SelectError::Unavailable(UnknownMembers.to_string()));
             }
@@ -315,7 +320,8 @@ impl OnFailure for Failures {
         }
         // No other source can make up for a request that is too large or was canceled.
         let is_of_caller = matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !is_shortage(&error);
-        if is_of_caller || self.is_sole {
+        // After a handover the plan is out of date but the source is healthy, so the caller must repeat the read.
+        if is_of_caller || error.is(HandedOver) || self.is_sole {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");

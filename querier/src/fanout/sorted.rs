@@ -1,7 +1,8 @@
 //! The sorted merge: sources stream their series in label order.
 //!
-//! Each source confirms that it read the blocks assigned to it. If a block was not read, or a source fails whose data
-//! no other source has, the read is repeated from every source. It continues after the last series that was returned.
+//! Each source confirms that it read the blocks assigned to it. If a block was not read, a member has handed its data
+//! over to the bucket, or a failed source would fail the read, the read is repeated from every source. It continues
+//! after the last series that was returned.
 
 use super::{
     TenantFanout,

@@ -289,6 +289,20 @@ async fn bucket_is_read_after_all_if_members_delete_the_local_blocks_that_they_l
 }
 
 #[tokio::test]
+async fn read_is_repeated_if_a_member_finishes_draining_while_another_is_down() {
+    for is_local in [false, true] {
+        let mut nodes = with_bucket();
+        nodes[0].is_local = is_local;
+        let cluster = Cluster::start(nodes).await;
+        *cluster.nodes[0].fault.lock() = Some(Fault::HandsOver);
+        *cluster.nodes[1].fault.lock() = Some(Fault::Down);
+        assert_eq!(cluster.read_sorted().await, (40, 40 * 11, Vec::new()), "{is_local}");
+        assert_eq!(cluster.count_series().await, 40);
+        assert!(cluster.count("fallbacks") >= 2, "the member refused no read");
+    }
+}
+
+#[tokio::test]
 async fn failed_gateway_causes_a_warning_unless_another_serves_the_same_blocks() {
     let bucket = [("a".to_owned(), 0, counters(5, 0..2))];
     let (other, same) = (Node::store(&[]), Node::store(&bucket));

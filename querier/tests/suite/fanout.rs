@@ -2,6 +2,7 @@
 
 use crate::common::{Held, Memory, collect, ready};
 use model::{
+    env::testing::{Sleep, TestClock},
     histogram::{Histogram, ResetHint},
     label::Labels,
     matcher::Matcher,
@@ -17,7 +18,7 @@ use querier::{
     fanout::Unqueried,
     merge::{FailAlways, MergedSet},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use storage::merge::MergedSamples;
 
 /// A sample as bits, so that NaN equals itself: a float's value and start timestamp, or a histogram's sum.
@@ -474,6 +475,27 @@ async fn replicas_that_were_not_queried_count_as_failed() {
         assert_eq!(run_query(&fanout).await.unwrap().1.is_empty(), is_complete, "{case}");
         let names = select(&fanout).label_names(vec![], TimeRange::ALL, 0).await.unwrap();
         assert_eq!(names.warnings.is_empty(), is_complete, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_that_needs_an_undiscovered_replica_waits_for_it_for_the_grace_period() {
+    for (failing, discovered_after_ms, waited_ms, series) in [(1, 300, 300, 30), (1, 5000, 1000, 20), (0, 300, 0, 20)] {
+        let fanout = replicas(failing).with_policy(Policy::Partial);
+        let fanout = Arc::new(fanout.with_grace_period(TestClock::with(0, Sleep::Tokio)));
+        fanout.set_group("members", vec![Source::replica("old", source("x").shared())]);
+        fanout.set_replica_check(|queried, _| Unqueried {
+            replicas: 0,
+            arriving: usize::from(!queried.contains(&"new")),
+        });
+        let (discovering, started) = (fanout.clone(), tokio::time::Instant::now());
+        tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(discovered_after_ms)).await;
+            discovering.set_group("new", vec![Source::replica("new", source("y").shared())]);
+        });
+        let (found, warnings) = run_query(&fanout).await.unwrap();
+        assert_eq!((found, started.elapsed().as_millis()), (series, waited_ms));
+        assert_eq!(warnings.is_empty(), discovered_after_ms < 1000, "{warnings:?}");
     }
 }
 

@@ -26,6 +26,7 @@ impl ErrorKind {
             Self::UnknownFunction => "unknown function",
             Self::RestrictedCredential => "the credential is limited to the series",
             Self::SourceFailed => " failed: ",
+            Self::HandedOver => "this node moved its samples to the bucket during the query",
         }
     }
 

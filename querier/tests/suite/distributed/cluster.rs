@@ -5,6 +5,7 @@ use crate::common::{collect, env};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
+    error::ErrorKind,
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -51,6 +52,8 @@ pub(super) enum Fault {
     MissesBlocks,
     /// The node deletes its local blocks after it has listed them.
     DeletesLocalBlocks,
+    /// The node finishes draining after it has listed its data, so it refuses to read only local data.
+    HandsOver,
     /// Every read fails after its first series.
     FailsMidway,
     /// A push-down fails when series are fetched, after their summaries were listed.
@@ -141,6 +144,9 @@ impl Part {
     fn read(&self, request: &SelectRequest) -> Result<Box<dyn SeriesSet>, SelectError> {
         let Self(node, origin) = self;
         let (head, is_local) = (node.head.lock(), *origin == Origin::Local);
+        if node.has(Fault::HandsOver) && is_local && request.origin() == Some(Origin::Local) {
+            return Err(SelectError::Unavailable(ErrorKind::HandedOver.to_string()));
+        }
         let is_missed = (node.has(Fault::MissesBlocks) && request.origin().is_some())
             || (node.has(Fault::DeletesLocalBlocks) && is_local);
         let blocks = if is_local { &node.local } else { &node.bucket };
