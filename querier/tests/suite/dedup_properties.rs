@@ -7,6 +7,7 @@ use crate::common::{
 };
 use model::{
     histogram::Histogram,
+    label::Labels,
     sample::{HistogramSample, STALE_NAN},
 };
 use proptest::{prelude::*, sample::select, test_runner::RngSeed};
@@ -271,6 +272,62 @@ async fn increase_after_a_restart_of_the_target_in_a_gap_is_counted_once() {
             30,
             "{query}: {increases:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn burst_next_to_a_switch_of_replica_or_after_a_restart_is_counted_once() {
+    let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
+    let burst = |from: i64, base: f64| move |at: i64| base + if at < from { 0.0 } else { 1000.0 };
+    let handover = |from: i64| {
+        let (a, b) = (outside(0, 1000..END), outside(7, 0..940));
+        [scrapes(a, burst(from, 10_000.0)), scrapes(b, burst(from, 90_000.0))]
+    };
+    let restart = |base: f64, size: f64| move |at: i64| if at < 500 { base } else { burst(600, 0.0)(at) * size };
+    let restarted = [
+        scrapes(outside(0, 400..700), restart(10_000.0, 1.0)),
+        scrapes(outside(7, 900..1300), restart(90_000.0, 1.001)),
+    ];
+    for replicas in [handover(985), handover(995), restarted] {
+        let api = serve(&replicas);
+        for query in ["increase(c[1780s])", "histogram_count(increase(h[1780s]))"] {
+            let increase = graph(&api, query, (1790, 1790, 10), true).await[&1790];
+            assert!((increase - 1000.0).abs() < 50.0, "{query}: {increase}");
+        }
+    }
+}
+
+/// Serves `c` from two replicas whose samples are `(second, value, start second)`, and uses the start timestamps.
+fn serve_started(replicas: [Vec<(i64, f64, i64)>; 2]) -> Api {
+    let mut memory = Memory::new();
+    for (samples, replica) in replicas.iter().zip(["a", "b"]) {
+        let labels = Labels::new([("__name__", "c"), ("replica", replica)]).unwrap();
+        let buffer = memory.series.entry(labels).or_default();
+        for (at, value, start) in samples {
+            buffer.push_float_started((EPOCH + at) * 1000, *value, (EPOCH + start) * 1000);
+        }
+    }
+    let settings = QuerierSettings {
+        replica_labels: vec!["replica".into()],
+        use_start_timestamps: true,
+        ..QuerierSettings::default()
+    };
+    Api::with(memory.shared(), settings)
+}
+
+#[tokio::test]
+async fn gaps_are_filled_in_deltas_and_before_a_restart_that_only_the_start_timestamp_shows() {
+    let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
+    let delta = |at: i64| (at, if at / 15 % 2 == 0 { 20.0 } else { 10.0 }, at - 15);
+    let since = |at: i64, start: i64| (at, (at - start) as f64, start);
+    let deltas = [outside(0, 1000..END), outside(7, 0..940)].map(|times| times.map(delta).collect());
+    let restarted = [
+        Vec::from_iter(outside(0, 100..700).map(|at| since(at, if at < 100 { -1 } else { 400 }))),
+        Vec::from_iter(outside(7, 900..1700).map(|at| since(at, -9000))),
+    ];
+    for replicas in [deltas, restarted] {
+        let increase = graph(&serve_started(replicas), "increase(c[1780s])", (1790, 1790, 10), true).await[&1790];
+        assert!((increase - 1780.0).abs() < 30.0, "{increase}");
     }
 }
 

@@ -37,6 +37,10 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
     if other.len() > primary.len() {
         return merge(decoded, pair.swapped(), run);
     }
+    // Deltas have no base, and a lower value is no reset.
+    if decoded.are_deltas(other) {
+        return splice(primary, &fills, run, |run, fill, _| run.extend(fill));
+    }
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
     splice(primary, &fills, run, |run, fill, after| {
         let gap = Gap {
@@ -177,36 +181,87 @@ impl Gap<'_> {
 
     /// Shifts the values of a rejected `fill`, so that they continue from the primary's value with the same increases.
     fn rebase(&self, fill: &[Point]) -> Option<Shifted> {
+        let mut replicas = [self.other, self.before, self.after].into_iter();
+        let average = Span::of(self, replicas.find(|points| points.len() >= 2)?)?;
         let (anchor, fill) = match (self.before.last(), self.after.first()) {
-            (Some(last), Some(next)) => (last, self.before_restart(fill, last, next)),
+            (Some(last), Some(next)) => (last, self.before_restart(fill, (last, next), average.rate())),
             (last, next) => (last.or(next)?, fill),
         };
-        // Take the rate at the switch from the other replica's samples around it, or else from a replica's average.
-        let (min, max) = (anchor.at.min(fill.last()?.at), anchor.at.max(fill.first()?.at));
-        let reference = match enclosing(self.other, min, max) {
-            around @ [first, .., last] if first.at <= min && max <= last.at => around,
-            _ => [self.other, self.before, self.after]
-                .into_iter()
-                .find(|points| points.len() >= 2)?,
+        let switch = (anchor.at.min(fill.last()?.at), anchor.at.max(fill.first()?.at));
+        let (size, reference) = self.step(switch, average);
+        let share = if reference.increase > 0.0 {
+            size / reference.increase
+        } else {
+            0.0
         };
-        shift(self.lookup, anchor, fill, reference)
+        shift(self.lookup, anchor, fill, (reference.points, share))
+    }
+
+    /// Estimates the increase during a switch of replica from `min` to `max`, and returns it with the samples that the
+    /// estimate comes from. That is what the other replica saw around the switch and the primary did not. The average
+    /// rate accounts for the different times of their samples.
+    fn step<'s>(&'s self, (min, max): (Timestamp, Timestamp), average: Span<'s>) -> (f64, Span<'s>) {
+        let estimate = |elapsed: i64| average.rate() * elapsed as f64;
+        let around = match enclosing(self.other, min, max) {
+            points @ [first, .., last] if first.at <= min && max <= last.at => {
+                let primary = match self.before {
+                    [] => enclosing(self.after, max, last.at),
+                    before => enclosing(before, first.at, min),
+                };
+                Span::of(self, points).zip(Span::of(self, primary))
+            }
+            _ => None,
+        };
+        let Some((other, primary)) = around else {
+            return (estimate(max - min), average);
+        };
+        let size = other.increase - primary.increase + estimate(max - min - (other.duration - primary.duration));
+        (size.min(other.increase).max(0.0), other)
     }
 
     /// Returns the part of a `fill` between the primary's samples `last` and `next` whose increase `next` does not
-    /// include. Without a reset it includes all. After a reset, its value stands for the end of the gap.
-    fn before_restart<'f>(&self, mut fill: &'f [Point], last: &Point, next: &Point) -> &'f [Point] {
-        if next.value >= last.value {
+    /// include. Without a reset it includes all of it.
+    fn before_restart<'f>(&self, mut fill: &'f [Point], (last, next): (&Point, &Point), rate: f64) -> &'f [Point] {
+        if next.value >= last.value && self.lookup.decoded.start(next).is_none_or(|start| start <= last.at) {
             return &[];
         }
-        let mut included = next.value;
-        while let [.., earlier, later] = fill
-            && let increase = self.growth(&[&[*earlier, *later]]).increase
-            && included >= increase
+        if let Some(reset) = fill
+            .windows(2)
+            .position(|pair| self.lookup.is_reset(&pair[0], &pair[1]))
+        {
+            return &fill[..=reset];
+        }
+        // The other replica did not see the reset, so go back by as much as the primary has counted since.
+        let mut included = next.value - fill.last().map_or(0.0, |end| rate * next.since(end) as f64);
+        while let [rest @ .., later] = fill
             && included > 0.0
         {
-            included -= increase;
-            fill = &fill[..fill.len() - 1];
+            included -= rest.last().map_or(0.0, |earlier| later.value - earlier.value);
+            fill = rest;
         }
-        if fill.len() < 2 { &[] } else { fill }
+        fill
+    }
+}
+
+/// Consecutive samples of one replica.
+#[derive(Clone, Copy)]
+struct Span<'a> {
+    points: &'a [Point],
+    increase: f64,
+    duration: i64,
+}
+
+impl<'a> Span<'a> {
+    fn of(gap: &Gap<'_>, points: &'a [Point]) -> Option<Self> {
+        Some(Self {
+            points,
+            increase: gap.growth(&[points]).increase,
+            duration: points.last()?.since(points.first()?),
+        })
+    }
+
+    /// The increase per millisecond.
+    fn rate(&self) -> f64 {
+        self.increase / self.duration as f64
     }
 }

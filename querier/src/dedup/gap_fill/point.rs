@@ -5,7 +5,7 @@ use model::{
     sample::{HistogramSample, SampleBuffer, is_stale},
     time::{TimeRange, Timestamp},
 };
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 /// A reference to one sample in [`Decoded`].
 #[derive(Debug, Clone, Copy)]
@@ -137,6 +137,27 @@ impl Decoded {
         samples.clear();
         Replica { values, stale_markers }
     }
+
+    /// Returns the start timestamp of `point`, if it has one. A shifted point has none, because that would show the
+    /// resets that the shift has already accounted for.
+    pub(super) fn start(&self, point: &Point) -> Option<Timestamp> {
+        let samples = Some(&self.0[point.replica as usize]).filter(|_| !point.is_shifted())?;
+        let start = if point.is_histogram() {
+            samples.histograms[point.index()].start
+        } else {
+            *samples.starts.get(point.index())?
+        };
+        (start != 0).then_some(start)
+    }
+
+    /// Returns whether each of `points` counts from the one before it. Two points could also be a restarted counter.
+    pub(super) fn are_deltas(&self, points: &[Point]) -> bool {
+        let is_delta = |pair: &[Point]| {
+            self.start(&pair[1])
+                .is_some_and(|start| (pair[0].at..pair[1].at).contains(&start))
+        };
+        points.len() > 2 && points.windows(2).all(is_delta)
+    }
 }
 
 /// Resolves points to their samples.
@@ -144,7 +165,7 @@ impl Decoded {
 pub(super) struct Lookup<'a> {
     pub(super) decoded: &'a Decoded,
     /// The histograms of the [shifted](Point::shifted) points.
-    pub(super) shifted: &'a [Histogram],
+    pub(super) shifted: &'a [Arc<Histogram>],
 }
 
 impl<'a> Lookup<'a> {
@@ -152,12 +173,12 @@ impl<'a> Lookup<'a> {
         &self.decoded.0[point.replica as usize].histograms
     }
 
-    pub(super) fn histogram(&self, point: &Point) -> Option<&'a Histogram> {
+    pub(super) fn histogram(&self, point: &Point) -> Option<&'a Arc<Histogram>> {
         point.is_histogram().then(|| {
             if point.is_shifted() {
                 &self.shifted[point.index()]
             } else {
-                &*self.stored_histograms(point)[point.index()].histogram
+                &self.stored_histograms(point)[point.index()].histogram
             }
         })
     }
@@ -170,27 +191,33 @@ impl<'a> Lookup<'a> {
             buffer.values.extend(points.iter().map(|point| point.value));
             return;
         }
-        let mut previous = None;
-        for point in points {
-            let before = previous.replace(point).unwrap_or(point);
+        // Samples that were shifted backwards continue into this one, so its start timestamp must not show a reset.
+        let anchor = points
+            .iter()
+            .position(|point| !point.is_shifted())
+            .filter(|index| *index > 0);
+        for (index, point) in points.iter().enumerate() {
+            let before = &points[index.saturating_sub(1)];
+            let start = self.decoded.start(point).filter(|_| Some(index) != anchor).unwrap_or(0);
             match self.histogram(point) {
                 Some(histogram) if point.is_shifted() || before.is_shifted() => {
-                    let mut histogram = histogram.clone();
-                    histogram.reset_hint = match histogram.reset_hint {
-                        ResetHint::Gauge => ResetHint::Gauge,
-                        _ if self.is_reset(before, point) => ResetHint::Reset,
-                        _ => ResetHint::NotReset,
-                    };
-                    let (at, start, histogram) = (point.at, 0, histogram.into());
+                    let is_reset = self.is_reset(before, point);
+                    let hint = counter_hint(
+                        histogram,
+                        if is_reset {
+                            ResetHint::Reset
+                        } else {
+                            ResetHint::NotReset
+                        },
+                    );
+                    let (at, mut histogram) = (point.at, Arc::clone(histogram));
+                    if histogram.reset_hint != hint {
+                        Arc::make_mut(&mut histogram).reset_hint = hint;
+                    }
                     buffer.histograms.push(HistogramSample { at, start, histogram });
                 }
                 Some(_) => buffer.push_histogram_of(self.stored_histograms(point), point.index()),
-                // A start timestamp would show the resets that the shift has already accounted for.
-                None if point.is_shifted() => buffer.push_float(point.at, point.value),
-                None => {
-                    let starts = &self.decoded.0[point.replica as usize].starts;
-                    buffer.push_float_started(point.at, point.value, starts.get(point.index()).copied().unwrap_or(0));
-                }
+                None => buffer.push_float_started(point.at, point.value, start),
             }
         }
     }
@@ -207,5 +234,13 @@ impl<'a> Lookup<'a> {
             later.forget_reset();
         }
         later.histogram.is_reset_since(&sample(before).histogram)
+    }
+}
+
+/// Returns `hint`, unless `histogram` is a gauge. PromQL warns about gauges, so that hint must stay.
+pub(super) fn counter_hint(histogram: &Histogram, hint: ResetHint) -> ResetHint {
+    match histogram.reset_hint {
+        ResetHint::Gauge => ResetHint::Gauge,
+        _ => hint,
     }
 }

@@ -9,6 +9,7 @@ use model::{
     histogram::Histogram,
     time::{TimeRange, Timestamp},
 };
+use std::sync::Arc;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
@@ -25,7 +26,7 @@ enum State {
 pub(super) struct Run {
     points: Vec<Point>,
     /// The histograms of the shifted points.
-    shifted: Vec<Histogram>,
+    shifted: Vec<Arc<Histogram>>,
     /// The ascending positions of the points that come from a different replica than the preceding point.
     switches: Vec<usize>,
     /// The end of the previous window, and the number of points up to there.
@@ -102,7 +103,7 @@ impl Run {
 
     /// [Closes](Self::close) the current window and appends shifted `points`, whose `histograms` follow the earlier
     /// ones in [`Lookup::shifted`].
-    pub(super) fn extend_shifted(&mut self, points: &[Point], histograms: Vec<Histogram>) {
+    pub(super) fn extend_shifted(&mut self, points: &[Point], histograms: Vec<Arc<Histogram>>) {
         self.close();
         self.extend(points);
         self.shifted.extend(histograms);
