@@ -122,12 +122,16 @@ pub struct Fanout {
 struct Groups {
     by_name: BTreeMap<&'static str, Vec<Source>>,
     all: Arc<[Source]>,
+    /// Whether a read has waited in vain for a replica to be added to these sources. Later reads then do not wait,
+    /// because the cause can last, as it does while ring files differ.
+    has_discovery_timed_out: bool,
 }
 
 impl Groups {
     fn set(&mut self, name: &'static str, sources: Vec<Source>) {
         self.by_name.insert(name, sources);
         self.all = self.by_name.values().flatten().cloned().collect();
+        self.has_discovery_timed_out = false;
     }
 
     /// Returns the number of local sources, which come first in `all`.

@@ -43,6 +43,11 @@ impl GracePeriod {
         })
     }
 
+    /// Returns a timer for the whole grace period.
+    pub(super) fn full(&self) -> BoxFuture<'static, ()> {
+        self.clock.sleep(GRACE_PERIOD)
+    }
+
     /// Records that a source exceeded its grace period.
     pub(super) fn given_up(&self, name: &Arc<str>) {
         let (now, mut given_up) = (self.clock.monotonic(), self.given_up.lock());

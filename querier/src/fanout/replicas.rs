@@ -4,7 +4,7 @@
 //! discovered yet. Only the responses show whether either choice was out of date.
 
 use super::{Fanout, Groups, Source, TenantFanout};
-use futures::future::{Either, select};
+use futures::{FutureExt as _, future::select};
 use model::{
     matcher::Matcher,
     metadata::Metadata,
@@ -18,24 +18,13 @@ use std::{
     sync::{Arc, OnceLock, atomic::Ordering},
 };
 
-/// The name under which the grace period tracks the wait for undiscovered members. It is no valid address.
-const UNDISCOVERED: &str = "undiscovered members";
-
 /// Wraps `all`, which has the current sources of `fanout`, if a read of it can miss a replica.
 pub(super) fn checked(fanout: &Fanout, all: TenantFanout) -> Arc<dyn Select> {
     let some = narrowed(&all);
     if some.is_none() && (all.topology.is_local() || all.options.replica_check.read().is_none()) {
         return Arc::new(all);
     }
-    Arc::new(Replicas {
-        fanout: Fanout {
-            groups: fanout.groups.clone(),
-            options: fanout.options.clone(),
-        },
-        some,
-        all,
-        discovered: OnceLock::new(),
-    })
+    Arc::new(Replicas::new(fanout, some, all))
 }
 
 /// Returns `all` without the replicas that have no data of its tenant, if there are any.
@@ -59,55 +48,85 @@ struct Replicas {
     some: Option<TenantFanout>,
     /// The sources that were known when the query started.
     all: TenantFanout,
-    /// The sources after a further member was discovered.
-    discovered: OnceLock<TenantFanout>,
+    /// What replaces this value once a further member is discovered.
+    successor: OnceLock<Box<Self>>,
 }
 
 impl Replicas {
+    fn new(fanout: &Fanout, some: Option<TenantFanout>, all: TenantFanout) -> Self {
+        let (groups, options) = (fanout.groups.clone(), fanout.options.clone());
+        Self {
+            fanout: Fanout { groups, options },
+            some,
+            all,
+            successor: OnceLock::new(),
+        }
+    }
+
     /// Reads the sources that may have the tenant's data. Repeats the read with all sources if the responses show that
-    /// a skipped one may have some by now, or that an undiscovered member is needed.
+    /// a skipped one may have some by now.
     fn read<'a, T: Send + 'a>(
         &'a self,
         call: impl Fn(&'a TenantFanout) -> Pending<'a, T> + Send + 'a,
     ) -> Pending<'a, T> {
-        if let Some(discovered) = self.discovered.get() {
-            return call(discovered);
-        }
+        let Some(some) = self.some.as_ref().filter(|_| self.successor.get().is_none()) else {
+            return self.read_all(call);
+        };
         Box::pin(async move {
-            let response = call(self.some.as_ref().unwrap_or(&self.all)).await;
-            let sources = if self.all.options.needs_unqueried.load(Ordering::SeqCst) && self.discover().await {
-                (self.discovered).get_or_init(|| self.fanout.current(&self.all.tenant, self.all.resolution))
-            } else if self.has_skipped_too_many() {
-                &self.all
-            } else {
+            let response = call(some).await;
+            let now = self.all.options.uninvolved(&self.all.tenant).unwrap_or_default();
+            if some.options.left_out.iter().all(|names| names.is_subset(&now)) && !self.discover().await {
                 return response;
-            };
+            }
             drop(response);
-            call(sources).await
+            self.read_all(call).await
         })
     }
 
-    fn has_skipped_too_many(&self) -> bool {
-        let left_out = self.some.as_ref().and_then(|some| some.options.left_out.as_ref());
-        left_out
-            .is_some_and(|names| !names.is_subset(&self.all.options.uninvolved(&self.all.tenant).unwrap_or_default()))
+    /// Reads all sources, and again each time that the read needs a member that was discovered only afterwards.
+    fn read_all<'a, T: Send + 'a>(
+        &'a self,
+        call: impl Fn(&'a TenantFanout) -> Pending<'a, T> + Send + 'a,
+    ) -> Pending<'a, T> {
+        if let Some(successor) = self.successor.get() {
+            return successor.read_all(call);
+        }
+        Box::pin(async move {
+            let response = call(&self.all).await;
+            if !self.discover().await {
+                return response;
+            }
+            drop(response);
+            self.read_all(call).await
+        })
     }
 
-    /// Returns whether the fan-out gains a replica within the grace period.
+    /// If a read needed a member that it did not query, waits for the grace period for the fan-out to gain a replica.
+    /// Returns whether it did, and then sets the successor.
     async fn discover(&self) -> bool {
-        let is_new = |new: &Source| new.replicated && self.all.sources.iter().all(|known| known.name != new.name);
-        let has_new = |groups: &Groups| groups.all.iter().any(is_new);
-        let Some(grace_period) = &self.all.options.grace_period else {
-            return has_new(&self.fanout.groups.borrow());
-        };
-        let (name, mut groups) = (Arc::from(UNDISCOVERED), self.fanout.groups.subscribe());
-        let found = pin!(async { groups.wait_for(has_new).await.is_ok() });
-        let Either::Left((true, _)) = select(found, grace_period.enough([&name].into_iter())).await else {
-            grace_period.given_up(&name);
+        let Self { fanout, all, .. } = self;
+        if !all.options.needs_unqueried.load(Ordering::SeqCst) {
             return false;
-        };
-        grace_period.responded(&name);
-        true
+        }
+        let is_new = |new: &Source| new.replicated && all.sources.iter().all(|known| known.name != new.name);
+        let has_new = |groups: &Groups| groups.all.iter().any(is_new);
+        if let Some(grace_period) = &all.options.grace_period {
+            let mut groups = fanout.groups.subscribe();
+            let ended = groups.wait_for(|groups| groups.has_discovery_timed_out || has_new(groups));
+            select(pin!(ended.map(drop)), grace_period.full()).await;
+        }
+        fanout.groups.send_if_modified(|groups| {
+            let is_first_timeout = !groups.has_discovery_timed_out && !has_new(groups);
+            groups.has_discovery_timed_out |= is_first_timeout;
+            is_first_timeout
+        });
+        let is_found = has_new(&fanout.groups.borrow());
+        if is_found {
+            let current = || fanout.current(&all.tenant, all.resolution);
+            self.successor
+                .get_or_init(|| Box::new(Self::new(fanout, None, current())));
+        }
+        is_found
     }
 }
 
@@ -148,6 +167,6 @@ impl Select for Replicas {
 
     /// Asks all sources, because metadata stays on whichever member received it.
     fn metadata(&self, family: Option<String>) -> Pending<'_, Listed<Metadata>> {
-        self.all.metadata(family)
+        self.read_all(move |sources| sources.metadata(family.clone()))
     }
 }

@@ -496,7 +496,30 @@ async fn read_that_needs_an_undiscovered_replica_waits_for_it_for_the_grace_peri
         let (found, warnings) = run_query(&fanout).await.unwrap();
         assert_eq!((found, started.elapsed().as_millis()), (series, waited_ms));
         assert_eq!(warnings.is_empty(), discovered_after_ms < 1000, "{warnings:?}");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let started = tokio::time::Instant::now();
+        run_query(&fanout).await.unwrap();
+        assert_eq!(started.elapsed(), Duration::ZERO, "only the first read waits");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lookups_are_repeated_for_each_of_several_replicas_that_join() {
+    let fanout = Arc::new(replicas(1).with_grace_period(TestClock::with(0, Sleep::Tokio)));
+    fanout.set_replica_check(|queried, _| Unqueried {
+        replicas: 0,
+        arriving: 7 - queried.len(),
+    });
+    fanout.set_group("members", vec![Source::replica("old", source("x").shared())]);
+    let (discovering, select) = (fanout.clone(), select(&fanout));
+    tokio::spawn(async move {
+        for name in ["one", "two", "three"] {
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            discovering.set_group(name, vec![Source::replica(name, source(name).shared())]);
+        }
+    });
+    let (metadata, names) = tokio::join!(select.metadata(None), select.label_names(vec![], TimeRange::ALL, 0));
+    assert_eq!([metadata.unwrap().warnings, names.unwrap().warnings], [[""; 0]; 2]);
 }
 
 #[tokio::test]

@@ -332,8 +332,7 @@ pub(crate) struct Fetched {
 }
 
 impl Fetched {
-    /// Returns whether the ring is unchanged since the fetch, apart from limits. A change of limits must not make a
-    /// reader forget the zones.
+    /// Returns whether the ring is unchanged since the fetch, apart from limits.
     fn describes(&self, now: &Document) -> bool {
         self.ring.as_ref().is_some_and(|then| {
             (&then.members, then.replication_factor, then.thin) == (&now.members, now.replication_factor, now.thin)
@@ -357,13 +356,20 @@ impl Fetched {
         restored_until(&self.records, document)
     }
 
-    /// Returns the members' zones by address, or nothing if the records do not describe the document; see
-    /// [`zones_of_document`].
+    /// Returns the zones, by address, of the members that are unchanged since the fetch; see [`zones_of_document`]. If
+    /// those span enough zones, the ring has placed copies in distinct zones all the time, so their records still hold.
     pub(crate) fn zones(&self, document: &Document) -> BTreeMap<String, Zone> {
-        match self.describes(document) {
-            true => zones_of_document(&self.records, document),
-            false => BTreeMap::new(),
-        }
+        let replication = |ring: &Document| (ring.replication_factor, ring.thin);
+        let Some(then) = self
+            .ring
+            .as_ref()
+            .filter(|then| replication(then) == replication(document))
+        else {
+            return BTreeMap::new();
+        };
+        let mut unchanged = document.clone();
+        unchanged.members.retain(|member| then.members.contains(member));
+        zones_of_document(&self.records, &unchanged)
     }
 }
 
@@ -389,7 +395,40 @@ fn essentials(records: &Records) -> Records {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::disk_history::History, *};
+    use cluster::member::{Member, MemberId, State};
+
+    #[test]
+    fn fetched_zones_outlast_a_change_of_members_while_the_others_span_enough_zones() {
+        let member = |(id, zone): (u64, &str)| Member {
+            id: MemberId::new(id).unwrap(),
+            address: id.to_string(),
+            zone: zone.to_owned(),
+            weight: 100,
+            state: State::Active,
+            since_epoch: 1,
+        };
+        let mut ring = Document {
+            replication_factor: 3,
+            members: (1..).zip(["a", "b", "c", "a"]).map(member).collect(),
+            ..Document::default()
+        };
+        let disk = |member: &Member| Disk {
+            member: member.id.to_string(),
+            history: Some(History::next(None, &member.zone, true, None, 0)),
+            ..Disk::default()
+        };
+        let fetched = Fetched {
+            records: (0..).zip(ring.members.iter().map(disk)).collect(),
+            ring: Some(Arc::new(ring.clone())),
+        };
+        ring.members[3].since_epoch = 2;
+        ring.members.push(member((5, "b")));
+        assert_eq!(Vec::from_iter(fetched.zones(&ring).into_keys()), ["1", "2", "3"]);
+        // Zone a may have had no active member in between.
+        ring.members[0].since_epoch = 3;
+        assert!(fetched.zones(&ring).is_empty());
+    }
 
     #[test]
     fn fetched_records_outlast_a_change_of_limits_but_not_of_replication() {
