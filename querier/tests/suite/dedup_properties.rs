@@ -276,6 +276,24 @@ async fn increase_after_a_restart_of_the_target_in_a_gap_is_counted_once() {
 }
 
 #[tokio::test]
+async fn continuing_a_reset_counter_is_not_misled_by_a_restart_or_an_infinite_sample_of_the_other_replica() {
+    let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
+    let since = |restart: i64, base: i64| move |at: i64| (if at < restart { base + at } else { at - restart }) as f64;
+    for (own_restart, other_restart, infinite_at) in [(410, 860, 0), (900, 450, 0), (410, END, 97), (410, END, 607)] {
+        let a = scrapes(outside(0, 400..900), since(own_restart, 10_000));
+        let other = since(other_restart, 90_000);
+        let b = scrapes(outside(7, 1000..1650), |at| {
+            if at == infinite_at { f64::INFINITY } else { other(at) }
+        });
+        let increase = graph(&serve(&[a, b]), "increase(c[1780s])", (1790, 1790, 10), true).await[&1790];
+        assert!(
+            (increase - 1780.0).abs() < 40.0,
+            "{own_restart} {other_restart} {infinite_at}: {increase}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn burst_next_to_a_switch_of_replica_or_after_a_restart_is_counted_once() {
     let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
     let burst = |from: i64, base: f64| move |at: i64| base + if at < from { 0.0 } else { 1000.0 };
@@ -325,7 +343,11 @@ async fn gaps_are_filled_in_deltas_and_before_a_restart_that_only_the_start_time
         Vec::from_iter(outside(0, 100..700).map(|at| since(at, if at < 100 { -1 } else { 400 }))),
         Vec::from_iter(outside(7, 900..1700).map(|at| since(at, -9000))),
     ];
-    for replicas in [deltas, restarted] {
+    let mixed = [
+        Vec::from_iter(outside(0, 400..700).map(|at| since(at, -90_000))),
+        Vec::from_iter(outside(7, 900..1700).map(delta)),
+    ];
+    for replicas in [deltas, restarted, mixed] {
         let increase = graph(&serve_started(replicas), "increase(c[1780s])", (1790, 1790, 10), true).await[&1790];
         assert!((increase - 1780.0).abs() < 30.0, "{increase}");
     }

@@ -1,6 +1,6 @@
 //! Tests the fan-out: unions of sources are exact, and failures are always reported.
 
-use crate::common::{Held, Memory, collect, ready};
+use crate::common::{Held, Memory, collect, env, ready};
 use model::{
     env::testing::{Sleep, TestClock},
     histogram::{Histogram, ResetHint},
@@ -489,10 +489,13 @@ async fn read_that_needs_an_undiscovered_replica_waits_for_it_for_the_grace_peri
             arriving: usize::from(!queried.contains(&"new")),
         });
         let (discovering, started) = (fanout.clone(), tokio::time::Instant::now());
-        tokio::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(discovered_after_ms)).await;
-            discovering.set_group("new", vec![Source::replica("new", source("y").shared())]);
-        });
+        env().spawn.service(
+            "discovery",
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(discovered_after_ms)).await;
+                discovering.set_group("new", vec![Source::replica("new", source("y").shared())]);
+            }),
+        );
         let (found, warnings) = run_query(&fanout).await.unwrap();
         assert_eq!((found, started.elapsed().as_millis()), (series, waited_ms));
         assert_eq!(warnings.is_empty(), discovered_after_ms < 1000, "{warnings:?}");
@@ -512,13 +515,17 @@ async fn lookups_are_repeated_for_each_of_several_replicas_that_join() {
     });
     fanout.set_group("members", vec![Source::replica("old", source("x").shared())]);
     let (discovering, select) = (fanout.clone(), select(&fanout));
-    tokio::spawn(async move {
+    let discovery = async move {
         for name in ["one", "two", "three"] {
             tokio::time::sleep(Duration::from_millis(600)).await;
             discovering.set_group(name, vec![Source::replica(name, source(name).shared())]);
         }
-    });
-    let (metadata, names) = tokio::join!(select.metadata(None), select.label_names(vec![], TimeRange::ALL, 0));
+    };
+    let ((), metadata, names) = tokio::join!(
+        discovery,
+        select.metadata(None),
+        select.label_names(vec![], TimeRange::ALL, 0)
+    );
     assert_eq!([metadata.unwrap().warnings, names.unwrap().warnings], [[""; 0]; 2]);
 }
 

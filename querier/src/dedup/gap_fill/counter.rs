@@ -37,10 +37,6 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
     if other.len() > primary.len() {
         return merge(decoded, pair.swapped(), run);
     }
-    // Deltas have no base, and a lower value is no reset.
-    if decoded.are_deltas(other) {
-        return splice(primary, &fills, run, |run, fill, _| run.extend(fill));
-    }
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
     splice(primary, &fills, run, |run, fill, after| {
         let gap = Gap {
@@ -125,6 +121,11 @@ impl Gap<'_> {
         }
         let (last, next) = (self.before.last(), self.after.first());
         let [before, after, other] = self.surroundings(SAME_RESET_MS.max(self.skew));
+        // Deltas have no base, and a lower value is no reset.
+        let are_deltas = |points| self.lookup.decoded.are_deltas(points);
+        if are_deltas(other) && (are_deltas(before) || are_deltas(after)) {
+            return true;
+        }
         let seen = self.growth(&[before, after]).resets.max(self.growth(&[other]).resets);
         if self.growth(&[before, fill, after]).resets > seen {
             return false;
@@ -181,8 +182,10 @@ impl Gap<'_> {
 
     /// Shifts the values of a rejected `fill`, so that they continue from the primary's value with the same increases.
     fn rebase(&self, fill: &[Point]) -> Option<Shifted> {
-        let mut replicas = [self.other, self.before, self.after].into_iter();
-        let average = Span::of(self, replicas.find(|points| points.len() >= 2)?)?;
+        let mut spans = [self.other, self.before, self.after]
+            .into_iter()
+            .filter_map(|points| Span::of(self, points));
+        let average = spans.find(|span| span.rate().is_finite())?;
         let (anchor, fill) = match (self.before.last(), self.after.first()) {
             (Some(last), Some(next)) => (last, self.before_restart(fill, (last, next), average.rate())),
             (last, next) => (last.or(next)?, fill),
@@ -225,19 +228,16 @@ impl Gap<'_> {
         if next.value >= last.value && self.lookup.decoded.start(next).is_none_or(|start| start <= last.at) {
             return &[];
         }
-        if let Some(reset) = fill
-            .windows(2)
-            .position(|pair| self.lookup.is_reset(&pair[0], &pair[1]))
-        {
-            return &fill[..=reset];
+        if fill.iter().chain([next]).any(|point| !point.value.is_finite()) {
+            return &[];
         }
-        // The other replica did not see the reset, so go back by as much as the primary has counted since.
+        // Go back from `next` by as much as the primary has counted since its reset, to the nearest sample.
         let mut included = next.value - fill.last().map_or(0.0, |end| rate * next.since(end) as f64);
-        while let [rest @ .., later] = fill
-            && included > 0.0
+        while let [earlier @ .., _] = fill
+            && let increase = self.growth(&[&fill[earlier.len().saturating_sub(1)..]]).increase
+            && included > increase / 2.0
         {
-            included -= rest.last().map_or(0.0, |earlier| later.value - earlier.value);
-            fill = rest;
+            (fill, included) = (earlier, included - increase);
         }
         fill
     }
@@ -260,7 +260,7 @@ impl<'a> Span<'a> {
         })
     }
 
-    /// The increase per millisecond.
+    /// The increase per millisecond; NaN for a single sample.
     fn rate(&self) -> f64 {
         self.increase / self.duration as f64
     }

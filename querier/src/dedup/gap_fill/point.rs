@@ -150,13 +150,13 @@ impl Decoded {
         (start != 0).then_some(start)
     }
 
-    /// Returns whether each of `points` counts from the one before it. Two points could also be a restarted counter.
+    /// Returns whether most `points` count from the one before. A restarted counter has one such point.
     pub(super) fn are_deltas(&self, points: &[Point]) -> bool {
         let is_delta = |pair: &[Point]| {
             self.start(&pair[1])
                 .is_some_and(|start| (pair[0].at..pair[1].at).contains(&start))
         };
-        points.len() > 2 && points.windows(2).all(is_delta)
+        points.len() > 2 && 2 * points.windows(2).filter(|pair| is_delta(pair)).count() >= points.len()
     }
 }
 
