@@ -6,7 +6,7 @@ use crate::common::{
     api::{Api, encoded},
 };
 use model::{
-    histogram::Histogram,
+    histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
     label::Labels,
     sample::{HistogramSample, STALE_NAN},
 };
@@ -312,6 +312,56 @@ async fn burst_next_to_a_switch_of_replica_or_after_a_restart_is_counted_once() 
             let increase = graph(&api, query, (1790, 1790, 10), true).await[&1790];
             assert!((increase - 1000.0).abs() < 50.0, "{query}: {increase}");
         }
+    }
+}
+
+#[tokio::test]
+async fn window_that_needs_replicas_of_different_sample_types_warns_instead_of_using_one() {
+    let sample = |(at, count): (i64, f64), schema: i32| HistogramSample {
+        at,
+        start: 0,
+        histogram: Histogram {
+            schema,
+            count,
+            sum: count,
+            positive_spans: vec![Span { offset: 0, length: 1 }],
+            positive_buckets: vec![count],
+            ..Histogram::default()
+        }
+        .into(),
+    };
+    let histograms = |samples: &History, schema| samples.iter().map(|point| sample(*point, schema)).collect();
+    for (base, other_base) in [(10_000.0, 90_000.0), (90_000.0, 10_000.0), (10_000.0, 10_000.0)] {
+        let times = (0..1000).step_by(15).filter(|at| !(200..300).contains(at));
+        let a = scrapes(times, |at| base + at as f64);
+        let b = scrapes((187..END).step_by(15).filter(|at| !(320..900).contains(at)), |at| {
+            other_base + at as f64
+        });
+        let labels = |name, replica| [("__name__", name), ("replica", replica)];
+        let memory = Memory::new()
+            .floats(&labels("types", "a"), &a)
+            .histograms(&labels("types", "b"), histograms(&b, 0))
+            .histograms(&labels("buckets", "a"), histograms(&a, 0))
+            .histograms(&labels("buckets", "b"), histograms(&b, CUSTOM_BUCKETS_SCHEMA));
+        let settings = QuerierSettings {
+            replica_labels: vec!["replica".into()],
+            ..QuerierSettings::default()
+        };
+        let api = Api::with(memory.shared(), settings);
+        for (name, warning) in [
+            ("types", "histograms and floats"),
+            ("buckets", "exponential and custom"),
+        ] {
+            let query = encoded(&format!("increase({name}[20m])"));
+            let uri = format!("/api/v1/query?query={query}&time={}", EPOCH + 1790);
+            let response = api.get(&uri).await.json();
+            assert!(response["data"]["result"][0].is_null(), "{response}");
+            assert!(response["warnings"].to_string().contains(warning), "{response}");
+        }
+        let rates = graph(&api, "histogram_count(rate(buckets[5m]))", (300, 1790, 1), true).await;
+        assert!(rates.values().all(|rate| (rate - 1.0).abs() < 0.1), "{rates:?}");
+        // At 400, the first replica's own samples enclose its gap, so the other type is not needed.
+        assert!(rates.contains_key(&400) && rates.contains_key(&1790), "{rates:?}");
     }
 }
 
