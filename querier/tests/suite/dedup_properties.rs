@@ -316,7 +316,7 @@ async fn burst_next_to_a_switch_of_replica_or_after_a_restart_is_counted_once() 
 }
 
 #[tokio::test]
-async fn window_that_needs_replicas_of_different_sample_types_warns_instead_of_using_one() {
+async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_about_its_gaps() {
     let sample = |(at, count): (i64, f64), schema: i32| HistogramSample {
         at,
         start: 0,
@@ -348,20 +348,21 @@ async fn window_that_needs_replicas_of_different_sample_types_warns_instead_of_u
             ..QuerierSettings::default()
         };
         let api = Api::with(memory.shared(), settings);
-        for (name, warning) in [
-            ("types", "histograms and floats"),
-            ("buckets", "exponential and custom"),
-        ] {
-            let query = encoded(&format!("increase({name}[20m])"));
-            let uri = format!("/api/v1/query?query={query}&time={}", EPOCH + 1790);
-            let response = api.get(&uri).await.json();
-            assert!(response["data"]["result"][0].is_null(), "{response}");
-            assert!(response["warnings"].to_string().contains(warning), "{response}");
+        for name in ["types", "buckets"] {
+            let query = encoded(&format!("increase({name}[10m])"));
+            for (at, has_gap) in [(1300, true), (1590, false)] {
+                let uri = format!("/api/v1/query?query={query}&time={}", EPOCH + at);
+                let response = api.get(&uri).await.json();
+                assert!(response["data"]["result"][0].is_object(), "{response}");
+                let warns = response["warnings"].to_string().contains("different sample types");
+                assert_eq!(warns, has_gap, "{response}");
+            }
+            let resets = graph(&api, &format!("resets({name}[5m])"), (300, 1790, 1), true).await;
+            assert!(resets.values().all(|resets| *resets == 0.0), "{resets:?}");
         }
         let rates = graph(&api, "histogram_count(rate(buckets[5m]))", (300, 1790, 1), true).await;
-        assert!(rates.values().all(|rate| (rate - 1.0).abs() < 0.1), "{rates:?}");
-        // At 400, the first replica's own samples enclose its gap, so the other type is not needed.
-        assert!(rates.contains_key(&400) && rates.contains_key(&1790), "{rates:?}");
+        let is_plausible = |rate: &&f64| (0.5..1.1).contains(*rate);
+        assert_eq!(rates.values().filter(is_plausible).count(), 1491, "{rates:?}");
     }
 }
 

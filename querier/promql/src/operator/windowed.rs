@@ -3,7 +3,8 @@
 //! The steps are split into runs that share their samples, and each run goes through the ordinary operator.
 
 use crate::{
-    ast::Function,
+    annotation::Note,
+    ast::{Function, Span},
     operator::{Scratch, Selected, Shared, clean, column::Cells},
     plan::{Grid, Shift},
     query::QueryError,
@@ -81,6 +82,9 @@ impl Shared<'_> {
                 unchecked = 0;
                 self.cancel.check()?;
             }
+        }
+        if reader.has_unfilled_gaps() {
+            scratch.notes.add(Note::ReplicaTypesDiffer, Span::default());
         }
         Ok(())
     }

@@ -181,8 +181,6 @@ impl Gap<'_> {
     }
 
     /// Shifts the values of a rejected `fill`, so that they continue from the primary's value with the same increases.
-    /// A fill of another sample type cannot be shifted. It stays unchanged, so that PromQL warns about the mix instead
-    /// of returning the increase of a part of the window.
     fn rebase(&self, fill: &[Point]) -> Option<Shifted> {
         let mut spans = [self.other, self.before, self.after]
             .into_iter()
@@ -199,20 +197,7 @@ impl Gap<'_> {
         } else {
             0.0
         };
-        shift(self.lookup, anchor, fill, (reference.points, share)).or_else(|| {
-            self.mixes_types(fill).then(|| Shifted {
-                points: fill.to_vec(),
-                histograms: Vec::new(),
-            })
-        })
-    }
-
-    /// Returns whether PromQL refuses the window with `fill`, because it has floats and histograms, or exponential and
-    /// custom buckets. The first sample does not count, because PromQL ignores its buckets before a reset.
-    fn mixes_types(&self, fill: &[Point]) -> bool {
-        let points = [self.before, fill, self.after].into_iter().flatten().skip(1);
-        let mut types = points.map(|point| Some(self.lookup.histogram(point)?.uses_custom_buckets()));
-        types.next().is_some_and(|first| types.any(|other| other != first))
+        shift(self.lookup, anchor, fill, (reference.points, share))
     }
 
     /// Estimates the increase during a switch of replica from `min` to `max`, and returns it with the samples that the

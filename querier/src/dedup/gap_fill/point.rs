@@ -150,6 +150,18 @@ impl Decoded {
         (start != 0).then_some(start)
     }
 
+    /// Returns whether `points` include both floats and histograms, or both exponential and custom buckets.
+    pub(super) fn mixes_types<'p>(&self, points: impl IntoIterator<Item = &'p Point>) -> bool {
+        if self.0.iter().all(|samples| samples.histograms.is_empty()) {
+            return false;
+        }
+        let mut types = points.into_iter().map(|point| {
+            let sample = || &self.0[point.replica as usize].histograms[point.index()];
+            point.is_histogram().then(|| sample().histogram.uses_custom_buckets())
+        });
+        types.next().is_some_and(|first| types.any(|other| other != first))
+    }
+
     /// Returns whether most `points` count from the one before. A restarted counter has one such point.
     pub(super) fn are_deltas(&self, points: &[Point]) -> bool {
         let is_delta = |pair: &[Point]| {

@@ -12,6 +12,7 @@ use model::{
     select::{Samples, SelectError, WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
+use std::{cell::Cell, cmp::Reverse};
 
 /// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
 /// this time before it. It is Prometheus's default lookback.
@@ -31,6 +32,17 @@ pub(super) struct Replicas {
     share_times: bool,
     /// The index of each replica's sample spacing.
     spacings: Vec<Spacing>,
+    types: Cell<Types>,
+}
+
+/// How the sample types of the replicas affect a counter.
+#[derive(Clone, Copy, PartialEq)]
+enum Types {
+    Equal,
+    /// The types differ somewhere, so each window must be checked.
+    Mixed,
+    /// A window has a gap that only samples of another type could fill.
+    MixedInGap,
 }
 
 /// Everything that decides how the gaps of a replica pair are filled, in a window whose edges are far from any gap.
@@ -62,7 +74,9 @@ impl Replicas {
         }
         let spacings = Vec::from_iter(replicas.iter().map(|replica| Spacing::of(&replica.values)));
         let shortest = spacings.iter().filter_map(|spacing| spacing.shortest).min();
+        let is_mixed = decoded.mixes_types(replicas.iter().flat_map(|replica| &replica.values));
         Ok(Self {
+            types: Cell::new(if is_mixed { Types::Mixed } else { Types::Equal }),
             steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
             share_times,
             spacings,
@@ -153,6 +167,29 @@ impl Replicas {
         }
     }
 
+    /// Returns the samples of a single replica if the types in `window` differ, because a counter cannot continue in
+    /// another type. It prefers a replica that PromQL can evaluate, then one without gaps, then the most complete one.
+    fn one_of_mixed_types(&self, window: TimeRange) -> Option<&[Point]> {
+        let tracks = Vec::from_iter(self.tracks(window).filter(|track| !track.points.is_empty()));
+        if !self.decoded.mixes_types(tracks.iter().flat_map(|track| track.points)) {
+            return None;
+        }
+        let has_gaps = |track: &Track<'_>| {
+            let mut pairs = tracks
+                .iter()
+                .map(|other| Pair::new(*track, *other, window, self.share_times));
+            pairs.any(|pair| !pair.fills().is_empty())
+        };
+        let chosen = tracks.iter().min_by_key(|track| {
+            let is_unusable = track.points.len() < 2 || self.decoded.mixes_types(track.points);
+            (is_unusable, has_gaps(track).then_some(Reverse(track.points.len())))
+        })?;
+        if has_gaps(chosen) {
+            self.types.set(Types::MixedInGap);
+        }
+        Some(chosen.points)
+    }
+
     fn interior(&self, window: TimeRange, usage: WindowUse) -> Option<Interior<'_>> {
         let (distance, [_, _], false) = (self.steady_distance?, &self.replicas[..], self.share_times) else {
             return None;
@@ -215,12 +252,20 @@ impl WindowReader for Replicas {
             Run::default().lookup(&self.decoded).write(points, buffer);
             return until;
         }
+        let may_mix = usage == WindowUse::Counter && self.types.get() != Types::Equal;
+        if may_mix && let Some(points) = self.one_of_mixed_types(window) {
+            Run::default().lookup(&self.decoded).write(points, buffer);
+            return window.max;
+        }
         // Reserve room for two windows of the replica with the most samples, because growing the run would copy it.
         let counts = self.replicas.iter().map(|of| within(&of.values, window).len());
         let (mut run, mut until) = (Run::with_capacity(2 * counts.max().unwrap_or(0)), window.max);
         run.add(window, |run| self.choose(window, usage, run));
         let mut previous = None;
-        for next in later.take(RUN_WINDOWS_MAX).take_while(|next| next.max > window.max) {
+        for next in later
+            .take(RUN_WINDOWS_MAX)
+            .take_while(|next| next.max > window.max && !may_mix)
+        {
             let interior = self.interior(next, usage);
             let is_added = if interior.is_some() && interior == previous {
                 let values = |last: &Point| &self.replicas[last.replica as usize].values;
@@ -235,6 +280,10 @@ impl WindowReader for Replicas {
         }
         run.lookup(&self.decoded).write(run.points(), buffer);
         until
+    }
+
+    fn has_unfilled_gaps(&self) -> bool {
+        self.types.get() == Types::MixedInGap
     }
 }
 
