@@ -253,6 +253,22 @@ async fn increase_includes_the_outages_of_a_rolling_restart_of_replicas_that_scr
 }
 
 #[tokio::test]
+async fn short_window_next_to_a_restart_and_the_other_replicas_gap_has_no_spike() {
+    let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
+    // In the last case both replicas are down, and some windows have one sample of each.
+    for (restart, gap) in [(1030, 1075..1135), (1060, 1105..1165), (1120, 955..1075)] {
+        let value = |at: i64| (if at < restart { 1000 + at } else { at - restart }) as f64;
+        let a = scrapes(outside(0, 1000..restart), value);
+        let api = serve(&[a, scrapes(outside(7, gap), |at| 6000.0 + at as f64)]);
+        for query in ["rate(c[2m])", "histogram_count(rate(h[2m]))"] {
+            let rates = graph(&api, query, (950, 1500, 1), true).await;
+            assert!(rates.len() > 500, "{query} {restart}: {rates:?}");
+            assert!(rates.values().all(|rate| *rate < 1.1), "{query} {restart}: {rates:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn increase_after_a_restart_of_the_target_in_a_gap_is_counted_once() {
     let value = |base: f64| move |at: i64| if at < 500 { base + at as f64 } else { (at - 500) as f64 };
     let a = scrapes(

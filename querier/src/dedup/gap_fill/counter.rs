@@ -127,7 +127,7 @@ impl Gap<'_> {
             return true;
         }
         let seen = self.growth(&[before, after]).resets.max(self.growth(&[other]).resets);
-        if self.growth(&[before, fill, after]).resets > seen {
+        if self.growth(&[before, fill, after]).resets > seen || self.falls_without_reset(&fill[0]) {
             return false;
         }
         // If one replica starts after the other ends, neither saw the increase in between, so the fill may exceed the
@@ -147,20 +147,30 @@ impl Gap<'_> {
                     .max(self.growth(&[other]).increase)
     }
 
+    /// Returns whether the counter falls at the switch to the other replica's sample `first`, although that replica saw
+    /// no reset at the time. The fall is then a difference in base, for example because that replica restarted earlier.
+    fn falls_without_reset(&self, first: &Point) -> bool {
+        self.before.last().is_some_and(|last| {
+            let around = enclosing(self.other, last.at, first.at);
+            self.lookup.is_reset(last, first) && around[0].at <= last.at && self.growth(&[around]).resets == 0
+        })
+    }
+
     /// Returns whether the counter rises far more steeply across the switch of replica than between any two samples of
-    /// one replica. That suggests that the replicas count from different bases.
+    /// one replica. That suggests that the replicas count from different bases. If neither replica has two samples, a
+    /// step of any size could be such a difference.
     fn is_change_of_base(&self, fill: &[Point]) -> bool {
         let slope = |a: &Point, b: &Point| (b.value - a.value) / b.since(a) as f64;
         let steps = [self.before, self.after, self.other]
             .into_iter()
             .flat_map(|points| points.windows(2));
-        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).fold(0.0, f64::max);
+        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).reduce(f64::max);
         let step = self
             .before
             .last()
             .zip(fill.first())
             .or(fill.last().zip(self.after.first()));
-        step.is_some_and(|(a, b)| is_change_of_base(slope(a, b), steepest))
+        step.is_some_and(|(a, b)| steepest.is_none_or(|steepest| is_change_of_base(slope(a, b), steepest)))
     }
 
     /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's
