@@ -346,7 +346,7 @@ async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_abou
         }
         .into(),
     };
-    let histograms = |samples: &History, schema| samples.iter().map(|point| sample(*point, schema)).collect();
+    let histograms = |samples: &[(i64, f64)], schema| samples.iter().map(|point| sample(*point, schema)).collect();
     for (base, other_base) in [(10_000.0, 90_000.0), (90_000.0, 10_000.0), (10_000.0, 10_000.0)] {
         let times = (0..1000).step_by(15).filter(|at| !(200..300).contains(at));
         let a = scrapes(times, |at| base + at as f64);
@@ -357,6 +357,12 @@ async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_abou
         let memory = Memory::new()
             .floats(&labels("types", "a"), &a)
             .histograms(&labels("types", "b"), histograms(&b, 0))
+            .floats(&labels("upgrade", "a"), &a[..8])
+            .histograms(&labels("upgrade", "a"), histograms(&a[8..], 0))
+            .histograms(
+                &labels("upgrade", "b"),
+                histograms(&scrapes((7..END).step_by(15), |at| at as f64), 0),
+            )
             .histograms(&labels("buckets", "a"), histograms(&a, 0))
             .histograms(&labels("buckets", "b"), histograms(&b, CUSTOM_BUCKETS_SCHEMA));
         let settings = QuerierSettings {
@@ -376,6 +382,12 @@ async fn counter_with_replicas_of_different_sample_types_uses_one_and_warns_abou
             let resets = graph(&api, &format!("resets({name}[5m])"), (300, 1790, 1), true).await;
             assert!(resets.values().all(|resets| *resets == 0.0), "{resets:?}");
         }
+        // The first replica has no gap in this window, but changes its type.
+        let rates = graph(&api, "histogram_count(rate(upgrade[2m]))", (180, 180, 1), true).await;
+        assert!(
+            rates.get(&180).is_some_and(|rate| (rate - 1.0).abs() < 0.1),
+            "{rates:?}"
+        );
         let rates = graph(&api, "histogram_count(rate(buckets[5m]))", (300, 1790, 1), true).await;
         let is_plausible = |rate: &&f64| (0.5..1.1).contains(*rate);
         assert_eq!(rates.values().filter(is_plausible).count(), 1491, "{rates:?}");
@@ -398,6 +410,22 @@ fn serve_started(replicas: [Vec<(i64, f64, i64)>; 2]) -> Api {
         ..QuerierSettings::default()
     };
     Api::with(memory.shared(), settings)
+}
+
+#[tokio::test]
+async fn single_samples_count_if_they_have_start_timestamps_or_a_third_replica_has_more() {
+    for (a, b, expected) in [
+        ((735, 1.0, 734), (838, 104.0, 734), 0.975),
+        ((735, 1735.0, -1000), (838, 104.0, 734), 0.867),
+    ] {
+        let rate = graph(&serve_started([vec![a], vec![b]]), "rate(c[2m])", (851, 851, 1), true).await[&851];
+        assert!((rate - expected).abs() < 0.01, "{a:?} {b:?}: {rate}");
+    }
+    let api = serve_started([vec![(838, 5838.0, -5000)], vec![(735, 835.0, -100)]]);
+    assert_eq!(graph(&api, "rate(c[2m])", (851, 851, 1), true).await, BTreeMap::new());
+    let replicas = [295..296, 10..11, 150..300].map(|times| scrapes(times.step_by(15), |at| 1000.0 + at as f64));
+    let increase = graph(&serve(&replicas), "increase(c[5m])", (300, 300, 1), true).await[&300];
+    assert!((increase - 300.0).abs() < 1.0, "{increase}");
 }
 
 #[tokio::test]

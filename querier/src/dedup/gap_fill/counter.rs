@@ -157,20 +157,19 @@ impl Gap<'_> {
     }
 
     /// Returns whether the counter rises far more steeply across the switch of replica than between any two samples of
-    /// one replica. That suggests that the replicas count from different bases. If neither replica has two samples, a
-    /// step of any size could be such a difference.
+    /// one replica. That suggests that the replicas count from different bases.
     fn is_change_of_base(&self, fill: &[Point]) -> bool {
         let slope = |a: &Point, b: &Point| (b.value - a.value) / b.since(a) as f64;
         let steps = [self.before, self.after, self.other]
             .into_iter()
             .flat_map(|points| points.windows(2));
-        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).reduce(f64::max);
+        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).fold(0.0, f64::max);
         let step = self
             .before
             .last()
             .zip(fill.first())
             .or(fill.last().zip(self.after.first()));
-        step.is_some_and(|(a, b)| steepest.is_none_or(|steepest| is_change_of_base(slope(a, b), steepest)))
+        step.is_some_and(|(a, b)| is_change_of_base(slope(a, b), steepest))
     }
 
     /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's

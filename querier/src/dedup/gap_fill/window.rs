@@ -112,7 +112,7 @@ impl Replicas {
     /// `window`.
     fn choose(&self, window: TimeRange, usage: WindowUse, run: &mut Run) {
         let values = self.replicas.iter().map(|replica| within(&replica.values, window));
-        let mut with_two = values.filter(|values| values.len() >= 2);
+        let with_two = values.clone().filter(|values| values.len() >= 2);
         match usage {
             WindowUse::Newest => {
                 run.close();
@@ -130,8 +130,20 @@ impl Replicas {
             WindowUse::All => self.merge(window, usage, run),
             _ => {
                 self.merge(window, usage, run);
+                // A sample whose start timestamp is in the window has no base, and is enough for a rate.
+                let has_start = |point: &Point| self.decoded.start(point).is_some_and(|start| window.contains(start));
+                // A step between replicas could be a difference in base. Drop it if there is no other step to compare.
+                if let (WindowUse::Counter, &[first, second]) = (usage, run.chosen())
+                    && first.replica != second.replica
+                    && first.value != second.value
+                    && !has_start(&second)
+                {
+                    run.restart();
+                    run.extend(&[first]);
+                }
+                let with_start = values.filter(|values| values.first().is_some_and(has_start));
                 if run.chosen().len() < 2
-                    && let Some(alone) = with_two.next()
+                    && let Some(alone) = with_two.chain(with_start).next()
                 {
                     run.restart();
                     run.extend(alone);
@@ -248,11 +260,11 @@ impl WindowReader for Replicas {
         usage: WindowUse,
         buffer: &mut SampleBuffer,
     ) -> Timestamp {
-        if let Some((points, until)) = self.steady(window) {
+        let may_mix = usage == WindowUse::Counter && self.types.get() != Types::Equal;
+        if !may_mix && let Some((points, until)) = self.steady(window) {
             Run::default().lookup(&self.decoded).write(points, buffer);
             return until;
         }
-        let may_mix = usage == WindowUse::Counter && self.types.get() != Types::Equal;
         if may_mix && let Some(points) = self.one_of_mixed_types(window) {
             Run::default().lookup(&self.decoded).write(points, buffer);
             return window.max;
