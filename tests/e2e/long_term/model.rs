@@ -290,7 +290,9 @@ impl World {
         }
         output_of(start(0)?)?;
         // A compactor would delete these after two days. Until then, `verify` reports them.
-        let left = &self.storage.unfinished_uploads(&self.site)? - &unfinished;
+        let mut left = &self.storage.unfinished_uploads(&self.site)? - &unfinished;
+        // A member may be uploading a block right now.
+        left.retain(|id| !self.has_local_block(id));
         left.iter().try_for_each(|id| self.storage.remove(&self.site, id))
     }
 

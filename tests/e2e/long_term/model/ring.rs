@@ -51,6 +51,11 @@ impl World {
         self.ring.joined.iter().chain([&self.node]).try_for_each(cut)
     }
 
+    pub(super) fn has_local_block(&self, id: &str) -> bool {
+        let mut members = self.ring.joined.iter().chain([&self.node]);
+        members.any(|member| member.launch().data.join("blocks").join(id).exists())
+    }
+
     pub(super) fn maybe_grow(&mut self) -> Result<()> {
         if !self.ring.is_divided || self.ring.joined.len() == JOINED_MAX || !self.ring.rng.percent(10) {
             return Ok(());
