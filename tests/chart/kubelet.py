@@ -71,8 +71,8 @@ class Pod:
         root = f'pods/{number}/root'
         self.prepare = lambda: {volume['name']: prepare_volume(volume, Path(f'pods/{number}', volume['name']), meta) for volume in spec['volumes']}
         volumes, self.prepared_at = self.prepare(), time.monotonic()
-        system = ['/lib', '/lib64', '/proc', '/dev/null', '/dev/urandom', '/etc/ssl/certs/ca-certificates.crt', '/etc/hosts',
-                  '/etc/nsswitch.conf', '/etc/resolv.conf']
+        system = ['/lib', '/lib64', '/proc', '/dev/null', '/dev/random', '/dev/urandom', '/etc/ssl/certs/ca-certificates.crt',
+                  '/etc/hosts', '/etc/nsswitch.conf', '/etc/resolv.conf']
         mounts = [(root, '', True), (binary, '/narthex', True), *((path, path, True) for path in system if os.path.exists(path))]
         mounts += [(volumes[mount['name']], mount['mountPath'], mount.get('readOnly')) for mount in self.container['volumeMounts']]
         table = ''
