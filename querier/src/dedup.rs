@@ -1,5 +1,6 @@
 //! Applies a request's read options to a source: HA deduplication, and whether a partial response is an error.
 
+mod flaw;
 mod penalty;
 pub mod gap_fill;
 mod projecting;
@@ -121,7 +122,7 @@ impl Read {
         let range = request.range;
         Arc::new(move |parts| match &downsampling {
             Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
-            None => join_replicas(parts, dedup, &hints),
+            None => join_replicas(parts, dedup, &hints, None),
         })
     }
 

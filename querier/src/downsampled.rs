@@ -49,6 +49,8 @@ pub(crate) struct Usage {
     pub(crate) is_uncertain: bool,
     /// Whether the function needs individual samples, which downsampled windows do not keep.
     pub(crate) lacks_samples: bool,
+    /// Whether a counter switches HA replica where its increase is uncertain.
+    pub(crate) has_uncertain_switch: bool,
 }
 
 /// A callback that runs for each read of a series with aggregate chunks.
@@ -226,13 +228,14 @@ impl Samples for View {
         let (resolved, mut raw) = (source.resolved()?, SampleBuffer::default());
         source.raw.read(range, &mut raw)?;
         let used = resolved.spans().filter(|(span, _)| span.overlaps(range));
+        let read = resolved.read_checked((*projection, *spacing), &raw, range, buffer);
         (source.purpose.on_use)(Usage {
+            has_uncertain_switch: read.map_err(corrupt)?,
             resolution: used.map(|(_, resolution)| resolution).max().unwrap_or(0),
             is_uncertain: resolved.uncertain().iter().any(|span| span.overlaps(range)),
             lacks_samples: (source.purpose.needs_samples(&raw)).is_some_and(|needed| has_windows(resolved, needed)),
         });
-        let read = resolved.read((*projection, *spacing), &raw, range, buffer);
-        read.map_err(corrupt)
+        Ok(())
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {

@@ -17,6 +17,12 @@ pub fn is_change_of_base(slope: f64, steepest: f64) -> bool {
     steepest > 0.0 && slope > BURST_FACTOR * steepest
 }
 
+/// Returns whether a step of this `slope` between the counters of two HA replicas is at most twice as steep as the
+/// `steepest` within a replica. Any other step may be an increase, a reset or a difference in base.
+pub fn is_usual_step(slope: f64, steepest: f64) -> bool {
+    (0.0..=2.0 * steepest).contains(&slope)
+}
+
 /// A counter's value.
 pub(crate) trait Value: Clone {
     fn size(&self) -> f64;

@@ -12,18 +12,27 @@ mod shift;
 mod counter;
 mod window;
 
-use super::penalty::{PenaltySamples, adjusts_counters};
+use super::{
+    flaw::Flaws,
+    penalty::{PenaltySamples, adjusts_counters},
+};
 use crate::settings::Dedup;
 use model::{
     sample::SampleBuffer,
     select::{Chunk, Hints, Samples, SelectError, WindowReader, WindowUse, WindowedSamples},
     time::TimeRange,
 };
+use std::sync::Arc;
 use storage::merge::MergedSamples;
 use window::Replicas;
 
-/// Joins the replicas of one series for a selector with these `hints`.
-pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, hints: &Hints) -> Box<dyn Samples> {
+/// Joins the replicas of one series for a selector with these `hints`. Reading a counter adds to `flaws`.
+pub(crate) fn join_replicas(
+    mut replicas: Vec<Box<dyn Samples>>,
+    dedup: Dedup,
+    hints: &Hints,
+    flaws: Option<&Arc<Flaws>>,
+) -> Box<dyn Samples> {
     let counter = adjusts_counters(&hints.function);
     match dedup {
         // Apply the penalty algorithm even to a counter with one replica, because Thanos removes its resets too.
@@ -31,7 +40,10 @@ pub(crate) fn join_replicas(mut replicas: Vec<Box<dyn Samples>>, dedup: Dedup, h
             Box::new(PenaltySamples::new(replicas, counter, hints.lead_ms))
         }
         _ if replicas.len() == 1 => replicas.remove(0),
-        _ if counter => Box::new(ReplicaSamples::of_counter(replicas)),
+        _ if counter => Box::new(ReplicaSamples {
+            flaws: flaws.cloned(),
+            ..ReplicaSamples::of_counter(replicas)
+        }),
         _ => Box::new(ReplicaSamples::new(replicas)),
     }
 }
@@ -52,31 +64,40 @@ pub struct ReplicaSamples {
     /// How the samples will be used when [`Samples::read`] is called, which treats its whole range as one evaluation
     /// window.
     usage: WindowUse,
+    flaws: Option<Arc<Flaws>>,
 }
 
 impl ReplicaSamples {
     /// Joins the replicas of a series.
     pub fn new(replicas: Vec<Box<dyn Samples>>) -> Self {
         let usage = WindowUse::All;
-        Self { replicas, usage }
+        Self {
+            replicas,
+            usage,
+            flaws: None,
+        }
     }
 
     /// Joins the replicas of a counter, for a function that treats a decrease as a reset.
     pub fn of_counter(replicas: Vec<Box<dyn Samples>>) -> Self {
         let usage = WindowUse::Counter;
-        Self { replicas, usage }
+        Self {
+            replicas,
+            usage,
+            flaws: None,
+        }
     }
 }
 
 impl WindowedSamples for ReplicaSamples {
     fn open(&self, range: TimeRange) -> Result<Box<dyn WindowReader>, SelectError> {
-        Ok(Box::new(Replicas::decode(&self.replicas, range)?))
+        Ok(Box::new(Replicas::decode(&self.replicas, range, self.flaws.clone())?))
     }
 }
 
 impl Samples for ReplicaSamples {
     fn read(&self, range: TimeRange, buffer: &mut SampleBuffer) -> Result<(), SelectError> {
-        Replicas::decode(&self.replicas, range)?.read_with_markers(range, self.usage, buffer);
+        Replicas::decode(&self.replicas, range, self.flaws.clone())?.read_with_markers(range, self.usage, buffer);
         Ok(())
     }
 

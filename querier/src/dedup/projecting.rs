@@ -1,6 +1,10 @@
 //! Connects deduplication and [`crate::downsampled`] for one query.
 
-use super::{gap_fill::join_replicas, penalty::PenaltySamples};
+use super::{
+    flaw::{Flaw, Flaws},
+    gap_fill::join_replicas,
+    penalty::PenaltySamples,
+};
 use crate::{
     downsampled::{OnUse, Replicas, Usage, project, tolerates_averages},
     settings::Dedup,
@@ -14,17 +18,13 @@ use model::{
 };
 use promql::ast::Expr;
 use proto::thanos::session::{Downsampled, decode, encode};
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicI64, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicI64, Ordering},
 };
 use storage::downsample::Projection;
-use tracing_mutex::parkinglot::Mutex;
 
-/// How one query reads downsampled data, and what it has encountered so far.
+/// How one query reads downsampled data, and what it has encountered so far in that data and in HA replicas.
 pub(crate) struct Downsampling {
     pub(crate) resolution: Resolution,
     lookback_ms: i64,
@@ -34,38 +34,7 @@ pub(crate) struct Downsampling {
     fallback_ms: AtomicI64,
     /// Whether a function's result from such data is only a rough estimate.
     is_rough: AtomicBool,
-    flaws: Mutex<BTreeSet<Flaw>>,
-}
-
-/// A reason why a result from downsampled data may be wrong.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Flaw {
-    /// A value depends on a count or sum that may be wrong, because downsampled data overlaps.
-    Overlap,
-    /// A function that uses start timestamps has read downsampled windows, which have none.
-    NoStarts,
-    /// The named function needs individual samples, which downsampled windows do not keep.
-    NoSamples(String),
-    /// A selector in a subquery is narrower than the windows that it has read.
-    Subquery,
-}
-
-impl Flaw {
-    /// Returns the name by which another process reports the flaw. Only the name of [`Self::NoSamples`], a function
-    /// name, contains no space.
-    fn name(&self) -> &str {
-        match self {
-            Self::Overlap => "overlapping data",
-            Self::NoStarts => "no start timestamps",
-            Self::NoSamples(function) => function,
-            Self::Subquery => "narrow subquery",
-        }
-    }
-
-    fn named(name: String) -> Self {
-        let mut fixed = [Self::Overlap, Self::NoStarts, Self::Subquery].into_iter();
-        fixed.find(|flaw| flaw.name() == name).unwrap_or(Self::NoSamples(name))
-    }
+    flaws: Arc<Flaws>,
 }
 
 /// If a range has fewer downsampled windows than this, the window at its edge can change a result by more than 2 %.
@@ -88,7 +57,7 @@ impl Downsampling {
             uses_starts,
             fallback_ms: AtomicI64::new(0),
             is_rough: AtomicBool::new(false),
-            flaws: Mutex::default(),
+            flaws: Arc::default(),
         })
     }
 
@@ -109,33 +78,13 @@ impl Downsampling {
         })
     }
 
-    /// Returns the warnings for the result. They are annotations, because no source is missing: a strict query and a
-    /// rule still succeed. `parse` returns the query's syntax tree.
+    /// Returns the warnings for the result. `parse` returns the query's syntax tree.
     pub(crate) fn warnings(&self, parse: impl FnOnce() -> Option<Expr>) -> Vec<String> {
-        let describe = |flaw: &Flaw| match flaw {
-            Flaw::Overlap => format!(
-                "counts, sums and averages in this result may be inexact: {DOWNSAMPLED} windows overlap other data, \
-                 such as backfill, that may repeat some of their samples"
-            ),
-            Flaw::NoStarts => format!(
-                "part of this result comes from {DOWNSAMPLED} data, which has no start timestamps: \
-                 rates and increases may be too low, most of all those of stored histogram deltas"
-            ),
-            Flaw::NoSamples(function) => format!(
-                "the result of {function} may be wrong: it needs single samples, and part of its range was read \
-                 from {DOWNSAMPLED} data"
-            ),
-            Flaw::Subquery => format!(
-                "the result of a subquery may be wrong: part of its range was read from {DOWNSAMPLED} data, \
-                 whose averages hide peaks"
-            ),
-        };
         let mut flaws = std::mem::take(&mut *self.flaws.lock());
         if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
             flaws.remove(&Flaw::Subquery);
         }
-        let annotate = |flaw| format!("{ANNOTATION}warning: {}", describe(flaw));
-        flaws.iter().map(annotate).collect()
+        flaws.iter().map(Flaw::warning).collect()
     }
 
     /// Encodes the use of downsampled data recorded so far, for [`Estimates::add`] in the querier.
@@ -165,7 +114,7 @@ impl Downsampling {
         dedup: Dedup,
         (hints, range): (&Hints, TimeRange),
     ) -> Box<dyn Samples> {
-        let join = |replicas| join_replicas(replicas, dedup, hints);
+        let join = |replicas| join_replicas(replicas, dedup, hints, Some(&self.flaws));
         if replicas.iter().all(|replica| replica.resolution() == 0) {
             return join(replicas);
         }
@@ -193,6 +142,7 @@ impl Downsampling {
             let flaws = [
                 (usage.is_uncertain && needs_sums).then_some(Flaw::Overlap),
                 (usage.resolution > 0 && needs_starts).then_some(Flaw::NoStarts),
+                usage.has_uncertain_switch.then_some(Flaw::ReplicaGap),
                 usage.lacks_samples.then(|| Flaw::NoSamples(function.clone())),
                 (subquery_resolution.is_some_and(|coarsest| usage.resolution > coarsest)).then_some(Flaw::Subquery),
             ];

@@ -222,6 +222,27 @@ fn outage_of_one_ha_replica_does_not_change_the_increase() {
 }
 
 #[test]
+fn only_an_unusual_step_that_no_replica_saw_is_uncertain() {
+    let points = |minutes: Range<i64>, base: f64| {
+        Points::from_iter(minutes.map(|minute| (minute * MINUTE + 7_000, base + minute as f64)))
+    };
+    for (start, base, expected) in [
+        (720, 900.0, false),
+        (720, 1500.0, true),
+        (720, 0.0, true),
+        (300, 9000.0, false),
+    ] {
+        let replicas = [points(0..600, 900.0), points(start..1440, base)].map(|of| stored(&of, HOUR));
+        let on_use: OnUse = Arc::new(move |usage| assert_eq!(usage.has_uncertain_switch, expected, "{start} {base}"));
+        let mut out = SampleBuffer::default();
+        projected_for(&replicas, "increase", 24 * HOUR, &on_use)
+            .read(TimeRange::ALL, &mut out)
+            .unwrap();
+        assert!(!out.is_empty());
+    }
+}
+
+#[test]
 fn increase_in_a_gap_does_not_depend_on_an_earlier_gap() {
     let points = counter([10; 720]);
     // Between the gaps, the second replica counts more than the first, as it does if it scrapes later before a reset.

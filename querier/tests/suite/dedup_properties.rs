@@ -6,6 +6,7 @@ use crate::common::{
     api::{Api, encoded},
 };
 use model::{
+    error::compat::is_caveat,
     histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
     label::Labels,
     sample::{HistogramSample, STALE_NAN},
@@ -410,6 +411,97 @@ fn serve_started(replicas: [Vec<(i64, f64, i64)>; 2]) -> Api {
         ..QuerierSettings::default()
     };
     Api::with(memory.shared(), settings)
+}
+
+/// Returns whether a graph of `query` warns that the replicas disagree. A rule must show that warning too.
+async fn warns(api: &Api, query: &str) -> bool {
+    let (query, start, end) = (encoded(query), EPOCH, EPOCH + END);
+    let uri = format!("/api/v1/query_range?query={query}&start={start}&end={end}&step=7");
+    let response = api.get(&uri).await.json();
+    assert!(response["data"]["result"][0].is_object(), "{response}");
+    let mut warnings = response["warnings"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|text| text.as_str());
+    let warning = warnings.find(|text| text.contains("disagree at a gap"));
+    assert!(warning.is_none_or(is_caveat), "{warning:?}");
+    warning.is_some()
+}
+
+#[tokio::test]
+async fn counter_warns_only_where_the_replicas_do_not_determine_its_increase() {
+    type Replica = (std::ops::Range<i64>, fn(i64) -> i64);
+    let steady: fn(i64) -> i64 = |at| 9000 + at;
+    let restart: fn(i64) -> i64 = |at| if at < 700 { 5000 + at } else { at - 700 };
+    let cases: [(&str, bool, [Replica; 2]); 11] = [
+        ("one outage at a time", false, [(400..700, steady), (900..1200, steady)]),
+        ("rolling restart", false, [(400..700, restart), (900..1200, steady)]),
+        ("both down", false, [(400..700, steady), (450..800, steady)]),
+        ("target restarts", false, [(500..700, restart), (500..700, restart)]),
+        ("handover", false, [(700..END, steady), (0..760, steady)]),
+        ("flat handover", false, [(700..END, |_| 3), (0..760, |_| 3)]),
+        ("flat counters differ", true, [(700..END, |_| 3), (0..760, |_| 70)]),
+        (
+            "handover with a jump",
+            true,
+            [(700..END, steady), (0..760, |at| 9400 + at)],
+        ),
+        ("handover with a fall", true, [(700..END, steady), (0..760, |at| at)]),
+        (
+            "one reset while both are down",
+            true,
+            [(500..700, restart), (500..700, steady)],
+        ),
+        (
+            "reset just before a switch",
+            true,
+            [(725..END, steady), (500..640, restart)],
+        ),
+    ];
+    for (name, expected, [(a_gap, a), (b_gap, b)]) in cases {
+        let replica = |phase: i64, gap: std::ops::Range<i64>, value: fn(i64) -> i64| {
+            scrapes((phase..END).step_by(15).filter(|at| !gap.contains(at)), |at| {
+                value(at) as f64
+            })
+        };
+        let api = serve(&[replica(0, a_gap, a), replica(7, b_gap, b)]);
+        for query in ["increase(c[5m])", "resets(c[5m])", "histogram_count(rate(h[5m]))"] {
+            assert_eq!(warns(&api, query).await, expected, "{name}: {query}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn counter_in_a_subquery_warns_if_it_switches_to_another_base() {
+    for (gap, base, expected) in [
+        (400..700, 0.0, false),
+        (400..700, 5000.0, true),
+        (400..700, -500.0, true),
+        (0..0, 5000.0, false),
+    ] {
+        let a = scrapes((0..END).step_by(15).filter(|at| !gap.contains(at)), |at| {
+            1000.0 + at as f64
+        });
+        let api = serve(&[a, scrapes((7..END).step_by(15), |at| 1000.0 + base + at as f64)]);
+        assert_eq!(warns(&api, "rate(c[5m:15s])").await, expected, "{gap:?} {base}");
+        assert!(!warns(&api, "max_over_time(c[5m:15s])").await);
+    }
+}
+
+#[tokio::test]
+async fn counter_warns_if_only_one_replica_sends_deltas() {
+    let outside = |phase: i64, gap: std::ops::Range<i64>| (phase..END).step_by(15).filter(move |at| !gap.contains(at));
+    let deltas = |phase, gap| Vec::from_iter(outside(phase, gap).map(|at| (at, 15.0, at - 15)));
+    let totals = Vec::from_iter(outside(0, 400..700).map(|at| (at, 9000.0 + at as f64, -9000)));
+    assert!(warns(&serve_started([totals, deltas(7, 900..1200)]), "increase(c[20m])").await);
+    assert!(
+        !warns(
+            &serve_started([deltas(0, 400..700), deltas(7, 900..1200)]),
+            "increase(c[20m])"
+        )
+        .await
+    );
 }
 
 #[tokio::test]

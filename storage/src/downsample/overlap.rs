@@ -491,11 +491,22 @@ impl Resolved {
     /// Appends one value for each window in `range`, and for each of the `raw` samples between them.
     pub fn read(
         &self,
-        (projection, spacing): (Projection, Spacing),
+        how: (Projection, Spacing),
         raw: &SampleBuffer,
         range: TimeRange,
         out: &mut SampleBuffer,
     ) -> Result<(), ChunkError> {
+        self.read_checked(how, raw, range, out).map(drop)
+    }
+
+    /// Like [`Self::read`]. Returns whether a counter switches HA replica where its increase is uncertain.
+    pub fn read_checked(
+        &self,
+        (projection, spacing): (Projection, Spacing),
+        raw: &SampleBuffer,
+        range: TimeRange,
+        out: &mut SampleBuffer,
+    ) -> Result<bool, ChunkError> {
         let (mut pieces, mut from) = (Vec::new(), Timestamp::MIN);
         let raw_piece = |span| (!raw.is_empty()).then_some(Piece { chunk: None, span });
         for piece in self.pieces.iter().filter(|piece| piece.span.overlaps(range)) {
@@ -506,7 +517,8 @@ impl Resolved {
         pieces.extend(raw_piece(TimeRange::new(from, Timestamp::MAX)));
         if projection == Projection::Counter {
             let replicas = Replicas::new(&self.chunks, raw, &self.raw_chunks)?;
-            return counter::read(&replicas, &pieces, (range, spacing), out);
+            counter::read(&replicas, &pieces, (range, spacing), out)?;
+            return Ok(replicas.has_uncertain_switch.get());
         }
         let start = (out.timestamps.len(), out.histograms.len());
         for piece in pieces {
@@ -519,7 +531,7 @@ impl Resolved {
         for window in within(&self.amended, range) {
             window.overwrite(projection, start, out);
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Returns the `stored` windows that end within `piece`, each replaced by its amended version if it has one.

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     chunk::{ChunkError, decode, downsampled::is_downsampled},
-    counter::{Point, is_change_of_base},
+    counter::{Point, is_change_of_base, is_usual_step},
     merge::{Conflict, read_merged},
 };
 use model::{
@@ -17,7 +17,7 @@ use model::{
     select::Chunk,
     time::{TimeRange, Timestamp},
 };
-use std::borrow::Cow;
+use std::{borrow::Cow, cell::Cell};
 
 /// The raw chunks of each HA replica.
 #[derive(Default)]
@@ -101,6 +101,8 @@ pub(super) struct Replicas<'a> {
     raw: Vec<Run<'a>>,
     /// The longest time between two `merged` samples that is not a gap: two scrape intervals.
     spacing_max: i64,
+    /// Whether an [estimate](Self::estimate) was for an unusual step that no replica saw.
+    pub(super) has_uncertain_switch: Cell<bool>,
 }
 
 /// A time span of the result, and the samples to use for it.
@@ -132,6 +134,7 @@ impl<'a> Replicas<'a> {
             merged,
             raw,
             spacing_max,
+            has_uncertain_switch: Cell::new(false),
         })
     }
 
@@ -212,9 +215,12 @@ impl<'a> Replicas<'a> {
         // One replica ends before the other starts. As on raw data, a step up counts unless it is too steep.
         let steepest = from.run.steepest::<V>().max(to.run.steepest::<V>());
         let step = from.raw()?.zip(to.raw()?).map(|(low, high)| Step { low, high });
-        let is_increase = |Step { low, high }: &Step<V>| {
-            !high.is_reset_since(low) && !is_change_of_base((high.size() - low.size()) / elapsed as f64, steepest)
-        };
+        let slope = |Step { low, high }: &Step<V>| (high.size() - low.size()) / elapsed as f64;
+        if step.as_ref().is_some_and(|step| !is_usual_step(slope(step), steepest)) {
+            self.has_uncertain_switch.set(true);
+        }
+        let is_increase =
+            |step: &Step<V>| !step.high.is_reset_since(&step.low) && !is_change_of_base(slope(step), steepest);
         Ok(step.filter(is_increase).or_else(|| within_run(to, Side::After)))
     }
 

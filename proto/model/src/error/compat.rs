@@ -108,10 +108,15 @@ pub fn is_annotation(warning: &str) -> bool {
 /// Marks the info about a result that comes from coarser data than the query prefers.
 pub const DOWNSAMPLED: &str = "downsampled";
 
-/// Whether a rule shows this warning or info: its result may be wrong because of downsampled data or a missing HA
-/// replica.
+/// Marks the warnings about a counter whose HA replicas could not be joined with certainty.
+pub const REPLICAS_DIFFER: &str = "HA replicas of a counter";
+
+/// Whether a rule shows this warning or info: its result may be wrong because of downsampled data or HA replicas.
 pub fn is_caveat(text: &str) -> bool {
-    is_annotation(text) && (says(text, DOWNSAMPLED) || says(text, SUBSTITUTED))
+    is_annotation(text)
+        && [DOWNSAMPLED, SUBSTITUTED, REPLICAS_DIFFER]
+            .iter()
+            .any(|phrase| says(text, phrase))
 }
 
 /// Marks the info about corrected histogram buckets.

@@ -51,9 +51,4 @@ pub trait WindowReader {
     ) -> Timestamp {
         self.read(window, usage, buffer)
     }
-
-    /// Returns whether a window read so far has a gap that an HA replica could not fill because of its sample type.
-    fn has_unfilled_gaps(&self) -> bool {
-        false
-    }
 }

@@ -1,4 +1,4 @@
-//! The kinds of annotation and their texts, which match those of Prometheus where it has them.
+//! The kinds of annotation and their texts, which match those of Prometheus.
 
 use crate::{
     ast::{AggregateOp, BinaryOp},
@@ -53,8 +53,6 @@ pub(crate) enum Note<'a> {
     StartOverlap(Cow<'a, str>),
     #[error("sort is ineffective for range queries since results are always ordered by labels")]
     SortInRange,
-    #[error("HA replicas of a counter have different sample types, so a gap was not filled; the result may be too low")]
-    ReplicaTypesDiffer,
     // Infos.
     #[error("metric might not be a counter, name does not end in _total/_sum/_count/_bucket: {}", quote(.0))]
     PossibleNonCounter(Cow<'a, str>),
@@ -152,7 +150,6 @@ impl Note<'_> {
             | Note::IncompatibleLayouts(_)
             | Note::ConflictingResets(_)
             | Note::StartOverlap(_)
-            | Note::ReplicaTypesDiffer
             | Note::SortInRange => true,
             Note::PossibleNonCounter(_)
             | Note::PossibleNonCounterType { .. }
@@ -186,7 +183,6 @@ impl Note<'_> {
             Note::ConflictingResets(operation) => Note::ConflictingResets(operation),
             Note::StartOverlap(metric) => Note::StartOverlap(own(metric)),
             Note::SortInRange => Note::SortInRange,
-            Note::ReplicaTypesDiffer => Note::ReplicaTypesDiffer,
             Note::PossibleNonCounter(metric) => Note::PossibleNonCounter(own(metric)),
             Note::PossibleNonCounterType { metric, kind } => Note::PossibleNonCounterType {
                 metric: own(metric),

@@ -3,8 +3,7 @@
 //! The steps are split into runs that share their samples, and each run goes through the ordinary operator.
 
 use crate::{
-    annotation::Note,
-    ast::{Function, Span},
+    ast::Function,
     operator::{Scratch, Selected, Shared, clean, column::Cells},
     plan::{Grid, Shift},
     query::QueryError,
@@ -82,9 +81,6 @@ impl Shared<'_> {
                 unchecked = 0;
                 self.cancel.check()?;
             }
-        }
-        if reader.has_unfilled_gaps() {
-            scratch.notes.add(Note::ReplicaTypesDiffer, Span::default());
         }
         Ok(())
     }

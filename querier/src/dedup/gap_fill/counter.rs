@@ -5,6 +5,10 @@
 //! the result has no more resets and no larger increase than one replica saw by itself around that time. Otherwise its
 //! values are [shifted](super::shift) to the primary replica's base.
 
+mod uncertain;
+
+pub(super) use uncertain::needs_shift;
+
 use super::{
     gaps::{Pair, splice},
     point::{Decoded, Lookup, Point},
@@ -27,17 +31,17 @@ pub(super) fn reach(interval: i64, distance: i64) -> i64 {
     margin.saturating_add(distance).saturating_mul(2)
 }
 
-/// Merges two replicas of a counter inside a window.
-pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
+/// Merges two replicas of a counter inside a window. Calls `warn` if their samples do not determine the result.
+pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run, warn: &dyn Fn()) {
     let (primary, other, fills) = (pair.primary.points, pair.other.points, pair.fills());
-    if fills.is_empty() {
-        return run.extend(primary);
-    }
     // Make the replica with more samples the primary, because it needs fewer switches to the other, usually none.
-    if other.len() > primary.len() {
-        return merge(decoded, pair.swapped(), run);
+    if !fills.is_empty() && other.len() > primary.len() {
+        return merge(decoded, pair.swapped(), run, warn);
     }
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
+    if uncertain::has_uncertain_gap(run.lookup(decoded), pair, &fills) {
+        warn();
+    }
     splice(primary, &fills, run, |run, fill, after| {
         let gap = Gap {
             lookup: run.lookup(decoded),
@@ -61,6 +65,10 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run) {
 fn enclosing(points: &[Point], min: Timestamp, max: Timestamp) -> &[Point] {
     let start = points.partition_point(|point| point.at <= min).saturating_sub(1);
     &points[start..points.len().min(points.partition_point(|point| point.at < max) + 1)]
+}
+
+fn slope(from: &Point, to: &Point) -> f64 {
+    (to.value - from.value) / to.since(from) as f64
 }
 
 /// A gap in the primary replica.
@@ -159,17 +167,22 @@ impl Gap<'_> {
     /// Returns whether the counter rises far more steeply across the switch of replica than between any two samples of
     /// one replica. That suggests that the replicas count from different bases.
     fn is_change_of_base(&self, fill: &[Point]) -> bool {
-        let slope = |a: &Point, b: &Point| (b.value - a.value) / b.since(a) as f64;
+        let switch = self.switch(fill);
+        switch.is_some_and(|(from, to)| is_change_of_base(slope(from, to), self.steepest().unwrap_or(0.0)))
+    }
+
+    /// Returns the two samples between which the counter first switches replica.
+    fn switch<'s>(&'s self, fill: &'s [Point]) -> Option<(&'s Point, &'s Point)> {
+        let entry = self.before.last().zip(fill.first());
+        entry.or(fill.last().zip(self.after.first()))
+    }
+
+    /// Returns the steepest rise between two samples of one replica, or `None` if neither replica has two.
+    fn steepest(&self) -> Option<f64> {
         let steps = [self.before, self.after, self.other]
             .into_iter()
             .flat_map(|points| points.windows(2));
-        let steepest = steps.map(|pair| slope(&pair[0], &pair[1])).fold(0.0, f64::max);
-        let step = self
-            .before
-            .last()
-            .zip(fill.first())
-            .or(fill.last().zip(self.after.first()));
-        step.is_some_and(|(a, b)| is_change_of_base(slope(a, b), steepest))
+        steps.map(|pair| slope(&pair[0], &pair[1]).max(0.0)).reduce(f64::max)
     }
 
     /// Drops samples at either end of `fill` that would look like a counter reset next to the primary replica's

@@ -20,7 +20,7 @@ pub(super) fn with_jitter(interval: i64) -> i64 {
 }
 
 /// Returns the longest distance between two samples that is not a gap.
-fn gapless_max(interval: i64) -> i64 {
+pub(super) fn gapless_max(interval: i64) -> i64 {
     interval.saturating_add(interval / 2)
 }
 

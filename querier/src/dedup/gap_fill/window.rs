@@ -7,12 +7,13 @@ use super::{
     run::Run,
     spacing::{Spacing, Track},
 };
+use crate::dedup::flaw::{Flaw, Flaws};
 use model::{
     sample::SampleBuffer,
     select::{Samples, SelectError, WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
-use std::{cell::Cell, cmp::Reverse};
+use std::{cell::OnceCell, cmp::Reverse, sync::Arc};
 
 /// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
 /// this time before it. It is Prometheus's default lookback.
@@ -24,6 +25,7 @@ const RUN_WINDOWS_MAX: usize = 256;
 /// The decoded replicas of one series, in order of preference.
 pub(super) struct Replicas {
     decoded: Decoded,
+    range: TimeRange,
     replicas: Vec<Replica>,
     /// The largest distance between samples that never counts as a gap. `None` if the replicas are incomplete copies of
     /// the same scrapes, in which case every missing sample is filled.
@@ -32,17 +34,11 @@ pub(super) struct Replicas {
     share_times: bool,
     /// The index of each replica's sample spacing.
     spacings: Vec<Spacing>,
-    types: Cell<Types>,
-}
-
-/// How the sample types of the replicas affect a counter.
-#[derive(Clone, Copy, PartialEq)]
-enum Types {
-    Equal,
-    /// The types differ somewhere, so each window must be checked.
-    Mixed,
-    /// A window has a gap that only samples of another type could fill.
-    MixedInGap,
+    /// Whether the sample types differ anywhere, so that each window of a counter must be checked.
+    mixes_types: bool,
+    /// Present if the series is the counter of a PromQL function such as `rate`.
+    flaws: Option<Arc<Flaws>>,
+    subquery_check: OnceCell<()>,
 }
 
 /// Everything that decides how the gaps of a replica pair are filled, in a window whose edges are far from any gap.
@@ -57,7 +53,11 @@ struct Interior<'a> {
 }
 
 impl Replicas {
-    pub(super) fn decode(parts: &[Box<dyn Samples>], range: TimeRange) -> Result<Self, SelectError> {
+    pub(super) fn decode(
+        parts: &[Box<dyn Samples>],
+        range: TimeRange,
+        flaws: Option<Arc<Flaws>>,
+    ) -> Result<Self, SelectError> {
         let (mut decoded, mut replicas) = (Decoded::default(), Vec::with_capacity(parts.len()));
         let mut samples = SampleBuffer::default();
         for part in parts {
@@ -74,13 +74,15 @@ impl Replicas {
         }
         let spacings = Vec::from_iter(replicas.iter().map(|replica| Spacing::of(&replica.values)));
         let shortest = spacings.iter().filter_map(|spacing| spacing.shortest).min();
-        let is_mixed = decoded.mixes_types(replicas.iter().flat_map(|replica| &replica.values));
         Ok(Self {
-            types: Cell::new(if is_mixed { Types::Mixed } else { Types::Equal }),
+            mixes_types: decoded.mixes_types(replicas.iter().flat_map(|replica| &replica.values)),
+            flaws,
+            subquery_check: OnceCell::new(),
             steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
             share_times,
             spacings,
             decoded,
+            range,
             replicas,
         })
     }
@@ -152,6 +154,25 @@ impl Replicas {
         }
     }
 
+    fn report(&self, flaw: Flaw) {
+        if let Some(flaws) = &self.flaws {
+            flaws.lock().insert(flaw);
+        }
+    }
+
+    /// Warns if a counter that is read through a subquery would fall or jump where it switches replica.
+    fn check_subquery(&self) {
+        let tracks = Vec::from_iter(self.tracks(self.range).filter(|track| !track.points.is_empty()));
+        let run = Run::default();
+        let needs_shift = |other: &Track<'_>| {
+            let pair = Pair::new(tracks[0], *other, self.range, self.share_times);
+            counter::needs_shift(run.lookup(&self.decoded), pair)
+        };
+        if tracks.iter().skip(1).any(needs_shift) {
+            self.report(Flaw::ReplicaGap);
+        }
+    }
+
     fn tracks(&self, window: TimeRange) -> impl Iterator<Item = Track<'_>> {
         (self.replicas.iter().zip(&self.spacings)).map(move |(replica, spacing)| spacing.track(&replica.values, window))
     }
@@ -166,7 +187,7 @@ impl Replicas {
         let fill = |primary: Track<'_>, other: Track<'_>, run: &mut Run| {
             let pair = Pair::new(primary, other, window, self.share_times);
             match usage {
-                WindowUse::Counter => counter::merge(&self.decoded, pair, run),
+                WindowUse::Counter => counter::merge(&self.decoded, pair, run, &|| self.report(Flaw::ReplicaGap)),
                 _ => splice(primary.points, &pair.fills(), run, |run, fill, _| run.extend(fill)),
             }
         };
@@ -197,7 +218,7 @@ impl Replicas {
             (is_unusable, has_gaps(track).then_some(Reverse(track.points.len())))
         })?;
         if has_gaps(chosen) {
-            self.types.set(Types::MixedInGap);
+            self.report(Flaw::ReplicaTypes);
         }
         Some(chosen.points)
     }
@@ -260,7 +281,10 @@ impl WindowReader for Replicas {
         usage: WindowUse,
         buffer: &mut SampleBuffer,
     ) -> Timestamp {
-        let may_mix = usage == WindowUse::Counter && self.types.get() != Types::Equal;
+        if usage == WindowUse::Newest && self.flaws.is_some() {
+            self.subquery_check.get_or_init(|| self.check_subquery());
+        }
+        let may_mix = usage == WindowUse::Counter && self.mixes_types;
         if !may_mix && let Some((points, until)) = self.steady(window) {
             Run::default().lookup(&self.decoded).write(points, buffer);
             return until;
@@ -292,10 +316,6 @@ impl WindowReader for Replicas {
         }
         run.lookup(&self.decoded).write(run.points(), buffer);
         until
-    }
-
-    fn has_unfilled_gaps(&self) -> bool {
-        self.types.get() == Types::MixedInGap
     }
 }
 
@@ -372,7 +392,7 @@ mod tests {
             usage in prop::sample::select(vec![WindowUse::All, WindowUse::Counter, WindowUse::Trend]),
         ) {
             let part = |samples| Box::new(ChunkSamples::new(encode_samples(samples), "test".into())) as Box<dyn Samples>;
-            let reader = Replicas::decode(&Vec::from_iter(replicas.iter().map(part)), TimeRange::ALL).unwrap();
+            let reader = Replicas::decode(&Vec::from_iter(replicas.iter().map(part)), TimeRange::ALL, None).unwrap();
             let windows = Vec::from_iter((0..80).map(|index| TimeRange::new(index * step - width, index * step)));
             let (mut shared, mut until) = (SampleBuffer::default(), Timestamp::MIN);
             for (index, window) in windows.iter().enumerate() {

@@ -240,7 +240,7 @@ impl Served {
             }
             let join = Arc::new(move |parts| match &downsampling {
                 Some(downsampling) => downsampling.join(parts, dedup, (&hints, range)),
-                None => join_replicas(parts, dedup, &hints),
+                None => join_replicas(parts, dedup, &hints, None),
             });
             replicas = Some(Replicas::new(replica_labels.into(), join, &request, inseparable));
         }

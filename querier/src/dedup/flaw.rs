@@ -1,0 +1,82 @@
+//! The reasons why deduplication or downsampled data may have made a query's result wrong.
+
+use model::error::compat::{ANNOTATION, DOWNSAMPLED, REPLICAS_DIFFER};
+use std::collections::BTreeSet;
+use tracing_mutex::parkinglot::Mutex;
+
+/// The flaws that one query has encountered so far.
+pub(crate) type Flaws = Mutex<BTreeSet<Flaw>>;
+
+/// A reason why a result may be wrong.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Flaw {
+    /// A value depends on a count or sum that may be wrong, because downsampled data overlaps.
+    Overlap,
+    /// A function that uses start timestamps has read downsampled windows, which have none.
+    NoStarts,
+    /// The named function needs individual samples, which downsampled windows do not keep.
+    NoSamples(String),
+    /// A selector in a subquery is narrower than the windows that it has read.
+    Subquery,
+    /// A counter has a gap that only an HA replica with another sample type could fill.
+    ReplicaTypes,
+    /// The samples of a counter's HA replicas do not determine its increase or resets at a gap.
+    ReplicaGap,
+}
+
+impl Flaw {
+    /// Returns the name by which another process reports the flaw. Only the name of [`Self::NoSamples`], a function
+    /// name, contains no space.
+    pub(super) fn name(&self) -> &str {
+        match self {
+            Self::Overlap => "overlapping data",
+            Self::NoStarts => "no start timestamps",
+            Self::NoSamples(function) => function,
+            Self::Subquery => "narrow subquery",
+            Self::ReplicaTypes => "mixed replicas",
+            Self::ReplicaGap => "joined replicas",
+        }
+    }
+
+    pub(super) fn named(name: String) -> Self {
+        let fixed = [
+            Self::Overlap,
+            Self::NoStarts,
+            Self::Subquery,
+            Self::ReplicaTypes,
+            Self::ReplicaGap,
+        ];
+        let known = fixed.into_iter().find(|flaw| flaw.name() == name);
+        known.unwrap_or(Self::NoSamples(name))
+    }
+
+    /// Returns the warning. It is an annotation, because no source is missing: a strict query and a rule still succeed.
+    pub(super) fn warning(&self) -> String {
+        let text = match self {
+            Self::Overlap => format!(
+                "counts, sums and averages in this result may be inexact: {DOWNSAMPLED} windows overlap other data, \
+                 such as backfill, that may repeat some of their samples"
+            ),
+            Self::NoStarts => format!(
+                "part of this result comes from {DOWNSAMPLED} data, which has no start timestamps: \
+                 rates and increases may be too low, most of all those of stored histogram deltas"
+            ),
+            Self::NoSamples(function) => format!(
+                "the result of {function} may be wrong: it needs single samples, and part of its range was read \
+                 from {DOWNSAMPLED} data"
+            ),
+            Self::Subquery => format!(
+                "the result of a subquery may be wrong: part of its range was read from {DOWNSAMPLED} data, \
+                 whose averages hide peaks"
+            ),
+            Self::ReplicaTypes => format!(
+                "{REPLICAS_DIFFER} have different sample types, so a gap was not filled; the result may be too low"
+            ),
+            Self::ReplicaGap => format!(
+                "{REPLICAS_DIFFER} disagree at a gap, so its increase or resets there may be wrong; \
+                 compare them with dedup=false"
+            ),
+        };
+        format!("{ANNOTATION}warning: {text}")
+    }
+}
