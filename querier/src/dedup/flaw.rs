@@ -22,6 +22,8 @@ pub(crate) enum Flaw {
     ReplicaTypes,
     /// The samples of a counter's HA replicas do not determine its increase or resets at a gap.
     ReplicaGap,
+    /// A selector in a subquery switches between HA replicas whose values do not fit together as those of a counter.
+    ReplicaInSubquery,
 }
 
 impl Flaw {
@@ -35,6 +37,7 @@ impl Flaw {
             Self::Subquery => "narrow subquery",
             Self::ReplicaTypes => "mixed replicas",
             Self::ReplicaGap => "joined replicas",
+            Self::ReplicaInSubquery => "replicas in a subquery",
         }
     }
 
@@ -45,6 +48,7 @@ impl Flaw {
             Self::Subquery,
             Self::ReplicaTypes,
             Self::ReplicaGap,
+            Self::ReplicaInSubquery,
         ];
         let known = fixed.into_iter().find(|flaw| flaw.name() == name);
         known.unwrap_or(Self::NoSamples(name))
@@ -75,6 +79,10 @@ impl Flaw {
             Self::ReplicaGap => format!(
                 "{REPLICAS_DIFFER} disagree at a gap, so its increase or resets there may be wrong; \
                  compare them with dedup=false"
+            ),
+            Self::ReplicaInSubquery => format!(
+                "{REPLICAS_DIFFER} disagree at a gap, which a subquery may see as a reset or a jump; \
+                 apply the function to a range selector"
             ),
         };
         format!("{ANNOTATION}warning: {text}")

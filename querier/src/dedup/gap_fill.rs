@@ -26,7 +26,7 @@ use std::sync::Arc;
 use storage::merge::MergedSamples;
 use window::Replicas;
 
-/// Joins the replicas of one series for a selector with these `hints`. Reading a counter adds to `flaws`.
+/// Joins the replicas of one series for a selector with these `hints`. Reading it may add to `flaws`.
 pub(crate) fn join_replicas(
     mut replicas: Vec<Box<dyn Samples>>,
     dedup: Dedup,
@@ -44,7 +44,11 @@ pub(crate) fn join_replicas(
             flaws: flaws.cloned(),
             ..ReplicaSamples::of_counter(replicas)
         }),
-        _ => Box::new(ReplicaSamples::new(replicas)),
+        // A nonzero lead identifies a subquery, whose selector is not told whether it reads a counter.
+        _ => Box::new(ReplicaSamples {
+            flaws: flaws.filter(|_| hints.lead_ms > 0).cloned(),
+            ..ReplicaSamples::new(replicas)
+        }),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{
     flaw::{Flaw, Flaws},
     gap_fill::join_replicas,
-    penalty::PenaltySamples,
+    penalty::{PenaltySamples, adjusts_counters},
 };
 use crate::{
     downsampled::{OnUse, Replicas, Usage, project, tolerates_averages},
@@ -79,10 +79,13 @@ impl Downsampling {
     }
 
     /// Returns the warnings for the result. `parse` returns the query's syntax tree.
-    pub(crate) fn warnings(&self, parse: impl FnOnce() -> Option<Expr>) -> Vec<String> {
+    pub(crate) fn warnings(&self, parse: impl Fn() -> Option<Expr>) -> Vec<String> {
         let mut flaws = std::mem::take(&mut *self.flaws.lock());
         if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
             flaws.remove(&Flaw::Subquery);
+        }
+        if flaws.contains(&Flaw::ReplicaInSubquery) && parse().is_some_and(|expr| !has_counter_subquery(&expr)) {
+            flaws.remove(&Flaw::ReplicaInSubquery);
         }
         flaws.iter().map(Flaw::warning).collect()
     }
@@ -158,6 +161,18 @@ impl Downsampling {
         project(replicas, &how, (hints, range), self.lookback_ms, &on_use)
             .unwrap_or_else(|error| Box::new(Unreadable(error)))
     }
+}
+
+/// Returns whether `expr` applies a counter function, such as `rate`, to a subquery.
+fn has_counter_subquery(expr: &Expr) -> bool {
+    let is_subquery = |arg: &Expr| matches!(arg.unwrap_parens(), Expr::Subquery(_));
+    let mut found = false;
+    expr.walk(&mut |node| {
+        if let Expr::Call(call) = node {
+            found |= adjusts_counters(call.function.as_str()) && call.args.iter().any(is_subquery);
+        }
+    });
+    found
 }
 
 impl Estimates for Downsampling {

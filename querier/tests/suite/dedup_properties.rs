@@ -484,7 +484,9 @@ async fn counter_in_a_subquery_warns_if_it_switches_to_another_base() {
             1000.0 + at as f64
         });
         let api = serve(&[a, scrapes((7..END).step_by(15), |at| 1000.0 + base + at as f64)]);
-        assert_eq!(warns(&api, "rate(c[5m:15s])").await, expected, "{gap:?} {base}");
+        for query in ["rate(c[5m:15s])", "increase(sum(c)[5m:15s])"] {
+            assert_eq!(warns(&api, query).await, expected, "{query} {gap:?} {base}");
+        }
         assert!(!warns(&api, "max_over_time(c[5m:15s])").await);
     }
 }

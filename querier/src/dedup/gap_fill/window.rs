@@ -36,7 +36,7 @@ pub(super) struct Replicas {
     spacings: Vec<Spacing>,
     /// Whether the sample types differ anywhere, so that each window of a counter must be checked.
     mixes_types: bool,
-    /// Present if the series is the counter of a PromQL function such as `rate`.
+    /// Present if the series may be the counter of a PromQL function such as `rate`.
     flaws: Option<Arc<Flaws>>,
     subquery_check: OnceCell<()>,
 }
@@ -160,7 +160,7 @@ impl Replicas {
         }
     }
 
-    /// Warns if a counter that is read through a subquery would fall or jump where it switches replica.
+    /// Reports if a subquery would see the series fall or jump where it switches replica, should it be a counter.
     fn check_subquery(&self) {
         let tracks = Vec::from_iter(self.tracks(self.range).filter(|track| !track.points.is_empty()));
         let run = Run::default();
@@ -169,7 +169,7 @@ impl Replicas {
             counter::needs_shift(run.lookup(&self.decoded), pair)
         };
         if tracks.iter().skip(1).any(needs_shift) {
-            self.report(Flaw::ReplicaGap);
+            self.report(Flaw::ReplicaInSubquery);
         }
     }
 
