@@ -10,6 +10,7 @@ mod run;
 mod gaps;
 mod shift;
 mod counter;
+mod subquery;
 mod window;
 
 use super::{

@@ -434,9 +434,19 @@ async fn counter_warns_only_where_the_replicas_do_not_determine_its_increase() {
     type Replica = (std::ops::Range<i64>, fn(i64) -> i64);
     let steady: fn(i64) -> i64 = |at| 9000 + at;
     let restart: fn(i64) -> i64 = |at| if at < 700 { 5000 + at } else { at - 700 };
-    let cases: [(&str, bool, [Replica; 2]); 11] = [
+    let cases: [(&str, bool, [Replica; 2]); 13] = [
         ("one outage at a time", false, [(400..700, steady), (900..1200, steady)]),
         ("rolling restart", false, [(400..700, restart), (900..1200, steady)]),
+        (
+            "target restarts briefly",
+            false,
+            [(680..700, restart), (670..700, restart)],
+        ),
+        (
+            "rolling restart from a lower base",
+            false,
+            [(400..700, restart), (760..900, |at| at)],
+        ),
         ("both down", false, [(400..700, steady), (450..800, steady)]),
         ("target restarts", false, [(500..700, restart), (500..700, restart)]),
         ("handover", false, [(700..END, steady), (0..760, steady)]),
@@ -478,16 +488,37 @@ async fn counter_in_a_subquery_warns_if_it_switches_to_another_base() {
         (400..700, 0.0, false),
         (400..700, 5000.0, true),
         (400..700, -500.0, true),
+        (0..20, 5000.0, true),
         (0..0, 5000.0, false),
     ] {
         let a = scrapes((0..END).step_by(15).filter(|at| !gap.contains(at)), |at| {
             1000.0 + at as f64
         });
         let api = serve(&[a, scrapes((7..END).step_by(15), |at| 1000.0 + base + at as f64)]);
-        for query in ["rate(c[5m:15s])", "increase(sum(c)[5m:15s])"] {
+        for query in [
+            "rate(c[5m:15s])",
+            "increase(sum(c)[5m:15s])",
+            "increase(last_over_time(c[1m])[5m:15s])",
+        ] {
             assert_eq!(warns(&api, query).await, expected, "{query} {gap:?} {base}");
         }
         assert!(!warns(&api, "max_over_time(c[5m:15s])").await);
+    }
+}
+
+#[tokio::test]
+async fn failed_scrape_does_not_bring_back_an_older_sample_of_a_replica_that_is_down() {
+    let failing = scrapes((0..END).step_by(30), |at| {
+        if at == 330 { STALE_NAN } else { 1e6 + at as f64 }
+    });
+    let down = scrapes((15..END).step_by(30).filter(|at| !(200..490).contains(at)), |at| {
+        1e6 + at as f64
+    });
+    for replicas in [[failing.clone(), down.clone()], [down, failing]] {
+        let api = serve(&replicas);
+        let values = graph(&api, "c", (200, 480, 5), true).await;
+        assert!(values.len() == 57 && values.values().is_sorted(), "{values:?}");
+        assert!(!warns(&api, "increase(c[5m:15s])").await);
     }
 }
 

@@ -7,8 +7,6 @@
 
 mod uncertain;
 
-pub(super) use uncertain::needs_shift;
-
 use super::{
     gaps::{Pair, splice},
     point::{Decoded, Lookup, Point},
@@ -39,7 +37,7 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run, warn: &dyn
         return merge(decoded, pair.swapped(), run, warn);
     }
     let skew = pair.interval.saturating_mul(SKEW_INTERVALS);
-    if uncertain::has_uncertain_gap(run.lookup(decoded), pair, &fills) {
+    if uncertain::has_uncertain_gap(run.lookup(decoded), pair, &fills, skew) {
         warn();
     }
     splice(primary, &fills, run, |run, fill, after| {
@@ -62,7 +60,7 @@ pub(super) fn merge(decoded: &Decoded, pair: Pair<'_>, run: &mut Run, warn: &dyn
 }
 
 /// The points between `min` and `max`, and the nearest one at or beyond each.
-fn enclosing(points: &[Point], min: Timestamp, max: Timestamp) -> &[Point] {
+pub(super) fn enclosing(points: &[Point], min: Timestamp, max: Timestamp) -> &[Point] {
     let start = points.partition_point(|point| point.at <= min).saturating_sub(1);
     &points[start..points.len().min(points.partition_point(|point| point.at < max) + 1)]
 }

@@ -6,6 +6,7 @@ use super::{
     point::{Decoded, Point, Replica, distances, shared_times, within},
     run::Run,
     spacing::{Spacing, Track},
+    subquery,
 };
 use crate::dedup::flaw::{Flaw, Flaws};
 use model::{
@@ -13,7 +14,7 @@ use model::{
     select::{Samples, SelectError, WindowReader, WindowUse},
     time::{TimeRange, Timestamp},
 };
-use std::{cell::OnceCell, cmp::Reverse, sync::Arc};
+use std::{cmp::Reverse, sync::Arc};
 
 /// When a whole range is read at once, a replica's stale marker is dropped if another replica has a live sample within
 /// this time before it. It is Prometheus's default lookback.
@@ -25,7 +26,6 @@ const RUN_WINDOWS_MAX: usize = 256;
 /// The decoded replicas of one series, in order of preference.
 pub(super) struct Replicas {
     decoded: Decoded,
-    range: TimeRange,
     replicas: Vec<Replica>,
     /// The largest distance between samples that never counts as a gap. `None` if the replicas are incomplete copies of
     /// the same scrapes, in which case every missing sample is filled.
@@ -38,7 +38,7 @@ pub(super) struct Replicas {
     mixes_types: bool,
     /// Present if the series may be the counter of a PromQL function such as `rate`.
     flaws: Option<Arc<Flaws>>,
-    subquery_check: OnceCell<()>,
+    newest: subquery::Newest,
 }
 
 /// Everything that decides how the gaps of a replica pair are filled, in a window whose edges are far from any gap.
@@ -77,12 +77,11 @@ impl Replicas {
         Ok(Self {
             mixes_types: decoded.mixes_types(replicas.iter().flat_map(|replica| &replica.values)),
             flaws,
-            subquery_check: OnceCell::new(),
+            newest: subquery::Newest::default(),
             steady_distance: shortest.filter(|_| !are_incomplete_copies).map(with_jitter),
             share_times,
             spacings,
             decoded,
-            range,
             replicas,
         })
     }
@@ -118,16 +117,13 @@ impl Replicas {
         match usage {
             WindowUse::Newest => {
                 run.close();
-                run.extend(freshest(
-                    self.replicas.iter().filter_map(|replica| replica.live(window)),
-                    1,
-                ));
+                run.extend(self.newest_sample(window));
             }
             // Take both samples from one replica. Samples of two replicas can be arbitrarily close in time, so their
             // difference would be noise.
             WindowUse::NewestTwo => {
                 run.close();
-                run.extend(freshest(with_two, 2));
+                run.extend(freshest_two(with_two));
             }
             WindowUse::All => self.merge(window, usage, run),
             _ => {
@@ -160,17 +156,32 @@ impl Replicas {
         }
     }
 
-    /// Reports if a subquery would see the series fall or jump where it switches replica, should it be a counter.
-    fn check_subquery(&self) {
-        let tracks = Vec::from_iter(self.tracks(self.range).filter(|track| !track.points.is_empty()));
-        let run = Run::default();
-        let needs_shift = |other: &Track<'_>| {
-            let pair = Pair::new(tracks[0], *other, self.range, self.share_times);
-            counter::needs_shift(run.lookup(&self.decoded), pair)
-        };
-        if tracks.iter().skip(1).any(needs_shift) {
+    /// Appends `points`, which serve `window` and possibly later ones, to `buffer`.
+    fn write(&self, run: &Run, points: &[Point], (window, usage): (TimeRange, WindowUse), buffer: &mut SampleBuffer) {
+        let is_subquery = self.flaws.is_some() && matches!(usage, WindowUse::Newest | WindowUse::All);
+        if is_subquery && self.newest.has_false_step(&self.replicas, points, window.max) {
             self.report(Flaw::ReplicaInSubquery);
         }
+        run.lookup(&self.decoded).write(points, buffer);
+    }
+
+    /// Returns the sample for an instant selector, if the series is not stale on every replica. A stale replica's last
+    /// sample is used while no other has a later one, so that the series does not go back in time.
+    fn newest_sample(&self, window: TimeRange) -> &[Point] {
+        let candidates = self
+            .replicas
+            .iter()
+            .map(|replica| (within(&replica.values, window), replica.live(window)));
+        let candidates = candidates.filter(|(values, _)| !values.is_empty());
+        if self.replicas.iter().all(|replica| replica.live(window).is_none()) {
+            return &[];
+        }
+        let at = |values: &[Point]| values.last().map(|last| last.at);
+        let chosen = candidates.reduce(|chosen @ (ours, live), other @ (theirs, _)| {
+            let is_replaced = live.map_or(at(theirs) >= at(ours), |_| is_behind(ours, theirs));
+            if is_replaced { other } else { chosen }
+        });
+        chosen.map_or(&[], |(values, _)| &values[values.len() - 1..])
     }
 
     fn tracks(&self, window: TimeRange) -> impl Iterator<Item = Track<'_>> {
@@ -281,16 +292,13 @@ impl WindowReader for Replicas {
         usage: WindowUse,
         buffer: &mut SampleBuffer,
     ) -> Timestamp {
-        if usage == WindowUse::Newest && self.flaws.is_some() {
-            self.subquery_check.get_or_init(|| self.check_subquery());
-        }
         let may_mix = usage == WindowUse::Counter && self.mixes_types;
         if !may_mix && let Some((points, until)) = self.steady(window) {
-            Run::default().lookup(&self.decoded).write(points, buffer);
+            self.write(&Run::default(), points, (window, usage), buffer);
             return until;
         }
         if may_mix && let Some(points) = self.one_of_mixed_types(window) {
-            Run::default().lookup(&self.decoded).write(points, buffer);
+            self.write(&Run::default(), points, (window, usage), buffer);
             return window.max;
         }
         // Reserve room for two windows of the replica with the most samples, because growing the run would copy it.
@@ -314,16 +322,16 @@ impl WindowReader for Replicas {
             }
             (until, previous) = (next.max, interior);
         }
-        run.lookup(&self.decoded).write(run.points(), buffer);
+        self.write(&run, run.points(), (window, usage), buffer);
         until
     }
 }
 
-/// Returns the newest `count` samples of the first replica in `candidates` that does not lag behind another. Each
-/// candidate must have at least `count` samples.
-fn freshest<'a>(candidates: impl Iterator<Item = &'a [Point]>, count: usize) -> &'a [Point] {
+/// Returns the newest two samples of the first replica in `candidates` that does not lag behind another. Each
+/// candidate must have at least two samples.
+fn freshest_two<'a>(candidates: impl Iterator<Item = &'a [Point]>) -> &'a [Point] {
     let chosen = candidates.reduce(|chosen, other| if is_behind(chosen, other) { other } else { chosen });
-    chosen.map_or(&[], |values| &values[values.len() - count..])
+    chosen.map_or(&[], |values| &values[values.len() - 2..])
 }
 
 fn is_behind(ours: &[Point], theirs: &[Point]) -> bool {

@@ -8,45 +8,32 @@ use super::{
         gaps::{Fill, Pair, gapless_max},
         point::{Lookup, Point},
     },
-    Gap, SKEW_INTERVALS, enclosing, slope,
+    Gap, enclosing, slope,
 };
 use storage::counter::is_usual_step;
 
 /// Returns whether the increase or the resets are uncertain at any gap of the primary replica.
-pub(super) fn has_uncertain_gap(lookup: Lookup<'_>, pair: Pair<'_>, fills: &[Fill<'_>]) -> bool {
-    let gap = |index: usize| gap_before(index, lookup, pair);
+pub(super) fn has_uncertain_gap(lookup: Lookup<'_>, pair: Pair<'_>, fills: &[Fill<'_>], skew: i64) -> bool {
+    let gap = |index: usize| {
+        let ((before, after), other) = (pair.primary.points.split_at(index), pair.other.points);
+        Gap {
+            lookup,
+            before,
+            after,
+            other,
+            skew,
+        }
+    };
     let distance_max = gapless_max(pair.interval);
     let mut inner = pair.primary.further_apart_than(distance_max);
     fills
         .iter()
-        .any(|fill| gap(fill.before).is_uncertain_switch(fill.points))
+        .any(|fill| gap(fill.before).is_uncertain_switch(fill.points, distance_max))
         || inner.any(|index| gap(index).loses_increase_at_reset(distance_max))
 }
 
-/// Returns whether filling any gap with the other replica's own values would add a reset or an increase. A subquery
-/// reads such values, because its instant selector cannot shift them.
-pub(in crate::dedup::gap_fill) fn needs_shift(lookup: Lookup<'_>, pair: Pair<'_>) -> bool {
-    let is_rejected = |fill: &Fill<'_>| {
-        let gap = gap_before(fill.before, lookup, pair);
-        !gap.accepts(fill.points) || gap.is_uncertain_switch(fill.points)
-    };
-    pair.fills().iter().any(is_rejected)
-}
-
-fn gap_before<'a>(index: usize, lookup: Lookup<'a>, pair: Pair<'a>) -> Gap<'a> {
-    let (before, after) = pair.primary.points.split_at(index);
-    let (other, skew) = (pair.other.points, pair.interval.saturating_mul(SKEW_INTERVALS));
-    Gap {
-        lookup,
-        before,
-        after,
-        other,
-        skew,
-    }
-}
-
 impl Gap<'_> {
-    fn is_uncertain_switch(&self, fill: &[Point]) -> bool {
+    fn is_uncertain_switch(&self, fill: &[Point], distance_max: i64) -> bool {
         let Some((from, to)) = self.switch(fill) else {
             return false;
         };
@@ -62,7 +49,16 @@ impl Gap<'_> {
         if self.falls_without_reset(&fill[0]) && self.growth(&[recent]).resets > 0 {
             return true;
         }
-        !self.is_observed(from, to) && !self.is_plausible(from, to)
+        if self.is_observed(from, to, 0) || self.is_plausible(from, to) {
+            return false;
+        }
+        // An accepted step is limited by the primary's samples, if it has some on both sides. Any other step is
+        // estimated, which matters only if no replica was up for longer than a scrape interval.
+        if self.accepts(fill) {
+            self.before.is_empty() || self.after.is_empty()
+        } else {
+            !self.is_observed(from, to, distance_max)
+        }
     }
 
     /// Returns whether one replica sends deltas and the other a running total. It takes three samples to tell.
@@ -71,12 +67,13 @@ impl Gap<'_> {
         primary.len().min(other.len()) > 2 && are_deltas(primary) != are_deltas(other)
     }
 
-    /// Returns whether one replica's own samples or start timestamps show the increase between `from` and `to`.
-    fn is_observed(&self, from: &Point, to: &Point) -> bool {
+    /// Returns whether one replica's own samples or start timestamps show the increase between `from` and `to`, except
+    /// for `slack` milliseconds at either end.
+    fn is_observed(&self, from: &Point, to: &Point, slack: i64) -> bool {
         let start = |point| self.lookup.decoded.start(point);
         let primary = self.before.last().zip(self.after.first());
         primary.is_some_and(|(last, next)| !self.lookup.is_reset(last, next))
-            || (self.other[0].at <= from.at && to.at <= self.other[self.other.len() - 1].at)
+            || (self.other[0].since(from) <= slack && to.since(&self.other[self.other.len() - 1]) <= slack)
             || start(to).is_some_and(|at| at >= from.at || Some(at) == start(from))
     }
 
