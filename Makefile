@@ -24,7 +24,7 @@ NEEDS_PROGRAMS := ^needs [a-z0-9_, -]+$$
 ignored = --tests --run-ignored only -E "$$(./loadtest/ignored-tests '$(1)')"
 
 .PHONY: help long check test test-peers test-release test-reference format structure clippy rustdoc lint-other nextest control-plane quick-tests rust-tests peer-tests release-tests debug-binary release-binary garage
-.PHONY: peers lint deny api fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
+.PHONY: peers lint deny fix build ui cluster upgrade compose differential interop docs dist package release chart bench compaction graphs rules migrate dashboard usage panels cold protocols speed gate model history crash s3s buckets fuzz parsers soak rehearsal overload scale ring cores repair sim outages alerts rules-differential planted
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 20
@@ -35,7 +35,7 @@ test: format structure clippy rustdoc rust-tests ## all Rust lints, and every te
 
 test-peers: lint-other site peer-tests guides ui ## the other linters, the site, real peers, the guides and the UI in a browser (root)
 
-test-release: peers gate release-tests api upgrade ## the gate, latency and memory bounds, the chart, the rehearsal, the Rust API and the upgrade (root, an idle machine)
+test-release: peers gate release-tests upgrade ## the gate, latency and memory bounds, the chart, the rehearsal and the upgrade (root, an idle machine)
 
 # `sim` and `history` take seeds as TARGET@FROM..TO, so that an interruption loses only one part of them.
 LONG_CHECKS ?= test test-peers test-release $(if $(NARTHEX_SHARED),test-reference) $(if $(NARTHEX_PEERS),interop differential) \
@@ -120,9 +120,6 @@ control-plane:
 
 deny: ## licences, banned crates and sources of the dependencies, and advisories where their database is reachable
 	CARGO=$(CARGO) ./loadtest/check-dependencies $(TOOLS)
-
-api: ## the public Rust items of every release still exist, by cargo-semver-checks (a quarter of an hour at first)
-	CARGO=$(CARGO) ./loadtest/check-api $(TOOLS) $(abspath $(TARGET)/api) $(RELEASES)
 
 fix: ## format and apply what lints can fix
 	$(CARGO) fmt --all

@@ -66,7 +66,6 @@ fn is_from_system(pointer: *mut u8, layout: Layout) -> bool {
 
 /// The global allocator of the `narthex` binary.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Allocator;
 
 impl Allocator {

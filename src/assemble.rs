@@ -340,7 +340,7 @@ impl Build<'_> {
         let grpc_metrics = GrpcMetrics::register(&mut self.registry, &self.env);
         self.metrics.complete(self.registry);
         let admin = Arc::new(Admin {
-            role: admin::released_role(self.role),
+            role: self.role,
             ready: ready.clone(),
             ingester: local.ingester.clone(),
             gateway: local.gateway.clone(),
@@ -351,7 +351,7 @@ impl Build<'_> {
             admin_api: self.settings.web_enable_admin_api,
         });
         let has_data_api = self.settings.listeners.http_data_api;
-        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes_for(self.role, admin));
+        let router = if has_data_api { router } else { Router::new() }.merge(admin::routes(admin));
         let serves = Serves {
             queries: self.role.queries(),
             views: self.role.queries(),

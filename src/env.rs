@@ -168,10 +168,6 @@ fn lower_priority() {
     }
 }
 
-// An alias for callers that use the released name `with_questions`.
-#[doc(hidden)]
-pub use with_query_runtime as with_questions;
-
 #[cfg(test)]
 mod tests {
     use super::*;

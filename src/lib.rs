@@ -22,7 +22,3 @@ pub mod tools;
 pub mod cli;
 
 pub use config::Role;
-
-mod compat;
-#[doc(hidden)]
-pub use compat::*;

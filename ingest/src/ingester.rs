@@ -100,7 +100,6 @@ pub struct ReplayProgress {
 
 /// The optional parts of an [`Ingester`].
 #[derive(Default)]
-#[non_exhaustive]
 pub struct IngesterParts {
     /// The external labels of individual tenants.
     pub tenant_labels: TenantLabels,

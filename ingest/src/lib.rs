@@ -27,7 +27,6 @@ mod replay;
 mod maintenance;
 mod ingester;
 mod labelled;
-mod compat;
 #[cfg(test)]
 mod any_bytes;
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 /// The Thanos component that an ingester replaces. The ingester's blocks get the external labels that the component
 /// would give them, without a generated replica label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ThanosRole {
     /// Blocks have the configured labels and the tenant label.
     Receiver,

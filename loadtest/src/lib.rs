@@ -14,15 +14,5 @@ pub mod driver;
 pub mod benchmark;
 pub mod command;
 
-// Re-exports that keep the module paths of earlier releases working.
-#[doc(hidden)]
-pub use benchmark::{compare, floor, html as page, markdown, suite, target as contestant};
-#[doc(hidden)]
-pub use driver::{ledger, mixed, outcome, query as ask, report, verify, write};
-#[doc(hidden)]
-pub use harness::{api, clock, http, meter, probe, process, s3};
-#[doc(hidden)]
-pub use workload::{fleet, late, population, queries as questions, template, wire};
-
 /// Version of this crate, which is that of Narthex.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

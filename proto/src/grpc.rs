@@ -19,10 +19,6 @@ mod snappy;
 pub mod thanos_write;
 pub mod batch_pool;
 
-// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use unary as ask;
-
 pub use tonic::service::Routes;
 
 use futures::{FutureExt, Stream, StreamExt as _};

@@ -22,10 +22,3 @@ pub mod grpc;
 pub mod peer;
 #[cfg(feature = "grpc")]
 pub mod thanos;
-#[cfg(feature = "grpc")]
-mod compat;
-
-// Module aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[cfg(feature = "grpc")]
-#[doc(hidden)]
-pub use grpc::batch_pool as spare;

@@ -77,7 +77,6 @@ impl Method {
 
 /// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The process does not serve the method.
     #[error("it does not support this request: it has another role, or runs an earlier release or Thanos")]

@@ -30,7 +30,6 @@ pub const CREDENTIAL_HEADER: &str = "x-narthex-credential";
 
 /// A request extension that marks a caller who may not use the rules API. The API is not advertised to that caller.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct WithoutRulesApi;
 
 /// Returns a view of `source` with only the series that match `selector`.

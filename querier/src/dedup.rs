@@ -284,7 +284,3 @@ fn all_chunks(replicas: &[Box<dyn Samples>]) -> SelectResult<Vec<Chunk>> {
     chunks.sort_by_key(|chunk| (chunk.min_time, chunk.max_time));
     Ok(chunks)
 }
-
-// An alias that keeps the name from an earlier release compiling.
-#[doc(hidden)]
-pub use ReadOptions as Reading;

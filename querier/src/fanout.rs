@@ -761,6 +761,3 @@ impl Select for TenantFanout {
         Box::pin(self.all_metadata(family))
     }
 }
-
-#[doc(hidden)]
-pub use FailureTolerance as Spare;

@@ -65,7 +65,6 @@ const WHOLE_BYTES_MAX: usize = 1 << 20;
 
 /// How the frontend splits and caches.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct FrontendSettings {
     /// Range queries longer than this are evaluated in parts. Zero disables splitting by length.
     pub split_interval: Duration,
@@ -88,10 +87,6 @@ pub struct FrontendSettings {
     /// If a source cannot report changes, results that read data younger than this are not cached.
     pub foreign_freshness: Duration,
 }
-
-// These traits are part of the public API, so programs may rely on them.
-impl std::panic::UnwindSafe for FrontendSettings {}
-impl std::panic::RefUnwindSafe for FrontendSettings {}
 
 impl Default for FrontendSettings {
     fn default() -> Self {

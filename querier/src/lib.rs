@@ -26,7 +26,6 @@ pub mod usage;
 pub mod frontend;
 pub mod service;
 pub mod http;
-mod compat;
 
 pub use dedup::ReadOptions;
 pub use endpoint::{Endpoint, EndpointSet, EndpointSettings};
@@ -35,13 +34,3 @@ pub use promql::engine::SAMPLE_BYTES;
 pub use service::{Querier, QuerierParts};
 pub use settings::{Dedup, QuerierSettings};
 pub use status::StatusProvider;
-
-// Aliases that keep the names and module paths from earlier releases compiling.
-#[doc(hidden)]
-pub use dedup::gap_fill as replica;
-#[doc(hidden)]
-pub use merge::union;
-#[doc(hidden)]
-pub use service::gate;
-#[doc(hidden)]
-pub use {FailureTolerance as Spare, ReadOptions as Reading};

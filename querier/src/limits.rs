@@ -34,7 +34,6 @@ type Refusals = Family<[(&'static str, &'static str); 1], Counter>;
 
 /// Which of a tenant's limits apply to a read. Access control adds it to the extensions of a ruler's request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Purpose {
     /// The read is for a dashboard or another client.
     #[default]

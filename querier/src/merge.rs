@@ -5,9 +5,3 @@ pub(crate) mod selectors;
 
 pub(crate) use storage::merge::stragglers;
 pub use storage::merge::{FailAlways, MergedSet, OnFailure};
-
-/// Keeps the path that [`storage::merge::MergedSamples`] had in earlier releases.
-#[doc(hidden)]
-pub mod union {
-    pub use storage::merge::MergedSamples as UnionSamples;
-}

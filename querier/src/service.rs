@@ -75,7 +75,6 @@ pub struct Querier {
 
 /// The optional parts of a [`Querier`]. The default is a querier on its own, without a cache or tenant limits.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct QuerierParts {
     /// Tells whether every source applies all matchers of a label lookup. Otherwise a lookup under a selector lists
     /// series.

@@ -23,7 +23,6 @@ pub struct TenantSet(Arc<[Tenant]>, Option<StoredLabels>, Option<Selector>);
 
 /// A request extension that makes series keep their stored labels, including the tenant label, as in Thanos.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StoredLabels {
     /// The request reads all tenants. It is charged to the tenant in its header, whose limits apply.
     AllTenants,
@@ -45,7 +44,6 @@ impl IfUnnamed {
 
 /// An error from parsing a list of tenant IDs.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TenantSetError {
     /// One of the ids is invalid.
     #[error(transparent)]

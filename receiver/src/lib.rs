@@ -20,13 +20,9 @@ pub mod deltas;
 mod write;
 pub mod api;
 pub mod pushgateway;
-mod compat;
 
 pub use resources::MERGED_RESOURCES;
 pub use settings::{LabelLimits, ReceiverSettings};
 pub use write::protocol::Protocol;
 pub use write::response::WriteResponse;
 pub use write::{Ingested, Receiver, ReceiverParts, WriteRequest};
-
-#[doc(hidden)]
-pub use compat::*;

@@ -41,7 +41,6 @@ const SKEW_MAX: i64 = 60_000;
 
 /// Settings of a [`Pushgateway`].
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Settings {
     /// The directory in which the groups are stored.
     pub dir: PathBuf,
@@ -57,7 +56,6 @@ pub struct Settings {
 
 /// The members of a ring, as one node sees them.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct View {
     /// The addresses of the other members, and whether they are connected.
     pub peers: Vec<(String, bool)>,

@@ -62,10 +62,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// the cause.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Members of earlier releases begin some explanations of a refusal with this text. This release does not use it.
-#[doc(hidden)]
-pub const UNCERTAIN_REFUSAL: &str = "a member at a series limit may have missed stale markers";
-
 /// A [`Push`] that replicates writes across the ring.
 pub struct Replicator {
     shared: Arc<Shared>,

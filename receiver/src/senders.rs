@@ -41,9 +41,6 @@ pub struct Senders {
     refusals: Family<[(&'static str, &'static str); 1], Counter>,
 }
 
-// `Senders` was unwind safe in earlier releases, and dependent programs may rely on that.
-impl std::panic::UnwindSafe for Senders {}
-
 impl Senders {
     /// Creates tables whose size limits are derived from `memory` and whose usage is charged to it.
     pub(crate) fn new(memory: &Arc<Budget>, registry: &mut Registry) -> Self {

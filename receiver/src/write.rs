@@ -93,7 +93,6 @@ pub struct Receiver {
 
 /// The optional parts of a [`Receiver`].
 #[derive(Default)]
-#[non_exhaustive]
 pub struct ReceiverParts {
     /// The source of tenant limits.
     pub limits: Option<Arc<dyn LimitSource>>,
@@ -120,7 +119,6 @@ pub struct WriteRequest {
 
 /// The result of [`Receiver::ingest`].
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Ingested {
     /// The response, with remote write's status codes.
     pub answer: WriteResponse,

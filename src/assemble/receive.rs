@@ -113,7 +113,7 @@ impl Build<'_> {
             return Ok(None);
         };
         let membership = Membership::open(
-            crate::ops::admin::released_role(self.role),
+            self.role,
             &self.settings.base,
             self.addresses.grpc,
             ingester.clone(),

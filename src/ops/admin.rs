@@ -25,7 +25,7 @@ use tokio::sync::watch;
 /// The state of the operator routes.
 pub struct Admin {
     /// The role of the process, which selects the help texts of [`routes`].
-    pub role: config::role::Role,
+    pub role: Role,
     /// Whether the process is ready to serve.
     pub ready: watch::Receiver<bool>,
     /// The ingester, for replay progress and manual cuts; `None` if the process does not ingest.
@@ -44,20 +44,9 @@ pub struct Admin {
     pub admin_api: bool,
 }
 
-/// Converts `role` to the older role type of [`Admin::role`], a public field whose type must not change.
-pub(crate) fn released_role(role: Role) -> config::role::Role {
-    config::role::Role::named(role.component())
-        .filter(|_| role != Role::All)
-        .unwrap_or(config::role::Role::All)
-}
-
 /// Returns the operator routes.
 pub fn routes(admin: Arc<Admin>) -> Router {
-    routes_for(admin.role.into(), admin)
-}
-
-/// Returns the operator routes, with help texts for `role`.
-pub(crate) fn routes_for(role: Role, admin: Arc<Admin>) -> Router {
+    let role = admin.role;
     let index_page = async move |State(admin): State<Arc<Admin>>| index_page(role, &admin);
     let not_found = async move || (StatusCode::NOT_FOUND, not_found_text(role));
     Router::new()

@@ -222,10 +222,6 @@ fn usage() -> Usage {
     }
 }
 
-// An alias for callers that use the released name `Shown`.
-#[doc(hidden)]
-pub use MetricsHandle as Shown;
-
 #[cfg(test)]
 mod tests {
     use super::*;

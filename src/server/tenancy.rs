@@ -127,7 +127,3 @@ pub(crate) fn follow_rewrite_rules(
     let read = move |env: &Env| reload::read(env, &path);
     files.follow("relabelling", read, apply)
 }
-
-// An alias for callers that use the released name `shape`.
-#[doc(hidden)]
-pub use install_rewrite_rules as shape;

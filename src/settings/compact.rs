@@ -14,7 +14,6 @@ use storage::{
 /// Flags of the compactor.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Compaction and retention")]
-#[non_exhaustive]
 pub struct CompactSettings {
     /// Run the compactor in this process; by default only on the embedded bucket
     #[arg(long = "compact.enable", env = "NARTHEX_COMPACT_ENABLE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]

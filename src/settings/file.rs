@@ -4,21 +4,10 @@ use super::ServerSettings;
 use anyhow::Context;
 use clap::{Arg, ArgAction, Args as _, Command};
 use config::{self, Error, Node};
-use std::{
-    collections::BTreeMap,
-    ffi::{OsStr, OsString},
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 
 /// The maximum number of values that one key of the settings file may list.
 const VALUES_MAX: usize = 10_000;
-
-/// Whether `word` is `receive`, `store` or `query`.
-#[doc(hidden)]
-pub fn is_role(word: &OsStr) -> bool {
-    word.to_str()
-        .is_some_and(|word| config::role::Role::named(word).is_some())
-}
 
 /// Inserts the settings of `--config.file` into `arguments`, leaving out those that a variable overrides and those that
 /// the subcommand does not have.

@@ -43,7 +43,6 @@ pub(crate) fn proxy_uses(name: &str) -> bool {
 /// Settings of the query frontend, inside a querier or as a process of its own.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Query frontend")]
-#[non_exhaustive]
 pub struct FrontendFlags {
     /// The Prometheus API that `narthex query-frontend` passes queries to
     #[arg(

@@ -7,7 +7,6 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 /// Settings of the HTTP listeners, beyond their main address.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "General")]
-#[non_exhaustive]
 pub struct ListenerSettings {
     /// Serve all routes below this path; default: the path of --web.external-url. Probes and /metrics also stay at the root
     #[arg(long = "web.route-prefix", env = "NARTHEX_WEB_ROUTE_PREFIX", value_name = "PATH", value_parser = route_prefix)]

@@ -15,7 +15,6 @@ const STRATEGIES: [&str; 4] = [
 /// The settings of OTLP ingestion.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "OTLP")]
-#[non_exhaustive]
 pub struct OtlpSettings {
     /// Whether names are escaped with underscores, and whether metric names get unit and type suffixes
     #[arg(long = "otlp.translation-strategy", env = "NARTHEX_OTLP_TRANSLATION_STRATEGY", value_name = "NAME", default_value = STRATEGIES[0], value_parser = one_of(&STRATEGIES), ignore_case = true)]

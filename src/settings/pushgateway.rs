@@ -6,7 +6,6 @@ use std::{path::Path, time::Duration};
 /// Groups of the Pushgateway API.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Pushgateway")]
-#[non_exhaustive]
 pub struct PushgatewaySettings {
     /// How often the samples of pushed groups are written again; keep it below the query lookback of 5m
     #[arg(long = "pushgateway.interval", env = "NARTHEX_PUSHGATEWAY_INTERVAL", value_name = "DURATION", value_parser = positive_duration, default_value = "15s")]

@@ -1,7 +1,7 @@
 //! Prometheus's `relabel_configs`, for incoming series and for selecting blocks.
 
 use config::Node;
-use receiver::relabel::Relabel;
+use receiver::series::relabel::Relabel;
 use storage::bucket::Selector;
 
 /// Parses and validates a list of rules.

@@ -9,7 +9,6 @@ pub use membership::{Membership, deletion, member::http};
 /// Settings for Cap'n Proto replication with Thanos receivers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Cluster")]
-#[non_exhaustive]
 pub struct CapnprotoSettings {
     /// Accept Cap'n Proto replication from Thanos receivers on this address, without TLS or authentication; default: port
     /// 19391 with --cluster.capnproto-peers or on a Thanos command line without TLS or credentials, otherwise off

@@ -23,7 +23,6 @@ pub(crate) fn is_rule_flag(name: &str) -> bool {
 /// Settings of the ruler.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Rules")]
-#[non_exhaustive]
 pub struct RuleSettings {
     /// Prometheus rule file of the default tenant, or a glob (repeatable); reloaded on change
     #[arg(

@@ -10,7 +10,6 @@ const WINDOW_DEFAULT: std::time::Duration = std::time::Duration::from_secs(2 * 6
 
 /// The settings of a server process.
 #[derive(Clone, Args)]
-#[non_exhaustive]
 pub struct ServerSettings {
     /// The settings of the first release.
     #[command(flatten)]

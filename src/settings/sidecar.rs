@@ -41,7 +41,6 @@ pub(crate) fn uses(name: &str) -> bool {
 /// Settings of the sidecar.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Sidecar")]
-#[non_exhaustive]
 pub struct SidecarSettings {
     /// URL of the Prometheus server, with its route prefix
     #[arg(

@@ -129,7 +129,6 @@ pub struct StoreSettings {
 
 /// The store gateway's cache of index headers.
 #[derive(Debug, Clone, Args)]
-#[non_exhaustive]
 pub struct HeaderSettings {
     /// Size of the disk cache of index headers; the least recently used are removed
     #[arg(

@@ -22,7 +22,6 @@ pub(crate) fn is_for(command: &str, flag: &str) -> Option<bool> {
 /// Flags of a Thanos command line.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Thanos compatibility")]
-#[non_exhaustive]
 pub struct ThanosSettings {
     /// Show and store labels and tenants as the Thanos component of this name does. On by default if the command line
     /// has a flag that only Thanos knows

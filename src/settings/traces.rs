@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, path::PathBuf};
 /// The settings of tracing.
 #[derive(Clone, Args)]
 #[command(next_help_heading = "Tracing")]
-#[non_exhaustive]
 pub struct TracingSettings {
     /// Send traces of writes and queries to this OTLP/HTTP receiver, such as http://localhost:4318; off by default
     #[arg(long = "tracing.endpoint", env = "NARTHEX_TRACING_ENDPOINT", value_name = "URL", value_parser = endpoint)]

@@ -20,7 +20,3 @@ pub mod gateway;
 pub mod compact;
 
 use merge::warnings;
-
-mod compat;
-#[doc(hidden)]
-pub use compat::*;

@@ -30,7 +30,6 @@ const SINCE_FILE: &str = "since";
 
 /// A node's stored record of one deletion: the request, its state and its undo blocks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DeletionRecord {
     /// The deletion request, without its list of blocks.
     pub request: DeletionRequest,

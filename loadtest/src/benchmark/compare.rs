@@ -494,9 +494,6 @@ pub fn queries_table(rows: &[Row]) -> String {
     aligned(&cells)
 }
 
-#[doc(hidden)]
-pub use queries_table as questions_table;
-
 /// Formats cells as aligned columns: the first left-aligned, the others right-aligned.
 pub(super) fn aligned(cells: &[Vec<String>]) -> String {
     let columns = cells[0].len();

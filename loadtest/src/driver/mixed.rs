@@ -24,9 +24,6 @@ use std::{
 /// Queries per second: roughly ten users with open dashboards.
 pub const QUERIES_PER_SECOND: f64 = 10.0;
 
-#[doc(hidden)]
-pub use QUERIES_PER_SECOND as QUESTIONS_PER_SECOND;
-
 /// Each phase is split into this many interleaved rounds, so that periodic server work, such as a checkpoint, does not
 /// always fall into one phase. Odd, so that there is a median round.
 const ROUNDS: usize = 5;

@@ -26,9 +26,6 @@ const GRAPH_STEP: i64 = 15_000;
 /// Number of passes over all queries. Noise from other processes lasts seconds, so some pass is likely to avoid it.
 const ROUNDS: u32 = 4;
 
-#[doc(hidden)]
-pub use QueryClient as Asker;
-
 /// The server to query and the evaluation time.
 #[derive(Debug, Clone)]
 pub struct QueryClient {

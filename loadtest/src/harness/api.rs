@@ -32,9 +32,6 @@ pub struct QueryResult {
     pub warnings: Vec<String>,
 }
 
-#[doc(hidden)]
-pub use QueryResult as Answer;
-
 /// A connection to a server's query API.
 pub struct Api {
     client: Client,

@@ -438,22 +438,6 @@ pub fn newer_peer(name: &str) -> Option<PathBuf> {
     found.pop()
 }
 
-#[doc(hidden)]
-pub fn installed(description: &str, programs: &[&str]) -> bool {
-    let missing: Vec<&str> = programs
-        .iter()
-        .copied()
-        .filter(|program| !Path::new(program).exists())
-        .collect();
-    if !missing.is_empty() {
-        eprintln!(
-            "\n*** SKIPPED: {description}: {} not installed ***\n",
-            missing.join(", ")
-        );
-    }
-    missing.is_empty()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

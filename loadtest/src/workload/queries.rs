@@ -27,11 +27,6 @@ const fn instant(name: &'static str, query: &'static str) -> NamedQuery {
     }
 }
 
-#[doc(hidden)]
-pub use NamedQuery as Question;
-#[doc(hidden)]
-pub use QUERIES as QUESTIONS;
-
 /// The benchmark queries, roughly the most expensive first.
 pub const QUERIES: &[NamedQuery] = &[
     range("rate by mode", "sum by (mode) (rate(node_cpu_seconds_total[5m]))"),

@@ -1,5 +1,5 @@
-//! Checks the code structure: dependencies between crates, module order and cycles, which crates may use certain
-//! libraries and locks, and that new public types can grow.
+//! Checks the code structure: dependencies between crates, module order and cycles, and which crates may use
+//! certain libraries and locks.
 //!
 //! The checks read manifests and source text. Each maps text to a list of violations, so it can be tested on bad input.
 
@@ -346,54 +346,6 @@ fn modules_follow_their_declared_order_and_have_no_cycles() {
     );
 }
 
-/// Returns the public types in `code` that cannot gain a variant or field without breaking their users: enums, and
-/// structs without a private field, unless they are `#[non_exhaustive]`.
-fn exhaustive_types(code: &str) -> Vec<&str> {
-    let mut names = Vec::new();
-    for (start, keyword) in code
-        .match_indices("\npub struct ")
-        .chain(code.match_indices("\npub enum "))
-    {
-        let attributes = code[..=start].rsplit("\n\n").next().unwrap_or_default();
-        let (name, rest) = identifier(&code[start + keyword.len()..]);
-        let head = rest.lines().next().unwrap_or_default();
-        let has_private_field = if head.ends_with([';', '}']) {
-            head.split_once('(')
-                .is_some_and(|(_, fields)| !fields.starts_with("pub "))
-        } else {
-            let body = rest.lines().skip(1).take_while(|line| !line.starts_with(['}', ')']));
-            let mut fields = body.filter_map(|line| line.strip_prefix("    "));
-            fields.any(|field| field.starts_with(|c: char| c.is_alphabetic() || c == '_') && !field.starts_with("pub "))
-        };
-        if !attributes.contains("#[non_exhaustive]") && (keyword.contains("enum") || !has_private_field) {
-            names.push(name);
-        }
-    }
-    names
-}
-
-#[test]
-fn new_public_types_are_non_exhaustive() {
-    let mut violations = Vec::new();
-    for (folder, name, _) in libraries() {
-        let lines = include_str!("exhaustive_types.txt").lines();
-        let own = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-        let mut released: Vec<&str> = own.flat_map(str::split_whitespace).collect();
-        for (module, code) in sources(folder) {
-            for found in exhaustive_types(&code) {
-                match released.iter().position(|name| *name == found) {
-                    Some(index) => _ = released.swap_remove(index),
-                    None => violations.push(format!("{name}::{}::{found}", module.join("::"))),
-                }
-            }
-        }
-    }
-    assert!(
-        violations.is_empty(),
-        "make these private or #[non_exhaustive]: {violations:#?}"
-    );
-}
-
 /// Returns the standard library's locks that `code` names. Debug builds cannot check their order.
 fn untraced_locks(code: &str) -> Vec<String> {
     let mut paths = Vec::new();
@@ -470,18 +422,4 @@ fn import_violations_are_detected() {
     assert_eq!(count("low a", "fn f() { crate::low::b::f() }"), 2);
     assert_eq!(count("low a inner", "use super::super::b::B;"), 2);
     assert_eq!(count("low a", "use super::C;"), 3);
-}
-
-#[test]
-fn exhaustive_types_are_detected() {
-    let items = [
-        "#[non_exhaustive]\n#[derive(Debug)]\npub enum Open {\n    A,\n}",
-        "pub struct Fields {\n    #[serde(default)]\n    pub a: u8,\n}",
-        "pub struct Private {\n    pub a: u8,\n    pub(crate) b: u8,\n}",
-        "pub struct Tuple(pub u8);",
-        "pub struct Opaque(u8);",
-        "pub(crate) struct Internal;",
-        "pub enum Closed {\n    A,\n}",
-    ];
-    assert_eq!(exhaustive_types(&items.join("\n\n")), ["Fields", "Tuple", "Closed"]);
 }

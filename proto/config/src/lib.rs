@@ -21,13 +21,9 @@ mod secret;
 mod file;
 pub mod reload;
 mod roles;
-#[doc(hidden)]
-pub mod compat;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-pub use compat as role;
 pub use error::{Error, nearest};
 pub use file::{check_complete, decode_text, is_document, read, read_stream};
 pub use node::{DOCUMENT_BYTES_MAX, Node};

@@ -4,7 +4,6 @@ use std::fmt;
 
 /// The role of a process, which selects the components it runs. Every role but [`Role::All`] is a subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// Receiver, querier, store gateway, compactor and ruler in one process.
     All,

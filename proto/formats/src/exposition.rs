@@ -21,7 +21,6 @@ pub enum Value<'a> {
 
 /// One sample of a body.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Sample<'a> {
     /// The metadata of the sample's metric family, if the body declares any.
     pub metadata: Option<&'a Metadata>,

@@ -40,7 +40,6 @@ pub struct DeletionStatus {
 
 /// A deletion and whether it can be cancelled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeletionReport {
     /// The deletion request and its progress.
     pub status: DeletionStatus,
@@ -65,7 +64,6 @@ impl From<DeletionStatus> for DeletionReport {
 
 /// The outcome of [`Administer::delete`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeletionReceipt {
     /// The id by which the deletion is listed and cancelled.
     pub id: Option<String>,
@@ -82,7 +80,6 @@ impl DeletionReceipt {
 
 /// The outcome of [`Administer::cancel_deletion`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cancellation {
     /// The deletion is cancelled. The warnings name copies that are not restored yet.
     Done(Vec<String>),

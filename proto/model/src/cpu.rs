@@ -90,7 +90,3 @@ pub fn with_cpu_features<T>(work: impl FnOnce() -> T) -> T {
 fn run_with_avx2<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
-
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use {with_cpu_features as on_this, yield_if_due as give_way, yield_in_loop as give_way_at_times};

@@ -13,7 +13,6 @@ pub const KIND_HEADER: &str = "x-narthex-error-kind";
 
 /// The cause of an error or warning. It is displayed as its marker. One error may have several kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// Concurrent requests have used up a shared limit, so a retry may succeed.
     Overload,

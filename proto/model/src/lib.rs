@@ -36,7 +36,3 @@ pub mod admin;
 pub mod rules;
 pub mod limits;
 pub mod admission;
-
-mod compat;
-#[doc(hidden)]
-pub use compat::*;

@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Duration};
 
 /// Per-tenant limits on a single read request. Where a limit is `None`, only the process-wide limit applies.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct QueryLimits {
     /// `query_range_max_ms`: the maximum time span of a read, including the ranges of its selectors.
     pub range_max: Option<Duration>,
@@ -21,7 +20,6 @@ pub struct QueryLimits {
 
 /// A pattern of queries that a tenant may not run.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct BlockedQuery {
     /// The unanchored pattern that is searched for in the query text.
     pub pattern: regex::Regex,

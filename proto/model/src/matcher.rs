@@ -53,10 +53,6 @@ pub struct Matcher {
     expression: Option<Expression>,
 }
 
-// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
-impl std::panic::UnwindSafe for Matcher {}
-impl std::panic::RefUnwindSafe for Matcher {}
-
 /// An error from compiling a regular expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegexError {

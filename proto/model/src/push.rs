@@ -166,7 +166,6 @@ pub const ESTABLISHED_MS: i64 = 60 * 60_000;
 
 /// What the ring knows about the series of a batch, which the recipient cannot tell from the batch itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum Origin {
     /// The batch is part of one request. Nothing is known about the series that the recipient lacks.
     #[default]

@@ -15,8 +15,6 @@ pub use distributed::{
     JoinReplicas, LabelQuery, Lineage, Offered, Origin, PushDown, Session,
 };
 pub use first::FirstTexts;
-#[doc(hidden)]
-pub use inventory::SeriesListing as Inventory;
 pub use inventory::{Contents, Listing, SeriesListing, Summary};
 pub use layer::{Layer, SetLayer, map_batches};
 pub use regroup::Regroup;
@@ -418,8 +416,7 @@ pub trait Select: Send + Sync {
         Box::pin(async { Ok(OptionFuture::from(offer).await.transpose()?.and_then(|offer| offer.0)) })
     }
 
-    /// Forwards to [`DistributedSource::offer`].
-    #[doc(hidden)]
+    /// Returns [`DistributedSource::offer`], or only the catalog of a source that is not distributed.
     fn catalog_with_session<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<Offered, SelectError>> {
         match self.distributed() {
             Some(source) => source.offer(request),
@@ -427,16 +424,9 @@ pub trait Select: Send + Sync {
         }
     }
 
-    /// Forwards to [`DistributedSource::view`].
-    #[doc(hidden)]
+    /// Returns the state of the bucket that this source reads. The default is [`DistributedSource::view`].
     fn bucket_view(&self) -> Option<BucketView> {
         self.distributed()?.view()
-    }
-
-    /// Forwards to [`DistributedSource::open_session`].
-    #[doc(hidden)]
-    fn session(&self) -> Option<Box<dyn Session>> {
-        self.distributed()?.open_session()
     }
 
     /// Returns the label names of the matching series, or of all series if `matchers` is empty. A `limit` of 0 means no

@@ -41,10 +41,6 @@ impl BatchPool {
     }
 }
 
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use BatchPool as Spares;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,7 +23,6 @@ pub const PING_PATH: &str = "/narthex.v1.Reads/Ping";
 
 /// The result of checking which process sent a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Check {
     /// The response comes from the expected process.
     Accept,

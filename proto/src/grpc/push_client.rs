@@ -688,7 +688,3 @@ impl Shared {
         }
     }
 }
-
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use SessionEpochs as Lives;

@@ -311,10 +311,6 @@ fn handle(handler: &WriteHandler, on_undecodable: Option<&Observer>, message: &[
     })
 }
 
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use WriteHandler as TakeWrite;
-
 #[cfg(test)]
 mod tests {
     use super::*;

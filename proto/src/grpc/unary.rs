@@ -198,13 +198,3 @@ impl Service<http::Request<Body>> for MembersService {
         Box::pin(async move { Ok(respond(request, bytes_max, move |payload| Some(handler(payload))).await) })
     }
 }
-
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use MembersService as AskService;
-#[doc(hidden)]
-pub use UnaryClient as Asker;
-#[doc(hidden)]
-pub use UnaryError as AskError;
-#[doc(hidden)]
-pub use UnaryHandler as Answerer;

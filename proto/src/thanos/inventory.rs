@@ -27,9 +27,6 @@ pub trait RulesAndTargets: Send + Sync {
     }
 }
 
-#[doc(hidden)]
-pub use RulesAndTargets as Inventory;
-
 /// Which targets to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetState {

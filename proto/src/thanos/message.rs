@@ -411,7 +411,6 @@ pub(crate) struct NarthexInfo {
 
 /// The labels by which a process's queries deduplicate HA pairs.
 #[derive(Clone, PartialEq, Message)]
-#[non_exhaustive]
 pub struct ReplicaLabels {
     /// The names of the labels.
     #[prost(string, repeated, tag = "1")]

@@ -402,7 +402,6 @@ pub struct Page {
 
 /// Lets a [`Page`] state once what all its entries have in common. It is appended to the request and to the page.
 #[derive(Message)]
-#[non_exhaustive]
 pub struct ShortEntries {
     /// Whether the querier can read such a page.
     #[prost(bool, tag = "1009")]
@@ -415,7 +414,6 @@ pub struct ShortEntries {
 /// Negotiates listing by label range, so that the server holds only one range of series at a time. The positions of
 /// series are then relative to each [`Page`]. It is appended to an [`Open`] or [`Command::List`], and to the response.
 #[derive(Message)]
-#[non_exhaustive]
 pub struct LabelRanges {
     /// In a request, whether the querier can read such pages. In a response, whether the scan has them.
     #[prost(bool, tag = "1011")]
@@ -429,7 +427,6 @@ pub struct LabelRanges {
 /// Appended to a [`Fetch`], supplies the samples that other sources have of the series to aggregate. It is sent only to
 /// a process that has appended it, with `is_supported`, to its first [`Page`].
 #[derive(Message)]
-#[non_exhaustive]
 pub struct Supplement {
     /// Whether the process accepts supplements.
     #[prost(bool, tag = "1013")]
@@ -451,7 +448,6 @@ pub struct Supplement {
 /// Appended to an [`Open`], lets the process aggregate downsampled series. Appended to a [`Fetched`], it reports what
 /// the process has encountered in them.
 #[derive(Message)]
-#[non_exhaustive]
 pub struct Downsampled {
     /// The query's lookback; `None` if downsampled series must be sent.
     #[prost(int64, optional, tag = "1018")]
@@ -485,7 +481,6 @@ pub struct Fetch {
 /// The part of an aggregation that holds the small sides of its joins. It is appended to the first [`Fetch`] for which
 /// that is worthwhile.
 #[derive(Message)]
-#[non_exhaustive]
 pub struct JoinSides {
     /// The sides, as the query engine encodes them.
     #[prost(bytes = "bytes", tag = "1006")]
@@ -495,7 +490,6 @@ pub struct JoinSides {
 /// Appended to an [`Open`], asks for all series of a small scan at once. The response is appended to the first
 /// [`Page`].
 #[derive(Message)]
-#[non_exhaustive]
 pub struct Prefetch {
     /// The size of the largest scan for which to respond.
     #[prost(uint32, tag = "1007")]
@@ -519,7 +513,6 @@ pub struct Fetched {
 /// Asks for hashes of the samples of listed series, and is also the response. It is sent in place of a [`Request`], and
 /// only to a process that has appended it, with `is_supported`, to its first [`Page`].
 #[derive(Message)]
-#[non_exhaustive]
 pub struct HashSpans {
     /// Whether the process serves this request.
     #[prost(bool, tag = "1003")]

@@ -55,10 +55,6 @@ pub struct Prepared {
     settings: Settings,
 }
 
-// `Prepared` is unwind safe in the released API, and callers may rely on that.
-impl std::panic::UnwindSafe for Prepared {}
-impl std::panic::RefUnwindSafe for Prepared {}
-
 /// A query whose series have been selected, ready for evaluation.
 pub struct Loaded {
     prepared: Arc<Prepared>,

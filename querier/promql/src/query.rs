@@ -275,10 +275,6 @@ pub struct Claim {
     bytes: usize,
 }
 
-// `Claim` is unwind safe in the released API, and callers may rely on that.
-impl std::panic::UnwindSafe for Claim {}
-impl std::panic::RefUnwindSafe for Claim {}
-
 impl Claim {
     /// Creates a reservation of zero bytes in `pools` and in the memory lease of the [current read](quota::current).
     pub fn new(pools: Vec<Arc<Pool>>) -> Self {

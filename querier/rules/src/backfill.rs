@@ -36,7 +36,6 @@ const WINDOW_EVALUATIONS: i64 = 60;
 
 /// What a backfill has done so far.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Progress {
     /// The start of the time that remains. Everything before it is stored.
     pub next: Timestamp,

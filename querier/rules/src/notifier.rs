@@ -92,7 +92,6 @@ model::metrics! {
 
 /// How one tenant's alerts reach one Alertmanager.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Delivery {
     /// The URL that alerts are sent to.
     pub url: String,

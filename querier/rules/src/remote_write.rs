@@ -32,7 +32,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How receivers tell tenants apart.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Tenancy {
     /// The only tenant whose output a destination's configuration may redirect to another tenant.
     pub default_tenant: Tenant,

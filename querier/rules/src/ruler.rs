@@ -80,7 +80,6 @@ pub struct RulerParts {
 
 /// Optional settings of a [`Ruler`].
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct RulerOptions {
     /// Directory for a local copy of the rule groups in the bucket, so that the ruler can start while the bucket is
     /// unreachable.

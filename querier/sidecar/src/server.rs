@@ -23,7 +23,7 @@ use proto::thanos::{
     inventory::{RulesAndTargets, Target, TargetState, add_external_labels},
 };
 use std::{sync::Arc, time::Duration};
-use storage::{external::WithExternalLabels, gateway::TimeBound};
+use storage::{gateway::TimeBound, merge::external_labels::WithExternalLabels};
 use tokio::sync::watch;
 use tracing_mutex::parkinglot::RwLock;
 

@@ -34,7 +34,6 @@ const SELECTOR_COUNTERS: usize = 1024;
 
 /// The settings of a [`Tracker`].
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct UsageSettings {
     /// Whether reads go unrecorded. The process then only tells the others that their records are incomplete.
     pub is_off: bool,

@@ -9,7 +9,7 @@ use model::{
     time::TimeRange,
 };
 use proptest::prelude::*;
-use querier::{QuerierSettings, replica::ReplicaSamples};
+use querier::{QuerierSettings, dedup::gap_fill::ReplicaSamples};
 use serde_json::json;
 
 const INTERVAL: i64 = 15_000;

@@ -8,7 +8,7 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use proptest::prelude::*;
-use querier::{Dedup, QuerierSettings, ReadOptions, replica::ReplicaSamples};
+use querier::{Dedup, QuerierSettings, ReadOptions, dedup::gap_fill::ReplicaSamples};
 use serde_json::json;
 use std::sync::Arc;
 

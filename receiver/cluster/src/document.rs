@@ -569,12 +569,6 @@ fn check_factor(factor: u32) -> Result<(), DocumentError> {
     }
 }
 
-// Aliases that keep previously released public names compiling.
-#[doc(hidden)]
-pub use CLOCK_MARGIN_MS as AHEAD_MS;
-#[doc(hidden)]
-pub use UnderReplication as Thin;
-
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -45,10 +45,6 @@ pub struct Follower {
     peers: Arc<dyn Peers>,
 }
 
-// `Follower` was unwind safe in earlier releases, and dependent programs may rely on that.
-impl std::panic::UnwindSafe for Follower {}
-impl std::panic::RefUnwindSafe for Follower {}
-
 impl Follower {
     /// Starts following the ring that the members at `seeds` belong to.
     pub fn start(seeds: Vec<String>, peers: Arc<dyn Peers>, clock: Arc<dyn Clock>, spawn: &dyn Spawn) -> Self {
@@ -236,10 +232,6 @@ async fn fetch_document(network: &Network, member: Destination, known: &Document
         other => Err(format!("sent an unexpected response: {other:?}")),
     }
 }
-
-// Alias that keeps a previously released public name compiling.
-#[doc(hidden)]
-pub use POLL_INTERVAL as ASK_EVERY;
 
 #[cfg(test)]
 mod tests {

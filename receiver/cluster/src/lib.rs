@@ -20,4 +20,3 @@ mod voters;
 mod metrics;
 pub mod group;
 pub mod follow;
-mod compat;

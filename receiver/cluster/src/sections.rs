@@ -26,7 +26,6 @@ pub type Version = (i64, u64);
 
 /// The value under one key of a section.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Entry {
     /// The version of the value.
     pub version: Version,

@@ -208,10 +208,6 @@ impl Administer for ForwardingAdmin {
     }
 }
 
-// Alias that keeps a previously released public name compiling.
-#[doc(hidden)]
-pub use ForwardingAdmin as Everywhere;
-
 #[cfg(test)]
 mod tests {
     use super::*;

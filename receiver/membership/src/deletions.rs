@@ -47,7 +47,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of [`Deletions`].
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct DeletionSettings {
     /// Whether deletions are enabled on this node.
     pub is_enabled: bool,

@@ -17,7 +17,6 @@ pub mod deletions;
 pub mod limits;
 pub mod deltas;
 pub mod pushgateway;
-mod compat;
 
 pub use member::Membership;
 pub use settings::{RingSettings, ToRingSettings};

@@ -39,7 +39,7 @@ use cluster::{
     member::{Member, MemberId, State, check_address},
     peers::{CONSENSUS, client},
 };
-use config::{reload::SettingsFiles, role::Role};
+use config::{Role, reload::SettingsFiles};
 use gate::{CountingSink, Gate};
 use ingest::{Ingester, Labelled};
 use model::{
@@ -560,11 +560,11 @@ fn sample<T>(mut peers: Vec<T>, limit: usize, env: &Env) -> Vec<T> {
     peers
 }
 
-/// Returns whether this process is standalone: it runs all roles, has no cluster settings and has no ring state on
+/// Returns whether this process is standalone: it runs all roles or is a ruler, has no cluster settings and has no ring state on
 /// disk.
 fn is_standalone(role: Role, settings: &RingSettings, env: &Env) -> bool {
     let has_cluster_flags = !settings.cluster_join.is_empty() || settings.cluster_replication_factor != 1;
-    role == Role::All
+    matches!(role, Role::All | Role::Rule)
         && !has_cluster_flags
         && !env
             .fs

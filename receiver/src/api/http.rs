@@ -230,9 +230,3 @@ async fn drain_body(mut body: Body) {
         }
     }
 }
-
-// Aliases that keep previously released public names compiling.
-#[doc(hidden)]
-pub use handle as take;
-#[doc(hidden)]
-pub use handle_from as take_from;

@@ -58,7 +58,3 @@ async fn handle_write(receiver: &Receiver, write: RemoteWrite) -> Result<(), Wri
     }
     invalid.or(conflict).map_or(Ok(()), Err)
 }
-
-// Alias that keeps a previously released public name compiling.
-#[doc(hidden)]
-pub use write_handler as taker;

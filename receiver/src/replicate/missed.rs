@@ -9,7 +9,6 @@ const TENANTS_MAX: usize = 64;
 
 /// The tenants and nodes of the writes that lack a copy.
 #[derive(Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MissedWrites {
     /// The tenants of the writes. If there are too many, [`Tenant::all`] stands for the rest.
     pub tenants: BTreeSet<Tenant>,

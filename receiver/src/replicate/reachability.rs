@@ -5,7 +5,6 @@ use crate::ring::Node;
 
 /// The state of the connection to a ring node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Link {
     /// The node is this process, so no connection is needed.
     Local,

@@ -136,7 +136,6 @@ impl GroupTable {
 
 /// The members that share a group with one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Partners {
     /// The partners, including the member itself.
     pub members: BTreeSet<MemberId>,

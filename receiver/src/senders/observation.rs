@@ -26,7 +26,6 @@ pub(crate) const SENDER_HEADERS: [HeaderName; 3] = [
 
 /// Why a write request was refused as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Cause {
     /// The request is malformed, names an invalid tenant or exceeds a size limit.
     Invalid,

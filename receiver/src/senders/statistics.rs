@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 /// The rejections of one sender for one reason.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Rejection {
     /// The id of a [`model::verdict::Reason`], `invalid_input`, the id of a [`Cause`](super::Cause), or
     /// [`UNAVAILABLE`](super::UNAVAILABLE).
@@ -25,7 +24,6 @@ pub struct Rejection {
 /// The statistics of one sender, which is identified by its tenant, address, user agent, credential and protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Sender {
     /// The tenant id. Empty if the request named no valid tenant, or none that the caller has credentials for.
     pub tenant: String,

@@ -76,10 +76,6 @@ impl RewriteRules {
     }
 }
 
-// Alias that keeps a previously released public name compiling.
-#[doc(hidden)]
-pub use RewriteRules as Shaping;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,7 +17,6 @@ use proto::compression::Encoding;
 
 /// The protocol of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Protocol<'a> {
     /// Prometheus remote write; the headers select the version.
     RemoteWrite,

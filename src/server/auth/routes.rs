@@ -5,7 +5,6 @@ use receiver::api::{otlp, text};
 
 /// What a caller needs for a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Permission {
     /// No credentials are needed, as for health probes.
     Public,

@@ -9,7 +9,6 @@ const SHARDS_KEY: &str = "shards";
 
 /// How a block stores its series and samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum BlockFormat {
     /// An index and chunk segments, as in Prometheus and Thanos.
     #[default]

@@ -21,7 +21,6 @@ const RANGE_BYTES: u64 = 4 << 20;
 
 /// Why a block could not be downloaded or compared.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DownloadError {
     /// A local file could not be written or read.
     #[error(transparent)]

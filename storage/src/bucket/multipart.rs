@@ -8,7 +8,6 @@ const PARTS_MAX: u64 = 1000;
 
 /// An extension of a multipart upload, for stores that regroup its parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PartBytesMin {
     /// The smallest part size with which the object has few enough parts.
     pub bytes: usize,

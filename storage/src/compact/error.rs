@@ -9,7 +9,6 @@ use ulid::Ulid;
 
 /// Why a job or a pass failed. The bucket is consistent after every one of these.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum CompactError {
     /// A block cannot be read, and retrying will not help.
     #[error("block {ulid} is damaged: {reason}")]

@@ -24,7 +24,6 @@ const BATCH_SERIES: usize = 256;
 
 /// The samples that an operation removes. In a downsampled block they are windows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Impact {
     /// Series that lose samples.
     pub series: u64,

@@ -82,7 +82,6 @@ pub(super) struct JobRun<'a> {
 
 /// The result of a job.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// The job wrote this block.
     Written(Box<BlockMeta>),

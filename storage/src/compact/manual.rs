@@ -28,7 +28,6 @@ use ulid::Ulid;
 
 /// How the selectors of a [`Rewrite`] are interpreted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Semantics {
     /// As in a query: selectors see external labels, and a missing label counts as empty. Relabelling is applied after
     /// the deletions.
@@ -41,7 +40,6 @@ pub enum Semantics {
 
 /// The changes to make to a block.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Rewrite {
     /// Selectors, each with the interval that it deletes.
     pub deletions: Vec<(Vec<Matcher>, TimeRange)>,
@@ -55,7 +53,6 @@ pub struct Rewrite {
 
 /// A block that is not in the wanted format.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Conversion {
     /// The block's ID.
     pub ulid: Ulid,

@@ -21,7 +21,6 @@ const REFRESH_MS: i64 = 5000;
 
 /// The complete blocks that are not marked for deletion.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Overview {
     /// The metadata of each block, sorted by ULID.
     pub blocks: Vec<BlockMeta>,

@@ -43,7 +43,6 @@ const THANOS_WARNING: &str = "downsampling partitions: if a Thanos store gateway
 
 /// The results of a pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Report {
     /// Merges completed.
     pub compacted: usize,

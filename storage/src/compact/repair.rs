@@ -28,7 +28,6 @@ use ulid::Ulid;
 
 /// How a block was repaired.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub enum Repair {
     /// The block's parents were intact and have been restored. The value is the number of parents.
     Restored(usize),

@@ -31,7 +31,6 @@ type Live<'a> = BTreeMap<Ulid, LiveBlock<'a>>;
 
 /// The samples to restore.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Wanted {
     /// The series; all if there is no selector.
     pub selectors: Vec<Vec<Matcher>>,
@@ -47,7 +46,6 @@ pub struct Wanted {
 
 /// How the blocks of a backup are restored.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct RestorePlan {
     /// The blocks that need no restore, because the bucket has their samples intact or has deleted all of them.
     pub present: Vec<Ulid>,
@@ -59,7 +57,6 @@ pub struct RestorePlan {
 
 /// The result of [`BlockEditor::merge_back`].
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct MergedBack {
     /// The new block, or the damaged block if it was rebuilt from finer data; `None` if nothing was missing.
     pub meta: Option<BlockMeta>,

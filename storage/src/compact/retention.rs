@@ -69,7 +69,6 @@ impl SeriesRule {
 
 /// The retention policy of a bucket. The default keeps everything.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Retention {
     /// The retention periods of tenants without an entry in `tenants`.
     pub default: Periods,

@@ -26,7 +26,6 @@ pub struct Deduplication {
 /// The part of the work that a compactor does. In every scope, it marks for deletion the blocks whose samples are all
 /// in another block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Scope {
     /// Everything.
     All,
@@ -40,7 +39,6 @@ pub enum Scope {
 
 /// Settings of a compactor.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct CompactorSettings {
     /// Local directory for the blocks of the running jobs and the compactor's id.
     pub work_dir: PathBuf,

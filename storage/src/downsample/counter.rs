@@ -24,7 +24,6 @@ use std::{
 
 /// Selects which counter samples are kept where two chunks meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Spacing {
     /// Keeps one sample per downsampling window. `rate` extrapolates by the average sample interval, so an extra sample
     /// would make it dip.

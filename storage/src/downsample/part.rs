@@ -17,7 +17,6 @@ use std::{ops::Range, sync::Arc};
 
 /// The value that a query reads from each downsampled window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Projection {
     /// The sum divided by the count.
     Average,

@@ -36,7 +36,6 @@ const KEPT_BY_WRITER_MS: i64 = 25 * 60_000;
 
 /// The data that the receiver in this process holds for one tenant.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct LocalData {
     /// The receiver still holds every sample that it was sent from this time on.
     pub since: Timestamp,

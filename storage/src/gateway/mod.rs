@@ -58,8 +58,6 @@ pub use remote::BLOCK_VANISHED;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use root::ListingId;
 pub use settings::{GatewaySettings, TimeBound};
-#[doc(hidden)]
-pub use state::UnreadableBlock as AsideBlock;
 pub use state::{Hidden, UnreadableBlock};
 pub use sync::SyncReport;
 

@@ -24,7 +24,6 @@ const SKIPPED: &str = "__block_skip";
 
 /// A block to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Choice {
     /// The block's index among the candidate blocks.
     pub index: usize,

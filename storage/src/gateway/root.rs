@@ -17,7 +17,6 @@ pub(super) const SLACK: Duration = Duration::from_secs(2);
 
 /// Identifies a listing whose result is in the bucket's index. Comparing two of them involves only the lister's clock.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ListingId {
     /// See `Current::lister`.
     pub(super) lister: u64,

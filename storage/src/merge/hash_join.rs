@@ -182,9 +182,6 @@ impl Drop for JoinTable {
     }
 }
 
-#[doc(hidden)]
-pub use SeriesParts as Parted;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,6 +35,3 @@ pub async fn await_responses<F: Future>(
     }
     responses
 }
-
-#[doc(hidden)]
-pub use await_responses as answers;

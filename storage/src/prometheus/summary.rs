@@ -36,7 +36,6 @@ impl Skip {
 
 /// The counts of an import. Each sample that was read is either imported or skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Summary {
     /// Samples in the WAL and its checkpoint.
     pub wal_samples: u64,

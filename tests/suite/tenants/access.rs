@@ -62,7 +62,6 @@ fn is_allowed(permission: Permission, role: &str, tenants: &str, tenant: &str) -
         Permission::AdminTenant => has("admin") && own,
         Permission::ReadCluster => (has("read") || has("admin")) && all,
         Permission::AdminCluster => has("admin") && all,
-        other => panic!("no rule for {other:?}"),
     }
 }
 

@@ -30,9 +30,6 @@ pub struct Accumulator {
     charge: Option<Charge>,
 }
 
-// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
-impl std::panic::UnwindSafe for Accumulator {}
-
 #[derive(Default)]
 struct Streams {
     /// For each stream: its running total, the time of its last use, and the hash of its tenant.

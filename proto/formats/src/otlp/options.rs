@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 /// The counterpart of the `otlp` section of Prometheus's configuration.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Options {
     /// Replace characters outside the classic name syntax with underscores.
     pub escape_names: bool,

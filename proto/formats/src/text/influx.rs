@@ -42,9 +42,6 @@ pub struct Document<'a> {
     has_doubtful_tag: AtomicBool,
 }
 
-// Implemented explicitly for API compatibility: dependent crates may rely on this type being unwind safe.
-impl std::panic::RefUnwindSafe for Document<'_> {}
-
 #[derive(Default)]
 pub(crate) struct Cursor {
     offset: usize,

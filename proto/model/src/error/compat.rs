@@ -164,7 +164,6 @@ pub fn is_unknown_route(body: &[u8]) -> bool {
 
 /// A failure that a library or the operating system reports only as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Foreign {
     /// No process runs at an address, in the words of glibc, musl or macOS.
     Absent,

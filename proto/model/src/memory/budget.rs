@@ -18,7 +18,6 @@ const MIB: usize = 1 << 20;
 
 /// A category of memory use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Consumer {
     /// Active series: the head and the receiver's series cache.
     Series,
@@ -76,7 +75,6 @@ impl Consumer {
 
 /// The purpose of a memory request. As memory fills up, the variants are refused in the order listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Demand {
     /// A new cache entry.
     Cache,

@@ -280,10 +280,6 @@ fn ranges(starts: &mut [usize; 3], series: &BatchSeries) -> [Range<usize>; 3] {
     ranges
 }
 
-// Aliases for backward compatibility with dependent crates. They are hidden from the documentation.
-#[doc(hidden)]
-pub use MemorySink as MemoryTaker;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -55,7 +55,6 @@ impl SelectRequest {
 
 /// The local data and bucket blocks that a source would read for a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Catalog {
     /// Whether the source has data in its head or local blocks ([`Origin::Local`]).
     pub has_local: bool,
@@ -86,7 +85,6 @@ impl Catalog {
 
 /// Describes how complete and current a store gateway's view of its bucket is for one read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BucketStatus {
     /// A hash of the bucket's name and of the settings that determine its blocks' tenants and visible labels.
     pub name: u64,
@@ -123,7 +121,6 @@ pub struct CatalogBlock {
 
 /// A block in the bucket with its source blocks, from which a querier determines which blocks hold the same samples.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Lineage {
     /// The block.
     pub block: CatalogBlock,
@@ -212,7 +209,6 @@ pub trait DistributedSource: Send + Sync {
 
 /// A lookup of label names or values.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct LabelQuery {
     /// The label whose values are wanted; `None` for label names.
     pub name: Option<String>,
@@ -310,7 +306,6 @@ pub struct Deduplication {
 
 /// Work that the caller delegates to a distributed read: deduplication and aggregation.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct PushDown {
     /// The deduplication of HA replicas to apply to every series, if any.
     pub deduplication: Option<Deduplication>,

@@ -11,7 +11,6 @@ use crate::{
 
 /// How a selector or function uses the samples of a PromQL evaluation window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WindowUse {
     /// The selector uses only the newest sample, or none if that is a stale marker. This is the case for instant
     /// selectors.

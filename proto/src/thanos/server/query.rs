@@ -23,7 +23,6 @@ use tonic::{Code, Request, Status};
 pub(super) type Evaluate = Arc<dyn Fn(QueryCall) -> BoxFuture<'static, Result<Body, QueryFailure>> + Send + Sync>;
 
 /// A call of Thanos's Query API.
-#[non_exhaustive]
 pub struct QueryCall {
     /// The request, as parameters of `/api/v1/query` or `/api/v1/query_range`.
     pub parameters: Vec<(String, String)>,
@@ -98,7 +97,6 @@ impl Layer for Scoped {
 
 /// Why a call has no result.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum QueryFailure {
     /// The request is invalid.
     Invalid(String),

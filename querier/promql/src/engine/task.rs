@@ -71,10 +71,6 @@ pub struct PartialAggregation {
     sides: OnceLock<Vec<u8>>,
 }
 
-// `PartialAggregation` is unwind safe in the released API, and callers may rely on that.
-impl std::panic::UnwindSafe for PartialAggregation {}
-impl std::panic::RefUnwindSafe for PartialAggregation {}
-
 impl PartialAggregation {
     /// Reads a task from [`model::select::Aggregation::task`]. Evaluations are charged to `pool`.
     pub fn new(task: &[u8], pool: Arc<Pool>) -> Result<Self, QueryError> {

@@ -9,7 +9,6 @@ use std::{
 
 /// A `client_config` section. Settings that it omits are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct EndpointTls {
     /// Whether TLS is used.
     pub enabled: Option<bool>,

@@ -191,7 +191,7 @@ impl TenantFanout {
         let select = &self.selects[input.source];
         let session = match input.is_whole() {
             true => session.filter(|_| aggregation(work).is_some()),
-            false => session.or_else(|| select.session()),
+            false => session.or_else(|| select.distributed()?.open_session()),
         };
         let is_site = input.is_whole() && session.is_some();
         let opened = match session {

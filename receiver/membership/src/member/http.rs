@@ -19,7 +19,7 @@ use cluster::{
 };
 use config::Node;
 use model::time::{TimeRange, Timestamp};
-use receiver::http::BoundTenant;
+use receiver::api::http::BoundTenant;
 use receiver::ring::{Placement, series_hash::GROUPING_STEPS};
 use serde::Deserialize;
 use serde_json::{Value, json};

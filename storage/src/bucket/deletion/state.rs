@@ -38,7 +38,6 @@ pub(super) fn path_of(id: Ulid, extension: &str) -> Path {
 /// The state of a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum DeletionState {
     /// The deletion is neither final nor cancelled. Readers hide the samples, but nothing may remove them yet.
     Undecided,
@@ -81,7 +80,6 @@ impl DeletionRequest {
 
 /// The record that a deletion was finalized or cancelled.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Decision {
     /// Final or cancelled.
     pub state: DeletionState,
@@ -155,7 +153,6 @@ impl DeletionIndex {
 
 /// A request with its state.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct StoredDeletion {
     /// The request.
     pub request: Arc<DeletionRequest>,

@@ -21,7 +21,6 @@ const STAGING_DIR: &str = "narthex-undo";
 
 /// The blocks needed to undo a deletion. They hold the deleted samples that had not yet been uploaded to the bucket.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UndoBlocks {
     /// The tenant of the deletion.
     pub tenant: String,

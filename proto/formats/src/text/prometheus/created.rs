@@ -6,7 +6,6 @@ use model::{label::METRIC_NAME, metadata::MetricType, time::Timestamp};
 
 /// How a `_created` line of a counter, histogram or summary is stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Created {
     /// Store the line as an ordinary sample.
     #[default]

@@ -5,7 +5,6 @@ use std::fmt;
 
 /// Narrows down the reason of a rejection. It is displayed as its marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WriteCause {
     /// The series has another value at that time.
     Conflict,
@@ -67,7 +66,6 @@ pub fn has_only_conflicts(message: &str) -> bool {
 
 /// Which series grow fastest when a series limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Explosion {
     /// Those of one metric.
     Metric,
