@@ -11,9 +11,9 @@ mod seeds;
 use common::{Fixture, NOW, V1, V2, request};
 use formats::otlp::{self, Delta, Options, Promoted};
 use futures::executor::block_on;
-use model::tenant::Tenant;
+use model::{push::memory::MemorySink, tenant::Tenant};
 use proto::remote_write::encode::{Points, V1Encoder, V2Encoder};
-use receiver::Protocol;
+use receiver::{Protocol, ReceiverParts};
 
 const PROTOCOLS: [(Protocol<'_>, &str); 8] = [
     (Protocol::RemoteWrite, V1),
@@ -94,8 +94,11 @@ fn write(bytes: &[u8]) {
     if first & 128 != 0 {
         options.promoted = Promoted::AllExcept(Default::default());
     }
-    let fixture = Fixture::default();
-    fixture.receiver.translate_otlp_by(options);
+    let parts = ReceiverParts {
+        otlp: options,
+        ..ReceiverParts::default()
+    };
+    let fixture = Fixture::with_parts(Default::default(), MemorySink::new(), parts);
     let request = request(content_type, "identity", body.to_vec());
     // Send the request twice; the second time, its series come from the receiver's cache. The retry must neither store
     // more data nor change whether the request is rejected.

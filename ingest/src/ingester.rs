@@ -110,7 +110,7 @@ pub struct IngesterParts {
     pub thanos: Option<ThanosRole>,
     /// How long the bucket keeps any of a tenant's samples, at any resolution; `None` is for ever. Older backfill is
     /// rejected, and older local data is neither queried nor uploaded a second time.
-    pub retention: Option<Arc<TenantWindow>>,
+    pub retention: Option<Box<TenantWindow>>,
     /// The age at which a tenant's exemplars are hidden from queries.
     pub exemplar_retention: Option<Box<TenantWindow>>,
     /// Enables storing start timestamps. It must succeed once before the first is logged, because older releases cannot
@@ -203,8 +203,8 @@ impl Ingester {
             thanos: parts.thanos,
             deletions: DeletionLog::open(Arc::clone(&env.fs), dir.join("deletions")).map_err(io)?,
             tenant_labels: Mutex::new(parts.tenant_labels),
-            retention: Mutex::new(parts.retention),
-            exemplar_retention: parts.exemplar_retention.map(OnceLock::from).unwrap_or_default(),
+            retention: parts.retention,
+            exemplar_retention: parts.exemplar_retention,
             settings,
             env,
         });

@@ -73,8 +73,8 @@ pub(crate) struct Core {
     pub(crate) replica: String,
     pub(crate) tenant_labels: Mutex<TenantLabels>,
     /// How long the bucket keeps a tenant's samples; unset or `None` means for ever.
-    pub(crate) retention: Mutex<Option<Arc<TenantWindow>>>,
-    pub(crate) exemplar_retention: OnceLock<Box<TenantWindow>>,
+    pub(crate) retention: Option<Box<TenantWindow>>,
+    pub(crate) exemplar_retention: Option<Box<TenantWindow>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) head: Head,
     pub(crate) series_admission: SeriesAdmission,
@@ -481,8 +481,7 @@ impl Core {
 
     /// The time before which a tenant's samples are past retention at `now`; `i64::MIN` without a retention.
     pub(crate) fn expired_before(&self, tenant: &Tenant, now: Timestamp) -> Timestamp {
-        let of_tenant = self.retention.lock().clone();
-        let retention = of_tenant.and_then(|of_tenant| of_tenant(tenant));
+        let retention = self.retention.as_ref().and_then(|of_tenant| of_tenant(tenant));
         retention.map_or(i64::MIN, |retention| clamp_time(now) - millis(retention))
     }
 

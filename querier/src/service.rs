@@ -36,11 +36,7 @@ use promql::{
     engine::{Engine, EngineOptions, SAMPLE_BYTES},
 };
 use proto::thanos::ReplicaLabels;
-use std::{
-    future::Future,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{future::Future, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -57,17 +53,16 @@ pub struct Querier {
     pub(crate) parser: ParserOptions,
     /// Evaluates PromQL.
     pub(crate) evaluator: Evaluator,
-    /// This and the other [`QuerierParts`] are in `OnceLock`s only to support the setters of earlier releases.
-    pub(crate) frontend: OnceLock<Frontend>,
+    pub(crate) frontend: Option<Frontend>,
     /// The monotonic time until which queries do not request data versions, set after such a request has timed out.
     pub(crate) versions_retry_at: Mutex<Duration>,
     pub(crate) activity: Arc<Activity>,
-    pub(crate) cluster: OnceLock<Arc<Cluster>>,
-    pub(crate) limits: OnceLock<ReadLimits>,
-    pub(crate) usage: OnceLock<Arc<Tracker>>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) limits: ReadLimits,
+    pub(crate) usage: Arc<Tracker>,
     /// Whether a range query without `max_source_resolution` is treated as `auto`.
-    pub(crate) auto_downsampling: AtomicBool,
-    pub(crate) has_thanos_source: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub(crate) auto_downsampling: bool,
+    pub(crate) has_thanos_source: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     select: Arc<dyn SelectTenants>,
     lookups: Gate,
     reads: Gate,
@@ -176,9 +171,15 @@ impl Querier {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let activity = Activity::new(env.clone(), settings.slow_query);
-        if let Some(cluster) = &parts.cluster {
-            activity.serve(cluster);
-        }
+        let alone = || Cluster::new(env.clone(), "local".to_owned(), Vec::new());
+        let cluster = parts.cluster.unwrap_or_else(alone);
+        activity.serve(&cluster);
+        let usage = parts.usage.unwrap_or_else(|| {
+            let tracker = Tracker::open(env.clone(), UsageSettings::default());
+            tracker.serve(&cluster);
+            tracker
+        });
+        let of_memory = || ReadLimits::of_memory(Quota::new(env.memory(), Consumer::Reads, 0));
         let metrics = Metrics::new(registry);
         let gate = |kind, running| Gate::new(kind, settings.bounds(running), &metrics);
         let lookups = gate("lookup", settings.lookups_max);
@@ -190,22 +191,22 @@ impl Querier {
         let parser = engine_options(&settings).parser_options();
         Arc::new(Self {
             activity,
-            frontend: parts.frontend.map(OnceLock::from).unwrap_or_default(),
+            frontend: parts.frontend,
             versions_retry_at: Mutex::default(),
-            cluster: parts.cluster.map(OnceLock::from).unwrap_or_default(),
-            limits: parts.limits.map(OnceLock::from).unwrap_or_default(),
-            usage: parts.usage.map(OnceLock::from).unwrap_or_default(),
+            cluster,
+            limits: parts.limits.unwrap_or_else(of_memory),
+            usage,
             env,
             settings,
             status,
             metrics,
             parser,
             evaluator,
-            has_thanos_source: parts.has_thanos_source.map(OnceLock::from).unwrap_or_default(),
+            has_thanos_source: parts.has_thanos_source,
             has_exact_lookups: parts.has_exact_lookups,
             external_labels: parts.external_labels,
             uses_site_replica_labels: parts.uses_site_replica_labels,
-            auto_downsampling: parts.auto_downsampling.into(),
+            auto_downsampling: parts.auto_downsampling,
             select,
             lookups,
             reads,
@@ -215,38 +216,18 @@ impl Querier {
     /// The labels by which a query deduplicates unless its request names others.
     pub fn replica_labels(&self) -> ReplicaLabels {
         if self.uses_site_replica_labels && self.settings.replica_labels.is_empty() {
-            return self.cluster().site_replica_labels();
+            return self.cluster.site_replica_labels();
         }
         let mut own = ReplicaLabels::default();
         (own.names, own.is_complete) = (self.settings.replica_labels.clone(), true);
         own
     }
 
-    pub(crate) fn usage(&self) -> &Arc<Tracker> {
-        self.usage.get_or_init(|| {
-            let tracker = Tracker::open(self.env.clone(), UsageSettings::default());
-            tracker.serve(self.cluster());
-            tracker
-        })
-    }
-
-    pub(crate) fn limits(&self) -> &ReadLimits {
-        (self.limits).get_or_init(|| ReadLimits::of_memory(Quota::new(self.env.memory(), Consumer::Reads, 0)))
-    }
-
-    pub(crate) fn cluster(&self) -> &Cluster {
-        self.cluster.get_or_init(|| {
-            let alone = Cluster::new(self.env.clone(), "local".to_owned(), Vec::new());
-            self.activity.serve(&alone);
-            alone
-        })
-    }
-
     /// All sources, or only the endpoints whose address matches one of the selectors `stores`.
     pub(crate) fn sources(&self, stores: &[Vec<Matcher>]) -> Arc<dyn SelectTenants> {
         match stores.is_empty() {
             true => Arc::clone(&self.select),
-            false => Arc::new(self.cluster().matching(stores)),
+            false => Arc::new(self.cluster.matching(stores)),
         }
     }
 

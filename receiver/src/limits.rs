@@ -16,7 +16,7 @@ use prometheus_client::{
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
-use tracing_mutex::parkinglot::{Mutex, RwLock};
+use tracing_mutex::parkinglot::Mutex;
 
 /// Maximum number of tenants with a token bucket. The least recently used one is evicted.
 const BUCKETS_MAX: usize = 100_000;
@@ -49,7 +49,7 @@ pub trait LimitSource: Send + Sync {
 /// The limit source and the token buckets.
 #[derive(Default)]
 pub(crate) struct TenantLimits {
-    source: RwLock<Option<Arc<dyn LimitSource>>>,
+    source: Option<Arc<dyn LimitSource>>,
     buckets: Mutex<HashMap<Tenant, Bucket>>,
     process: Mutex<Option<Bucket>>,
 }
@@ -104,22 +104,18 @@ fn rate(limits: &Limits, nodes: usize, elsewhere: f64) -> Option<Rate> {
 impl TenantLimits {
     pub(crate) fn new(source: Option<Arc<dyn LimitSource>>) -> Self {
         Self {
-            source: RwLock::new(source),
+            source,
             ..Self::default()
         }
-    }
-
-    pub(crate) fn follow(&self, source: Arc<dyn LimitSource>) {
-        *self.source.write() = Some(source);
     }
 
     /// Returns the limits for a request of `tenant`. `labels` holds the process's label limits, which a tenant's can
     /// only tighten.
     pub(crate) fn allowance(&self, tenant: &Tenant, labels: &LabelLimits) -> RequestLimits {
-        let source = self.source.read().clone();
-        let limits = source.as_ref().map(|source| source.limits(tenant)).unwrap_or_default();
-        let of_process = source.as_ref().map(|source| source.of_process()).unwrap_or_default();
-        let nodes = source.as_ref().map_or(1, |source| source.nodes().max(1));
+        let source = self.source.as_deref();
+        let limits = source.map(|source| source.limits(tenant)).unwrap_or_default();
+        let of_process = source.map(|source| source.of_process()).unwrap_or_default();
+        let nodes = source.map_or(1, |source| source.nodes().max(1));
         let source = source.filter(|_| nonzero(limits.samples_per_second_max).is_some());
         let elsewhere = source.map_or(0.0, |source| source.taken_elsewhere(tenant));
         let tighter = |own: usize, limit: Option<u64>| {
@@ -169,7 +165,7 @@ impl TenantLimits {
             bucket.sent(samples);
         }
         if allowance.rate.is_some()
-            && let Some(source) = &*self.source.read()
+            && let Some(source) = &self.source
         {
             source.count_accepted(tenant, samples);
         }
@@ -293,9 +289,7 @@ mod tests {
     }
 
     fn limited(tenant: Limits, process: Limits) -> TenantLimits {
-        let tenant_limits = TenantLimits::default();
-        tenant_limits.follow(Arc::new(Fixed(tenant, process)));
-        tenant_limits
+        TenantLimits::new(Some(Arc::new(Fixed(tenant, process))))
     }
 
     fn per_second(samples: u64) -> Limits {

@@ -81,8 +81,8 @@ pub struct Receiver {
     pub(crate) limits: Arc<TenantLimits>,
     rules: RwLock<Option<Arc<RewriteRules>>>,
     pub(crate) filters: WriteFilters,
-    pub(crate) otlp: RwLock<Arc<Options>>,
-    pub(crate) created: RwLock<Created>,
+    otlp: Options,
+    created: Created,
     totals: Arc<Totals>,
     resources: Resources,
     pub(crate) senders: Arc<Senders>,
@@ -219,8 +219,8 @@ impl Receiver {
             limits: Arc::new(TenantLimits::new(parts.limits)),
             filters: WriteFilters::new(parts.visible_labels),
             rules: RwLock::default(),
-            otlp: RwLock::new(Arc::new(parts.otlp)),
-            created: RwLock::new(parts.created),
+            otlp: parts.otlp,
+            created: parts.created,
             resources: Resources::default(),
             throttle: Throttle::default(),
             closes_connections: false.into(),
@@ -419,20 +419,19 @@ impl Receiver {
         // gets the cleared cache also gets the new rules.
         let cache = self.series_cache.tenant(&tenant);
         let rules = self.rules.read().clone();
-        let (options, document);
+        let document;
         let document = if protocol == Protocol::RemoteWrite {
             None
         } else {
-            options = self.otlp.read().clone();
             let context = protocol::Context {
                 headers: &request.headers,
                 received,
-                options: &options,
+                options: &self.otlp,
                 decoded_bytes_max: self.settings.decoded_bytes_max,
             };
             self.reserve(&mut reservation, body.len() + protocol.opening_bytes(body.len()))?;
             let (opened, bytes) = protocol.open(body, transcoded, &context).map_err(MalformedRequest)?;
-            document = opened.map(|opened| opened.with_created(*self.created.read()));
+            document = opened.map(|opened| opened.with_created(self.created));
             self.reserve(&mut reservation, body.len() + bytes)?;
             document.as_ref()
         };

@@ -161,7 +161,7 @@ fn ingester_parts(
     let of_exemplars = move |id: &Tenant| Some(periods.exemplar_period(id.as_str())).filter(|age| !age.is_zero());
     gateway.set_exemplar_retention(of_exemplars.clone());
     parts.exemplar_retention = Some(Box::new(of_exemplars));
-    parts.retention = Some(Arc::new(move |tenant| retention.periods(tenant.as_str()).longest()));
+    parts.retention = Some(Box::new(move |tenant| retention.periods(tenant.as_str()).longest()));
     if translate::stores_starts(settings) {
         let (fs, dir) = (env.fs.clone(), settings.data_dir.clone());
         parts.prepare_starts = Some(Box::new(move || data_format::raise(&*fs, &dir)));

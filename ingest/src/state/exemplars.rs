@@ -12,7 +12,7 @@ const ARRIVAL_DELAY_MS: i64 = 5 * 60_000;
 impl Core {
     /// The part of `range` in which queries may see exemplars.
     pub(crate) fn retained_exemplars(&self, tenant: &Tenant, range: TimeRange) -> TimeRange {
-        let period = self.exemplar_retention.get().and_then(|of_tenant| of_tenant(tenant));
+        let period = self.exemplar_retention.as_ref().and_then(|of_tenant| of_tenant(tenant));
         unexpired(self.retained(tenant, range), period, self.env.clock.now())
     }
 

@@ -3,10 +3,7 @@
 use model::{push::WriteBatch, time::Timestamp};
 use std::{
     io,
-    sync::{
-        OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 /// Makes the data directory ready for records that older releases cannot read.
@@ -15,9 +12,9 @@ pub(crate) type Prepare = dyn Fn() -> io::Result<()> + Send + Sync;
 #[derive(Default)]
 pub(crate) struct Starts {
     /// The one-time preparation of the data directory. Set only if start timestamps are to be stored.
-    pub(crate) prepare: OnceLock<Box<Prepare>>,
+    prepare: Option<Box<Prepare>>,
     is_prepared: tracing_mutex::parkinglot::Mutex<bool>,
-    pub(crate) adds_zeros: AtomicBool,
+    adds_zeros: bool,
     /// Whether the dropping of start timestamps was already logged.
     has_noticed: AtomicBool,
 }
@@ -48,8 +45,8 @@ fn has_starts(batch: &WriteBatch) -> bool {
 impl Starts {
     pub(crate) fn new(prepare: Option<Box<Prepare>>, adds_zeros: bool) -> Self {
         Self {
-            prepare: prepare.map(OnceLock::from).unwrap_or_default(),
-            adds_zeros: adds_zeros.into(),
+            prepare,
+            adds_zeros,
             ..Self::default()
         }
     }
@@ -57,7 +54,7 @@ impl Starts {
     /// Prepares the data directory for start timestamps if `batch` is the first that has any. This must succeed before
     /// the batch is committed, or its start timestamps are not stored.
     pub(crate) fn prepare_for(&self, batch: &WriteBatch) -> io::Result<()> {
-        let Some(prepare) = self.prepare.get() else {
+        let Some(prepare) = &self.prepare else {
             self.notice_dropped(batch);
             return Ok(());
         };
@@ -75,7 +72,7 @@ impl Starts {
         let floats = [batch.floats.first(), batch.floats.last()];
         let has_start = floats.into_iter().flatten().any(|sample| sample.start != 0)
             || batch.histograms.first().is_some_and(|sample| sample.start != 0);
-        if has_start && !self.adds_zeros.load(Ordering::Relaxed) && !self.has_noticed.swap(true, Ordering::Relaxed) {
+        if has_start && !self.adds_zeros && !self.has_noticed.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 tenant = %batch.tenant,
                 "writes have start timestamps, which this node does not store; \
@@ -86,8 +83,8 @@ impl Starts {
 
     pub(crate) fn use_for(&self, batch: &WriteBatch) -> StartUse {
         let wanted = StartUse {
-            stores: self.prepare.get().is_some() && *self.is_prepared.lock(),
-            adds_zeros: self.adds_zeros.load(Ordering::Relaxed),
+            stores: self.prepare.is_some() && *self.is_prepared.lock(),
+            adds_zeros: self.adds_zeros,
         };
         match wanted.is_any() && has_starts(batch) {
             true => wanted,

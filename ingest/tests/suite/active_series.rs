@@ -5,7 +5,7 @@ use crate::{
     limited::*,
     support::*,
 };
-use ingest::{Ingester, OutOfOrderWindows, Ownership, SeriesLimits};
+use ingest::{IngesterParts, OutOfOrderWindows, Ownership, SeriesLimits};
 use model::{
     admin::Administer as _,
     histogram::Histogram,
@@ -173,12 +173,11 @@ async fn node_sized_for_three_times_its_series_drops_nothing_while_all_are_repla
 async fn ring_member_at_its_memory_limit_removes_ended_series_and_then_refuses() {
     let mut node = Node::start(8 * MIB, |_| {}).await;
     node.ingester.shutdown().await;
-    let World {
-        env, settings, bucket, ..
-    } = &node.world;
-    let (labels, registry) = (Default::default(), &mut Default::default());
-    node.ingester = Ingester::open_replica(env.clone(), settings.clone(), labels, bucket.clone(), registry).unwrap();
-    wait_until("the ingester is ready", || node.ingester.is_ready()).await;
+    let parts = IngesterParts {
+        is_replica: true,
+        ..IngesterParts::default()
+    };
+    node.ingester = node.world.open_with(parts).await;
     node.send("a", 0..1200, pods).await;
     node.end("a", 0..1200, pods).await;
     let accepted = node.send("a", 0..6000, users).await as u64;

@@ -5,7 +5,7 @@ use crate::{
     cut::{block_content, bucket_blocks, bucket_content, minutes},
     support::*,
 };
-use ingest::{Ingester, OutOfOrderWindows};
+use ingest::{Ingester, IngesterParts, OutOfOrderWindows};
 use model::{
     env::memory::MemoryFs,
     push::{Push as _, PushError, SeriesId, WriteBatch},
@@ -78,13 +78,17 @@ async fn backfill_is_rejected_beyond_retention_or_a_tenants_own_out_of_order_win
     let own = |tenant: &Tenant| (tenant.as_str() == "strict").then_some(Duration::from_secs(7200));
     let windows = OutOfOrderWindows::all(Duration::from_secs(7200));
     world.settings.out_of_order = windows.with_backfill().with_tenants(own);
-    let ingester = world.open().await;
-    ingester.set_retention(|tenant| {
+    let retention = |tenant: &Tenant| {
         tenant
             .as_str()
             .starts_with("month")
             .then_some(Duration::from_secs(30 * 86_400))
-    });
+    };
+    let parts = IngesterParts {
+        retention: Some(Box::new(retention)),
+        ..IngesterParts::default()
+    };
+    let ingester = world.open_with(parts).await;
     for (tenant, at, is_accepted) in [
         (TENANT, NOW - 3650 * DAY, true),
         (TENANT, NOW / 1000, false),

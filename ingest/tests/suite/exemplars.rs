@@ -1,7 +1,7 @@
 //! Tests of exemplars in blocks: window boundaries, power loss, tenants and retention.
 
 use crate::support::*;
-use ingest::Ingester;
+use ingest::{Ingester, IngesterParts};
 use model::{
     env::memory::MemoryFs,
     label::Labels,
@@ -77,8 +77,13 @@ async fn exemplars_from_the_window_before_their_sample_reach_a_block_despite_pow
 
 #[tokio::test(start_paused = true)]
 async fn expired_exemplars_are_hidden_in_the_head_and_in_blocks() {
-    let ingester = World::in_memory(&MemoryFs::new()).open().await;
-    ingester.set_exemplar_retention(|tenant| (tenant.as_str() == "a").then_some(Duration::from_secs(600)));
+    let parts = IngesterParts {
+        exemplar_retention: Some(Box::new(|tenant| {
+            (tenant.as_str() == "a").then_some(Duration::from_secs(600))
+        })),
+        ..IngesterParts::default()
+    };
+    let ingester = World::in_memory(&MemoryFs::new()).open_with(parts).await;
     let old = NOW - 1_800_000;
     for (tenant, at) in [("a", old), ("a", NOW), ("b", old), ("b", NOW)] {
         write(&ingester, tenant, at, at).await;

@@ -6,7 +6,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use ingest::{Conflicts, Ingester, Replicas};
+use ingest::{Conflicts, Ingester, IngesterParts, Replicas};
 use model::{
     admin::Administer as _,
     env::memory::MemoryFs,
@@ -18,7 +18,6 @@ use model::{
     tenant::Tenant,
     time::{TimeRange, Timestamp, block_start},
 };
-use prometheus_client::registry::Registry;
 use std::{ops::Range, sync::Arc};
 use storage::bucket::DeletionRequest;
 
@@ -59,11 +58,11 @@ impl<const N: usize> Replicas for Peers<N> {
 }
 
 async fn open(world: &World) -> Arc<Ingester> {
-    let (env, settings, bucket) = (world.env.clone(), world.settings.clone(), world.bucket.clone());
-    let opened = Ingester::open_replica(env, settings, Default::default(), bucket, &mut Registry::default());
-    let ingester = opened.unwrap();
-    wait_until("the ingester is ready", || ingester.is_ready()).await;
-    ingester
+    let parts = IngesterParts {
+        is_replica: true,
+        ..IngesterParts::default()
+    };
+    world.open_with(parts).await
 }
 
 async fn replica() -> Arc<Ingester> {

@@ -6,7 +6,7 @@ use crate::{
     cut::{bucket_content, minutes},
     support::*,
 };
-use ingest::Ingester;
+use ingest::{Ingester, IngesterParts};
 use model::{
     admin::Administer as _,
     env::memory::MemoryFs,
@@ -99,8 +99,13 @@ async fn sparse_history_is_cut_into_few_blocks_aligned_to_compaction_ranges() {
     {
         let mut world = with_backfill(World::in_memory(&MemoryFs::new()));
         world.settings.maintenance_interval = Duration::from_secs(600);
-        let ingester = world.open().await;
-        ingester.set_retention(move |_| retention.map(|days| Duration::from_secs(days * 86_400)));
+        let parts = IngesterParts {
+            retention: Some(Box::new(move |_| {
+                retention.map(|days| Duration::from_secs(days * 86_400))
+            })),
+            ..IngesterParts::default()
+        };
+        let ingester = world.open_with(parts).await;
         let mut samples: Vec<_> = (0..200).rev().map(|n| (NOW - 4 * DAY - n * step, 1.0)).collect();
         if is_live {
             assert_eq!(refusal(&ingester, TENANT, &[(NOW, 1.0)]).await, None);

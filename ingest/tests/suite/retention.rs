@@ -2,7 +2,7 @@
 //! again.
 
 use crate::{backfill::with_backfill, support::*};
-use ingest::{Ingester, OutOfOrderWindows};
+use ingest::{Ingester, IngesterParts, OutOfOrderWindows};
 use model::{
     env::{Fs as _, memory::MemoryFs},
     select::SelectTenants as _,
@@ -10,7 +10,11 @@ use model::{
     time::{TimeRange, Timestamp},
 };
 use object_store::ObjectStoreExt as _;
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use storage::{
     block::BlockMeta,
     bucket::{block_object, delete_block, list_blocks, mark_for_deletion},
@@ -23,10 +27,14 @@ const OLD: Timestamp = NOW - 10 * DAY;
 /// Returns a node that keeps local blocks for a year and has uploaded two blocks: one with a current sample of series
 /// 0, and one with an old sample of series 1. Also returns the old block's id.
 async fn with_old_block(fs: &MemoryFs) -> (World, Arc<Ingester>, Ulid) {
+    with_old_block_and(fs, IngesterParts::default()).await
+}
+
+async fn with_old_block_and(fs: &MemoryFs, parts: IngesterParts) -> (World, Arc<Ingester>, Ulid) {
     let mut world = World::in_memory(fs);
     world.settings.out_of_order = OutOfOrderWindows::all(Duration::from_secs(365 * 86_400));
     world.settings.maintenance_interval = Duration::from_secs(15);
-    let ingester = world.open().await;
+    let ingester = world.open_with(parts).await;
     push(
         &ingester,
         &batch(&[(series(0), &[(NOW, 1.0)]), (series(1), &[(OLD, 1.0)])]),
@@ -35,6 +43,17 @@ async fn with_old_block(fs: &MemoryFs) -> (World, Arc<Ingester>, Ulid) {
     let blocks = ingester.cut_now().await.unwrap();
     assert_eq!((blocks.len(), served(&ingester).await.len()), (2, 2));
     (world, ingester, blocks[0].ulid)
+}
+
+/// Returns a retention that is unlimited until the test sets it, and the parts that apply it.
+fn late_retention() -> (Arc<OnceLock<Duration>>, IngesterParts) {
+    let retention = Arc::new(OnceLock::new());
+    let shared = Arc::clone(&retention);
+    let parts = IngesterParts {
+        retention: Some(Box::new(move |_| shared.get().copied())),
+        ..IngesterParts::default()
+    };
+    (retention, parts)
 }
 
 /// The numbers of the series that queries return. Label queries must agree.
@@ -66,8 +85,9 @@ async fn expire(world: &World, block: Ulid) {
 
 #[tokio::test(start_paused = true)]
 async fn a_block_past_retention_is_hidden_at_once_and_not_uploaded_again() {
-    let (world, ingester, block) = with_old_block(&MemoryFs::new()).await;
-    ingester.set_retention(|_| Some(Duration::from_secs(7 * 86_400)));
+    let (retention, parts) = late_retention();
+    let (world, ingester, block) = with_old_block_and(&MemoryFs::new(), parts).await;
+    retention.set(Duration::from_secs(7 * 86_400)).unwrap();
     assert_eq!(served(&ingester).await, ["0"]);
     // Remove the block as Thanos's compactor does, without leaving a record of the removal.
     delete_block(&*world.bucket, block).await.unwrap();
@@ -78,10 +98,11 @@ async fn a_block_past_retention_is_hidden_at_once_and_not_uploaded_again() {
 #[tokio::test(start_paused = true)]
 async fn samples_past_retention_are_hidden_in_the_head() {
     let world = with_backfill(World::in_memory(&MemoryFs::new()));
-    let ingester = world.open().await;
+    let (retention, parts) = late_retention();
+    let ingester = world.open_with(parts).await;
     push(&ingester, &batch(&[(series(0), &[(NOW, 1.0)])])).await;
     push(&ingester, &batch(&[(series(0), &[(OLD, 1.0)])])).await;
-    ingester.set_retention(|_| Some(Duration::from_secs(7 * 86_400)));
+    retention.set(Duration::from_secs(7 * 86_400)).unwrap();
     let left = expected(&[(series(0), &[(NOW, 1.0)])]);
     assert_eq!(content(&ingester, "default-tenant").await, left);
 }

@@ -1,7 +1,7 @@
 //! Start timestamps through the head, the WAL, checkpoints and blocks.
 
 use crate::{histograms::histogram, support::*};
-use ingest::{Ingester, OutOfOrderWindows};
+use ingest::{Ingester, IngesterParts, OutOfOrderWindows};
 use model::{
     env::memory::MemoryFs,
     matcher::Matcher,
@@ -69,8 +69,11 @@ async fn start_timestamps_survive_power_losses_checkpoints_and_cuts() {
     };
     let points = Vec::from_iter((1..=600).map(point));
     for (round, part) in points.chunks(100).enumerate() {
-        let ingester = world.open().await;
-        ingester.store_start_timestamps(|| Ok(()));
+        let parts = IngesterParts {
+            prepare_starts: Some(Box::new(|| Ok(()))),
+            ..IngesterParts::default()
+        };
+        let ingester = world.open_with(parts).await;
         check(&ingester, &points[..round * 100]).await;
         let (late, in_order): (Vec<Point>, Vec<Point>) = part.iter().partition(|point| point.2 % 20.0 == 3.0);
         for points in in_order.chunks(10).chain([&late[..]]) {
@@ -92,9 +95,18 @@ async fn start_timestamps_survive_power_losses_checkpoints_and_cuts() {
 
 #[tokio::test(start_paused = true)]
 async fn start_timestamps_are_refused_until_the_data_directory_is_prepared() {
-    let ingester = World::in_memory(&MemoryFs::new()).open().await;
+    let fs = MemoryFs::new();
+    let mut world = World::in_memory(&fs);
+    let ingester = world.open().await;
     ingester.push(&both(&[(NOW, NOW - 5, 1.0)]), NOW).await.unwrap();
-    ingester.store_start_timestamps(|| Err(io::ErrorKind::StorageFull.into()));
+    let fs = fs.power_loss(0);
+    drop(ingester);
+    world.next_process(&fs);
+    let parts = IngesterParts {
+        prepare_starts: Some(Box::new(|| Err(io::ErrorKind::StorageFull.into()))),
+        ..IngesterParts::default()
+    };
+    let ingester = world.open_with(parts).await;
     ingester.push(&both(&[(NOW + 1, 0, 2.0)]), NOW).await.unwrap();
     ingester.push(&both(&[(NOW + 2, NOW - 5, 3.0)]), NOW).await.unwrap_err();
     check(&ingester, &[(NOW, 0, 1.0), (NOW + 1, 0, 2.0)]).await;
@@ -104,8 +116,11 @@ async fn start_timestamps_are_refused_until_the_data_directory_is_prepared() {
 async fn start_timestamp_adds_one_zero_sample_even_if_the_write_is_retried() {
     let fs = MemoryFs::new();
     let mut world = World::in_memory(&fs);
-    let ingester = world.open().await;
-    ingester.add_zeros_at_start_timestamps();
+    let parts = IngesterParts {
+        adds_zeros: true,
+        ..IngesterParts::default()
+    };
+    let ingester = world.open_with(parts).await;
     let points = [(10, 5, 3.0), (20, 5, 4.0), (30, 20, 5.0), (40, 35, 6.0), (50, 50, 7.0)];
     let batch = both(&points.map(|(at, start, value)| (NOW + at, NOW + start, value)));
     for _ in 0..2 {

@@ -1,7 +1,7 @@
 //! Shared test support: an environment with a settable clock, and helpers to push and read samples.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
-use ingest::{IngestSettings, Ingester};
+use ingest::{IngestSettings, Ingester, IngesterParts};
 pub(crate) use model::env::testing::{TestClock, TestSpawn};
 use model::{
     env::{Env, Fs, Rng, memory::MemoryFs},
@@ -90,7 +90,13 @@ impl World {
 
     /// Opens the ingester and waits until it is ready.
     pub(crate) async fn open(&self) -> Arc<Ingester> {
-        let ingester = self.open_unready();
+        self.open_with(IngesterParts::default()).await
+    }
+
+    /// Like [`Self::open`], with optional parts.
+    pub(crate) async fn open_with(&self, parts: IngesterParts) -> Arc<Ingester> {
+        let (env, settings, bucket) = (self.env.clone(), self.settings.clone(), self.bucket.clone());
+        let ingester = Ingester::with_parts(env, settings, parts, bucket, &mut Registry::default()).unwrap();
         wait_until("the ingester is ready", || ingester.is_ready()).await;
         ingester
     }

@@ -97,7 +97,7 @@ impl<'a> Evaluation<'a> {
                 samples_max: None,
                 stats_by_step: by_step && settings.stats_by_step,
             },
-            resolution: api_request.resolution(auto_step_ms, querier.auto_downsampling.load(Ordering::Relaxed))?,
+            resolution: api_request.resolution(auto_step_ms, querier.auto_downsampling)?,
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
             observer: api_request.observer(querier),
@@ -148,7 +148,7 @@ impl<'a> Evaluation<'a> {
         let limits = &self.api_request.limits.metered();
         let sites = self.has_site_labels.then(|| {
             let select = |site| self.api_request.visible(Arc::new(site), self.resolution);
-            SiteCheck::new(querier.cluster(), self.read_options.replica_labels.clone(), select)
+            SiteCheck::new(&querier.cluster, self.read_options.replica_labels.clone(), select)
         });
         let source = || {
             let source = self.api_request.visible(querier.sources(&self.stores), self.resolution);
@@ -177,7 +177,7 @@ impl<'a> Evaluation<'a> {
         // noticed that the previous one is back.
         if reports(&evaluated, &[ErrorKind::BlockVanished, ErrorKind::UnknownMembers])
             || (reports(&evaluated, &[ErrorKind::SourceFailed])
-                && querier.cluster().member_has_returned(self.started).await)
+                && querier.cluster.member_has_returned(self.started).await)
         {
             drop(evaluated);
             evaluated = run().await;
@@ -187,7 +187,7 @@ impl<'a> Evaluation<'a> {
         if evaluated.is_err()
             && reports(&evaluated, &[ErrorKind::MemoryLimit])
             && reports(&evaluated, &[ErrorKind::Overload])
-            && !querier.cluster().statuses().is_empty()
+            && !querier.cluster.statuses().is_empty()
             && querier.env.clock.monotonic() + 2 * MEMORY_PAUSE < self.started.saturating_add(self.timeout)
         {
             querier.env.clock.sleep(MEMORY_PAUSE).await;
@@ -204,8 +204,8 @@ impl<'a> Evaluation<'a> {
         result.warnings.extend(downsampling.warnings(parse));
         result
             .warnings
-            .extend(sites.iter().flat_map(|sites| sites.warnings(querier.cluster())));
-        if self.needs_starts && querier.has_thanos_source.get().is_some_and(|has| has()) {
+            .extend(sites.iter().flat_map(|sites| sites.warnings(&querier.cluster)));
+        if self.needs_starts && querier.has_thanos_source.as_ref().is_some_and(|has| has()) {
             let text = "a Thanos endpoint is among the sources; samples that Thanos ingested have no start timestamps";
             result.infos.push(text.to_owned());
         }
@@ -271,7 +271,7 @@ impl<'a> Evaluation<'a> {
         );
         semantics.extend(self.api_request.tenants.selector().map(ToString::to_string));
         if self.has_site_labels {
-            semantics += &self.querier.cluster().describe_sites();
+            semantics += &self.querier.cluster.describe_sites();
         }
         let query = RangeQuery {
             is_limited: limits.counts_data(),
@@ -332,7 +332,7 @@ impl Local<'_> {
         let (mut distinct, mut is_foreign) = (vec![BTreeSet::new(); steps.len()], false);
         let mut absent = Vec::new();
         for report in querier
-            .cluster()
+            .cluster
             .gather_for(Members::ReadBy(&tenants), &request, VERSIONS_TIMEOUT)
             .await
         {
@@ -363,7 +363,7 @@ impl Local<'_> {
         let range = self
             .reach
             .data(steps.iter().copied().reduce(hull).unwrap_or(TimeRange::ALL));
-        if !absent.is_empty() && !querier.cluster().is_complete_without(&absent, &tenants, range) {
+        if !absent.is_empty() && !querier.cluster.is_complete_without(&absent, &tenants, range) {
             return Versions::Unavailable;
         }
         // All ring members compute the same sum, and can share a cache. Members that have a range only in the bucket
@@ -388,7 +388,7 @@ impl Backend for Local<'_> {
     async fn versions(&self, steps: &[TimeRange]) -> Versions {
         if let Some((first, last)) = steps.first().zip(steps.last()) {
             let range = self.reach.data(TimeRange::new(first.min, last.max));
-            self.evaluation.querier.cluster().refresh_scopes(range).await;
+            self.evaluation.querier.cluster.refresh_scopes(range).await;
         }
         let mut continuity = 0;
         let versions = self.gather(steps, &mut continuity).await;

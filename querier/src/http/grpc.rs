@@ -51,7 +51,7 @@ pub fn thanos_queries(
         let (querier, view, selector) = (querier.clone(), view.clone(), selector.clone());
         Box::pin(async move {
             let tenants = charged_tenants(&querier, &call).await.map_err(failure)?;
-            let lease = querier.limits().quota.lease(&tenants.as_slice()[0]);
+            let lease = querier.limits.quota.lease(&tenants.as_slice()[0]);
             let served = serve(&querier, call, tenants, view, (&selector, has_disjoint_sites));
             lease.scope(Box::pin(served)).await.map_err(failure)
         })
@@ -69,7 +69,7 @@ async fn charged_tenants(querier: &Querier, call: &QueryCall) -> ApiResult<Tenan
         // A matcher must not grant access to another tenant here, because a client of Thanos may have written it.
         let is_other = |tenant: &Tenant| *tenant != call.tenant;
         if call.is_distributed
-            && (tenants_of(&*querier.sources(&[]), Some(querier.cluster())).await.iter()).any(is_other)
+            && (tenants_of(&*querier.sources(&[]), Some(&querier.cluster)).await.iter()).any(is_other)
         {
             return Err(ApiError::bad_data(
                 "this site has tenants besides --tenant.default, and a Thanos querier in distributed mode names none; \
@@ -98,7 +98,7 @@ async fn charged_tenants(querier: &Querier, call: &QueryCall) -> ApiResult<Tenan
             tenants.insert(Tenant::new(&named.value).unwrap_or_else(|_| call.tenant.clone()));
         } else {
             if known.is_none() {
-                known = Some(tenants_of(&*querier.sources(&[]), Some(querier.cluster())).await);
+                known = Some(tenants_of(&*querier.sources(&[]), Some(&querier.cluster)).await);
             }
             let is_selected = |tenant: &&Tenant| on_tenant.iter().all(|one| one.matches(tenant.as_str()));
             tenants.extend(
@@ -123,7 +123,9 @@ async fn serve(
 ) -> ApiResult<Body> {
     let (now, scope) = (querier.env.clock.now(), call.scope.clone());
     let tenants = tenants.showing(scope.sees_all_tenants().then_some(StoredLabels::AllTenants));
-    let limits = (querier.limits()).of(tenants.as_slice(), Purpose::Query, &call.headers, now);
+    let limits = querier
+        .limits
+        .of(tenants.as_slice(), Purpose::Query, &call.headers, now);
     let view: View = Arc::new(move |source| Arc::new(Scoped(view(source), scope.clone())));
     let sent = (std::mem::take(&mut call.parameters), std::mem::take(&mut call.headers));
     let request = ApiRequest::of_call(sent, tenants, limits, view)?;

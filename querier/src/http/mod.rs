@@ -76,7 +76,7 @@ fn calls(querier: &Arc<Querier>) -> Router {
         querier,
         admission: Arc::new(Admission {
             env: querier.env.clone(),
-            limits: querier.limits().clone(),
+            limits: querier.limits.clone(),
             send_timeout: querier.settings.send_timeout,
         }),
     };

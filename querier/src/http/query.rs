@@ -49,7 +49,7 @@ pub(super) async fn instant(State(querier): State<Arc<Querier>>, request: ApiReq
 pub(super) async fn range(State(querier): State<Arc<Querier>>, request: ApiRequest) -> ApiResult<Response> {
     let limit = request.limit()?;
     let (start, end, step_ms) = range_of(&request)?;
-    let frontend = querier.frontend.get();
+    let frontend = querier.frontend.as_ref();
     let (start, end) = frontend.map_or((start, end), |frontend| frontend.align(start, end, step_ms));
     run(&querier, &request, Times::Range { start, end, step_ms }, limit).await
 }
@@ -196,7 +196,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
             return Some(Served::Whole(response));
         }
         if let Times::Range { start, end, .. } = times
-            && let Some(frontend) = querier.frontend.get()
+            && let Some(frontend) = querier.frontend.as_ref()
             && (stats, limit) == (Stats::None, 0)
             && !is_no_store(&request.headers)
             && let Some((query, local)) = evaluation.splittable(start, end)

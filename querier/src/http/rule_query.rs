@@ -17,8 +17,8 @@ impl Querier {
     /// error.
     pub async fn evaluate(&self, tenant: &Tenant, query: Query, partial: bool) -> Result<QueryResult, QueryError> {
         let (tenants, now) = (std::slice::from_ref(tenant), self.env.clock.now());
-        let limits = self.limits().of(tenants, Purpose::Rule, &HeaderMap::new(), now);
-        let observer = self.usage().observer(&tenant.clone().into(), Reader::Rule);
+        let limits = self.limits.of(tenants, Purpose::Rule, &HeaderMap::new(), now);
+        let observer = self.usage.observer(&tenant.clone().into(), Reader::Rule);
         self.evaluate_within(tenant, query, partial, limits, observer).await
     }
 
@@ -52,7 +52,7 @@ impl Querier {
         let evaluation = Evaluation::new(self, &request, query.times, false).map_err(refused)?;
         let evaluation = evaluation.of_rule(query, observer);
         let run = Box::pin(evaluation.run(evaluation.times()));
-        let run = self.limits().quota.lease(tenant).scope(run);
+        let run = self.limits.quota.lease(tenant).scope(run);
         match within_limit(&self.env, &request.limits, run).await.map_err(refused)? {
             Ok(evaluated) => Ok(evaluated.result),
             Err(EvaluateError::Query(error)) => Err(error),

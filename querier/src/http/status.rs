@@ -135,7 +135,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
 
 /// Returns the statistics of the tenant's heads across all nodes, together with any warnings.
 async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> ApiResult<(HeadStats, Vec<String>)> {
-    let (cluster, tenant, selector) = (querier.cluster(), &request.tenant, request.tenants.selector());
+    let (cluster, tenant, selector) = (&querier.cluster, &request.tenant, request.tenants.selector());
     let (heads, failures) = match selector.is_none() && cluster.statuses().is_empty() {
         true => Default::default(),
         false => {

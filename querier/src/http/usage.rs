@@ -39,7 +39,7 @@ impl ApiRequest {
         } else {
             Reader::Query
         };
-        querier.usage().observer(&self.tenants, reader)
+        querier.usage.observer(&self.tenants, reader)
     }
 
     /// Records that this request lists the values of `label`, or else series.
@@ -78,14 +78,14 @@ async fn report(querier: Arc<Querier>, request: ApiRequest, is_cluster_wide: boo
         let reason = "advice affects whole metrics, so it needs a credential without a selector";
         options.withheld.push(reason.to_owned());
     } else if is_cluster_wide {
-        let (replies, failures) = querier.cluster().view(&Tenants).await;
+        let (replies, failures) = querier.cluster.view(&Tenants).await;
         options.withheld.extend(failures);
         let mut ids = BTreeSet::from_iter(replies.into_iter().flat_map(|(_, ids)| ids));
-        ids.extend(querier.usage().tenants());
+        ids.extend(querier.usage.tenants());
         ids.remove(request.tenant.as_str());
         tenants.extend(ids.iter().filter_map(|id| Tenant::new(id).ok()).map(TenantSet::from));
     }
-    let mut builder = Builder::new(querier.usage(), querier.cluster(), options).await;
+    let mut builder = Builder::new(&querier.usage, &querier.cluster, options).await;
     for tenants in tenants {
         builder.add(subject(&querier, &tenants).await).await?;
     }

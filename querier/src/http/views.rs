@@ -19,7 +19,7 @@ const SLOW_LISTED_MAX: usize = 500;
 /// The endpoints and the other ring members by component, in the format of Thanos.
 pub(super) async fn stores(State(querier): State<Arc<Querier>>) -> ApiResponse {
     let mut by_component: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for status in querier.cluster().statuses() {
+    for status in querier.cluster.statuses() {
         let sets = status.label_sets.iter().map(|set| BTreeMap::from_iter(set.iter()));
         let store = json!({
             "name": status.address,
@@ -45,7 +45,7 @@ pub(super) async fn all_queries(State(querier): State<Arc<Querier>>) -> ApiRespo
 }
 
 async fn queries(querier: &Querier, tenants: Option<String>) -> ApiResponse {
-    let (replies, warnings) = querier.cluster().view(&ListQueries(tenants)).await;
+    let (replies, warnings) = querier.cluster.view(&ListQueries(tenants)).await;
     let mut all = Queries::default();
     for (node, mut queries) in replies {
         for record in queries.active.iter_mut().chain(&mut queries.slow) {
@@ -68,7 +68,7 @@ pub(super) async fn cancel_query(State(querier): State<Arc<Querier>>, api_reques
     if request.id.is_empty() {
         return Err(ApiError::parameter("id", "the id of a running query is required"));
     }
-    let (replies, warnings) = querier.cluster().view(&request).await;
+    let (replies, warnings) = querier.cluster.view(&request).await;
     let canceled = replies.iter().any(|(_, canceled)| *canceled);
     Ok(ApiResponse::of(&json!({ "canceled": canceled })).warned(warnings))
 }

@@ -20,8 +20,8 @@ use proto::{
     thanos::{Description, StoreService},
 };
 use querier::{
-    Endpoint, EndpointSet, EndpointSettings, FailureTolerance, Fanout, Policy, Querier, QuerierSettings, Source,
-    cluster::Cluster, endpoint::selectors_of, http::routes,
+    Endpoint, EndpointSet, EndpointSettings, FailureTolerance, Fanout, Policy, Querier, QuerierParts, QuerierSettings,
+    Source, cluster::Cluster, endpoint::selectors_of, http::routes,
 };
 use std::{
     collections::BTreeSet,
@@ -552,8 +552,11 @@ async fn query_finds_that_a_member_is_back_when_the_next_one_has_stopped() {
     let members = Arc::new(members);
     members.update(&BTreeSet::from(addresses.clone()));
     let (settings, status) = (QuerierSettings::default(), Arc::new(Status::default()));
-    let querier = Querier::new(env.clone(), settings, fanout, status, &mut Default::default());
-    querier.set_cluster(Cluster::new(env, "local".to_owned(), vec![members.clone()]));
+    let parts = QuerierParts {
+        cluster: Some(Cluster::new(env.clone(), "local".to_owned(), vec![members.clone()])),
+        ..QuerierParts::default()
+    };
+    let querier = Querier::with_parts(env, settings, fanout, status, parts, &mut Default::default());
     let api = Api {
         router: routes(querier),
     };

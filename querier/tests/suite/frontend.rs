@@ -19,7 +19,7 @@ use promql::{
     script::{self, LoadedSeries, Target},
 };
 use querier::{
-    Querier, QuerierSettings,
+    Querier, QuerierParts, QuerierSettings,
     cluster::{Cluster, topics::DataVersions},
     frontend::{Frontend, FrontendSettings},
     http::proxy::{self, Downstream},
@@ -81,11 +81,14 @@ fn frontend(env: &Env, split_seconds: u64, registry: &mut Registry) -> Frontend 
 impl Front {
     fn embedded(data: &Arc<Data>, settings: QuerierSettings, split_seconds: u64) -> Self {
         let (mut registry, status) = (Registry::default(), Arc::new(Status::default()));
-        let querier = Querier::new(env(), settings, data.clone(), status, &mut registry);
-        let (cluster, data) = (Cluster::new(env(), "here".into(), Vec::new()), data.clone());
-        cluster.serve(move |request: DataVersions| ready(Ok(Some(vec![data.1.load(SeqCst); request.ranges.len()]))));
-        querier.set_cluster(cluster);
-        querier.set_frontend(frontend(&env(), split_seconds, &mut registry));
+        let (cluster, shared) = (Cluster::new(env(), "here".into(), Vec::new()), data.clone());
+        cluster.serve(move |request: DataVersions| ready(Ok(Some(vec![shared.1.load(SeqCst); request.ranges.len()]))));
+        let parts = QuerierParts {
+            cluster: Some(cluster),
+            frontend: Some(frontend(&env(), split_seconds, &mut registry)),
+            ..QuerierParts::default()
+        };
+        let querier = Querier::with_parts(env(), settings, data.clone(), status, parts, &mut registry);
         let router = querier::http::routes(querier);
         Self {
             api: Api { router },

@@ -16,7 +16,7 @@ use model::{
 };
 use prometheus_client::{encoding::text::encode, registry::Registry};
 use querier::{
-    Fanout, Policy, Querier, QuerierSettings, Source,
+    Fanout, Policy, Querier, QuerierParts, QuerierSettings, Source,
     frontend::{Frontend, FrontendSettings},
     http::proxy::{self, Downstream},
     limits::ReadLimits,
@@ -68,9 +68,12 @@ impl Process {
 
     fn querier(data: Arc<dyn SelectTenants>, settings: QuerierSettings) -> Self {
         Self::new(|limits, frontend, registry| {
-            let querier = Querier::new(env(), settings, data, Arc::new(Status::default()), registry);
-            querier.set_limits(limits);
-            querier.set_frontend(frontend);
+            let parts = QuerierParts {
+                limits: Some(limits),
+                frontend: Some(frontend),
+                ..QuerierParts::default()
+            };
+            let querier = Querier::with_parts(env(), settings, data, Arc::new(Status::default()), parts, registry);
             querier::http::routes(querier)
         })
     }

@@ -14,7 +14,7 @@ use model::{
     tenant::Tenant,
     verdict::Reason,
 };
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tracing_mutex::parkinglot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -33,21 +33,21 @@ pub(crate) type VisibleLabels = Box<dyn Fn(&Tenant) -> Labels + Send + Sync>;
 /// The filters of the selectors in use.
 #[derive(Default)]
 pub(crate) struct WriteFilters {
-    pub(crate) visible: OnceLock<VisibleLabels>,
+    visible: Option<VisibleLabels>,
     known: Mutex<HashMap<(String, Labels), Arc<WriteFilter>>>,
 }
 
 impl WriteFilters {
     pub(crate) fn new(visible: Option<VisibleLabels>) -> Self {
         Self {
-            visible: visible.map(OnceLock::from).unwrap_or_default(),
+            visible,
             known: Mutex::default(),
         }
     }
 
     #[inline(never)]
     pub(crate) fn get(&self, selector: &Selector, tenant: &Tenant, rng: &dyn Rng) -> Arc<WriteFilter> {
-        let visible = self.visible.get().map(|of| of(tenant)).unwrap_or_default();
+        let visible = self.visible.as_ref().map(|of| of(tenant)).unwrap_or_default();
         let key = (selector.to_string(), visible.clone());
         let mut known = self.known.lock();
         if known.len() > FILTERS_MAX {

@@ -14,7 +14,7 @@ use model::time::Timestamp;
 use prometheus_client::registry::Registry;
 use proto::compression::snappy;
 use proto::remote_write::encode::{Points, V1Encoder};
-use receiver::{Receiver, ReceiverSettings, WriteRequest, WriteResponse};
+use receiver::{Receiver, ReceiverParts, ReceiverSettings, WriteRequest, WriteResponse, limits::LimitSource};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{io, path::Path};
@@ -127,9 +127,21 @@ impl Default for Fixture {
 
 impl Fixture {
     pub(crate) fn new(settings: ReceiverSettings, sink: MemorySink) -> Self {
+        Self::with_parts(settings, sink, ReceiverParts::default())
+    }
+
+    pub(crate) fn limited_by(limits: impl LimitSource + 'static) -> Self {
+        let parts = ReceiverParts {
+            limits: Some(Arc::new(limits)),
+            ..ReceiverParts::default()
+        };
+        Self::with_parts(ReceiverSettings::default(), MemorySink::new(), parts)
+    }
+
+    pub(crate) fn with_parts(settings: ReceiverSettings, sink: MemorySink, parts: ReceiverParts) -> Self {
         let sink = Arc::new(sink);
         let mut registry = Registry::default();
-        let receiver = Receiver::new(env(), settings, sink.clone(), &mut registry);
+        let receiver = Receiver::with_parts(env(), settings, sink.clone(), parts, &mut registry);
         Self {
             receiver,
             sink,

@@ -2,7 +2,7 @@
 
 use crate::common::{Fixture, NOW, env, request};
 use axum::body::Body;
-use formats::otlp::{Delta, Options};
+use formats::otlp::Delta;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use model::{
@@ -16,7 +16,7 @@ use model::{
 use prometheus_client::registry::Registry;
 use proptest::{prelude::*, test_runner::RngSeed};
 use receiver::{
-    Protocol, Receiver, ReceiverSettings,
+    Protocol, Receiver, ReceiverParts, ReceiverSettings,
     deltas::{DeltaRing, Fingerprint},
 };
 use serde_json::{Value, json};
@@ -88,27 +88,29 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(future)
 }
 
+fn cumulative() -> ReceiverParts {
+    let mut parts = ReceiverParts::default();
+    parts.otlp.delta = Delta::Cumulative;
+    parts
+}
+
 fn fixture() -> Fixture {
-    let fixture = Fixture::new(
-        ReceiverSettings::default(),
-        MemorySink::new().with_out_of_order_window(3_600_000),
-    );
-    let mut options = Options::default();
-    options.delta = Delta::Cumulative;
-    fixture.receiver.translate_otlp_by(options);
-    fixture
+    fixture_with(cumulative())
+}
+
+fn fixture_with(parts: ReceiverParts) -> Fixture {
+    let sink = MemorySink::new().with_out_of_order_window(3_600_000);
+    Fixture::with_parts(ReceiverSettings::default(), sink, parts)
 }
 
 fn member(fixture: &Fixture) -> Arc<Receiver> {
-    let node = Receiver::new(
+    let node = Receiver::with_parts(
         env(),
         ReceiverSettings::default(),
         fixture.sink.clone(),
+        cumulative(),
         &mut Registry::default(),
     );
-    let mut options = Options::default();
-    options.delta = Delta::Cumulative;
-    node.translate_otlp_by(options);
     node.totals()
         .join(Arc::new(Shared(fixture.sink.clone(), Arc::downgrade(&node))));
     node
@@ -363,9 +365,9 @@ fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_the
     fixture.receiver.senders().for_each(NOW, collect);
     assert_eq!(reasons, ["merged_resources"]);
 
-    let mut options = Options::default();
-    (options.delta, options.host_as_instance) = (Delta::Cumulative, true);
-    fixture.receiver.translate_otlp_by(options);
+    let mut parts = cumulative();
+    parts.otlp.host_as_instance = true;
+    let fixture = fixture_with(parts);
     assert_eq!(post_json(&fixture, delta("c", 3, 7)), (200, "{}".to_owned()));
     assert_eq!(
         fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[4].1,

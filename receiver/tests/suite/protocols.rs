@@ -8,7 +8,7 @@ use receiver::{
     Ingested, Protocol, WriteRequest, limits::LimitSource, series::relabel::Relabel, series::rewrite::RewriteRules,
 };
 use serde_json::{Value, json};
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 const TEXT: Protocol<'_> = Protocol::Text { query: "" };
 const INFLUX: Protocol<'_> = Protocol::Influx { query: "precision=ms" };
@@ -150,8 +150,7 @@ impl LimitSource for OneSample {
 #[test]
 fn tenant_sample_limit_applies_to_otlp_and_text_formats() {
     for protocol in ALL {
-        let fixture = Fixture::default();
-        fixture.receiver.set_limit_source(Arc::new(OneSample));
+        let fixture = Fixture::limited_by(OneSample);
         let response = send(&fixture, protocol, body(protocol, &["a", "b"], NOW, 1.0)).answer;
         assert!(
             !response.is_partial && response.body.contains("limit of 1 samples"),

@@ -13,7 +13,7 @@ use model::{
 use prometheus_client::registry::Registry;
 use proto::compression::snappy;
 use receiver::{
-    Receiver, ReceiverSettings, WriteResponse,
+    Receiver, ReceiverParts, ReceiverSettings, WriteResponse,
     limits::LimitSource,
     series::relabel::{Relabel, RelabelRule},
     series::rewrite::RewriteRules,
@@ -54,11 +54,16 @@ impl Push for HookedSink {
 }
 
 fn fixture() -> (Arc<HookedSink>, Arc<Receiver>) {
+    fixture_with(ReceiverParts::default())
+}
+
+fn fixture_with(parts: ReceiverParts) -> (Arc<HookedSink>, Arc<Receiver>) {
     let hooked = Arc::new(HookedSink::default());
-    let receiver = Receiver::new(
+    let receiver = Receiver::with_parts(
         env(),
         ReceiverSettings::default(),
         hooked.clone(),
+        parts,
         &mut Registry::default(),
     );
     (hooked, receiver)
@@ -149,11 +154,12 @@ fn series_resent_with_labels_use_the_rules_from_the_start_of_their_request() {
 }
 
 /// A source of the same limits for all tenants.
-struct FixedLimits(Limits);
+#[derive(Default)]
+struct SharedLimits(Mutex<Limits>);
 
-impl LimitSource for FixedLimits {
+impl LimitSource for SharedLimits {
     fn limits(&self, _: &Tenant) -> Limits {
-        self.0
+        *self.0.lock()
     }
 
     fn nodes(&self) -> usize {
@@ -187,9 +193,13 @@ fn new_limits_apply_from_the_next_request() {
         ),
     ];
     for (narrow, next) in limits {
-        let (hooked, receiver) = fixture();
-        let handle = receiver.clone();
-        hooked.during_next(move |_| handle.set_limit_source(Arc::new(FixedLimits(narrow))));
+        let source = Arc::new(SharedLimits::default());
+        let (hooked, receiver) = fixture_with(ReceiverParts {
+            limits: Some(source.clone()),
+            ..ReceiverParts::default()
+        });
+        let handle = source.clone();
+        hooked.during_next(move |_| *handle.0.lock() = narrow);
         assert_eq!(send(&receiver, NOW).status, 204, "{narrow:?}");
         assert_eq!(hooked.sink.sample_count(), SERIES, "{narrow:?}");
         // A rate limit admits a request while any tokens remain, even if that overdraws the bucket. Only the request
@@ -198,7 +208,7 @@ fn new_limits_apply_from_the_next_request() {
         let then = if next == 204 { 503 } else { next };
         assert_eq!(send(&receiver, NOW + 2).status, then, "{narrow:?}");
         // With the limits lifted, the rejected request succeeds.
-        receiver.set_limit_source(Arc::new(FixedLimits(Limits::default())));
+        *source.0.lock() = Limits::default();
         assert_eq!(send(&receiver, NOW + 2).status, 204, "{narrow:?}");
     }
 }

@@ -2,21 +2,17 @@
 
 use crate::common::{Fixture, NOW, V1, float, request, v1_floats};
 use cluster::limits::Limits;
-use model::{metadata::Metadata, push::memory::MemorySink, sample::FloatSample, tenant::Tenant};
+use model::{metadata::Metadata, sample::FloatSample, tenant::Tenant};
 use proto::{
     compression::snappy,
     remote_write::encode::{Points, V2Encoder},
 };
 use receiver::{
-    ReceiverSettings,
     limits::LimitSource,
     series::relabel::{Relabel, RelabelRule},
     series::rewrite::RewriteRules,
 };
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 fn relabel(json: &str) -> Relabel {
     let rules: Vec<RelabelRule> = serde_json::from_str(json).unwrap();
@@ -193,10 +189,7 @@ impl LimitSource for Adjustable {
 
 #[test]
 fn request_over_the_series_limit_is_rejected() {
-    let fixture = Fixture::default();
-    fixture
-        .receiver
-        .set_limit_source(Arc::new(Adjustable(AtomicU64::new(0))));
+    let fixture = Fixture::limited_by(Adjustable(AtomicU64::new(0)));
     assert_eq!(fixture.v1(&series("one", NOW)).status, 204);
     let three = v1_floats(&[
         (&[("__name__", "a")], &[(NOW, 1.0)]),
@@ -210,14 +203,11 @@ fn request_over_the_series_limit_is_rejected() {
 
 #[test]
 fn rate_limited_tenant_does_not_block_others_in_the_same_request() {
-    let fixture = Fixture::new(ReceiverSettings::default(), MemorySink::new());
+    let fixture = Fixture::limited_by(Adjustable(AtomicU64::new(1)));
     fixture.receiver.set_rewrite_rules(RewriteRules {
         tenant_label: Some("team".to_owned()),
         ..RewriteRules::default()
     });
-    fixture
-        .receiver
-        .set_limit_source(Arc::new(Adjustable(AtomicU64::new(1))));
     // The burst allows ten samples, and the test's clock is frozen.
     let mut statuses = Vec::new();
     for round in 0..12 {
