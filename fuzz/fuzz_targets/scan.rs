@@ -19,6 +19,7 @@ use bytes::Bytes;
 use fanout::sessions::{self, QUERIES};
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -80,7 +81,7 @@ impl SeriesSet for Source {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

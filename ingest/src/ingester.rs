@@ -30,7 +30,7 @@ use model::{
     histogram::Histogram,
     label::Labels,
     matcher::Matcher,
-    push::{Origin, Push, PushError, SampleKind, SeriesId, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNote, SampleKind, SeriesId, WriteBatch, WriteOutcome},
     sample::SampleBuffer,
     select::{Select, SelectTenants},
     tenant::Tenant,
@@ -720,7 +720,7 @@ impl Push for Ingester {
         Box::pin(self.push_batch(origin, batch, received))
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         self.core.series_admission.notes.get(tenant)
     }
 }

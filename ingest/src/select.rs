@@ -22,7 +22,7 @@ use futures::future::BoxFuture;
 use head::HeadSeries;
 use join::IdentityJoin;
 use model::{
-    error::ErrorKind::HandedOver,
+    error::{ErrorKind::HandedOver, Warning},
     matcher::{Matcher, Pace},
     metadata::Metadata,
     quota,
@@ -80,7 +80,7 @@ impl TenantSelect {
     fn check_ready(&self) -> Result<(), SelectError> {
         match self.core.serving_wal() {
             Some(_) => Ok(()),
-            None => Err(SelectError::Unavailable(self.core.not_ready())),
+            None => Err(SelectError::unavailable(self.core.not_ready())),
         }
     }
 
@@ -92,7 +92,7 @@ impl TenantSelect {
         let mut own = unapplied.iter().filter(|(_, tenant, _)| tenant == self.tenant.as_str());
         match own.find(|(.., deleted)| deleted.overlaps(range)) {
             None => Ok(()),
-            Some((id, ..)) => Err(SelectError::Unavailable(format!(
+            Some((id, ..)) => Err(SelectError::unavailable(format!(
                 "this node cannot apply deletion {id} or its cancellation, which it missed; see its log"
             ))),
         }
@@ -110,7 +110,9 @@ impl TenantSelect {
     fn requested_blocks(&self, request: &SelectRequest) -> Result<(Vec<Arc<LocalBlock>>, Arc<Pin>), SelectError> {
         let (mut blocks, pin) = self.core.blocks.read(&self.tenant, request.range);
         if request.origin() == Some(Origin::Local) && self.has_handed_over() {
-            return Err(SelectError::Unavailable(HandedOver.to_string()));
+            return Err(SelectError::unavailable(
+                HandedOver.because("this node moved its samples to the bucket during the query"),
+            ));
         }
         blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
         Ok((blocks, pin))
@@ -134,7 +136,7 @@ impl TenantSelect {
     }
 
     /// Returns warnings about samples that a request would select, and that were lost or partly refused.
-    fn warnings(&self, request: &SelectRequest) -> Vec<String> {
+    fn warnings(&self, request: &SelectRequest) -> Vec<Warning> {
         let mut warnings = self.core.blocks.quarantine.warnings(&self.tenant, request.range);
         warnings.extend(self.core.series_admission.partial.warning(&self.tenant, request));
         warnings
@@ -379,11 +381,9 @@ impl Select for TenantSelect {
 
 /// Turns an error from a local block into a warning, so that the query continues without the block. A limit error still
 /// fails the query.
-fn damaged(error: SelectError) -> Result<String, SelectError> {
+fn damaged(error: SelectError) -> Result<Warning, SelectError> {
     match error {
         SelectError::Limit(_) => Err(error),
-        _ => Ok(format!(
-            "a local block could not be read, its samples are missing: {error}"
-        )),
+        _ => Ok(Warning::from(error).context("a local block could not be read, its samples are missing")),
     }
 }

@@ -32,9 +32,9 @@ use footprint::TENANT_BYTES;
 use metrics::Refusals;
 use model::{
     env::Env,
-    error::compat::WriteCause::MemoryFlag,
+    error::ErrorKind,
     memory::{Budget, Charge, Consumer, Demand},
-    push::RefusalNotes,
+    push::{RefusalNote, RefusalNotes},
     tenant::Tenant,
 };
 use partial::PartialHistograms;
@@ -165,8 +165,9 @@ impl SeriesAdmission {
         if has_room || head.index.read().tenant_id(tenant).is_some() {
             return true;
         }
-        let note = format!("memory limit reached: {MemoryFlag} has room for {tenants} tenants on this node");
-        self.notes.set(tenant, Some(&note));
+        let note = format!("memory limit reached: --memory.limit has room for {tenants} tenants on this node");
+        self.notes
+            .set(tenant, Some(RefusalNote::new(ErrorKind::MemoryLimit, &note, None)));
         self.refusals.count(Limit::Memory, 1);
         self.budget().count_refusal(Demand::NewSeries);
         false

@@ -6,7 +6,6 @@
 
 use crate::snappy;
 use flate2::read::MultiGzDecoder;
-use model::error::compat::WriteCause::ExceedsLimit;
 use std::{fmt, io::Read};
 use zstd::zstd_safe;
 
@@ -75,7 +74,7 @@ impl fmt::Display for Encoding {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompressionError {
     /// The declared or actual decompressed size exceeds the limit.
-    #[error("the decompressed body {ExceedsLimit} of {limit} bytes{}", declared_text(.declared))]
+    #[error("the decompressed body exceeds the limit of {limit} bytes{}", declared_text(.declared))]
     TooLarge {
         /// The limit in bytes.
         limit: usize,

@@ -22,7 +22,7 @@ pub mod batch_pool;
 pub use tonic::service::Routes;
 
 use futures::{FutureExt, Stream, StreamExt as _};
-use model::error::compat::Foreign;
+use model::error::peer_text::Foreign;
 use security::{Connection, Peer, Security};
 use std::{error::Error as StdError, future::Future, io, net::SocketAddr, time::Duration};
 use tokio::net::TcpListener;

@@ -164,8 +164,11 @@ mod field {
     pub(super) const REFS: u32 = 7;
     pub(super) const UNKNOWN: u32 = 8;
     pub(super) const PROCESS: u32 = 9;
-    /// A text that explains why new series were refused. Older clients skip this field.
+    /// A text that explains why new series were refused. The next fields have its kind and its explosion.
     pub(super) const NOTE: u32 = 10;
+    pub(super) const NOTE_KIND: u32 = 11;
+    pub(super) const NOTE_METRIC: u32 = 12;
+    pub(super) const NOTE_LABEL: u32 = 13;
 }
 
 /// Values of the field `KIND`.

@@ -68,6 +68,9 @@ struct SessionFrame {
     /// The gRPC status code of a response. After a failure, `payload` is the message and the session is closed.
     #[prost(int32, tag = "4")]
     code: i32,
+    /// The ID of the kind of a failure.
+    #[prost(bytes = "vec", optional, tag = "5")]
+    error_kind: Option<Vec<u8>>,
 }
 
 /// What a request frame asks for.

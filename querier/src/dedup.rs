@@ -16,12 +16,12 @@ use crate::{
 use futures::future::BoxFuture;
 use gap_fill::join_replicas;
 use model::{
-    error::compat::is_substitution,
+    error::Warning,
     matcher::Matcher,
     metadata::Metadata,
     select::{
         Chunk, Deduplication, ExemplarSeries, Hints, JoinReplicas, LabelList, LabelQuery, Layer, Listed, PushDown,
-        Regroup, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer, is_gap,
+        Regroup, Samples, Select, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer,
     },
     time::TimeRange,
 };
@@ -144,8 +144,8 @@ impl Read {
 
     /// Turns the first warning of a list into an error, unless a partial response is allowed.
     fn checked<T>(&self, list: Listed<T>) -> SelectResult<Listed<T>> {
-        match list.warnings.iter().find(|warning| !is_substitution(warning)) {
-            Some(warning) if self.is_strict => Err(SelectError::Unavailable(warning.clone())),
+        match list.warnings.iter().find(|warning| !warning.is_substitution()) {
+            Some(warning) if self.is_strict => Err(SelectError::Unavailable(warning.clone().into_fault())),
             _ => Ok(list),
         }
     }
@@ -234,7 +234,7 @@ impl SeriesSet for Joined {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.0.warnings()
     }
 
@@ -266,12 +266,12 @@ impl SetLayer for Strict {
         if let Some(batch) = inner.next().await {
             return Some(batch);
         }
-        let warning = inner.warnings().into_iter().find(|warning| is_gap(warning));
-        warning.map(|warning| Err(SelectError::Unavailable(warning)))
+        let warning = inner.warnings().into_iter().find(Warning::is_gap);
+        warning.map(|warning| Err(SelectError::Unavailable(warning.into_fault())))
     }
 
-    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
-        inner.into_iter().filter(|warning| !is_gap(warning)).collect()
+    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
+        inner.into_iter().filter(|warning| !warning.is_gap()).collect()
     }
 }
 

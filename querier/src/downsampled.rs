@@ -175,7 +175,7 @@ struct Source {
 }
 
 fn corrupt(error: ChunkError) -> SelectError {
-    SelectError::Corrupt(format!("downsampled chunk: {error}"))
+    SelectError::corrupt(format!("downsampled chunk: {error}"))
 }
 
 impl Source {

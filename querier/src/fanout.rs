@@ -36,6 +36,7 @@ use failures::{Failures, Selection};
 use grace_period::GracePeriod;
 use model::{
     env::Clock,
+    error::Fault,
     matcher::Matcher,
     metadata::Metadata,
     select::{
@@ -213,11 +214,11 @@ impl Options {
     }
 
     /// Why a response over `range` may be incomplete even if every source responds.
-    fn gaps(&self, range: TimeRange) -> Vec<String> {
+    fn gaps(&self, range: TimeRange) -> Vec<Fault> {
         let mut gaps = Vec::from_iter(self.incomplete_reason.read().map(str::to_owned));
         gaps.extend(self.gap_checks.read().iter().flat_map(|check| check(range)));
         gaps.dedup();
-        gaps
+        gaps.into_iter().map(Fault::from).collect()
     }
 }
 
@@ -338,7 +339,7 @@ impl Fanout {
         let is_absent = |index: &usize| absent.iter().any(|name| *name == *sources[*index].name);
         let failed = (local_count..sources.len()).filter(is_absent);
         failures.failed = failed
-            .map(|index| (index, SelectError::Unavailable(String::new())))
+            .map(|index| (index, SelectError::unavailable(String::new())))
             .collect();
         failures.gaps = self.options.gaps(range);
         failures.check_replicas().is_ok() && failures.warnings().is_empty()
@@ -675,7 +676,7 @@ impl TenantFanout {
         let is_sole = self.topology.is_sole;
         let gaps = if is_sole { Vec::new() } else { self.options.gaps(range) };
         if let Some(reason) = gaps.first().filter(|_| self.options.policy == Policy::Strict) {
-            return Err(SelectError::Unavailable(reason.to_owned()));
+            return Err(SelectError::unavailable(reason.to_owned()));
         }
         let remote = self.selects.iter().filter(|_| !self.topology.is_local());
         Ok(Failures {

@@ -7,6 +7,7 @@
 
 use futures::future::{BoxFuture, try_join_all};
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     quota,
@@ -156,7 +157,7 @@ impl Groups {
                 && self.lacks_label
                 && (groups.iter().flat_map(|group| &group.members)).any(|series| series.labels.get(name).is_some())
             {
-                return Err(SelectError::Unavailable(format!(
+                return Err(SelectError::unavailable(format!(
                     "label {name} got a new value during the read; try again"
                 )));
             }
@@ -274,14 +275,14 @@ impl Groups {
             .iter()
             .find(|id| !self.request.blocks.is_empty() && !read.contains(id))
         {
-            return Err(SelectError::Unavailable(format!("block {id} was not read")));
+            return Err(SelectError::unavailable(format!("block {id} was not read")));
         }
         self.state = State::Split(reads);
         Ok(())
     }
 
     /// See [`SeriesSet::warnings`].
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<Warning> {
         match &self.state {
             State::Whole(set, _) => set.warnings(),
             State::Split(reads) => reads.iter().flat_map(|(read, _)| read.warnings()).collect(),
@@ -383,7 +384,7 @@ mod tests {
             Box::pin(std::future::ready(self.0.next().map(|series| Ok(vec![series]))))
         }
 
-        fn warnings(&self) -> Vec<String> {
+        fn warnings(&self) -> Vec<Warning> {
             Vec::new()
         }
     }

@@ -21,7 +21,7 @@ impl Account for ClaimAccount {
     fn hold(&self, bytes: usize) -> Result<(), SelectError> {
         let (claim, held) = &mut *self.0.lock();
         *held += bytes;
-        claim.set(*held).map_err(|error| SelectError::Limit(error.to_string()))
+        claim.set(*held).map_err(SelectError::limit)
     }
 
     fn release(&self, bytes: usize) {

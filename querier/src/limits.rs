@@ -5,7 +5,7 @@ mod counted;
 use counted::{Counted, Measure};
 use http::{HeaderMap, HeaderValue};
 use model::{
-    error::ErrorKind,
+    error::{ErrorKind, Fault, Warning, WarningKind},
     limits::{QueryLimitSource, QueryLimits},
     matcher::compiles_quickly,
     quota::Quota,
@@ -24,7 +24,7 @@ use tracing_mutex::parkinglot::Mutex;
 /// Carries a frontend's limits downstream: `RANGE_MS,SERIES,BYTES`, with 0 for none. It can only lower limits.
 pub(crate) const LIMITS_HEADER: &str = "x-narthex-query-limits";
 
-const RANGE: &str = ErrorKind::RangeLimit.marker();
+const RANGE: &str = "query_range_max_ms";
 const SERIES: &str = "query_series_max";
 const BYTES: &str = "query_bytes_max";
 const TIMEOUT: &str = "query_timeout_ms";
@@ -115,7 +115,7 @@ fn lower<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
 /// The error of a read that exceeds a limit of its tenant.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Exceeded(pub(crate) String);
+pub(crate) struct Exceeded(pub(crate) Fault);
 
 /// The limits of one read.
 #[derive(Clone, Default)]
@@ -136,10 +136,15 @@ impl Limits {
         if let Some(refusals) = &self.refusals {
             refusals.get_or_create(&[("limit", key)]).inc();
         }
-        Exceeded(match self.purpose {
+        let kind = if key == RANGE {
+            ErrorKind::RangeLimit
+        } else {
+            ErrorKind::Other
+        };
+        Exceeded(kind.because(match self.purpose {
             Purpose::Rule if key != BLOCKED => format!("tenant limit {key}: {what} (for rules, set rule_{key})"),
             _ => format!("tenant limit {key}: {what}"),
-        })
+        }))
     }
 
     /// Returns these limits with repeated selections counted each time, for reads that never retry a selection.
@@ -207,14 +212,16 @@ impl Limits {
     }
 
     /// If `range` would fail [`Self::check_range`], returns its newest part that does not, and a warning.
-    pub(crate) fn narrow(&self, range: TimeRange, has_end: bool) -> Option<(TimeRange, String)> {
+    pub(crate) fn narrow(&self, range: TimeRange, has_end: bool) -> Option<(TimeRange, Warning)> {
         let max = i64::try_from(self.values.range_max?.as_millis()).ok()?;
         let end = if has_end { range.max } else { self.now };
         (end.saturating_sub(range.min) > max).then(|| {
             let shown = promql::format::duration(max);
             (
                 TimeRange::new(end - max, end),
-                format!("the lookup has no start, so it covers only the last {shown} (tenant limit {RANGE})"),
+                WarningKind::Remark.because(format!(
+                    "the lookup has no start, so it covers only the last {shown} (tenant limit {RANGE})"
+                )),
             )
         })
     }

@@ -23,9 +23,6 @@ pub const HEADER: &str = "x-narthex-require-raw";
 /// milliseconds, if anything is omitted.
 pub const OMITTED_HEADER: &str = "x-narthex-omitted";
 
-/// The marker of [`OnlyDownsampled`].
-pub const ONLY_DOWNSAMPLED: &str = OnlyDownsampled.marker();
-
 /// Wraps the source that `open` returns for a resolution, so that a read fails if it needs data that exists only in
 /// downsampled form.
 pub fn require_raw(open: impl FnOnce(Resolution) -> Arc<dyn Select>) -> Arc<dyn Select> {
@@ -55,10 +52,10 @@ impl Layer for RawOnly {
 /// Fails if a query over `range` would use a downsampled window of `series`.
 fn check(series: &Series, range: TimeRange) -> Result<(), SelectError> {
     match downsampled_span(series, range)?.map(|span| Moment(span.max)) {
-        Some(end) => Err(SelectError::Limit(format!(
-            "{OnlyDownsampled} of {} up to {end}",
+        Some(end) => Err(SelectError::Limit(OnlyDownsampled.because(format!(
+            "only downsampled data is left of {} up to {end}",
             series.labels
-        ))),
+        )))),
         None => Ok(()),
     }
 }

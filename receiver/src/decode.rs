@@ -25,13 +25,13 @@ use crate::{
 };
 use formats::Document;
 use headers::Version;
-use model::label::Labels;
 use model::metadata::Metadata;
 use model::push::{BatchSeries, SeriesId, SeriesRef, WriteBatch};
 use model::sample::{Exemplar, FloatSample, HistogramSample};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
+use model::{error::Fault, label::Labels};
 use others::{Rerouted, ReroutedSeries};
 use proto::histogram::{self, HistogramError};
 use proto::protobuf::WireError;
@@ -67,11 +67,17 @@ const METADATA_BYTES_MAX: usize = 64 << 10;
 
 /// An error that makes the whole request undecodable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MalformedRequest(pub(crate) String);
+pub(crate) struct MalformedRequest(pub(crate) Fault);
+
+impl MalformedRequest {
+    pub(crate) fn new(fault: impl Into<Fault>) -> Self {
+        Self(fault.into())
+    }
+}
 
 impl From<WireError> for MalformedRequest {
     fn from(error: WireError) -> Self {
-        MalformedRequest(error.to_string())
+        Self::new(error.to_string())
     }
 }
 
@@ -685,7 +691,7 @@ fn metadata_len(metadata: &Metadata) -> usize {
 
 #[cold]
 fn series_too_large() -> MalformedRequest {
-    MalformedRequest(format!(
+    MalformedRequest::new(format!(
         "a series has more than {SERIES_WEIGHT_MAX} samples and buckets; split it over several requests"
     ))
 }

@@ -19,7 +19,7 @@ use crate::write::{Receiver, response::WriteResponse};
 use ::http::StatusCode;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use model::{env::Env, label::Labels, tenant::Tenant, time::Timestamp};
+use model::{env::Env, error::Fault, label::Labels, tenant::Tenant, time::Timestamp};
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
@@ -177,8 +177,8 @@ impl Pushgateway {
     }
 }
 
-fn bad_request(text: String) -> WriteResponse {
-    WriteResponse::refused(StatusCode::BAD_REQUEST, text)
+fn bad_request(fault: impl Into<Fault>) -> WriteResponse {
+    WriteResponse::refused(StatusCode::BAD_REQUEST, fault)
 }
 
 /// Runs `work` to completion even if the caller stops waiting.

@@ -3,9 +3,10 @@
 //! A bad sample must not fail the good ones, so rejections are accumulated rather than returned as errors. The number
 //! of stored descriptions is bounded.
 
-use model::push::Push;
+use model::error::ErrorKind;
+use model::push::{Explosion, Push};
 use model::tenant::Tenant;
-use model::time::Timestamp;
+use model::time::{SECONDS, Timestamp};
 use model::verdict::Reason;
 use std::collections::BTreeSet;
 
@@ -37,6 +38,27 @@ struct Rejection {
     /// The timestamp of the first rejected sample, formatted, or empty if that sample has none.
     at: String,
     first: String,
+    kind: ErrorKind,
+    explosion: Option<Explosion>,
+}
+
+/// One rejected sample or request.
+#[derive(Clone, Copy)]
+pub(crate) struct Example<'a> {
+    /// The message that the sender received.
+    pub(crate) text: &'a str,
+    pub(crate) kind: ErrorKind,
+    pub(crate) explosion: Option<&'a Explosion>,
+}
+
+impl<'a> Example<'a> {
+    pub(crate) fn new(kind: ErrorKind, text: &'a str) -> Self {
+        Self {
+            text,
+            kind,
+            explosion: None,
+        }
+    }
 }
 
 impl Rejections {
@@ -46,9 +68,19 @@ impl Rejections {
         match &mut self.by_reason[reason as usize] {
             Some(rejection) => rejection.count += count,
             none => {
+                let kind = match at {
+                    Some(at) if reason == Reason::TooOld && SECONDS.contains(&at) => ErrorKind::InSeconds,
+                    _ => ErrorKind::Other,
+                };
                 let at = at.map_or_else(String::new, |at| format!("at timestamp {at}"));
                 let first = shortened(describe());
-                *none = Some(Rejection { count, at, first });
+                *none = Some(Rejection {
+                    count,
+                    at,
+                    first,
+                    kind,
+                    explosion: None,
+                });
             }
         }
     }
@@ -61,12 +93,13 @@ impl Rejections {
             && let Some(rejection) = &mut self.by_reason[Reason::SeriesLimit as usize]
             && let Some(note) = push.explain_refusal(tenant)
         {
+            (rejection.kind, rejection.explosion) = (note.kind, note.explosion.clone());
             let general = format!("{} for series", Reason::SeriesLimit);
-            rejection.first = shortened(
-                rejection
-                    .first
-                    .replacen(&general, &format!("{note}; refused series"), 1),
-            );
+            rejection.first = shortened(rejection.first.replacen(
+                &general,
+                &format!("{}; refused series", note.text),
+                1,
+            ));
         }
     }
 
@@ -91,8 +124,11 @@ impl Rejections {
     }
 
     #[cold]
-    pub(crate) fn are_all_duplicates(&self) -> bool {
-        self.counts().all(|(id, _)| id == Reason::DuplicateTimestamp.id())
+    pub(crate) fn kind(&self) -> ErrorKind {
+        match self.counts().all(|(id, _)| id == Reason::DuplicateTimestamp.id()) {
+            true => ErrorKind::Conflict,
+            false => ErrorKind::Other,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -110,10 +146,22 @@ impl Rejections {
 
     /// Returns the formatted timestamp and the description of the first rejected sample for each reason, in the order
     /// of [`Self::counts`].
-    pub(crate) fn examples(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn examples(&self) -> impl Iterator<Item = (&str, Example<'_>)> {
         let entries = self.by_reason.iter().flatten();
-        let entries = entries.map(|rejection| (&*rejection.at, &*rejection.first));
-        entries.chain(self.unreadable_shown.first().map(|text| ("", &**text)))
+        let entries = entries.map(|rejection| {
+            (
+                &*rejection.at,
+                Example {
+                    explosion: rejection.explosion.as_ref(),
+                    ..Example::new(rejection.kind, &rejection.first)
+                },
+            )
+        });
+        entries.chain(
+            self.unreadable_shown
+                .first()
+                .map(|text| ("", Example::new(ErrorKind::Other, text))),
+        )
     }
 
     /// Formats the response body: the counts first, since some senders keep only 256 bytes, then one line per reason.

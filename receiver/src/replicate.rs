@@ -36,7 +36,7 @@ use catalog::Catalog;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
-    push::{Origin, Push, PushError, RefusalNotes, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNote, RefusalNotes, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -268,7 +268,7 @@ impl Push for Replicator {
         }
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         let is_alone = self.view.read().as_ref().is_some_and(|view| view.alone);
         match is_alone {
             true => self.shared.local.explain_refusal(tenant),

@@ -12,7 +12,6 @@ mod tests;
 pub use observation::{Cause, REFUSED, UNAVAILABLE};
 pub(crate) use observation::{DOUBTFUL_BODY, OVERLAPPING_DELTAS};
 pub(crate) use observation::{Failure, Observation, SENDER_HEADERS};
-pub use remedy::remedy;
 pub use statistics::{Rejection, Sender};
 
 use model::{

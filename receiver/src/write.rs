@@ -12,6 +12,7 @@ mod throttle;
 mod buffered;
 mod otlp;
 
+use crate::rejections::Example;
 use crate::{
     decode::{
         MalformedRequest, Request, Slice, THROTTLED_NEW_SERIES, Work, foreign,
@@ -35,14 +36,14 @@ use bytes::Bytes;
 use formats::{otlp::Options, text::prometheus::Created};
 use futures::FutureExt as _;
 use http::{HeaderMap, StatusCode};
-use model::env::Env;
+use model::access::Selector;
 use model::push::{Push, PushError, WriteOutcome};
 use model::tenant::Tenant;
 use model::time::Timestamp;
 use model::verdict::Reason;
 use model::{
-    access::Selector,
-    error::compat::WriteCause::{ExceedsTenantLimit, SampleRate},
+    env::Env,
+    error::{ErrorKind, Fault},
 };
 use outcome::{Tally, Written};
 use prometheus_client::registry::Registry;
@@ -67,7 +68,7 @@ const ASSUMED_RATIO: usize = 20;
 /// Returns a retryable error for a panic. The fault is the server's, so the sender should keep its data.
 fn panicked() -> Stop {
     let text = "unexpected error: the write path panicked, see the log; retry later";
-    Stop::Unavailable(text.to_owned(), PANIC_RETRY_AFTER)
+    Stop::Unavailable(text.into(), PANIC_RETRY_AFTER)
 }
 
 /// Accepts writes of every protocol and pushes their samples to a sink.
@@ -126,21 +127,19 @@ pub struct Ingested {
     pub rejected_points: u64,
     /// Whether all data points were rejected.
     pub(crate) is_all_rejected: bool,
-    /// Whether samples were rejected, all because a different value is already stored at their timestamp.
-    pub(crate) lacks_only_duplicates: bool,
     /// A warning for an OTLP sender about samples that were stored.
     pub(crate) warning: Option<String>,
 }
 
 /// An error that aborts a request.
 enum Stop {
-    Refused(StatusCode, String),
-    Unavailable(String, Duration),
+    Refused(StatusCode, Fault),
+    Unavailable(Fault, Duration),
 }
 
 impl From<Refusal> for Stop {
     fn from(refusal: Refusal) -> Self {
-        Stop::Refused(refusal.status, refusal.text)
+        Stop::Refused(refusal.status, refusal.fault)
     }
 }
 
@@ -153,7 +152,7 @@ impl From<MalformedRequest> for Stop {
 impl From<PushError> for Stop {
     fn from(error: PushError) -> Self {
         let PushError::Unavailable { reason, retry_after } = error;
-        Stop::Unavailable(reason, retry_after)
+        Stop::Unavailable(reason.into(), retry_after)
     }
 }
 
@@ -164,7 +163,7 @@ impl From<CompressionError> for Stop {
             CompressionError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             CompressionError::Corrupt { .. } | CompressionError::SnappyFramed => StatusCode::BAD_REQUEST,
         };
-        Stop::Refused(status, error.to_string())
+        Stop::Refused(status, error.to_string().into())
     }
 }
 
@@ -306,7 +305,6 @@ impl Receiver {
             .observe(self.env.clock.monotonic().saturating_sub(begun).as_secs_f64());
         let rejected_points = tally.rejections.rejected_points();
         Ingested {
-            lacks_only_duplicates: reply.is_partial && tally.rejections.are_all_duplicates(),
             answer: reply,
             rejected_points,
             is_all_rejected: rejected_points > 0 && rejected_points >= tally.points,
@@ -488,7 +486,7 @@ impl Receiver {
         }
         if tally.counts.own_fields == 0 && protocol == Protocol::RemoteWrite && is_other_message(body) {
             let text = "the body is not remote write: it is another protobuf message";
-            return Err(Stop::Refused(StatusCode::BAD_REQUEST, text.to_owned()));
+            return Err(Stop::Refused(StatusCode::BAD_REQUEST, text.into()));
         }
         Ok(())
     }
@@ -497,17 +495,23 @@ impl Receiver {
     fn admit_request(&self, tenant: &Tenant, allowance: &RequestLimits, body_bytes: usize) -> Result<(), Stop> {
         if let Some(max) = allowance.body_bytes_max.filter(|max| body_bytes > *max) {
             self.metrics.count_limited("request_bytes");
-            let text = format!("the request {ExceedsTenantLimit} of {max} bytes; send smaller requests");
-            return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+            let text = format!("the request exceeds the tenant's limit of {max} bytes; send smaller requests");
+            return Err(Stop::Refused(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                ErrorKind::TooLargeForTenant.because(text),
+            ));
         }
         let now = self.env.clock.monotonic();
         self.limits.may_send(tenant, allowance, now).map_err(|limited| {
             let (text, wait) = match limited {
-                RateLimited::Tenant(wait) => (format!("tenant {tenant} exceeded its limit of {SampleRate}"), wait),
-                RateLimited::Process(wait) => (format!("this node exceeded its limit of {SampleRate}"), wait),
+                RateLimited::Tenant(wait) => (
+                    format!("tenant {tenant} exceeded its limit of samples per second"),
+                    wait,
+                ),
+                RateLimited::Process(wait) => (format!("this node exceeded its limit of samples per second"), wait),
             };
             self.metrics.count_limited("samples_per_second");
-            Stop::Unavailable(text + "; retry later", wait)
+            Stop::Unavailable(ErrorKind::SampleRate.because(text + "; retry later"), wait)
         })
     }
 
@@ -578,8 +582,11 @@ impl Receiver {
         ] {
             if let Some(max) = max.filter(|max| found > *max) {
                 self.metrics.count_limited(limit);
-                let text = format!("the request {ExceedsTenantLimit} of {max} {what}; send smaller requests");
-                return Err(Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+                let text = format!("the request exceeds the tenant's limit of {max} {what}; send smaller requests");
+                return Err(Stop::Refused(
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    ErrorKind::TooLargeForTenant.because(text),
+                ));
             }
         }
         Ok(())
@@ -656,12 +663,12 @@ impl Receiver {
             rest = again.admit_missing(request, &mut tally.rejections)?;
             if !again.elsewhere.is_empty() {
                 let text = "the tenant rules changed during the request; retry it";
-                return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
+                return Err(Stop::Unavailable(text.into(), OVERLOAD_RETRY_AFTER));
             }
             let outcome = self.push_batch(&again, request, received).await?;
             if !outcome.unknown.is_empty() {
                 let text = "internal error: the ingester did not recognise series that were sent with their labels";
-                return Err(Stop::Unavailable(text.to_owned(), OVERLOAD_RETRY_AFTER));
+                return Err(Stop::Unavailable(text.into(), OVERLOAD_RETRY_AFTER));
             }
             tally.settle(&again, &outcome, request);
             self.learn(&again, &outcome, cache);
@@ -720,8 +727,11 @@ impl Receiver {
     fn out_of_memory(&self, overload: Overload) -> Stop {
         self.metrics.overloads.inc();
         match overload {
-            Overload::TooLarge { .. } => Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, overload.to_string()),
-            _ => Stop::Unavailable(format!("overloaded: {overload}; retry later"), OVERLOAD_RETRY_AFTER),
+            Overload::TooLarge { .. } => Stop::Refused(StatusCode::PAYLOAD_TOO_LARGE, overload.to_string().into()),
+            _ => Stop::Unavailable(
+                format!("overloaded: {overload}; retry later").into(),
+                OVERLOAD_RETRY_AFTER,
+            ),
         }
     }
 
@@ -730,7 +740,13 @@ impl Receiver {
             Ok(()) if tally.rejections.is_empty() => WriteResponse::stored(),
             Ok(()) => WriteResponse {
                 is_partial: true,
-                ..WriteResponse::refused(StatusCode::BAD_REQUEST, tally.rejections.text(tally.counts.seen))
+                ..WriteResponse::refused(
+                    StatusCode::BAD_REQUEST,
+                    tally
+                        .rejections
+                        .kind()
+                        .because(tally.rejections.text(tally.counts.seen)),
+                )
             },
             Err(Stop::Refused(status, text)) => WriteResponse::refused(status, text),
             Err(Stop::Unavailable(text, retry_after)) => WriteResponse::unavailable(text, retry_after, &*self.env.rng),
@@ -758,10 +774,12 @@ impl Receiver {
             StatusCode::NO_CONTENT => tally
                 .warning
                 .as_ref()
-                .map(|(reason, text)| (Failure::Warning(reason), &**text)),
-            StatusCode::SERVICE_UNAVAILABLE => Some((Failure::Notice(UNAVAILABLE), &*reply.body)),
+                .map(|(reason, text)| (Failure::Warning(reason), Example::new(ErrorKind::Other, text))),
+            StatusCode::SERVICE_UNAVAILABLE => {
+                Some((Failure::Notice(UNAVAILABLE), Example::new(reply.kind, &reply.body)))
+            }
             _ if reply.is_partial || tally.has_no_body => None,
-            _ => Some((Failure::Refused(Cause::Invalid), &*reply.body)),
+            _ => Some((Failure::Refused(Cause::Invalid), Example::new(reply.kind, &reply.body))),
         };
         self.senders.observe(&Observation {
             tenant,
@@ -822,7 +840,8 @@ fn other_version(version: Version) -> Stop {
             "the headers declare remote write {}, but the body is a remote write {} message",
             declared.as_str(),
             actual.as_str()
-        ),
+        )
+        .into(),
     )
 }
 

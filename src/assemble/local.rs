@@ -11,7 +11,7 @@ use config::Role;
 use ingest::{Ingester, IngesterParts, ThanosRole};
 use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
-use model::{admin::Administer, env::Env, error::compat::Foreign, label::Labels, tenant::Tenant};
+use model::{admin::Administer, env::Env, error::peer_text::Foreign, label::Labels, tenant::Tenant};
 use querier::Source;
 use std::{
     path::Path,

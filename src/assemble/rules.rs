@@ -273,7 +273,7 @@ impl Sink for ReceiverSink {
                     status if status.is_server_error() => {
                         return Err(Failure::Temporary(response.body.trim().to_owned()));
                     }
-                    _ => outcome = Err(Failure::Permanent(response.body.trim().to_owned())),
+                    _ => outcome = Err(Failure::Permanent(response.kind.because(response.body.trim()))),
                 }
             }
             outcome

@@ -140,7 +140,7 @@ impl StatusProvider for Status {
         let count = move || shown(ingester.active_stats(&tenant, limit));
         Box::pin(async move {
             let counted = self.env.spawn.run_blocking("head-stats", count).await;
-            counted.ok_or_else(|| SelectError::Unavailable("cannot compute head statistics".to_owned()))
+            counted.ok_or_else(|| SelectError::unavailable("cannot compute head statistics"))
         })
     }
 }

@@ -27,7 +27,7 @@ use anyhow::{Context, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use model::{
     env::Env,
-    error::ErrorKind,
+    error::{ErrorKind, Fault},
     matcher::Matcher,
     tenant::{DEFAULT_TENANT, Tenant},
     time::{Moment, TimeRange, Timestamp},
@@ -119,11 +119,15 @@ impl Export {
             signal = stop_signal(), if has_file => signal.and(Err(anyhow!("interrupted"))),
             done = Box::pin(self.export(env, &selection, output)) => done,
         };
-        done.map_err(|error| match format!("{error:#}") {
-            text if ErrorKind::OnlyDownsampled.is_in(&text) => {
-                anyhow!("{text}; give a later --start, or --omit=downsampled to export the remaining raw samples")
+        let is_downsampled = |cause: &(dyn std::error::Error + 'static)| {
+            let fault = (cause.downcast_ref::<Fault>()).or(cause.downcast_ref().map(model::select::SelectError::fault));
+            fault.is_some_and(|fault| fault.kind == ErrorKind::OnlyDownsampled)
+        };
+        done.map_err(|error| match error.chain().any(is_downsampled) {
+            true => {
+                anyhow!("{error:#}; give a later --start, or --omit=downsampled to export the remaining raw samples")
             }
-            _ => error,
+            false => error,
         })?;
         Ok(ExitCode::SUCCESS)
     }

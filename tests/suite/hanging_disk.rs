@@ -134,7 +134,7 @@ async fn node_with_a_hanging_disk_refuses_writes_and_reads_until_it_recovers() {
     let meanwhile = async {
         until_ready_is(false).await;
         assert_eq!(write("refused").await, (503, true));
-        let unavailable = SelectError::Unavailable("the member's disk does not respond".to_owned());
+        let unavailable = SelectError::unavailable("the member's disk does not respond");
         assert_eq!(read().await.unwrap_err(), unavailable);
         assert_eq!(store.ping().await, Err(unavailable));
         faulty.hangs.send_replace(false);

@@ -10,9 +10,12 @@ use super::{
 };
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
-use model::select::{
-    Account, IdentifiedBatch, IdentifiedSet, Listing, Select as _, SelectError, SelectRequest, Series, SeriesListing,
-    SeriesSet,
+use model::{
+    error::Warning,
+    select::{
+        Account, IdentifiedBatch, IdentifiedSet, Listing, Select as _, SelectError, SelectRequest, Series,
+        SeriesListing, SeriesSet,
+    },
 };
 use std::sync::Arc;
 use storage::merge::{
@@ -31,7 +34,7 @@ pub(super) struct IdentityJoin {
     account: Option<Arc<dyn Account>>,
     /// The ids of the blocks being read.
     ulids: Vec<Ulid>,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     /// How many more series may be returned before the request's limit is reached.
     left: usize,
     /// Whether the request has no series limit. Only then can the series be listed first and loaded later, as an
@@ -47,7 +50,7 @@ impl IdentityJoin {
         blocks: &[Arc<LocalBlock>],
         request: &SelectRequest,
         key: u64,
-        mut warnings: Vec<String>,
+        mut warnings: Vec<Warning>,
     ) -> Result<Self, SelectError> {
         // The limit applies to joined series, so it cannot be pushed down to the blocks.
         let inner = SelectRequest {
@@ -152,7 +155,7 @@ impl SeriesSet for IdentityJoin {
         IdentifiedSet::series_max(self)
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.warnings.clone()
     }
 
@@ -190,7 +193,7 @@ impl IdentifiedSet for IdentityJoin {
         all
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.warnings.clone()
     }
 

@@ -3,7 +3,10 @@
 use super::{damaged, head::HeadSeries};
 use crate::state::local_blocks::LocalBlock;
 use futures::future::BoxFuture;
-use model::select::{Deferred, Select as _, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer};
+use model::{
+    error::Warning,
+    select::{Deferred, Select as _, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
+};
 use std::sync::Arc;
 use storage::merge::{MergedSet, OnFailure};
 use tokio::task::yield_now;
@@ -13,7 +16,7 @@ pub(super) async fn merge(
     head: HeadSeries,
     blocks: &[Arc<LocalBlock>],
     request: &SelectRequest,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 ) -> Result<Box<dyn SeriesSet>, SelectError> {
     let left = if request.limit == 0 { usize::MAX } else { request.limit };
     if blocks.is_empty() && warnings.is_empty() {
@@ -38,7 +41,7 @@ pub(super) async fn merge(
 }
 
 /// A failure handler that skips a block that cannot be read and records a warning for it.
-struct SkipDamaged(Vec<String>);
+struct SkipDamaged(Vec<Warning>);
 
 impl OnFailure for SkipDamaged {
     fn failed(&mut self, _input: usize, error: SelectError) -> Result<(), SelectError> {
@@ -46,7 +49,7 @@ impl OnFailure for SkipDamaged {
         Ok(())
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.0.clone()
     }
 }
@@ -83,7 +86,7 @@ impl SeriesSet for HeadSet {
         self.head.series_max().min(self.left)
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

@@ -3,7 +3,9 @@
 use super::{Decision, Limit, SeriesAdmission, gate::MAKING_ROOM, ledger::Ledger};
 use crate::{head::Head, lock::MutexGuard, settings::IngestSettings};
 use model::{
+    error::ErrorKind,
     memory::{Consumer, Demand},
+    push::RefusalNote,
     tenant::Tenant,
 };
 
@@ -81,7 +83,9 @@ impl<'a> HistogramGate<'a> {
             return Decision::Retry(MAKING_ROOM);
         }
         let note = "the node's memory limit for active series is reached (--memory.limit): a histogram has too many new buckets";
-        self.admission.notes.set(self.tenant, Some(note));
+        self.admission
+            .notes
+            .set(self.tenant, Some(RefusalNote::new(ErrorKind::MemoryLimit, note, None)));
         self.admission.refusals.count(Limit::Memory, 1);
         Decision::Refuse
     }

@@ -6,9 +6,10 @@
 
 use super::family::{SUFFIXES, family_of, is_bound};
 use model::{
+    error::Warning,
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
-    select::{SelectRequest, partial_histogram_warning},
+    select::SelectRequest,
     tenant::Tenant,
     time::Timestamp,
 };
@@ -205,12 +206,12 @@ impl PartialHistograms {
     }
 
     /// Returns a warning if a request may read a histogram or summary that had series refused.
-    pub(crate) fn warning(&self, tenant: &Tenant, request: &SelectRequest) -> Option<String> {
+    pub(crate) fn warning(&self, tenant: &Tenant, request: &SelectRequest) -> Option<Warning> {
         let overlaps = |record: &&Arc<Record>| record.min <= request.range.max && request.range.min <= record.max;
         let records: Vec<_> = self.0.read().get(tenant)?.iter().filter(overlaps).cloned().collect();
         let is_affected = !request.labels_only && records.iter().any(|record| record.may_match(&request.matchers));
         // Only the query's own text is named, because its caller may not be allowed to see other metrics.
-        is_affected.then(|| partial_histogram_warning(metric_of(&request.matchers).map(family_of)))
+        is_affected.then(|| Warning::partial_histogram(metric_of(&request.matchers).map(family_of)))
     }
 
     pub(crate) fn memory(&self) -> usize {

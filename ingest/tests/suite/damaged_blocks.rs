@@ -67,7 +67,7 @@ async fn query(ingester: &Ingester, sorted: bool) -> Result<(Content, Vec<String
         let samples = read.timestamps.iter().copied().zip(bits).collect();
         content.insert(one.labels.to_string(), samples);
     }
-    Ok((content, warnings))
+    Ok((content, warnings.into_iter().map(|warning| warning.text).collect()))
 }
 
 /// Asserts that only the first chunk of the first series is missing, with a warning that names the block.

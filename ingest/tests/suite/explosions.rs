@@ -6,7 +6,6 @@ use model::{
     label::Labels,
     matcher::Matcher,
     push::{Origin, Push as _, SeriesId},
-    select::is_gap,
 };
 use std::time::Duration;
 
@@ -459,7 +458,7 @@ async fn reads_of_a_histogram_that_had_series_refused_warn_also_after_a_power_lo
     for _ in 0..2 {
         let warnings = node.warnings("a", "latency_bucket").await;
         assert!(
-            matches!(&warnings[..], [one] if one.contains("\"latency\"") && !is_gap(one)),
+            matches!(&warnings[..], [one] if one.text.contains("\"latency\"") && !one.is_gap()),
             "{warnings:?}"
         );
         assert_eq!(node.warnings("a", "up").await, [""; 0]);

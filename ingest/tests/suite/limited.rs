@@ -4,6 +4,7 @@ use crate::support::*;
 use ingest::Ingester;
 use model::{
     env::{Clock as _, memory::MemoryFs},
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     memory::{Budget, Consumer},
@@ -129,7 +130,7 @@ impl Node {
     }
 
     /// Returns the warnings of a read of `metric` over all times.
-    pub(crate) async fn warnings(&self, tenant: &str, metric: &str) -> Vec<String> {
+    pub(crate) async fn warnings(&self, tenant: &str, metric: &str) -> Vec<Warning> {
         let request = SelectRequest::new(vec![Matcher::equal("__name__", metric)], TimeRange::ALL);
         let select = self.ingester.tenant(&Tenant::new(tenant).unwrap());
         let mut set = select.select(request).await.unwrap();
@@ -140,7 +141,7 @@ impl Node {
     #[track_caller]
     pub(crate) fn assert_says(&self, tenant: &str, phrases: &[&str]) {
         let note = self.ingester.explain_refusal(&Tenant::new(tenant).unwrap()).unwrap();
-        assert!(phrases.iter().all(|phrase| note.contains(phrase)), "{note}");
+        assert!(phrases.iter().all(|phrase| note.text.contains(phrase)), "{note:?}");
     }
 }
 

@@ -3,7 +3,10 @@
 //! A free slot goes to the oldest request of the tenant with the fewest running requests; ties are served round-robin.
 //! When the queue is full, the newest request of the tenant with the most queued requests is rejected.
 
-use crate::{error::ErrorKind::Overload, tenant::Tenant};
+use crate::{
+    error::{ErrorKind, Fault},
+    tenant::Tenant,
+};
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
@@ -68,11 +71,17 @@ pub struct Permit {
 
 /// The request was rejected because the queue is full.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; {Overload}")]
+#[error("too many concurrent requests: {running} of kind {kind} may run and {waiting} may wait; try again later")]
 pub struct Full {
     kind: &'static str,
     running: usize,
     waiting: usize,
+}
+
+impl From<Full> for Fault {
+    fn from(full: Full) -> Self {
+        ErrorKind::Overload.because(full.to_string())
+    }
 }
 
 impl Gate {

@@ -1,77 +1,167 @@
-//! The kinds of errors on which callers base decisions, such as whether to retry.
+//! Errors and warnings that carry their cause as a value, so that callers never search their text.
 //!
-//! Between processes, a kind travels in [`KIND_HEADER`]. The error types and warnings of the public interfaces hold
-//! only a string, so there it travels as a fixed marker, which survives any wrapping: format the kind into the message,
-//! and test for it with [`ErrorKind::is_in`]. The rest of a message is free to change.
+//! Between Narthex processes, the ID of a kind travels beside the text. For a peer that sends only text, [`peer_text`]
+//! finds the kind once, where the message arrives.
 
-pub mod compat;
+pub mod peer_text;
+mod warning;
 
-use std::fmt;
+pub use warning::{Warning, WarningKind};
+
+use std::{fmt, sync::Arc};
 
 /// The HTTP response header and gRPC metadata key that holds the ID of an error's kind.
 pub const KIND_HEADER: &str = "x-narthex-error-kind";
 
-/// The cause of an error or warning. It is displayed as its marker. One error may have several kinds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorKind {
-    /// Concurrent requests have used up a shared limit, so a retry may succeed.
-    Overload,
-    /// The process lacks the memory. The marker starts the message.
-    MemoryLimit,
-    /// A push-down cannot hold its series in memory, so they must be streamed.
-    TooLargeToHold,
-    /// A read that requires raw samples found only downsampled ones.
-    OnlyDownsampled,
-    /// The time range exceeds the tenant's limit.
-    RangeLimit,
-    /// A block was removed while it was read. The next read syncs first, and finds its replacement.
-    BlockVanished,
-    /// The list of ring members was out of date.
-    UnknownMembers,
-    /// An expression exceeds the parser's depth limit, but may be valid.
-    TooDeep,
-    /// An expression calls a function that the server lacks.
-    UnknownFunction,
-    /// The route is denied to credentials with a selector.
-    RestrictedCredential,
-    /// One source of a fan-out failed. The marker stands between its name and its error.
-    SourceFailed,
-    /// A draining member no longer has the local data that a read was planned with. The read must be planned again.
-    HandedOver,
+macro_rules! error_kinds {
+    ($($(#[$attribute:meta])* $kind:ident = $id:literal,)*) => {
+        /// The cause of an error.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ErrorKind {
+            $($(#[$attribute])* $kind,)*
+        }
+
+        impl ErrorKind {
+            const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// The name of this kind between processes.
+            pub const fn id(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $id,)*
+                }
+            }
+        }
+    };
 }
 
-/// The kinds that [`KIND_HEADER`] can name. If an error has several kinds, the header names the first in this list.
-const IDS: [(ErrorKind, &str); 10] = [
-    (ErrorKind::Overload, "overload"),
-    (ErrorKind::MemoryLimit, "memory_limit"),
-    (ErrorKind::TooLargeToHold, "too_large_to_hold"),
-    (ErrorKind::OnlyDownsampled, "only_downsampled"),
-    (ErrorKind::RangeLimit, "range_limit"),
-    (ErrorKind::BlockVanished, "block_vanished"),
-    (ErrorKind::UnknownMembers, "unknown_members"),
-    (ErrorKind::TooDeep, "too_deep"),
-    (ErrorKind::UnknownFunction, "unknown_function"),
-    (ErrorKind::HandedOver, "handed_over"),
-];
+error_kinds! {
+    /// No caller treats this cause differently from others.
+    #[default]
+    Other = "other",
+    /// Concurrent requests have used up a shared limit, so a retry may succeed.
+    Overload = "overload",
+    /// An overload in which that limit is the memory of the process.
+    MemoryShortage = "memory_shortage",
+    /// The process lacks the memory, and waiting for other requests would not help.
+    MemoryLimit = "memory_limit",
+    /// A push-down cannot hold its series in memory, so they must be streamed.
+    TooLargeToHold = "too_large_to_hold",
+    /// A read that requires raw samples found only downsampled ones.
+    OnlyDownsampled = "only_downsampled",
+    /// The time range exceeds the tenant's limit.
+    RangeLimit = "range_limit",
+    /// A block was removed while it was read. The next read syncs first, and finds its replacement.
+    BlockVanished = "block_vanished",
+    /// The list of ring members was out of date.
+    UnknownMembers = "unknown_members",
+    /// A draining member no longer has the local data that a read was planned with. The read must be planned again.
+    HandedOver = "handed_over",
+    /// An expression exceeds the parser's depth limit, but may be valid.
+    TooDeep = "too_deep",
+    /// An expression calls a function that the server lacks.
+    UnknownFunction = "unknown_function",
+    /// The route is denied to credentials with a selector.
+    RestrictedCredential = "restricted_credential",
+    /// A web page of another site sent the request.
+    CrossSite = "cross_site",
+    /// The request names an invalid tenant, or two different ones.
+    InvalidTenant = "invalid_tenant",
+    /// A write was stored, except for samples whose series already had another value at that time.
+    Conflict = "conflict",
+    /// A timestamp is in seconds instead of milliseconds.
+    InSeconds = "in_seconds",
+    /// The limit of active series for a selector is reached.
+    SelectorLimit = "selector_limit",
+    /// A write is larger than the server accepts.
+    TooLarge = "too_large",
+    /// A write is larger than its tenant may send.
+    TooLargeForTenant = "too_large_for_tenant",
+    /// The limit on the rate of samples is reached.
+    SampleRate = "sample_rate",
+}
 
-impl fmt::Display for ErrorKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.marker())
+impl ErrorKind {
+    /// Returns the kind with this ID. One that a later release has added gives [`Self::Other`].
+    pub fn from_id(id: &[u8]) -> Self {
+        let mut kinds = Self::ALL.iter().copied();
+        kinds.find(|kind| kind.id().as_bytes() == id).unwrap_or_default()
+    }
+
+    /// Whether a retry may succeed once other requests have ended.
+    pub fn is_overload(self) -> bool {
+        matches!(self, Self::Overload | Self::MemoryShortage)
+    }
+
+    /// Whether the process lacks memory, for now or for good.
+    pub fn is_memory(self) -> bool {
+        matches!(self, Self::MemoryShortage | Self::MemoryLimit)
+    }
+
+    /// Creates a fault of this kind.
+    pub fn because(self, text: impl Into<String>) -> Fault {
+        Fault {
+            text: text.into(),
+            kind: self,
+            source: None,
+        }
     }
 }
 
-/// Returns the value of [`KIND_HEADER`] to send with an error.
-pub fn kind_id(message: &str) -> &'static str {
-    IDS.iter()
-        .find(|(kind, _)| kind.is_in(message))
-        .map_or("other", |(_, id)| id)
+/// What went wrong: a message for people, and its cause for code. To add words, use [`Self::context`], because a fault
+/// that is made from a string has the kind [`ErrorKind::Other`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Fault {
+    /// The whole message.
+    pub text: String,
+    /// The cause.
+    pub kind: ErrorKind,
+    /// The source of this process's fan-out that failed, if any.
+    pub source: Option<Arc<str>>,
 }
 
-/// Gives a received error the kind that its [`KIND_HEADER`] names, however the sender has worded it.
-pub fn with_kind(message: String, header: Option<&[u8]>) -> String {
-    match IDS.iter().find(|(_, id)| header == Some(id.as_bytes())) {
-        Some((kind, _)) if !kind.is_in(&message) => format!("{kind}: {message}"),
-        _ => message,
+impl Fault {
+    /// Creates the fault that another process has sent, with the ID of its kind if there was one.
+    pub fn received(text: String, id: Option<&[u8]>) -> Self {
+        let kind = id.map_or_else(|| peer_text::narthex_error(&text), ErrorKind::from_id);
+        kind.because(text)
+    }
+
+    /// Puts `context` and a colon before the message.
+    #[must_use]
+    pub fn context(self, context: impl fmt::Display) -> Self {
+        Self {
+            text: format!("{context}: {}", self.text),
+            ..self
+        }
+    }
+
+    /// Attributes the fault to a source of a fan-out.
+    #[must_use]
+    pub fn of_source(self, source: &Arc<str>) -> Self {
+        Self {
+            source: Some(source.clone()),
+            ..self.context(format_args!("source {source} failed"))
+        }
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Fault {}
+
+impl From<String> for Fault {
+    fn from(text: String) -> Self {
+        ErrorKind::Other.because(text)
+    }
+}
+
+impl From<&str> for Fault {
+    fn from(text: &str) -> Self {
+        ErrorKind::Other.because(text)
     }
 }
 

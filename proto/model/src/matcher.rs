@@ -9,8 +9,8 @@ pub use expression::{Capturing, TooCostly};
 pub use pace::{Pace, compiles_quickly};
 
 use crate::{
-    error::ErrorKind::{MemoryLimit, Overload},
-    quota,
+    error::{ErrorKind, Fault},
+    quota::Refusal,
 };
 use expression::Expression;
 use std::{fmt, slice, sync::Arc};
@@ -58,31 +58,39 @@ pub struct Matcher {
 pub enum RegexError {
     /// The expression is invalid or too large.
     Invalid(String),
+    /// The request needs more memory than it may ever have.
+    Refused(Refusal),
     /// The process-wide memory limit for regular expressions is used up by other expressions. Holds that limit in
     /// bytes. A retry may succeed.
     Exhausted(usize),
 }
 
 impl RegexError {
-    /// Whether compiling failed because of a memory limit, temporary or permanent, rather than because of invalid
-    /// syntax.
-    pub fn is_refusal(&self) -> bool {
+    /// The cause, which tells a lack of memory from an invalid expression.
+    pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Invalid(text) => quota::is_refusal(text),
-            Self::Exhausted(_) => true,
+            Self::Invalid(_) => ErrorKind::Other,
+            Self::Refused(_) => ErrorKind::MemoryLimit,
+            Self::Exhausted(_) => ErrorKind::MemoryShortage,
         }
+    }
+}
+
+impl From<RegexError> for Fault {
+    fn from(error: RegexError) -> Self {
+        error.kind().because(error.to_string())
     }
 }
 
 impl fmt::Display for RegexError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Invalid(text) if self.is_refusal() => f.write_str(text),
+            Self::Refused(refusal) => refusal.fmt(f),
             Self::Invalid(text) => write!(f, "error parsing regexp: {text}"),
             Self::Exhausted(bytes) => write!(
                 f,
-                "{MemoryLimit}: the regular expressions in use would exceed {bytes} bytes of memory, \
-                 or what --memory.limit leaves; {Overload}"
+                "memory limit reached: the regular expressions in use would exceed {bytes} bytes of memory, \
+                 or what --memory.limit leaves; try again later"
             ),
         }
     }

@@ -23,7 +23,7 @@ pub mod memory;
 mod part;
 mod refusals;
 
-pub use refusals::RefusalNotes;
+pub use refusals::{Explosion, RefusalNote, RefusalNotes};
 
 /// A sink's reference to a series. It is valid only for that sink, until the sink restarts or drops the series.
 ///
@@ -209,7 +209,7 @@ pub trait Push: Send + Sync {
 
     /// Returns an explanation of the tenant's latest [`Reason::SeriesLimit`] rejection, which names the limit and the
     /// fastest-growing metric and label.
-    fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, _tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         None
     }
 

@@ -5,7 +5,7 @@
 
 use crate::{
     env::Spawn,
-    error::ErrorKind::{MemoryLimit, Overload},
+    error::{ErrorKind, Fault},
     memory::{Budget, Charge, Consumer, Demand},
     tenant::Tenant,
 };
@@ -19,11 +19,6 @@ use std::{
     },
 };
 use tracing_mutex::parkinglot::Mutex;
-
-pub use crate::error::compat::is_refusal;
-
-/// The marker of [`Overload`].
-pub const TRY_AGAIN: &str = Overload.marker();
 
 /// Bytes that a lease reserves beyond its current usage, so that most charges need not lock the quota.
 const SLACK_BYTES: usize = 4 << 10;
@@ -67,16 +62,19 @@ struct OfTenant {
 
 /// The error when a lease cannot get the memory that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Refusal {
-    message: String,
-    is_temporary: bool,
+#[error("{0}")]
+pub struct Refusal(Fault);
+
+impl From<Refusal> for Fault {
+    fn from(refusal: Refusal) -> Self {
+        refusal.0
+    }
 }
 
 impl Refusal {
     /// Whether a retry may succeed after other requests have released their memory.
     pub fn is_temporary(&self) -> bool {
-        self.is_temporary
+        self.0.kind.is_overload()
     }
 }
 
@@ -205,22 +203,21 @@ impl Lease {
                 format!("this alone needs more than {share}; select less data")
             } else if used > tenant_room {
                 format!(
-                    "tenant {} would hold more than three quarters of {share}; {Overload}",
+                    "tenant {} would hold more than three quarters of {share}; try again later",
                     self.tenant
                 )
             } else {
-                format!("{share} are taken; {Overload}")
+                format!("{share} are taken; try again later")
             };
-            return Err(Refusal {
-                message: format!("{MemoryLimit}: {reason}"),
-                is_temporary: used <= *bytes_max,
-            });
+            let kind = match used <= *bytes_max {
+                true => ErrorKind::MemoryShortage,
+                false => ErrorKind::MemoryLimit,
+            };
+            return Err(Refusal(kind.because(reason).context("memory limit reached")));
         }
         let checked = budget.check(demand, used - own);
-        checked.map_err(|exhausted| Refusal {
-            message: format!("{exhausted}; {Overload}"),
-            is_temporary: true,
-        })?;
+        checked
+            .map_err(|exhausted| Refusal(ErrorKind::MemoryShortage.because(format!("{exhausted}; try again later"))))?;
         // While the lease counts as small, reserve no more than the limit for small leases. Growing past that limit
         // then needs a new reservation, which runs the stricter checks for large leases.
         let class_max = if used <= small { small } else { usize::MAX };

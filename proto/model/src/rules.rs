@@ -1,7 +1,6 @@
 //! The state of rule groups, as `/api/v1/rules` and Thanos's Rules API report it.
 
 use crate::{
-    error::compat::is_caveat,
     label::Labels,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -72,8 +71,10 @@ pub struct RuleStatus {
     pub query: String,
     /// The labels of the rule and its group.
     pub labels: Labels,
-    /// Why the last evaluation failed, or else its [caveat](is_caveat); see [`Self::failure`].
-    pub last_error: Option<String>,
+    /// Why the last evaluation failed, if it did.
+    pub failure: Option<String>,
+    /// Why the result of the last successful evaluation may be wrong.
+    pub caveat: Option<String>,
     /// When the last evaluation began; `None` before the first, when health is unknown.
     pub last_evaluation: Option<Timestamp>,
     /// The duration of the rule's last evaluation.
@@ -83,14 +84,14 @@ pub struct RuleStatus {
 }
 
 impl RuleStatus {
-    /// Why the last evaluation failed, if it did.
-    pub fn failure(&self) -> Option<&str> {
-        self.last_error.as_deref().filter(|text| !is_caveat(text))
+    /// The rule's `lastError` in the APIs of Prometheus and Thanos.
+    pub fn last_error(&self) -> Option<&str> {
+        self.failure.as_deref().or(self.caveat.as_deref())
     }
 
     /// The rule's `health` in the APIs of Prometheus and Thanos.
     pub fn health(&self) -> &'static str {
-        match (self.failure(), self.last_evaluation) {
+        match (&self.failure, self.last_evaluation) {
             (Some(_), _) => "err",
             (None, Some(_)) => "ok",
             (None, None) => "unknown",

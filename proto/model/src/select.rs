@@ -9,7 +9,6 @@ pub mod replicas;
 mod resolution;
 mod window;
 
-pub use crate::error::compat::is_gap;
 pub use distributed::{
     Aggregation, BucketStatus, BucketView, Catalog, CatalogBlock, Deduplication, DistributedSource, Estimates,
     JoinReplicas, LabelQuery, Lineage, Offered, Origin, PushDown, Session,
@@ -22,7 +21,7 @@ pub use resolution::Resolution;
 pub use window::{WindowReader, WindowUse, WindowedSamples};
 
 use crate::{
-    error::{ErrorKind, compat::PARTIAL_HISTOGRAM},
+    error::{Fault, Warning},
     identity::Identity,
     label::Labels,
     matcher::{Matcher, RegexError, TooCostly},
@@ -82,12 +81,6 @@ pub const BLOCK_ID: &str = "__block_id";
 
 /// A label in [`SelectRequest::blocks`] that asks for active series. Sources that do not know it see an empty value.
 const INACTIVE: &str = "__inactive";
-
-/// Returns the warning for a read of classic histograms or summaries, of the given family, that had series refused.
-pub fn partial_histogram_warning(family: Option<&str>) -> String {
-    let named = family.map(|family| format!(" of {family:?}")).unwrap_or_default();
-    format!("a series limit refused series of histograms or summaries{named} {PARTIAL_HISTOGRAM}")
-}
 
 impl SelectRequest {
     /// Restricts the request to the series in heads that count against series limits, with or without samples in its
@@ -244,7 +237,7 @@ pub trait SeriesSet: Send {
     }
 
     /// Returns the reasons why the response may be incomplete. More may be added until the last batch has been read.
-    fn warnings(&self) -> Vec<String>;
+    fn warnings(&self) -> Vec<Warning>;
 
     /// Returns the ULIDs of the queried blocks, if the source reports them. The list is complete once the last batch
     /// has been read.
@@ -273,7 +266,7 @@ pub trait IdentifiedSet: Send {
     }
 
     /// Returns the reasons why the response may be incomplete. More may be added until the last batch has been read.
-    fn warnings(&self) -> Vec<String>;
+    fn warnings(&self) -> Vec<Warning>;
 
     /// Returns the ULIDs of the queried blocks, if the source reports them. The list is complete once the last batch
     /// has been read.
@@ -288,7 +281,7 @@ pub struct Listed<T> {
     /// The results.
     pub items: Vec<T>,
     /// The reasons why the list may be incomplete.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 /// A list of names or values, sorted and distinct.
@@ -324,16 +317,16 @@ pub struct ExemplarSeries {
 pub enum SelectError {
     /// The request exceeds a limit.
     #[error("{0}")]
-    Limit(String),
+    Limit(Fault),
     /// A required source did not respond.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(Fault),
     /// Stored data is corrupt. The message gives the location.
     #[error("{0}")]
-    Corrupt(String),
+    Corrupt(Fault),
     /// The caller cancelled the request, or it timed out.
     #[error("{0}")]
-    Canceled(String),
+    Canceled(Fault),
 }
 
 /// The result of a read.
@@ -343,36 +336,65 @@ pub type SelectResult<T> = Result<T, SelectError>;
 pub type Pending<'a, T> = BoxFuture<'a, SelectResult<T>>;
 
 impl SelectError {
-    /// Whether this error, or one that it wraps, has `kind`.
-    pub fn is(&self, kind: ErrorKind) -> bool {
-        let (Self::Limit(text) | Self::Unavailable(text) | Self::Corrupt(text) | Self::Canceled(text)) = self;
-        kind.is_in(text)
+    /// Creates a [`Self::Limit`].
+    pub fn limit(fault: impl Into<Fault>) -> Self {
+        Self::Limit(fault.into())
+    }
+
+    /// Creates a [`Self::Unavailable`].
+    pub fn unavailable(fault: impl Into<Fault>) -> Self {
+        Self::Unavailable(fault.into())
+    }
+
+    /// Creates a [`Self::Corrupt`].
+    pub fn corrupt(fault: impl Into<Fault>) -> Self {
+        Self::Corrupt(fault.into())
+    }
+
+    /// The message and its cause.
+    pub fn fault(&self) -> &Fault {
+        let (Self::Limit(fault) | Self::Unavailable(fault) | Self::Corrupt(fault) | Self::Canceled(fault)) = self;
+        fault
+    }
+
+    /// Changes the fault, and keeps the variant.
+    #[must_use]
+    pub fn map(mut self, change: impl FnOnce(Fault) -> Fault) -> Self {
+        let (Self::Limit(fault) | Self::Unavailable(fault) | Self::Corrupt(fault) | Self::Canceled(fault)) = &mut self;
+        *fault = change(std::mem::take(fault));
+        self
     }
 
     /// Whether the error comes from a limit shared by concurrent requests, so that a retry may succeed.
     pub fn is_overload(&self) -> bool {
-        matches!(self, Self::Limit(_)) && self.is(ErrorKind::Overload)
+        matches!(self, Self::Limit(fault) if fault.kind.is_overload())
+    }
+}
+
+impl From<SelectError> for Fault {
+    fn from(error: SelectError) -> Self {
+        error.fault().clone()
     }
 }
 
 impl From<TooCostly> for SelectError {
     fn from(error: TooCostly) -> Self {
-        Self::Limit(error.to_string())
+        Self::limit(error.to_string())
     }
 }
 
 impl From<RegexError> for SelectError {
     fn from(error: RegexError) -> Self {
-        match error.is_refusal() {
-            true => Self::Limit(error.to_string()),
-            false => Self::Unavailable(error.to_string()),
+        match error.kind().is_memory() {
+            true => Self::limit(error),
+            false => Self::unavailable(error),
         }
     }
 }
 
 impl From<Refusal> for SelectError {
     fn from(refusal: Refusal) -> Self {
-        Self::Limit(refusal.to_string())
+        Self::limit(refusal)
     }
 }
 
@@ -479,13 +501,13 @@ pub trait SelectTenants: Send + Sync {
 /// A [`SeriesSet`] of series that are already in memory.
 pub struct ReadySet {
     series: Option<Vec<Series>>,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     blocks: Vec<String>,
 }
 
 impl ReadySet {
     /// Creates a set with a single batch.
-    pub fn new(series: Vec<Series>, warnings: Vec<String>) -> Self {
+    pub fn new(series: Vec<Series>, warnings: Vec<Warning>) -> Self {
         Self {
             series: Some(series).filter(|series| !series.is_empty()),
             warnings,
@@ -510,7 +532,7 @@ impl SeriesSet for ReadySet {
         Box::pin(async move { batch })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.warnings.clone()
     }
 

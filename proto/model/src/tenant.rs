@@ -1,6 +1,5 @@
 //! Tenant ids and tenant headers.
 
-use crate::error::compat::WriteCause::{TenantId, TwoTenants};
 use std::{fmt, sync::Arc};
 
 /// The tenant of requests that do not specify one, as in Thanos.
@@ -22,13 +21,13 @@ pub struct Tenant(Arc<str>);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TenantError {
     /// The id is the empty string.
-    #[error("{TenantId} is empty")]
+    #[error("tenant id is empty")]
     Empty,
     /// The id is longer than [`TENANT_BYTES_MAX`].
-    #[error("{TenantId} has {0} bytes, at most {TENANT_BYTES_MAX} are allowed")]
+    #[error("tenant id has {0} bytes, at most {TENANT_BYTES_MAX} are allowed")]
     TooLong(usize),
     /// The id holds a character outside the alphabet, or is `.` or `..`.
-    #[error("{TenantId} {0:?} contains characters other than letters, digits and !-_.*'()")]
+    #[error("tenant id {0:?} contains characters other than letters, digits and !-_.*'()")]
     Alphabet(String),
 }
 
@@ -96,7 +95,7 @@ pub enum CarrierError {
         error: TenantError,
     },
     /// Two headers name different tenants.
-    #[error("the request names {TwoTenants}: {0} and {1}")]
+    #[error("the request names two tenants: {0} and {1}")]
     Contradiction(Tenant, Tenant),
 }
 

@@ -1,6 +1,5 @@
 //! Per-sample verdicts, so that an invalid sample never causes a valid one to be rejected.
 
-use crate::error::compat::WriteCause;
 use std::fmt;
 
 /// The result of pushing one sample.
@@ -88,7 +87,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Reason::OutOfOrder => "out of order sample",
-            Reason::DuplicateTimestamp => WriteCause::Conflict.marker(),
+            Reason::DuplicateTimestamp => "duplicate sample for timestamp",
             Reason::TooOld => "too old sample",
             Reason::TooFarInFuture => "out of bounds: timestamp is too far in the future",
             Reason::MissingMetricName => "invalid metric name or labels: __name__ is missing",

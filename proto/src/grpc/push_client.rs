@@ -23,8 +23,8 @@ use latency::Latency;
 use model::env::within;
 use model::{
     env::{Clock, Env},
-    error::compat::Foreign,
-    push::{Origin, Push, PushError, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    error::peer_text::Foreign,
+    push::{Origin, Push, PushError, RefusalNote, RefusalNotes, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -416,7 +416,7 @@ impl Push for PushClient {
         })
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         self.shared.notes.get(tenant)
     }
 }

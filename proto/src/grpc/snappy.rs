@@ -9,7 +9,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderValue, header::CONTENT_LENGTH};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use model::error::compat::WriteCause::ExceedsLimit;
 use std::io::{Read, Write};
 use tonic::Status;
 
@@ -121,7 +120,7 @@ fn with_length(mut message: Vec<u8>) -> Bytes {
 }
 
 fn too_large(bytes_max: usize) -> Status {
-    Status::out_of_range(format!("gRPC message {ExceedsLimit} of {bytes_max} bytes"))
+    Status::out_of_range(format!("gRPC message exceeds the limit of {bytes_max} bytes"))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, within},
-    error::compat::Foreign,
+    error::peer_text::Foreign,
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};

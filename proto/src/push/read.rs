@@ -310,17 +310,31 @@ pub fn read_server_message(bytes: &[u8]) -> Result<ServerMessage, MessageError> 
     })
 }
 
-/// Returns the text that explains why new series were refused, if the encoded push response has one.
+/// Returns the explanation of why new series were refused, if the encoded push response has one.
 #[cfg(feature = "grpc")]
-pub(crate) fn read_note(bytes: &[u8]) -> Option<&str> {
-    let mut reader = Reader::new(bytes);
-    loop {
-        let tag = reader.tag().ok()??;
-        if tag.field == field::NOTE && tag.expect(wire::BYTES).is_ok() {
-            return str::from_utf8(reader.bytes().ok()?).ok();
+pub(crate) fn read_note(bytes: &[u8]) -> Option<std::sync::Arc<model::push::RefusalNote>> {
+    use model::{
+        error::ErrorKind,
+        push::{Explosion, RefusalNote},
+    };
+    let text = |field| {
+        let mut reader = Reader::new(bytes);
+        loop {
+            let tag = reader.tag().ok()??;
+            if tag.field == field && tag.expect(wire::BYTES).is_ok() {
+                return str::from_utf8(reader.bytes().ok()?).ok();
+            }
+            reader.skip(tag).ok()?;
         }
-        reader.skip(tag).ok()?;
-    }
+    };
+    let kind = ErrorKind::from_id(text(field::NOTE_KIND).unwrap_or_default().as_bytes());
+    let explosion = text(field::NOTE_METRIC)
+        .zip(text(field::NOTE_LABEL))
+        .map(|(metric, label)| Explosion {
+            metric: metric.to_owned(),
+            label: label.to_owned(),
+        });
+    Some(RefusalNote::new(kind, text(field::NOTE)?, explosion))
 }
 
 /// Reads the ID, tenant, fencing token and origin of a push, and estimates its memory once decoded. Returns `None` if

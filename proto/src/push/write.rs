@@ -371,10 +371,15 @@ pub fn write_outcome(id: u64, result: &Result<WriteOutcome, PushError>, out: &mu
     }
 }
 
-/// Appends `note`, a text that explains why new series were refused, to an encoded push response.
+/// Appends the explanation of why new series were refused, to an encoded push response.
 #[cfg(feature = "grpc")]
-pub(crate) fn write_note(note: &str, out: &mut Vec<u8>) {
-    put_bytes(out, field::NOTE, note.as_bytes());
+pub(crate) fn write_note(note: &model::push::RefusalNote, out: &mut Vec<u8>) {
+    put_bytes(out, field::NOTE, note.text.as_bytes());
+    put_bytes(out, field::NOTE_KIND, note.kind.id().as_bytes());
+    if let Some(explosion) = &note.explosion {
+        put_bytes(out, field::NOTE_METRIC, explosion.metric.as_bytes());
+        put_bytes(out, field::NOTE_LABEL, explosion.label.as_bytes());
+    }
 }
 
 /// Appends the origin of its series to an encoded push.

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 use model::{
+    error::Warning,
     label::{Labels, LabelsBuilder},
     matcher::Matcher,
     metadata::Metadata,
@@ -181,7 +182,7 @@ impl StoreClient {
     pub async fn ping(&self) -> Result<(), SelectError> {
         // Ignore connection errors: an endpoint that is shutting down refuses new calls, but finishes the running ones.
         let served = self.channel.clone().ping().await.unwrap_or(Ok(()));
-        served.map_err(SelectError::Unavailable)
+        served.map_err(SelectError::unavailable)
     }
 
     /// Returns the list of ring members that the endpoint sent in the [`ROSTER_KEY`] header of its last response.
@@ -339,6 +340,7 @@ impl StoreClient {
             frames: Some(frames),
             builder: LabelsBuilder::default(),
             warnings: Vec::new(),
+            skipped: None,
             blocks: Vec::new(),
         })
     }
@@ -403,7 +405,7 @@ impl StoreClient {
         };
         let response = self.hinted_labels(tenant, query, Some(hints)).await?;
         if response.metadata().contains_key(SERVER_KEY) {
-            return Err(SelectError::Unavailable(REPLACED.to_owned()));
+            return Err(SelectError::unavailable(REPLACED));
         }
         Ok(convert::label_list_from_wire(response.into_inner()))
     }
@@ -474,11 +476,13 @@ impl StoreClient {
                 Some(wire::ExemplarsResult::Data(data)) => {
                     found.items.push(convert::exemplars_from_wire(&data).map_err(failed)?);
                 }
-                Some(wire::ExemplarsResult::Warning(warning)) => found.warnings.push(warning),
+                Some(wire::ExemplarsResult::Warning(warning)) => {
+                    found.warnings.push(Warning::received(warning, &frame.warning_kind))
+                }
                 None => {}
             }
             if found.items.len() + found.warnings.len() > ITEMS_MAX {
-                return Err(SelectError::Limit(format!(
+                return Err(SelectError::limit(format!(
                     "more than {ITEMS_MAX} series with exemplars"
                 )));
             }
@@ -501,11 +505,13 @@ impl StoreClient {
         while let Some(frame) = frames.message().await.map_err(|status| convert::error_of(&status))? {
             match frame.result {
                 Some(wire::MetadataResult::Metadata(map)) => found.items.extend(convert::metadata_from_wire(map)),
-                Some(wire::MetadataResult::Warning(warning)) => found.warnings.push(warning),
+                Some(wire::MetadataResult::Warning(warning)) => {
+                    found.warnings.push(Warning::received(warning, &frame.warning_kind))
+                }
                 None => {}
             }
             if found.items.len() + found.warnings.len() > ITEMS_MAX {
-                return Err(SelectError::Limit(format!(
+                return Err(SelectError::limit(format!(
                     "metadata of more than {ITEMS_MAX} families"
                 )));
             }
@@ -549,7 +555,7 @@ impl StoreClient {
         };
         let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let ready = grpc.ready().await;
-        ready.map_err(|error| SelectError::Unavailable(causes(&error)))?;
+        ready.map_err(|error| SelectError::unavailable(causes(&error)))?;
         Ok(grpc)
     }
 
@@ -557,7 +563,7 @@ impl StoreClient {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         match grpc.ready().await {
             Ok(()) => Ok(grpc),
-            Err(error) => Err(SelectError::Unavailable(causes(&error))),
+            Err(error) => Err(SelectError::unavailable(causes(&error))),
         }
     }
 }
@@ -661,7 +667,7 @@ fn tls_config(tls: &ClientTls) -> ClientTlsConfig {
 fn tenant_request<Q>(message: Q, tenant: &Tenant) -> Result<Request<Q>, SelectError> {
     let mut request = Request::new(message);
     let id = MetadataValue::try_from(tenant.as_str())
-        .map_err(|_| SelectError::Unavailable(format!("tenant {tenant} is not a valid header value")))?;
+        .map_err(|_| SelectError::unavailable(format!("tenant {tenant} is not a valid header value")))?;
     request.metadata_mut().insert(TENANT_KEY, id);
     crate::grpc::trace_context::inject(request.metadata_mut());
     request
@@ -678,7 +684,8 @@ pub struct SeriesStream {
     /// The stream of response frames; `None` after it has ended.
     frames: Option<Streaming<wire::SeriesResponse>>,
     builder: LabelsBuilder,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
+    skipped: Option<Warning>,
     blocks: Vec<String>,
 }
 
@@ -688,8 +695,8 @@ impl SeriesStream {
     pub async fn next(&mut self) -> Option<Result<Vec<WireSeries>, SelectError>> {
         loop {
             let frames = self.frames.as_mut()?;
-            let result = match frames.message().await {
-                Ok(Some(frame)) => frame.result,
+            let (result, warning_kind) = match frames.message().await {
+                Ok(Some(frame)) => (frame.result, frame.warning_kind),
                 Ok(None) => {
                     self.frames = None;
                     return None;
@@ -703,7 +710,7 @@ impl SeriesStream {
                 Some(SeriesResult::Series(series)) => vec![series],
                 Some(SeriesResult::Batch(batch)) => batch.series,
                 Some(SeriesResult::Warning(warning)) => {
-                    self.warnings.push(warning);
+                    self.warnings.push(Warning::received(warning, &warning_kind));
                     continue;
                 }
                 Some(SeriesResult::Hints(hints)) => {
@@ -712,20 +719,20 @@ impl SeriesStream {
                 }
                 None => continue,
             };
-            match series::decode_frame(&encoded, &mut self.builder, &mut self.warnings) {
+            match series::decode_frame(&encoded, &mut self.builder, &mut self.skipped) {
                 Ok(series) if series.is_empty() => {}
                 Ok(series) => return Some(Ok(series)),
                 Err(error) => {
                     self.frames = None;
-                    return Some(Err(SelectError::Corrupt(error.to_string())));
+                    return Some(Err(SelectError::corrupt(error.to_string())));
                 }
             }
         }
     }
 
     /// Returns the warnings received so far.
-    pub fn warnings(&self) -> &[String] {
-        &self.warnings
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.warnings.iter().chain(&self.skipped).cloned().collect()
     }
 
     /// Returns the blocks that the endpoint queried, if the request had block hints.

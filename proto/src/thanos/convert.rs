@@ -3,7 +3,7 @@
 use super::message::{self as wire, MatcherType};
 use crate::grpc::describe_status;
 use model::{
-    error::{KIND_HEADER, kind_id, with_kind},
+    error::{Fault, KIND_HEADER, Warning},
     label::{Labels, escape_invalid_utf8, is_legacy_name},
     matcher::{MatchOp, Matcher},
     metadata::{Metadata, MetricType},
@@ -45,7 +45,7 @@ pub(super) fn matchers_from_wire(matchers: &[wire::LabelMatcher]) -> Result<Vec<
                 return Err(Status::invalid_argument(text));
             }
         };
-        Matcher::new(op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
+        Matcher::new(op, &matcher.name, &matcher.value).map_err(|error| match error.kind().is_memory() {
             true => status_of(&error.into()),
             false => Status::invalid_argument(error.to_string()),
         })
@@ -60,31 +60,62 @@ pub(super) fn range_to_wire(range: TimeRange) -> (i64, i64) {
 
 /// Converts a read error to a gRPC status, with its kind in the metadata.
 pub(super) fn status_of(error: &SelectError) -> Status {
-    status_with_kind(match error {
-        SelectError::Limit(text) => Status::resource_exhausted(text),
-        SelectError::Unavailable(text) => Status::unavailable(text),
-        SelectError::Corrupt(text) => Status::data_loss(text),
-        SelectError::Canceled(text) => Status::cancelled(text),
-    })
+    let code = match error {
+        SelectError::Limit(_) => Code::ResourceExhausted,
+        SelectError::Unavailable(_) => Code::Unavailable,
+        SelectError::Corrupt(_) => Code::DataLoss,
+        SelectError::Canceled(_) => Code::Cancelled,
+    };
+    status_with_kind(code, error.fault())
 }
 
-/// Adds the kind of the error to the metadata of `status`.
-pub(super) fn status_with_kind(mut status: Status) -> Status {
-    let kind = MetadataValue::from_static(kind_id(status.message()));
+/// Creates a status with the kind of `fault` in its metadata.
+pub(super) fn status_with_kind(code: Code, fault: &Fault) -> Status {
+    let mut status = Status::new(code, &fault.text);
+    let kind = MetadataValue::from_static(fault.kind.id());
     status.metadata_mut().insert(KIND_HEADER, kind);
     status
 }
 
+/// The ID of the kind in the metadata of `status`.
+pub(super) fn kind_of(status: &Status) -> Option<&[u8]> {
+    status.metadata().get(KIND_HEADER).map(MetadataValue::as_bytes)
+}
+
 /// Converts an endpoint's gRPC status to a read error.
 pub(super) fn error_of(status: &Status) -> SelectError {
-    let kind = status.metadata().get(KIND_HEADER).map(MetadataValue::as_bytes);
-    let text = with_kind(describe_status(status), kind);
+    error_with_kind(status, kind_of(status))
+}
+
+/// Like [`error_of`], for a status whose kind has arrived apart from it.
+pub(super) fn error_with_kind(status: &Status, kind: Option<&[u8]>) -> SelectError {
+    let fault = Fault::received(describe_status(status), kind);
     match status.code() {
-        Code::ResourceExhausted => SelectError::Limit(text),
-        Code::DataLoss => SelectError::Corrupt(text),
+        Code::ResourceExhausted => SelectError::Limit(fault),
+        Code::DataLoss => SelectError::Corrupt(fault),
         // This includes `Cancelled`: the endpoint cancelled the call, since the local caller is still waiting.
-        _ => SelectError::Unavailable(text),
+        _ => SelectError::Unavailable(fault),
     }
+}
+
+/// Returns the text of a warning and the ID of its kind.
+pub(super) fn warning_to_wire(warning: Warning) -> (String, String) {
+    (warning.text, warning.kind.id().to_owned())
+}
+
+/// Returns the texts of warnings and the IDs of their kinds.
+pub(super) fn warnings_to_wire(warnings: Vec<Warning>) -> (Vec<String>, Vec<String>) {
+    warnings.into_iter().map(warning_to_wire).unzip()
+}
+
+/// Joins texts with the IDs of their kinds. Thanos and release 0.5 send no IDs.
+pub(super) fn warnings_from_wire(texts: Vec<String>, kinds: &[String]) -> Vec<Warning> {
+    let kinds = kinds.iter().map(String::as_str).chain(std::iter::repeat(""));
+    (texts
+        .into_iter()
+        .zip(kinds)
+        .map(|(text, kind)| Warning::received(text, kind)))
+    .collect()
 }
 
 pub(super) fn labels_to_wire(labels: &Labels) -> wire::LabelSet {
@@ -108,7 +139,7 @@ pub(super) fn label_list_from_wire(list: wire::RawLabelList) -> LabelList {
     let items = (list.items.into_iter()).map(|item| String::from_utf8(item).unwrap_or_else(escaped));
     LabelList {
         items: items.collect(),
-        warnings: list.warnings,
+        warnings: warnings_from_wire(list.warnings, &list.warning_kinds),
     }
 }
 
@@ -220,13 +251,13 @@ mod tests {
 
     #[test]
     fn error_kind_crosses_grpc_whatever_the_message() {
-        let sent = status_of(&SelectError::Limit(model::error::ErrorKind::Overload.to_string()));
-        let reworded = Status::with_metadata(sent.code(), "busy", sent.metadata().clone());
+        let sent = status_of(&SelectError::limit(model::error::ErrorKind::Overload.because("busy")));
         let mut trailers = Default::default();
-        reworded.add_header(&mut trailers).unwrap();
+        sent.add_header(&mut trailers).unwrap();
         assert!(error_of(&Status::from_header_map(&trailers).unwrap()).is_overload());
+        assert!(!error_of(&status_of(&SelectError::limit("try again later"))).is_overload());
         assert!(!error_of(&Status::resource_exhausted("busy")).is_overload());
-        // An earlier release sends no metadata.
+        // Thanos relays only the text.
         assert!(error_of(&Status::resource_exhausted("busy; try again later")).is_overload());
     }
 
@@ -268,9 +299,9 @@ mod tests {
     #[test]
     fn errors_round_trip_through_grpc_status() {
         for error in [
-            SelectError::Limit("too many".into()),
-            SelectError::Unavailable("down".into()),
-            SelectError::Corrupt("broken".into()),
+            SelectError::limit("too many"),
+            SelectError::unavailable("down"),
+            SelectError::corrupt("broken"),
         ] {
             assert_eq!(error_of(&status_of(&error)), error);
         }

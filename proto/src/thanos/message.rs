@@ -268,6 +268,9 @@ pub(crate) enum SeriesResult {
 pub(crate) struct SeriesResponse {
     #[prost(oneof = "SeriesResult", tags = "1, 2, 3, 4")]
     pub(crate) result: Option<SeriesResult>,
+    /// Narthex only: the kind of the warning.
+    #[prost(string, tag = "10904")]
+    pub(crate) warning_kind: String,
 }
 
 /// The request of `Store.LabelNames`.
@@ -303,6 +306,9 @@ pub(crate) struct LabelNamesResponse {
     pub(crate) warnings: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub(crate) hints: Option<Any>,
+    /// Narthex only: the kind of each warning.
+    #[prost(string, repeated, tag = "10904")]
+    pub(crate) warning_kinds: Vec<String>,
 }
 
 /// The request of `Store.LabelValues`.
@@ -340,6 +346,9 @@ pub(crate) struct LabelValuesResponse {
     pub(crate) warnings: Vec<String>,
     #[prost(message, optional, tag = "3")]
     pub(crate) hints: Option<Any>,
+    /// Narthex only: the kind of each warning.
+    #[prost(string, repeated, tag = "10904")]
+    pub(crate) warning_kinds: Vec<String>,
 }
 
 /// A `LabelNames` or `LabelValues` response as the client decodes it. The items are bytes, because Thanos does not
@@ -350,6 +359,9 @@ pub(crate) struct RawLabelList {
     pub(crate) items: Vec<Vec<u8>>,
     #[prost(string, repeated, tag = "2")]
     pub(crate) warnings: Vec<String>,
+    /// Narthex only: the kind of each warning.
+    #[prost(string, repeated, tag = "10904")]
+    pub(crate) warning_kinds: Vec<String>,
 }
 
 /// The request of `Info.Info`.
@@ -490,6 +502,9 @@ pub(crate) enum ExemplarsResult {
 pub(crate) struct ExemplarsResponse {
     #[prost(oneof = "ExemplarsResult", tags = "1, 2")]
     pub(crate) result: Option<ExemplarsResult>,
+    /// Narthex only: the kind of the warning.
+    #[prost(string, tag = "10904")]
+    pub(crate) warning_kind: String,
 }
 
 /// The request of `Metadata.MetricMetadata`.
@@ -542,4 +557,7 @@ pub(crate) enum MetadataResult {
 pub(crate) struct MetadataResponse {
     #[prost(oneof = "MetadataResult", tags = "1, 2")]
     pub(crate) result: Option<MetadataResult>,
+    /// Narthex only: the kind of the warning.
+    #[prost(string, tag = "10904")]
+    pub(crate) warning_kind: String,
 }

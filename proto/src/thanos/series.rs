@@ -7,6 +7,7 @@ use super::aggregate;
 use crate::protobuf::{Fault, Reader, WireError, put_bytes, put_integer, put_tag, put_varint, wire};
 use bytes::Bytes;
 use model::{
+    error::Warning,
     label::{Labels, LabelsBuilder, escape_invalid_utf8},
     select::Chunk,
 };
@@ -79,22 +80,19 @@ fn put_raw_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     put_bytes(out, 2, &chunk.data);
 }
 
-/// Reads the series of a frame. A series with an empty or repeated label name is skipped with a warning,
-/// so that it does not fail the others.
+/// Reads the series of a frame. A series with an empty or repeated label name is skipped, so that it does not
+/// fail the others. `skipped` gets a warning about the first.
 pub(crate) fn decode_frame(
     frame: &[Bytes],
     builder: &mut LabelsBuilder,
-    warnings: &mut Vec<String>,
+    skipped: &mut Option<Warning>,
 ) -> Result<Vec<WireSeries>, SeriesError> {
-    const SKIPPED: &str = "skipped series with invalid labels";
     let mut all = Vec::with_capacity(frame.len());
     for bytes in frame {
         match decode(bytes, builder) {
             Err(SeriesError::Labels(reason)) => {
                 *builder = LabelsBuilder::default();
-                if !warnings.iter().any(|warning| warning.starts_with(SKIPPED)) {
-                    warnings.push(format!("{SKIPPED}: {reason}"));
-                }
+                skipped.get_or_insert_with(|| format!("skipped series with invalid labels: {reason}").into());
             }
             series => all.push(series?),
         }
@@ -251,7 +249,7 @@ mod tests {
     fn a_series_with_invalid_labels_is_skipped_with_a_warning() {
         let labels = Labels::new([("a", "1")]).unwrap();
         let invalid = Bytes::from_static(b"\x0a\x06\x0a\x01b\x12\x012\x0a\x06\x0a\x01b\x12\x013");
-        let (frame, mut warnings) = ([invalid.clone(), encode(&labels, &[]), invalid], Vec::new());
+        let (frame, mut warnings) = ([invalid.clone(), encode(&labels, &[]), invalid], None);
         let read = decode_frame(&frame, &mut LabelsBuilder::default(), &mut warnings).unwrap();
         assert_eq!(
             read,
@@ -260,7 +258,10 @@ mod tests {
                 chunks: Vec::new()
             }]
         );
-        assert_eq!(warnings, ["skipped series with invalid labels: duplicated label b"]);
+        assert_eq!(
+            warnings.unwrap(),
+            "skipped series with invalid labels: duplicated label b"
+        );
     }
 
     #[test]

@@ -25,6 +25,7 @@ use frames::{Frames, Shard, check_partial_response, counted, panicked, step};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use model::{
     env::Env,
+    error::Fault,
     label::Labels,
     matcher::{Matcher, compiles_quickly},
     quota::{self, Quota},
@@ -45,7 +46,7 @@ use tracing_mutex::parkinglot::Mutex;
 const CONCURRENCY_DEFAULT: usize = 20;
 
 /// Extracts the selectors from a PromQL expression. Exemplar requests carry only the expression.
-pub type ParseSelectors = fn(&str) -> Result<Vec<Vec<Matcher>>, String>;
+pub type ParseSelectors = fn(&str) -> Result<Vec<Vec<Matcher>>, Fault>;
 
 /// What a process announces through the Info API, so that queriers can decide whether to query it.
 #[derive(Debug, Clone, PartialEq)]
@@ -330,9 +331,11 @@ async fn label_names(
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
     }
+    let (warnings, warning_kinds) = convert::warnings_to_wire(list.warnings);
     Ok(wire::LabelNamesResponse {
         names: list.items,
-        warnings: list.warnings,
+        warnings,
+        warning_kinds,
         hints: None,
     })
 }
@@ -361,9 +364,11 @@ async fn label_values(
     if request.hints.is_some_and(|hints| hints.knows(&list.items)) {
         list.items.clear();
     }
+    let (warnings, warning_kinds) = convert::warnings_to_wire(list.warnings);
     Ok(wire::LabelValuesResponse {
         values: list.items,
-        warnings: list.warnings,
+        warnings,
+        warning_kinds,
         hints: None,
     })
 }
@@ -380,9 +385,9 @@ async fn exemplars(
     let (caller, select) = service.resolve(&request)?;
     let request = request.into_inner();
     let (is_quick, parse, query) = (compiles_quickly(&request.query), service.selectors, request.query);
-    let status = |text: String| match quota::is_refusal(&text) {
-        true => convert::status_of(&SelectError::Limit(text)),
-        false => Status::invalid_argument(text),
+    let status = |fault: Fault| match fault.kind.is_memory() {
+        true => convert::status_of(&SelectError::Limit(fault)),
+        false => Status::invalid_argument(fault.text),
     };
     let selectors = service.parse(is_quick, move || parse(&query).map_err(status)).await?;
     let selectors = selectors
@@ -395,9 +400,20 @@ async fn exemplars(
         .map_err(|error| convert::status_of(&error))?;
     check_partial_response(request.partial_response_strategy, &mut found.warnings)?;
     let data = |series: ExemplarSeries| wire::ExemplarsResult::Data(convert::exemplars_to_wire(&series));
-    let warnings = found.warnings.into_iter().map(wire::ExemplarsResult::Warning);
-    let results = found.items.into_iter().map(data).chain(warnings);
-    let frames = results.map(|result| Ok(wire::ExemplarsResponse { result: Some(result) }));
+    let warnings = found.warnings.into_iter().map(convert::warning_to_wire);
+    let warnings = warnings.map(|(text, kind)| (wire::ExemplarsResult::Warning(text), kind));
+    let results = found
+        .items
+        .into_iter()
+        .map(data)
+        .map(|result| (result, String::new()))
+        .chain(warnings);
+    let frames = results.map(|(result, warning_kind)| {
+        Ok(wire::ExemplarsResponse {
+            result: Some(result),
+            warning_kind,
+        })
+    });
     Ok(futures::stream::iter(frames).boxed())
 }
 
@@ -414,9 +430,17 @@ async fn metadata(
         .map_err(|error| convert::status_of(&error))?;
     check_partial_response(request.partial_response_strategy, &mut found.warnings)?;
     let map = convert::metadata_to_wire(found.items, limit_of(i64::from(request.limit)));
-    let warnings = found.warnings.into_iter().map(wire::MetadataResult::Warning);
-    let results = std::iter::once(wire::MetadataResult::Metadata(map)).chain(warnings);
-    let frames = results.map(|result| Ok(wire::MetadataResponse { result: Some(result) }));
+    let warnings = found.warnings.into_iter().map(convert::warning_to_wire);
+    let warnings = warnings.map(|(text, kind)| (wire::MetadataResult::Warning(text), kind));
+    let results = std::iter::once(wire::MetadataResult::Metadata(map))
+        .map(|result| (result, String::new()))
+        .chain(warnings);
+    let frames = results.map(|(result, warning_kind)| {
+        Ok(wire::MetadataResponse {
+            result: Some(result),
+            warning_kind,
+        })
+    });
     Ok(futures::stream::iter(frames).boxed())
 }
 

@@ -1,8 +1,10 @@
 //! The messages of a read session, in which a querier lists the series of another Narthex process and then fetches some
 //! of them. The querier crate encodes the entries and series inside the messages.
 
+use super::convert::{warnings_from_wire, warnings_to_wire};
 use bytes::Bytes;
 use model::{
+    error::Warning,
     matcher::{MatchOp, Matcher},
     select::{BucketStatus, BucketView, Catalog, CatalogBlock, Hints, Lineage, Resolution, SelectError, SelectRequest},
     time::TimeRange,
@@ -15,7 +17,7 @@ const OPERATORS: [MatchOp; 4] = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Reg
 
 /// The error for a message that cannot be read.
 pub fn malformed() -> SelectError {
-    SelectError::Unavailable("malformed read session message".to_owned())
+    SelectError::unavailable("malformed read session message")
 }
 
 /// Reads a message.
@@ -224,6 +226,8 @@ pub struct CatalogResponse {
     bucket: Option<WireBucket>,
     #[prost(message, repeated, tag = "9")]
     lineage: Vec<WireLineage>,
+    #[prost(string, repeated, tag = "10")]
+    warning_kinds: Vec<String>,
 }
 
 #[derive(Message)]
@@ -270,6 +274,8 @@ struct WireBucket {
     ring_blocks: Vec<String>,
     #[prost(sint64, optional, tag = "8")]
     covered_since: Option<i64>,
+    #[prost(string, repeated, tag = "9")]
+    warning_kinds: Vec<String>,
 }
 
 #[derive(Message)]
@@ -307,24 +313,30 @@ impl CatalogResponse {
             partition_index: lineage.partition.1,
         };
         let (is_known, catalog) = (catalog.is_some(), catalog.unwrap_or_default());
+        let (warnings, warning_kinds) = warnings_to_wire(catalog.warnings);
         Self {
             is_known,
             has_local: catalog.has_local,
             local_blocks: catalog.local_blocks,
             bucket_blocks: catalog.bucket_blocks.into_iter().map(wire).collect(),
             lineage: catalog.lineage.into_iter().map(lineage).collect(),
-            warnings: catalog.warnings,
+            warnings,
+            warning_kinds,
             view: view.map(|view| view.id),
             view_is_all: view.is_some_and(|view| view.is_all),
-            bucket: catalog.bucket.map(|status| WireBucket {
-                name: status.name,
-                anchors: status.anchors,
-                is_whole: status.is_whole,
-                is_current: status.is_current,
-                warnings: status.warnings,
-                is_covered: status.is_covered,
-                ring_blocks: status.ring_blocks,
-                covered_since: status.covered_since,
+            bucket: catalog.bucket.map(|status| {
+                let (warnings, warning_kinds) = warnings_to_wire(status.warnings);
+                WireBucket {
+                    name: status.name,
+                    anchors: status.anchors,
+                    is_whole: status.is_whole,
+                    is_current: status.is_current,
+                    warnings,
+                    warning_kinds,
+                    is_covered: status.is_covered,
+                    ring_blocks: status.ring_blocks,
+                    covered_since: status.covered_since,
+                }
             }),
         }
     }
@@ -347,10 +359,11 @@ impl CatalogResponse {
             lineage
         };
         catalog.lineage = self.lineage.into_iter().map(lineage).collect();
-        catalog.warnings = self.warnings;
+        catalog.warnings = warnings_from_wire(self.warnings, &self.warning_kinds);
         catalog.bucket = self.bucket.map(|wire| {
             let mut status = BucketStatus::default();
-            (status.name, status.anchors, status.warnings) = (wire.name, wire.anchors, wire.warnings);
+            (status.name, status.anchors) = (wire.name, wire.anchors);
+            status.warnings = warnings_from_wire(wire.warnings, &wire.warning_kinds);
             (status.is_whole, status.is_current) = (wire.is_whole, wire.is_current);
             (status.is_covered, status.ring_blocks) = (wire.is_covered, wire.ring_blocks);
             status.covered_since = wire.covered_since;
@@ -397,7 +410,28 @@ pub struct Page {
     pub blocks: Vec<String>,
     /// The reasons why the scan may be incomplete. Set only on the first and the last page.
     #[prost(string, repeated, tag = "4")]
-    pub warnings: Vec<String>,
+    warnings: Vec<String>,
+    #[prost(string, repeated, tag = "5")]
+    warning_kinds: Vec<String>,
+}
+
+impl Page {
+    /// Creates a page.
+    pub fn new(entries: Bytes, is_last: bool, blocks: Vec<String>, warnings: Vec<Warning>) -> Self {
+        let (warnings, warning_kinds) = warnings_to_wire(warnings);
+        Self {
+            entries,
+            is_last,
+            blocks,
+            warnings,
+            warning_kinds,
+        }
+    }
+
+    /// Removes and returns the reasons why the scan may be incomplete.
+    pub fn take_warnings(&mut self) -> Vec<Warning> {
+        warnings_from_wire(std::mem::take(&mut self.warnings), &self.warning_kinds)
+    }
 }
 
 /// Lets a [`Page`] state once what all its entries have in common. It is appended to the request and to the page.

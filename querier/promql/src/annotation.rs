@@ -10,7 +10,7 @@ pub(crate) use note::{HistogramOperation, Kind, Note};
 use crate::ast::Span;
 use hashbrown::HashMap;
 use model::{
-    error::compat::OCCURRENCES,
+    error::{Warning, WarningKind},
     histogram::text::Shortest,
     time::{Moment, Timestamp},
 };
@@ -135,8 +135,8 @@ impl Annotations {
         notes.into_iter().map(move |(note, index)| (note, self.entries[index]))
     }
 
-    /// Returns the texts of the warnings and of the infos, each ending with its line and column in `query`.
-    pub(crate) fn into_texts(mut self, query: &str) -> (Vec<String>, Vec<String>) {
+    /// Returns the warnings and the infos, each ending with its line and column in `query`.
+    pub(crate) fn into_warnings(mut self, query: &str) -> (Vec<Warning>, Vec<Warning>) {
         let (mut warnings, mut infos) = (Vec::new(), Vec::new());
         let rendered = std::mem::take(&mut self.rendered).into_iter();
         let mut rendered: BTreeMap<String, RenderedNote> = rendered.map(|note| (note.text.clone(), note)).collect();
@@ -149,11 +149,10 @@ impl Annotations {
             }
             let (line, column) = entry.span.line_col(query);
             let text = match entry.repair {
-                Some(repair) => format!("{text}{repair} ({line}:{column})"),
-                None if entry.occurrences > 1 && matches!(note, Note::StartOverlap(_)) => {
-                    format!("{text} ({} {OCCURRENCES} ({line}:{column})", entry.occurrences)
-                }
-                None => format!("{text} ({line}:{column})"),
+                Some(repair) => WarningKind::Summary.because(format!("{text}{repair} ({line}:{column})")),
+                None if entry.occurrences > 1 && matches!(note, Note::StartOverlap(_)) => WarningKind::Summary
+                    .because(format!("{text} ({} occurrences) ({line}:{column})", entry.occurrences)),
+                None => WarningKind::Remark.because(format!("{text} ({line}:{column})")),
             };
             if note.is_warning() {
                 warnings.push(text)
@@ -164,7 +163,7 @@ impl Annotations {
         for note in rendered.into_values() {
             let (line, column) = note.span.line_col(query);
             let texts = if note.is_warning { &mut warnings } else { &mut infos };
-            texts.push(format!("{} ({line}:{column})", note.text));
+            texts.push(WarningKind::Remark.because(format!("{} ({line}:{column})", note.text)));
         }
         (warnings, infos)
     }
@@ -226,7 +225,7 @@ mod tests {
             Span::new(0, 1),
         );
         notes.merge(others);
-        let (warnings, infos) = notes.into_texts(query);
+        let (warnings, infos) = notes.into_warnings(query);
         let expected = [
             "PromQL warning: this native histogram metric is not a counter: \"b\" (2:9)",
             "PromQL warning: quantile value should be between 0 and 1, got NaN (1:1)",
@@ -253,9 +252,9 @@ mod tests {
             count: 1,
         };
         notes.add_repair("m", Span::default(), later);
-        let (_, infos) = notes.into_texts("x");
+        let (_, infos) = notes.into_warnings("x");
         let expected = "for metric name \"m\", from buckets 0.1 to +Inf, with a max diff of 1.2e+02, over 2 samples \
                         from 1970-01-01T00:00:01Z to 1970-01-01T00:01:01.5Z (1:1)";
-        assert!(infos[0].ends_with(expected), "{infos:?}");
+        assert!(infos[0].text.ends_with(expected), "{infos:?}");
     }
 }

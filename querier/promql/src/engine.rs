@@ -31,7 +31,11 @@ use crate::{
 use batches::{Extent, Job};
 use futures::future::{BoxFuture, try_join_all};
 use load::Loader;
-use model::{select::Select, time::Timestamp};
+use model::{
+    error::{ErrorKind, Warning},
+    select::Select,
+    time::Timestamp,
+};
 use std::sync::Arc;
 
 /// Evaluates queries.
@@ -68,7 +72,7 @@ pub struct Loaded {
     /// The memory charged for the selected series.
     charge: Charge,
     /// Warnings from the sources that a selection may be incomplete.
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl Engine {
@@ -84,12 +88,10 @@ impl Engine {
 
     /// Parses an expression with the language features enabled for this engine.
     pub fn parse(&self, text: &str) -> Result<Expr, QueryError> {
-        parse(text, self.options.parser_options()).map_err(|error| match error.temporary {
-            true => QueryError::PoolExhausted(error.message),
-            false if model::quota::is_refusal(&error.message) => {
-                model::select::SelectError::Limit(error.message).into()
-            }
-            false => QueryError::Parse(error.to_string()),
+        parse(text, self.options.parser_options()).map_err(|error| match error.kind {
+            ErrorKind::MemoryShortage => QueryError::PoolExhausted(error.into()),
+            ErrorKind::MemoryLimit => model::select::SelectError::limit(error).into(),
+            _ => QueryError::Parse(error.into()),
         })
     }
 
@@ -113,7 +115,7 @@ impl Engine {
         if !instant && matches!(value_type, ValueType::Matrix | ValueType::String) {
             let text =
                 format!("invalid expression type \"{value_type}\" for range query, must be Scalar or instant Vector");
-            return Err(QueryError::Parse(text));
+            return Err(QueryError::Parse(text.into()));
         }
         let lookback_ms = query.lookback_ms.unwrap_or(self.options.lookback_ms).max(1);
         let options = PlanOptions {
@@ -333,7 +335,7 @@ impl Loaded {
         drop((self.charge, self.sides));
         let peak_samples = budget.peak();
         let held = operator::held(&budget, &value)?;
-        let (notes, infos) = notes.into_texts(text);
+        let (notes, infos) = notes.into_warnings(text);
         let step = |(index, [queryable_samples, samples_read]): (usize, [u64; 2])| StepStats {
             at: plan.grid.at(index),
             queryable_samples,

@@ -13,7 +13,10 @@ mod selector;
 use crate::ast::{DEPTH_MAX, Expr, ParserOptions, Span};
 use crate::lex::{Keyword, Kind, Token, describe, tokenize, unquote};
 use model::matcher::Matcher;
-use model::{error::ErrorKind::TooDeep, label::Labels};
+use model::{
+    error::{ErrorKind, Fault},
+    label::Labels,
+};
 
 /// Maximum query length in bytes. Generated queries can legitimately reach several hundred kilobytes.
 pub const QUERY_BYTES_MAX: usize = 1 << 20;
@@ -28,9 +31,18 @@ pub struct ParseError {
     pub message: String,
     /// The start of `span` as `line:col`.
     pub position: String,
-    /// Whether the only problem is a temporary lack of memory for the query's regular expressions, so that a retry may
-    /// succeed.
-    pub temporary: bool,
+    /// The cause. With one that [is about memory](ErrorKind::is_memory), the query may be valid.
+    pub kind: ErrorKind,
+}
+
+/// A lack of memory is reported without the position, because the query is not at fault.
+impl From<ParseError> for Fault {
+    fn from(error: ParseError) -> Self {
+        match error.kind.is_memory() {
+            true => error.kind.because(error.message),
+            false => error.kind.because(error.to_string()),
+        }
+    }
 }
 
 /// Parses and type-checks a query.
@@ -94,7 +106,7 @@ fn error_at(text: &str, span: Span, message: impl Into<String>) -> ParseError {
         span,
         message: message.into(),
         position: span.position(text),
-        temporary: false,
+        kind: ErrorKind::Other,
     }
 }
 
@@ -222,7 +234,10 @@ impl<'a> Parser<'a> {
     }
 
     fn too_deep(&self, span: Span) -> ParseError {
-        self.error(span, format!("{TooDeep} {DEPTH_MAX} levels"))
+        ParseError {
+            kind: ErrorKind::TooDeep,
+            ..self.error(span, format!("expression is nested deeper than {DEPTH_MAX} levels"))
+        }
     }
 
     /// Unescapes a string token, which must yield valid UTF-8.

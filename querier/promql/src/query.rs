@@ -3,7 +3,7 @@
 use crate::{ast::ParserOptions, value::Value};
 use model::{
     cpu::yield_if_due,
-    error::ErrorKind::Overload,
+    error::{ErrorKind, Fault, Warning},
     matcher::TooCostly,
     memory,
     quota::{self, Lease, Refusal},
@@ -163,9 +163,9 @@ pub struct QueryResult {
     /// The value of the expression.
     pub value: Value,
     /// Reasons why the value may be wrong or incomplete.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// Informational annotations.
-    pub infos: Vec<String>,
+    pub infos: Vec<Warning>,
     /// Sample and series counts.
     pub stats: QueryStats,
     /// Keeps `value` charged to the query's budget and pools. Keep it for as long as the value.
@@ -177,10 +177,10 @@ pub struct QueryResult {
 pub enum QueryError {
     /// The expression has a syntax or type error.
     #[error("{0}")]
-    Parse(String),
+    Parse(Fault),
     /// The expression cannot be evaluated on this data.
     #[error("{0}")]
-    Execution(String),
+    Execution(Fault),
     /// The query exceeded its sample limit.
     #[error("query processing would load too many samples into memory in query execution")]
     TooManySamples,
@@ -191,7 +191,7 @@ pub enum QueryError {
     TooManyBytes(usize),
     /// A memory limit shared with other queries was exceeded; a retry may succeed. The message names the limit.
     #[error("{0}")]
-    PoolExhausted(String),
+    PoolExhausted(Fault),
     /// The query timed out in the named phase.
     #[error("query timed out in {0}")]
     Timeout(String),
@@ -206,25 +206,43 @@ pub enum QueryError {
     Internal(String),
 }
 
+impl QueryError {
+    /// Creates a [`Self::Execution`].
+    pub fn execution(fault: impl Into<Fault>) -> Self {
+        Self::Execution(fault.into())
+    }
+}
+
+impl From<QueryError> for Fault {
+    fn from(error: QueryError) -> Self {
+        let text = error.to_string();
+        match error {
+            QueryError::Parse(fault) | QueryError::Execution(fault) | QueryError::PoolExhausted(fault) => fault,
+            QueryError::Select(error) => Fault { text, ..error.into() },
+            _ => text.into(),
+        }
+    }
+}
+
 /// Formats an error from a series source. An error about the memory quota gets no prefix, so that it reads the same
 /// whether a source or the engine raised it.
 fn select_message(error: &SelectError) -> String {
     match error {
-        SelectError::Limit(text) if quota::is_refusal(text) => text.clone(),
+        SelectError::Limit(fault) if fault.kind.is_memory() && fault.source.is_none() => fault.text.clone(),
         _ => format!("expanding series: {error}"),
     }
 }
 
 impl From<TooCostly> for QueryError {
     fn from(error: TooCostly) -> Self {
-        Self::Execution(error.to_string())
+        Self::execution(error.to_string())
     }
 }
 
 impl From<Refusal> for QueryError {
     fn from(refusal: Refusal) -> Self {
         match refusal.is_temporary() {
-            true => Self::PoolExhausted(refusal.to_string()),
+            true => Self::PoolExhausted(refusal.into()),
             false => Self::Select(refusal.into()),
         }
     }
@@ -257,11 +275,11 @@ impl Pool {
 
     pub(crate) fn check(&self) -> Result<(), QueryError> {
         if self.bytes.used() > self.bytes.max() {
-            return Err(QueryError::PoolExhausted(format!(
-                "all queries of {} together would hold more than {} samples in memory; {Overload}",
+            return Err(QueryError::PoolExhausted(ErrorKind::Overload.because(format!(
+                "all queries of {} together would hold more than {} samples in memory; try again later",
                 self.name,
                 self.bytes.max() / SAMPLE_BYTES
-            )));
+            ))));
         }
         Ok(())
     }

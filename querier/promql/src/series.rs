@@ -15,9 +15,9 @@ use crate::ast::Span;
 use crate::format::quote;
 use crate::lex::{is_alphanumeric, parse_duration, parse_number, scan_number_or_duration};
 use crate::parse::{ParseError, parse_metric};
-use model::histogram::Histogram;
 use model::label::Labels;
 use model::sample::STALE_NAN;
+use model::{error::ErrorKind, histogram::Histogram};
 use std::sync::Arc;
 
 /// Maximum number of values that one description may expand to. Real scripts use a few thousand.
@@ -350,7 +350,7 @@ impl Scan<'_> {
             span,
             message: message.into(),
             position: span.position(self.text),
-            temporary: false,
+            kind: ErrorKind::Other,
         }
     }
 }

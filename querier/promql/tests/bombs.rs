@@ -10,6 +10,7 @@
 
 use futures::{executor::block_on, future::BoxFuture};
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -74,7 +75,7 @@ impl SeriesSet for GeneratedSet {
         Box::pin(async move { (!batch.is_empty()).then_some(Ok(batch)) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

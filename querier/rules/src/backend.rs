@@ -1,6 +1,7 @@
 //! The traits through which rules run their queries (`Source`) and store their output (`Sink`).
 
 use futures::{FutureExt as _, future::BoxFuture};
+use model::error::{ErrorKind, Fault, Warning};
 use model::{
     label::Labels,
     sample::{FloatSample, HistogramSample},
@@ -27,7 +28,19 @@ pub enum Failure {
     Temporary(String),
     /// Retrying the operation would fail again.
     #[error("{0}")]
-    Permanent(String),
+    Permanent(Fault),
+}
+
+impl Failure {
+    /// Creates a [`Self::Permanent`].
+    pub fn permanent(fault: impl Into<Fault>) -> Self {
+        Self::Permanent(fault.into())
+    }
+
+    /// Whether a retry would fail again, for this cause.
+    pub(crate) fn is(&self, kind: ErrorKind) -> bool {
+        matches!(self, Self::Permanent(fault) if fault.kind == kind)
+    }
 }
 
 impl From<QueryError> for Failure {
@@ -40,7 +53,7 @@ impl From<QueryError> for Failure {
                 Self::Temporary(error.to_string())
             }
             QueryError::Select(ref cause) if cause.is_overload() => Self::Temporary(error.to_string()),
-            _ => Self::Permanent(error.to_string()),
+            _ => Self::Permanent(error.into()),
         }
     }
 }
@@ -88,7 +101,7 @@ pub trait Source: Send + Sync {
         at: Timestamp,
         partial: bool,
         is_stored: bool,
-    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
+    ) -> BoxFuture<'a, Result<(Value, Vec<Warning>), Failure>> {
         let value = match is_stored {
             true => self.query_exact(tenant, expr, at, partial),
             false => self.query(tenant, expr, at, partial),
@@ -111,7 +124,7 @@ pub trait Sink: Send + Sync {
 
 /// Turns a panic in `query` into a failure. Rule groups are services, and a tenant's query must not stop the process.
 fn isolated<'a, T>(query: impl Future<Output = Result<T, Failure>> + Send + 'a) -> BoxFuture<'a, Result<T, Failure>> {
-    let failure = |_| Failure::Permanent("internal error: the query panicked".into());
+    let failure = |_| Failure::permanent("internal error: the query panicked");
     Box::pin(
         AssertUnwindSafe(query)
             .catch_unwind()
@@ -147,7 +160,7 @@ impl Source for Querier {
         at: Timestamp,
         partial: bool,
         _is_stored: bool,
-    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
+    ) -> BoxFuture<'a, Result<(Value, Vec<Warning>), Failure>> {
         isolated(async move {
             let result = self.evaluate(tenant, instant(expr, at), partial).await?;
             Ok((result.value, [result.warnings, result.infos].concat()))
@@ -170,7 +183,7 @@ pub(crate) fn vector(value: Value) -> Result<Vec<VectorSample>, Failure> {
     match value {
         Value::Vector(samples) => Ok(samples),
         Value::Scalar { at, value } => Ok(vec![float(Labels::empty(), at, value)]),
-        _ => Err(Failure::Permanent("rule result is not a vector or scalar".to_owned())),
+        _ => Err(Failure::permanent("rule result is not a vector or scalar")),
     }
 }
 

@@ -5,7 +5,7 @@ use config::{Node, Secret};
 use model::{
     backoff::Backoff,
     env::Env,
-    error::{kind_id, with_kind},
+    error::Fault,
     tenant::{TENANT_HEADERS, Tenant},
     time::parse_duration,
 };
@@ -311,9 +311,8 @@ pub async fn body(mut response: Response, limit: usize) -> Result<Vec<u8>, Strin
     Ok(bytes)
 }
 
-/// Formats the status of an error response and the start of its error as a message, which keeps the error's
-/// [kind](model::error).
-pub async fn refusal(mut response: Response) -> String {
+/// Formats the status of an error response and the start of its error as a message.
+pub async fn refusal(mut response: Response) -> Fault {
     let mut body = Vec::new();
     while let Ok(Some(chunk)) = response.chunk().await {
         body.extend_from_slice(&chunk);
@@ -322,13 +321,9 @@ pub async fn refusal(mut response: Response) -> String {
             break;
         }
     }
-    let error = querier::http::received_error(response.headers(), &body);
-    let start = error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned();
-    format!(
-        "{}: {}",
-        response.status(),
-        with_kind(start, Some(kind_id(&error).as_bytes()))
-    )
+    let mut fault = querier::http::received_error(response.headers(), &body);
+    fault.text.truncate(fault.text.floor_char_boundary(ERROR_BYTES_MAX));
+    fault.context(response.status())
 }
 
 /// Servers that share a scheme, a path prefix and a client.

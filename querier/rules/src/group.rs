@@ -22,7 +22,7 @@ use crate::{
 use model::{
     admission::Gate,
     env::{Clock, Spawn},
-    error::compat::{has_only_conflicts, is_caveat},
+    error::{ErrorKind, Warning},
     label::Labels,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
@@ -266,11 +266,7 @@ impl Group {
                 _ => {}
             }
             let has_failed = outcome.is_err();
-            if outcome
-                .as_ref()
-                .err()
-                .is_none_or(|error| has_only_conflicts(&error.to_string()))
-            {
+            if outcome.as_ref().err().is_none_or(|error| error.is(ErrorKind::Conflict)) {
                 rule.report_lost(&ended, inputs);
             }
             ended.extend(std::mem::take(&mut rule.ended));
@@ -436,11 +432,12 @@ impl Inputs {
     async fn query_rule(&self, rule: &RuleSpec, at: Timestamp) -> Result<Queried, Failure> {
         let (source, at, partial) = (&self.context.source, self.data_time(at), self.spec.partial_response);
         let query = source.query_rule(&self.tenant, &rule.expr, at, partial, rule.alerting.is_none());
-        let (value, mut warnings) = query.await?;
-        warnings.retain(|warning| is_caveat(warning));
+        let (value, warnings) = query.await?;
+        let caveats = warnings.into_iter().filter(Warning::is_caveat);
+        let caveats = Vec::from_iter(caveats.map(|caveat| caveat.text));
         Ok((
             backend::vector(value)?,
-            (!warnings.is_empty()).then(|| warnings.join("; ")),
+            (!caveats.is_empty()).then(|| caveats.join("; ")),
         ))
     }
 
@@ -479,7 +476,7 @@ impl Inputs {
 
     fn check_limit(&self, count: usize, what: &str) -> Result<(), Failure> {
         match self.spec.limit {
-            limit if limit > 0 && count > limit => Err(Failure::Permanent(format!(
+            limit if limit > 0 && count > limit => Err(Failure::permanent(format!(
                 "exceeded limit of {limit} with {count} {what}"
             ))),
             _ => Ok(()),

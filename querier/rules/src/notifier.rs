@@ -405,7 +405,7 @@ impl Notifier {
             }
             Ok(response) => (
                 [400, 413, 422].contains(&response.status().as_u16()),
-                client::refusal(response).await,
+                client::refusal(response).await.text,
             ),
             Err(error) => (false, error),
         };

@@ -16,7 +16,7 @@ use futures::future::{BoxFuture, join_all};
 use histogram::{Buckets, Certainty, Decoded, Layout};
 use model::{
     env::Env,
-    error::{KIND_HEADER, compat},
+    error::{Fault, KIND_HEADER, Warning, peer_text},
     label::Labels,
     memory::Consumer,
     quota::{Lease, Quota},
@@ -89,10 +89,17 @@ impl<'a> Request<'a> {
 #[derive(Deserialize)]
 struct Response {
     data: Data,
-    #[serde(default)]
-    warnings: Vec<String>,
-    #[serde(default)]
-    infos: Vec<String>,
+    #[serde(default, deserialize_with = "annotations")]
+    warnings: Vec<Warning>,
+    #[serde(default, deserialize_with = "annotations")]
+    infos: Vec<Warning>,
+}
+
+fn annotations<'de, D: serde::Deserializer<'de>>(texts: D) -> Result<Vec<Warning>, D::Error> {
+    Ok(Vec::deserialize(texts)?
+        .into_iter()
+        .map(peer_text::prometheus_annotation)
+        .collect())
 }
 
 #[derive(Deserialize)]
@@ -121,7 +128,7 @@ enum Attempt {
     /// A partial result. After this or any later variant, the next server is tried. If no server does better, the
     /// earliest of these variants is used.
     Partial(Response),
-    Refused(String),
+    Refused(Fault),
     Unavailable(String),
 }
 
@@ -204,9 +211,9 @@ impl RemoteQuery {
                 // A server that reports error kinds never responds to a failed store with 422.
                 let has_kind = response.headers().contains_key(KIND_HEADER);
                 return match (response.status().as_u16(), client::refusal(response).await) {
-                    (400, error) => Attempt::Final(Err(Failure::Permanent(error))),
-                    (422, error) if has_kind || !compat::is_store_failure(&error) => Attempt::Refused(error),
-                    (_, error) => unavailable(error),
+                    (400, error) => Attempt::Final(Err(Failure::permanent(error))),
+                    (422, error) if has_kind || !peer_text::is_store_failure(&error.text) => Attempt::Refused(error),
+                    (_, error) => unavailable(error.text),
                 };
             }
             Err(error) => return unavailable(error),
@@ -221,11 +228,10 @@ impl RemoteQuery {
             Err(error) => return unavailable(error.to_string()),
         };
         // A server that does not know `partial_response` reports missing data as a warning.
-        let is_gap = |warning: &&String| !compat::is_annotation(warning) && compat::is_gap(warning);
-        match response.warnings.iter().find(is_gap).cloned() {
+        match response.warnings.iter().find(|warning| warning.is_gap()).cloned() {
             None => Attempt::Final(Ok(response)),
             Some(_) if partial => Attempt::Partial(response),
-            Some(warning) => unavailable(warning),
+            Some(warning) => unavailable(warning.text),
         }
     }
 
@@ -257,7 +263,7 @@ impl RemoteQuery {
                     return outcome;
                 }
                 (_, Ok(response)) | (Attempt::Partial(response), _) => Ok(response),
-                (Attempt::Refused(error), _) | (_, Err(Failure::Permanent(error))) => Err(Failure::Permanent(error)),
+                (Attempt::Refused(error), _) | (_, Err(Failure::Permanent(error))) => Err(Failure::permanent(error)),
                 (Attempt::Unavailable(error), _) => Err(Failure::Temporary(error)),
             };
         }
@@ -307,7 +313,7 @@ impl Source for RemoteQuery {
         at: Timestamp,
         partial: bool,
         is_stored: bool,
-    ) -> BoxFuture<'a, Result<(Value, Vec<String>), Failure>> {
+    ) -> BoxFuture<'a, Result<(Value, Vec<Warning>), Failure>> {
         let further = move |expr: String| async move {
             match self.query_any(Request::new(tenant, &expr, at, partial)).await?.data {
                 Data::Vector(series) => vector(series, at),
@@ -326,10 +332,6 @@ impl Source for RemoteQuery {
                 }
                 data => value(data, at)?,
             };
-            // A Thanos querier passes on this notice of a Narthex endpoint as a plain warning.
-            let is_plain = |warning: &&mut String| compat::is_substitution(warning) && !compat::is_annotation(warning);
-            (warnings.iter_mut().filter(is_plain))
-                .for_each(|notice| *notice = format!("{}info: {notice}", compat::ANNOTATION));
             warnings.extend(infos);
             if self.sends_extensions.load(Ordering::Relaxed) {
                 warnings.extend(self.expired.warning(tenant, expr, at));
@@ -377,7 +379,7 @@ fn decode(series: Series, at: Timestamp) -> Option<Decoded> {
 }
 
 fn invalid() -> Failure {
-    Failure::Permanent("the querier returned an invalid result".to_owned())
+    Failure::permanent("the querier returned an invalid result")
 }
 
 fn vector(series: Vec<Series>, at: Timestamp) -> Result<Vec<Decoded>, Failure> {

@@ -157,7 +157,7 @@ impl RemoteWrite {
             if let (Some(other), Ok(())) = (other, &outcome) {
                 let metric = sample.labels.metric_name();
                 let text = format!("label {name} of {metric} names tenant {other:?}, but the rule belongs to {tenant}");
-                outcome = Err(Failure::Permanent(text));
+                outcome = Err(Failure::permanent(text));
             }
             other.is_none()
         });

@@ -2,6 +2,7 @@
 //! Each record is an array of its fields.
 
 use model::{
+    error::peer_text,
     label::Labels,
     rules::{Alert, AlertState, AlertingStatus, GroupStatus, RuleStatus},
     time::Timestamp,
@@ -67,7 +68,7 @@ pub(crate) fn encode(groups: Vec<GroupStatus>) -> Vec<u8> {
             r.name,
             r.query,
             pairs(r.labels),
-            r.last_error,
+            r.failure.or(r.caveat),
             r.last_evaluation,
             r.evaluation_time,
             r.alerting.map(alerting),
@@ -108,14 +109,23 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Vec<GroupStatus>> {
         annotations: labels(annotations),
         alerts: each(alerts, alert),
     };
-    let rule = |(name, query, own, last_error, last_evaluation, evaluation_time, alerts): WireRule| RuleStatus {
-        name,
-        query,
-        labels: labels(own),
-        last_error,
-        last_evaluation,
-        evaluation_time,
-        alerting: alerts.map(alerting),
+    let rule = |(name, query, own, last_error, last_evaluation, evaluation_time, alerts): WireRule| {
+        // Release 0.5 reads this format, which has one text for a failure or a caveat.
+        let is_caveat = |text: &String| peer_text::prometheus_annotation(text.clone()).is_caveat();
+        let (caveat, failure) = match last_error {
+            Some(text) if is_caveat(&text) => (Some(text), None),
+            failure => (None, failure),
+        };
+        RuleStatus {
+            name,
+            query,
+            labels: labels(own),
+            failure,
+            caveat,
+            last_evaluation,
+            evaluation_time,
+            alerting: alerts.map(alerting),
+        }
     };
     let group =
         |(name, file, interval, limit, partial_response, last_evaluation, evaluation_time, rules): WireGroup| {

@@ -126,7 +126,7 @@ impl Sink for Storage {
             for sample in samples {
                 let point = [(sample.at, sample.value.clone())];
                 if let Err(error) = self.store(sample.labels.clone(), point.into_iter()).await {
-                    outcome = Err(Failure::Permanent(format!("{}: {error}", Reason::DuplicateTimestamp)));
+                    outcome = Err(Failure::permanent(format!("{}: {error}", Reason::DuplicateTimestamp)));
                 }
             }
             outcome
@@ -310,7 +310,7 @@ impl Suite<'_> {
                         .status()
                         .rules
                         .into_iter()
-                        .filter_map(|rule| Some((rule.name, rule.last_error?)));
+                        .filter_map(|rule| Some((rule.name, rule.failure.or(rule.caveat)?)));
                     failures.extend(errors.map(|(name, error)| format!("rule {name:?} at {time}: {error}")));
                     return Ok(failures);
                 }

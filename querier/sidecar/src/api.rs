@@ -90,7 +90,7 @@ impl Prometheus {
     }
 
     pub(crate) fn error(&self, cause: impl Display) -> SelectError {
-        SelectError::Unavailable(format!("Prometheus at {}: {cause}", self.url))
+        SelectError::unavailable(format!("Prometheus at {}: {cause}", self.url))
     }
 
     /// Runs `request`, but fails as soon as the server is known to hang.

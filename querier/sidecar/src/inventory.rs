@@ -101,7 +101,8 @@ pub(crate) async fn rules(prometheus: &Prometheus) -> Result<Vec<GroupStatus>, S
         name: rule.name,
         query: rule.query,
         labels: rule.labels.0,
-        last_error: rule.last_error.filter(|error| !error.is_empty()),
+        failure: rule.last_error.filter(|error| !error.is_empty()),
+        caveat: None,
         last_evaluation: time(&rule.last_evaluation),
         evaluation_time: duration(rule.evaluation_time),
         alerting: (rule.r#type == "alerting").then(|| AlertingStatus {

@@ -3,6 +3,7 @@
 use crate::api::Prometheus;
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     select::{SelectError, Series, SeriesSet},
@@ -122,7 +123,7 @@ impl SeriesSet for ReadSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

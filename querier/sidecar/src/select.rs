@@ -5,6 +5,7 @@ use crate::{
     read,
 };
 use model::{
+    error::Warning,
     label::{Labels, METRIC_NAME, is_legacy_name},
     matcher::Matcher,
     metadata::{Metadata, MetricType},
@@ -99,7 +100,7 @@ impl PrometheusSelect {
         let reply: Reply<Option<Vec<T>>> = self.prometheus.get(path, &query).await?;
         Ok(Listed {
             items: reply.data.unwrap_or_default(),
-            warnings: reply.warnings,
+            warnings: reply.warnings.into_iter().map(Warning::from).collect(),
         })
     }
 
@@ -197,7 +198,7 @@ impl Select for PrometheusSelect {
             });
             Ok(Listed {
                 items: items.collect(),
-                warnings: reply.warnings,
+                warnings: reply.warnings.into_iter().map(Warning::from).collect(),
             })
         })
     }

@@ -7,6 +7,7 @@ use super::topics::HeadTotals;
 use crate::status::HeadStats;
 use hashbrown::HashMap;
 use model::{
+    error::Warning,
     label::METRIC_NAME,
     matcher::Matcher,
     select::{Account, Select, SelectError, SelectRequest, SeriesSet},
@@ -27,7 +28,7 @@ pub(crate) async fn count(
     (heads, now): (&[HeadTotals], Timestamp),
     limit: usize,
     account: Arc<dyn Account>,
-) -> Result<(HeadStats, Vec<String>), SelectError> {
+) -> Result<(HeadStats, Vec<Warning>), SelectError> {
     let spans = heads.iter().filter_map(|head| head.time);
     let union = |a: (Timestamp, Timestamp), b: (Timestamp, Timestamp)| (a.0.min(b.0), a.1.max(b.1));
     let (min_time, max_time) = spans.clone().reduce(union).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! The reasons why deduplication or downsampled data may have made a query's result wrong.
 
-use model::error::compat::{ANNOTATION, DOWNSAMPLED, REPLICAS_DIFFER};
+use model::error::{Warning, WarningKind};
 use std::collections::BTreeSet;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -55,36 +55,40 @@ impl Flaw {
     }
 
     /// Returns the warning. It is an annotation, because no source is missing: a strict query and a rule still succeed.
-    pub(super) fn warning(&self) -> String {
+    pub(super) fn warning(&self) -> Warning {
         let text = match self {
-            Self::Overlap => format!(
-                "counts, sums and averages in this result may be inexact: {DOWNSAMPLED} windows overlap other data, \
+            Self::Overlap => {
+                "counts, sums and averages in this result may be inexact: downsampled windows overlap other data, \
                  such as backfill, that may repeat some of their samples"
-            ),
-            Self::NoStarts => format!(
-                "part of this result comes from {DOWNSAMPLED} data, which has no start timestamps: \
+            }
+            Self::NoStarts => {
+                "part of this result comes from downsampled data, which has no start timestamps: \
                  rates and increases may be too low, most of all those of stored histogram deltas"
-            ),
-            Self::NoSamples(function) => format!(
+            }
+            Self::NoSamples(function) => &format!(
                 "the result of {function} may be wrong: it needs single samples, and part of its range was read \
-                 from {DOWNSAMPLED} data"
+                 from downsampled data"
             ),
-            Self::Subquery => format!(
-                "the result of a subquery may be wrong: part of its range was read from {DOWNSAMPLED} data, \
+            Self::Subquery => {
+                "the result of a subquery may be wrong: part of its range was read from downsampled data, \
                  whose averages hide peaks"
-            ),
-            Self::ReplicaTypes => format!(
-                "{REPLICAS_DIFFER} have different sample types, so a gap was not filled; the result may be too low"
-            ),
-            Self::ReplicaGap => format!(
-                "{REPLICAS_DIFFER} disagree at a gap, so its increase or resets there may be wrong; \
+            }
+            Self::ReplicaTypes => {
+                "HA replicas of a counter have different sample types, so a gap was not filled; the result may be too low"
+            }
+            Self::ReplicaGap => {
+                "HA replicas of a counter disagree at a gap, so its increase or resets there may be wrong; \
                  compare them with dedup=false"
-            ),
-            Self::ReplicaInSubquery => format!(
-                "{REPLICAS_DIFFER} disagree at a gap, which a subquery may see as a reset or a jump; \
+            }
+            Self::ReplicaInSubquery => {
+                "HA replicas of a counter disagree at a gap, which a subquery may see as a reset or a jump; \
                  apply the function to a range selector"
-            ),
+            }
         };
-        format!("{ANNOTATION}warning: {text}")
+        let kind = match self {
+            Self::Overlap | Self::NoStarts | Self::NoSamples(_) | Self::Subquery => WarningKind::Downsampled,
+            Self::ReplicaTypes | Self::ReplicaGap | Self::ReplicaInSubquery => WarningKind::ReplicasDiffer,
+        };
+        kind.because(text).context("PromQL warning")
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use model::{
-    error::compat::{ANNOTATION, DOWNSAMPLED},
+    error::{Warning, WarningKind},
     sample::SampleBuffer,
     select::{Chunk, Estimates, Hints, Resolution, Samples, SelectError, Series},
     time::TimeRange,
@@ -63,23 +63,25 @@ impl Downsampling {
 
     /// Returns the notice for a result that partly comes from coarser data than the query prefers, if it does. If the
     /// estimate is rough, the notice is formatted as an annotation, so that rules show it too.
-    pub(crate) fn notice(&self) -> Option<String> {
+    pub(crate) fn notice(&self) -> Option<Warning> {
         let level = match self.fallback_ms.load(Ordering::Relaxed) / 60_000 {
             0 => return None,
             minutes if minutes % 60 == 0 => format!("{}h", minutes / 60),
             minutes => format!("{minutes}m"),
         };
         let notice = format!(
-            "part of this result is estimated from data {DOWNSAMPLED} to {level}, because no finer data is available"
+            "part of this result is estimated from data downsampled to {level}, because no finer data is available"
         );
         Some(match self.is_rough.load(Ordering::Relaxed) {
-            true => format!("{ANNOTATION}info: {notice}; the estimate is rough, because single windows can change it"),
-            false => notice,
+            true => WarningKind::Downsampled.because(format!(
+                "PromQL info: {notice}; the estimate is rough, because single windows can change it"
+            )),
+            false => WarningKind::Estimated.because(notice),
         })
     }
 
     /// Returns the warnings for the result. `parse` returns the query's syntax tree.
-    pub(crate) fn warnings(&self, parse: impl Fn() -> Option<Expr>) -> Vec<String> {
+    pub(crate) fn warnings(&self, parse: impl Fn() -> Option<Expr>) -> Vec<Warning> {
         let mut flaws = std::mem::take(&mut *self.flaws.lock());
         if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
             flaws.remove(&Flaw::Subquery);

@@ -150,14 +150,14 @@ impl Health {
     /// Fails if the endpoint is down or its breaker is open.
     pub(super) fn check(&self, monotonic: Duration) -> Result<(), SelectError> {
         if let Some(reason) = &self.down {
-            return Err(SelectError::Unavailable(reason.clone()));
+            return Err(SelectError::unavailable(reason.clone()));
         }
         if monotonic < self.open_until {
             let text = format!(
                 "circuit breaker open after {} consecutive failures: {}",
                 self.failures, self.failure
             );
-            return Err(SelectError::Unavailable(text));
+            return Err(SelectError::unavailable(text));
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn consecutive_timeouts_open_the_breaker_for_a_doubling_period() {
         let mut health = Health::default();
-        let error = SelectError::Unavailable("broken pipe".into());
+        let error = SelectError::unavailable("broken pipe");
         let at = Duration::from_secs(100);
         for _ in 0..2 {
             health.failed(&error, at);
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn one_query_per_interval_rechecks_a_failed_endpoint() {
         let (mut health, at) = (Health::default(), Duration::from_secs(100));
-        let error = SelectError::Unavailable("connection refused".into());
+        let error = SelectError::unavailable("connection refused");
         assert!(!health.claim_recheck(at), "nothing is wrong");
         health.info_failed(&error, 1, at);
         assert!(!health.claim_recheck(at), "it was just probed");
@@ -229,7 +229,7 @@ mod tests {
     #[test]
     fn breaker_closes_at_once_after_a_restart() {
         let (mut health, at) = (Health::default(), Duration::from_secs(100));
-        let error = SelectError::Unavailable("broken pipe".into());
+        let error = SelectError::unavailable("broken pipe");
         let info = EndpointInfo {
             component: "receive".into(),
             label_sets: Vec::new(),
@@ -256,7 +256,7 @@ mod tests {
             ["a", "b", "c", "quiet"].map(|id| Tenant::new(id).unwrap()),
         );
         for tenant in [&a, &b, &a] {
-            health.failed(&SelectError::Unavailable("timeout".to_owned()), Duration::ZERO);
+            health.failed(&SelectError::unavailable("timeout"), Duration::ZERO);
             health.was_slow_for(tenant);
         }
         assert!(health.check(Duration::ZERO).is_err());

@@ -3,6 +3,7 @@
 use super::{Endpoint, EndpointSet};
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use model::{
+    error::Warning,
     rules::GroupStatus,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -23,7 +24,7 @@ impl FleetInventory {
     {
         let (mut all, mut calls) = (Listed::default(), Vec::new());
         for set in &self.0 {
-            all.warnings.extend(set.discovery_gaps());
+            all.warnings.extend(set.discovery_gaps().into_iter().map(Warning::from));
             calls.extend(set.endpoints().into_iter().map(&call));
         }
         let mut responses = stream::iter(calls).buffered(CALLS_IN_FLIGHT);
@@ -33,7 +34,7 @@ impl FleetInventory {
                     all.items.extend(list.items);
                     all.warnings.extend(list.warnings);
                 }
-                Err(error) => all.warnings.push(error.to_string()),
+                Err(error) => all.warnings.push(error.into()),
             }
         }
         Ok(all)

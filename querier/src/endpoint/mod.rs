@@ -20,7 +20,7 @@ pub use inventory::FleetInventory;
 pub use remote::Endpoint;
 pub use set::EndpointSet;
 
-use model::{external::TENANT_LABEL, matcher::Matcher, tenant::Tenant};
+use model::{error::Fault, external::TENANT_LABEL, matcher::Matcher, tenant::Tenant};
 use promql::ast::ParserOptions;
 use proto::{grpc::security::Security, thanos::ClientTls};
 use std::time::Duration;
@@ -53,13 +53,7 @@ impl Default for EndpointSettings {
 }
 
 /// Returns the selectors of a PromQL expression, the form in which StoreAPI requests exemplars.
-pub fn selectors_of(query: &str) -> Result<Vec<Vec<Matcher>>, String> {
-    let expr =
-        promql::parse::parse(query, ParserOptions::default()).map_err(|error| {
-            match model::quota::is_refusal(&error.message) {
-                true => error.message,
-                false => error.to_string(),
-            }
-        })?;
+pub fn selectors_of(query: &str) -> Result<Vec<Vec<Matcher>>, Fault> {
+    let expr = promql::parse::parse(query, ParserOptions::default())?;
     Ok(expr.selectors())
 }

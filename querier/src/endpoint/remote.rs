@@ -19,6 +19,7 @@ use crate::fanout::Holdings;
 use futures::future::{BoxFuture, Either, select};
 use model::{
     env::Env,
+    error::Warning,
     label::Labels,
     matcher::{MatchOp, Matcher},
     metadata::Metadata,
@@ -233,7 +234,7 @@ impl Shared {
                 health
                     .info
                     .clone()
-                    .ok_or_else(|| SelectError::Unavailable("no response".to_owned()))
+                    .ok_or_else(|| SelectError::unavailable("no response"))
             }
             Err(error) => {
                 health.info_failed(&error, now, monotonic);
@@ -252,13 +253,13 @@ impl Shared {
             "the process at this address is a {:?} component, not a receiver",
             info.component
         );
-        Err(SelectError::Unavailable(text))
+        Err(SelectError::unavailable(text))
     }
 
     /// Awaits `outcome` within the endpoint timeout.
     async fn within<T>(&self, outcome: impl Future<Output = Result<T, SelectError>>) -> Result<T, SelectError> {
         let timeout = self.settings.timeout;
-        let timed_out = || SelectError::Unavailable(format!("no response within {} s", timeout.as_secs_f64()));
+        let timed_out = || SelectError::unavailable(format!("no response within {} s", timeout.as_secs_f64()));
         let outcome = model::env::unless(outcome, self.env.clock.sleep(timeout)).await;
         outcome.ok_or_else(timed_out)?
     }
@@ -367,7 +368,7 @@ impl RemoteSelect {
             }
             Reach::Everything if info.isolates_tenants => {
                 let text = "another program has taken this address since the read began";
-                return Err(SelectError::Unavailable(text.to_owned()));
+                return Err(SelectError::unavailable(text));
             }
             Reach::Everything => {
                 // The querier announces no label set for a source without external labels. Matchers of the form
@@ -531,8 +532,8 @@ impl RemoteSelect {
 
 impl Shared {
     /// Prefixes a warning with the endpoint's name.
-    fn with_origin(&self, warning: &str) -> String {
-        format!("{}: {warning}", self.origin)
+    fn with_origin(&self, warning: &Warning) -> Warning {
+        warning.clone().context(&self.origin)
     }
 }
 
@@ -600,7 +601,7 @@ struct RemoteSet {
     is_divided: bool,
     /// The last series of the previous frame, which the next frame may continue.
     pending: Option<(Labels, Vec<Chunk>)>,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     blocks: Vec<String>,
 }
 
@@ -613,7 +614,7 @@ impl RemoteSet {
             let frame = async { stream.next().await.transpose() };
             let frame = self.endpoint.watch_if(self.is_divided, frame);
             let Some(frame) = self.endpoint.call(frame).await? else {
-                (self.warnings, self.blocks) = (stream.warnings().to_vec(), stream.blocks().to_vec());
+                (self.warnings, self.blocks) = (stream.warnings(), stream.blocks().to_vec());
                 self.stream = None;
                 self.finish(&mut out);
                 break;
@@ -655,7 +656,7 @@ impl SeriesSet for RemoteSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.warnings
             .iter()
             .map(|warning| self.endpoint.with_origin(warning))

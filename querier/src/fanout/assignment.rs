@@ -153,7 +153,7 @@ impl Input {
     pub(super) fn verify(&self, read: &[String]) -> Result<(), SelectError> {
         let read: HashSet<&String> = read.iter().collect();
         match self.blocks.iter().chain(&self.expected).find(|id| !read.contains(id)) {
-            Some(id) => Err(SelectError::Unavailable(format!("block {id} was not read"))),
+            Some(id) => Err(SelectError::unavailable(format!("block {id} was not read"))),
             None => Ok(()),
         }
     }

@@ -9,10 +9,7 @@ use super::{
 use crate::merge::OnFailure;
 use futures::future::BoxFuture;
 use model::{
-    error::{
-        ErrorKind::{HandedOver, MemoryLimit, Overload, SourceFailed, UnknownMembers},
-        compat::{SUBSTITUTED, TIED_VALUES},
-    },
+    error::{ErrorKind, Fault, Warning},
     matcher::Matcher,
     select::{BucketStatus, BucketView, Samples, SelectError, replicas},
     tenant::Tenant,
@@ -48,10 +45,10 @@ pub(super) struct Failures {
     /// responses.
     pub(super) partners: Option<PartnersByName>,
     /// Reasons other than failed sources why the result is incomplete.
-    pub(super) gaps: Vec<String>,
+    pub(super) gaps: Vec<Fault>,
     /// Warnings that sources returned before sending any series: with their lists of blocks, or at the start of a
     /// push-down.
-    pub(super) reported: Vec<String>,
+    pub(super) reported: Vec<Warning>,
     pub(super) trace: Trace,
     /// What the read selects; `None` if no endpoint may substitute for a failed one on the basis of its external
     /// labels.
@@ -229,7 +226,7 @@ impl Failures {
 
     /// Returns the warnings about buckets that were skipped because other sources have the same data. Returns an empty
     /// list if a source that failed in the `earlier` read has not failed in this one.
-    pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<String> {
+    pub(super) fn replaced_warnings(&self, earlier: &Failures) -> Vec<Warning> {
         let is_known = |index: &usize| self.failed.iter().any(|(failed, _)| failed == index);
         let is_same = earlier.failed.iter().all(|(index, _)| is_known(index));
         let left_out = self.left_out().filter(|_| is_same);
@@ -282,10 +279,12 @@ impl Failures {
             self.options.needs_unqueried.store(true, Ordering::SeqCst);
         }
         if lacks_members {
+            let unknown = ErrorKind::UnknownMembers
+                .because("the ring has members that this process has not discovered yet, or ring files differ");
             if self.options.policy == Policy::Strict {
-                return Err(SelectError::Unavailable(UnknownMembers.to_string()));
+                return Err(SelectError::Unavailable(unknown));
             }
-            self.gaps.push(UnknownMembers.to_string());
+            self.gaps.push(unknown);
             self.gaps.dedup();
         }
         self.enforce()
@@ -321,7 +320,7 @@ impl OnFailure for Failures {
         // No other source can make up for a request that is too large or was canceled.
         let is_of_caller = matches!(error, SelectError::Limit(_) | SelectError::Canceled(_)) && !is_shortage(&error);
         // After a handover the plan is out of date but the source is healthy, so the caller must repeat the read.
-        if is_of_caller || error.is(HandedOver) || self.is_sole {
+        if is_of_caller || error.fault().kind == ErrorKind::HandedOver || self.is_sole {
             return Err(named(&source.name, error));
         }
         tracing::debug!(source = &*source.name, %error, "source failed");
@@ -330,25 +329,28 @@ impl OnFailure for Failures {
         self.enforce()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         if self.sources.is_empty() {
-            return [&[NO_SOURCE_QUERIED.to_owned()], &self.gaps[..]].concat();
+            let gaps = std::iter::once(NO_SOURCE_QUERIED.into()).chain(self.gaps.iter().cloned());
+            return gaps.map(Warning::from).collect();
         }
         let failed = self
             .uncovered()
-            .map(|(index, error)| format!("source {}{SourceFailed}{error}", self.sources[*index].name));
+            .map(|(index, error)| error.fault().clone().of_source(&self.sources[*index].name));
         // Check the skipped buckets again, because the other sources that had their data may have failed since.
         let unread = self.left_out().filter(|(index, _)| !self.is_tolerated(*index, &[]));
         let is_substituted =
             |index: usize| self.with_read(&[], self.unqueried, |read| read.verdict(index) == Verdict::Substituted);
         let substituted = self.failed.iter().filter(|(index, _)| is_substituted(*index));
         failed
-            .chain(unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name)))
+            .chain(
+                unread.map(|(index, _)| format!("source {} cannot read the bucket", self.sources[index].name).into()),
+            )
             .chain(self.gaps.iter().cloned())
-            .map(|text| format!("the result may be incomplete: {text}"))
+            .map(|fault| Warning::from(fault).context("the result may be incomplete"))
             .chain(self.reported.iter().cloned())
-            .chain(substituted.map(|(index, _)| format!("source {} {SUBSTITUTED}", self.sources[*index].name)))
-            .chain(self.has_tie.then(|| TIED_VALUES.to_owned()))
+            .chain(substituted.map(|(index, _)| Warning::substituted(&self.sources[*index].name)))
+            .chain(self.has_tie.then(Warning::tied_values))
             .collect()
     }
 
@@ -370,26 +372,20 @@ impl OnFailure for Failures {
             grace_period.given_up(name);
         }
         let text = "it did not respond within the grace period";
-        self.failed(index, SelectError::Unavailable(text.to_owned()))
+        self.failed(index, SelectError::unavailable(text))
     }
 }
 
 /// Returns whether `error` means that a source is overloaded or lacks the memory for the read, so another source may
 /// succeed.
 fn is_shortage(error: &SelectError) -> bool {
-    matches!(error, SelectError::Limit(_)) && (error.is(Overload) || error.is(MemoryLimit))
+    matches!(error, SelectError::Limit(fault) if fault.kind.is_overload() || fault.kind.is_memory())
 }
 
 /// The warning of a read without any source: on a member that has no ring yet, or a querier without endpoints.
 const NO_SOURCE_QUERIED: &str = "no source was queried: no endpoint or ring member is known yet";
 
 /// Prefixes the error with the name of its source.
-fn named(source: &str, error: SelectError) -> SelectError {
-    let text = format!("source {source}{SourceFailed}{error}");
-    match error {
-        SelectError::Limit(_) => SelectError::Limit(text),
-        SelectError::Unavailable(_) => SelectError::Unavailable(text),
-        SelectError::Corrupt(_) => SelectError::Corrupt(text),
-        SelectError::Canceled(_) => SelectError::Canceled(text),
-    }
+fn named(source: &Arc<str>, error: SelectError) -> SelectError {
+    error.map(|fault| fault.of_source(source))
 }

@@ -4,7 +4,10 @@
 use super::{Failures, Pending, TenantFanout, observed::Probe};
 use crate::merge::OnFailure as _;
 use futures::future::{BoxFuture, join_all};
-use model::select::{Account, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest, Series, SeriesSet};
+use model::{
+    error::Warning,
+    select::{Account, IdentifiedBatch, IdentifiedSet, SelectError, SelectRequest, Series, SeriesSet},
+};
 use std::{
     hash::{BuildHasher as _, RandomState},
     sync::Arc,
@@ -123,7 +126,7 @@ struct JoinedSet {
     account: Option<Arc<dyn Account>>,
     failures: Failures,
     /// The warnings of the sources that have ended. `blocks` lists the blocks that those sources read.
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     blocks: Vec<String>,
     /// The number of further series that the request's limit allows.
     left: usize,
@@ -193,7 +196,7 @@ impl SeriesSet for JoinedSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         let mut warnings = self.failures.warnings();
         warnings.extend(self.warnings.iter().cloned());
         let open = self.held.iter().chain(&self.last);

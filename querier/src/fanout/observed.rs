@@ -3,6 +3,7 @@
 use futures::future::BoxFuture;
 use model::{
     env::Clock,
+    error::Warning,
     quota,
     select::{
         Hints, IdentifiedBatch, IdentifiedSet, Resolution, SelectError, SelectRequest, SelectResult, Series, SeriesSet,
@@ -343,7 +344,7 @@ impl IdentifiedSet for Observed {
         self.1.series_max()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.1.warnings()
     }
 

@@ -3,9 +3,12 @@
 use super::TenantFanout;
 use crate::merge::OnFailure as _;
 use futures::future::BoxFuture;
-use model::select::{
-    BucketView, Catalog, DistributedSource, IdentifiedBatch, IdentifiedSet, Listing, Offered, SelectError,
-    SelectRequest, SeriesListing,
+use model::{
+    error::Warning,
+    select::{
+        BucketView, Catalog, DistributedSource, IdentifiedBatch, IdentifiedSet, Listing, Offered, SelectError,
+        SelectRequest, SeriesListing,
+    },
 };
 use storage::merge::select_identified;
 
@@ -67,7 +70,7 @@ impl TenantFanout {
 struct Chained {
     sets: Vec<Box<dyn IdentifiedSet>>,
     current: usize,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl IdentifiedSet for Chained {
@@ -97,7 +100,7 @@ impl IdentifiedSet for Chained {
         self.sets.iter_mut().flat_map(|set| set.inventories(listing)).collect()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         let all = self.sets.iter().flat_map(|set| set.warnings());
         self.warnings.iter().cloned().chain(all).collect()
     }

@@ -13,6 +13,7 @@ use super::{
 use crate::merge::{MergedSet, OnFailure};
 use futures::future::{BoxFuture, join, try_join_all};
 use model::{
+    error::Warning,
     label::Labels,
     select::{Samples, SelectError, SelectRequest, SelectResult, Series, SeriesSet, SetLayer},
 };
@@ -175,7 +176,7 @@ impl OnFailure for ByInput {
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.1.warnings()
     }
 
@@ -227,7 +228,7 @@ impl SetLayer for FirstSource {
         }
     }
 
-    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
         [self.0.warnings(), inner].concat()
     }
 }

@@ -5,7 +5,10 @@
 
 use super::grid::Grid;
 use bytes::{Buf as _, BufMut as _, Bytes};
-use model::time::{TimeRange, Timestamp};
+use model::{
+    error::Warning,
+    time::{TimeRange, Timestamp},
+};
 use std::{
     ops::Range,
     sync::{
@@ -144,7 +147,7 @@ pub(crate) struct Cutter {
     /// The drafts of the [forks](Self::fork), whose series follow those of `drafts`.
     joined: Vec<Vec<Draft>>,
     bytes_left: Arc<AtomicUsize>,
-    pub(crate) infos: Vec<String>,
+    pub(crate) infos: Vec<Warning>,
     pub(crate) limit_share: f64,
 }
 
@@ -219,7 +222,8 @@ impl Cutter {
     /// Encodes the finished cells, and returns each with its index in the grid.
     pub(crate) fn finish(mut self) -> Vec<(usize, Bytes)> {
         let evaluated = self.grid.span(&self.cells);
-        let infos = serde_json::to_vec(&self.infos).expect("strings are plain data");
+        let infos = serde_json::to_vec(&Vec::from_iter(self.infos.iter().map(|info| &info.text)))
+            .expect("strings are plain data");
         self.joined.insert(0, self.drafts);
         let encode = |(position, index): (usize, usize)| {
             let steps = self.grid.span(&(index..index + 1));

@@ -5,7 +5,7 @@ use super::{cell::Cell, grid::Grid};
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::{
-    error::compat::{is_summary, without_position},
+    error::{Warning, peer_text::without_position},
     label::Labels,
     select::Account,
 };
@@ -50,8 +50,8 @@ impl MergedSeries {
 
 /// Returns whether `infos` can be merged with those of other evaluations. They cannot if the list may be truncated, or
 /// if an info summarises the whole query range.
-pub(crate) fn are_mergeable(infos: &[String]) -> bool {
-    infos.len() < INFOS_MAX && !infos.iter().any(|info| is_summary(info))
+pub(crate) fn are_mergeable(infos: &[Warning]) -> bool {
+    infos.len() < INFOS_MAX && !infos.iter().any(Warning::is_summary)
 }
 
 /// Merges `cells`, which has one entry per cell of `grid`. Returns `None` if the result might differ from that of one

@@ -13,7 +13,7 @@ use axum::{
 };
 use model::{
     admin::AdminError,
-    error::{KIND_HEADER, compat, kind_id, with_kind},
+    error::{ErrorKind, Fault, KIND_HEADER, Warning},
     quota::Refusal,
     select::SelectError,
 };
@@ -30,8 +30,8 @@ pub(crate) type ApiResult<T = ApiResponse> = Result<T, ApiError>;
 /// A successful response being built. The caller writes the data to `json`.
 pub(crate) struct ApiResponse {
     pub(crate) json: Json,
-    pub(crate) warnings: Vec<String>,
-    pub(crate) infos: Vec<String>,
+    pub(crate) warnings: Vec<Warning>,
+    pub(crate) infos: Vec<Warning>,
 }
 
 impl ApiResponse {
@@ -54,16 +54,17 @@ impl ApiResponse {
     }
 
     /// Adds warnings.
-    pub(crate) fn warned(mut self, warnings: Vec<String>) -> Self {
-        self.warnings.extend(warnings);
+    pub(crate) fn warned(mut self, warnings: Vec<impl Into<Warning>>) -> Self {
+        self.warnings.extend(warnings.into_iter().map(Into::into));
         self
     }
 
     /// Returns the part of the envelope that follows the data.
-    pub(crate) fn tail(warnings: &mut Vec<String>, infos: &mut Vec<String>) -> Vec<u8> {
+    pub(crate) fn tail(warnings: &mut Vec<Warning>, infos: &mut Vec<Warning>) -> Vec<u8> {
         demote_substitutions(warnings, infos);
         let mut json = Json::new();
         for (key, kind, list) in [("warnings", "warning", warnings), ("infos", "info", infos)] {
+            let mut list = Vec::from_iter(list.iter().map(|warning| warning.text.clone()));
             list.sort();
             list.dedup();
             if list.is_empty() {
@@ -74,7 +75,7 @@ impl ApiResponse {
                 list.truncate(ANNOTATIONS_MAX);
                 list.push(format!("{omitted} more {kind} annotations omitted"));
             }
-            json.raw(",\"").raw(key).raw("\":").strings(&*list);
+            json.raw(",\"").raw(key).raw("\":").strings(&list);
         }
         json.raw("}");
         json.out
@@ -83,14 +84,14 @@ impl ApiResponse {
 
 /// Turns the notices that an HA replica substituted for another into infos, because clients treat any warning as a
 /// partial response.
-pub(super) fn demote_substitutions(warnings: &mut Vec<String>, infos: &mut Vec<String>) {
-    let notices = warnings.extract_if(.., |warning| compat::is_substitution(warning));
-    infos.extend(notices.map(|notice| format!("{}info: {notice}", compat::ANNOTATION)));
+pub(super) fn demote_substitutions(warnings: &mut Vec<Warning>, infos: &mut Vec<Warning>) {
+    let notices = warnings.extract_if(.., |warning| warning.is_substitution());
+    infos.extend(notices.map(|notice| notice.context("PromQL info")));
 }
 
 /// Whether a later response may have more samples than one with these annotations.
-pub(super) fn may_be_incomplete(warnings: &[String], infos: &[String]) -> bool {
-    !warnings.is_empty() || infos.iter().any(|info| compat::is_substitution(info))
+pub(super) fn may_be_incomplete(warnings: &[Warning], infos: &[Warning]) -> bool {
+    !warnings.is_empty() || infos.iter().any(Warning::is_substitution)
 }
 
 impl IntoResponse for ApiResponse {
@@ -154,39 +155,51 @@ impl ErrorType {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) kind: ErrorType,
-    pub(crate) text: String,
+    pub(crate) fault: Fault,
 }
 
 impl ApiError {
-    pub(crate) fn new(kind: ErrorType, text: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ErrorType, fault: impl Into<Fault>) -> Self {
         Self {
             kind,
-            text: text.into(),
+            fault: fault.into(),
         }
     }
 
     /// Creates an error for an invalid request.
-    pub(crate) fn bad_data(text: impl Into<String>) -> Self {
-        Self::new(ErrorType::BadData, text)
+    pub(crate) fn bad_data(fault: impl Into<Fault>) -> Self {
+        Self::new(ErrorType::BadData, fault)
     }
 
     /// Creates an error for an invalid parameter.
     pub(crate) fn parameter(name: &str, text: impl std::fmt::Display) -> Self {
-        Self::bad_data(format!("invalid parameter \"{name}\": {text}"))
+        Self::invalid(name, text.to_string().into())
+    }
+
+    /// Like [`Self::parameter`], for a fault whose kind must reach the client.
+    pub(crate) fn invalid(name: &str, fault: Fault) -> Self {
+        Self::bad_data(fault.context(format_args!("invalid parameter \"{name}\"")))
     }
 
     /// Converts the parse error of a parameter, which may be caused by overload or a limit rather than by the client.
     pub(crate) fn unparsed(name: &str, error: &ParseError) -> Self {
-        match error.temporary {
-            true => Self::new(ErrorType::Unavailable, error.message.clone()),
-            false if model::quota::is_refusal(&error.message) => Self::new(ErrorType::Execution, error.message.clone()),
-            false => Self::parameter(name, error),
+        let fault = Fault::from(error.clone());
+        match fault.kind {
+            ErrorKind::MemoryShortage => Self::new(ErrorType::Unavailable, fault),
+            ErrorKind::MemoryLimit => Self::new(ErrorType::Execution, fault),
+            _ => Self::invalid(name, fault),
         }
     }
 
     /// Adds the kind of the error, and `Retry-After` if it is temporary.
     pub(crate) fn add_headers(&self, headers: &mut HeaderMap) {
-        headers.insert(KIND_HEADER, HeaderValue::from_static(kind_id(&self.text)));
+        // Clients are promised one kind for every overload.
+        let kind = if self.fault.kind.is_overload() {
+            ErrorKind::Overload
+        } else {
+            self.fault.kind
+        };
+        headers.insert(KIND_HEADER, HeaderValue::from_static(kind.id()));
         if self.kind == ErrorType::Unavailable {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
         }
@@ -198,7 +211,7 @@ impl IntoResponse for ApiError {
         let mut json = Json::new();
         json.raw("{\"status\":\"error\"")
             .text_member("errorType", self.kind.as_str());
-        json.text_member("error", &self.text).raw("}");
+        json.text_member("error", &self.fault.text).raw("}");
         let mut response = json_response(self.kind.status(), Body::from(json.out), true);
         self.add_headers(response.headers_mut());
         response
@@ -207,7 +220,7 @@ impl IntoResponse for ApiError {
 
 /// Returns the error in another server's response, with its [kind](model::error): the `error` of the API's envelope, or
 /// else the whole body.
-pub fn received_error(headers: &HeaderMap, body: &[u8]) -> String {
+pub fn received_error(headers: &HeaderMap, body: &[u8]) -> Fault {
     #[derive(serde::Deserialize)]
     struct Envelope {
         error: String,
@@ -216,7 +229,7 @@ pub fn received_error(headers: &HeaderMap, body: &[u8]) -> String {
         Ok(Envelope { error }) => error,
         Err(_) => String::from_utf8_lossy(body).trim().to_owned(),
     };
-    with_kind(message, headers.get(KIND_HEADER).map(HeaderValue::as_bytes))
+    Fault::received(message, headers.get(KIND_HEADER).map(HeaderValue::as_bytes))
 }
 
 impl From<SelectError> for ApiError {
@@ -228,7 +241,7 @@ impl From<SelectError> for ApiError {
             SelectError::Corrupt(_) => ErrorType::Internal,
             SelectError::Canceled(_) => ErrorType::Canceled,
         };
-        Self::new(kind, error.to_string())
+        Self::new(kind, error)
     }
 }
 
@@ -256,16 +269,15 @@ impl From<AdminError> for ApiError {
 
 impl From<Full> for ApiError {
     fn from(full: Full) -> Self {
-        Self::new(ErrorType::Unavailable, full.to_string())
+        Self::new(ErrorType::Unavailable, full)
     }
 }
 
 impl From<NotFinished> for ApiError {
     fn from(reason: NotFinished) -> Self {
-        let kind = match reason {
-            NotFinished::Full(_) => ErrorType::Unavailable,
-            NotFinished::InQueue | NotFinished::InExecution => ErrorType::Timeout,
-        };
-        Self::new(kind, reason.to_string())
+        match reason {
+            NotFinished::Full(full) => full.into(),
+            NotFinished::InQueue | NotFinished::InExecution => Self::new(ErrorType::Timeout, reason.to_string()),
+        }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     usage::Observer,
 };
 use model::{
-    error::ErrorKind,
+    error::{ErrorKind, Fault, Warning, WarningKind},
     matcher::{Matcher, compiles_quickly},
     select::{Account, Resolution},
     time::{TimeRange, Timestamp},
@@ -175,8 +175,10 @@ impl<'a> Evaluation<'a> {
         let mut evaluated = run().await;
         // Retry if a member has returned: in a rolling restart, the next member may stop before this process has
         // noticed that the previous one is back.
-        if reports(&evaluated, &[ErrorKind::BlockVanished, ErrorKind::UnknownMembers])
-            || (reports(&evaluated, &[ErrorKind::SourceFailed])
+        let is_outdated = |fault: &Fault| matches!(fault.kind, ErrorKind::BlockVanished | ErrorKind::UnknownMembers);
+        let faults = faults_of(&evaluated);
+        if faults.iter().any(is_outdated)
+            || (faults.iter().any(|fault| fault.source.is_some())
                 && querier.cluster.member_has_returned(self.started).await)
         {
             drop(evaluated);
@@ -185,8 +187,9 @@ impl<'a> Evaluation<'a> {
         // Retry after a memory refusal: a head cut or a ring change can make a distributed read fall back to a plan
         // that needs several times the memory.
         if evaluated.is_err()
-            && reports(&evaluated, &[ErrorKind::MemoryLimit])
-            && reports(&evaluated, &[ErrorKind::Overload])
+            && faults_of(&evaluated)
+                .iter()
+                .any(|fault| fault.kind == ErrorKind::MemoryShortage)
             && !querier.cluster.statuses().is_empty()
             && querier.env.clock.monotonic() + 2 * MEMORY_PAUSE < self.started.saturating_add(self.timeout)
         {
@@ -202,12 +205,15 @@ impl<'a> Evaluation<'a> {
             promql::parse::parse(text, querier.parser).ok()
         };
         result.warnings.extend(downsampling.warnings(parse));
-        result
-            .warnings
-            .extend(sites.iter().flat_map(|sites| sites.warnings(&querier.cluster)));
+        result.warnings.extend(
+            sites
+                .iter()
+                .flat_map(|sites| sites.warnings(&querier.cluster))
+                .map(|text| WarningKind::Remark.because(text)),
+        );
         if self.needs_starts && querier.has_thanos_source.as_ref().is_some_and(|has| has()) {
             let text = "a Thanos endpoint is among the sources; samples that Thanos ingested have no start timestamps";
-            result.infos.push(text.to_owned());
+            result.infos.push(WarningKind::Remark.because(text));
         }
         querier.metrics.samples.inc_by(result.stats.total_queryable_samples);
         self.read
@@ -292,12 +298,12 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// Returns whether the error or a warning has one of the `kinds`.
-fn reports(evaluated: &Result<Evaluated, EvaluateError>, kinds: &[ErrorKind]) -> bool {
-    let has_kind = |text: &String| kinds.iter().any(|kind| kind.is_in(text));
+/// Returns the error, or the causes of the warnings.
+fn faults_of(evaluated: &Result<Evaluated, EvaluateError>) -> Vec<Fault> {
     match evaluated {
-        Ok(evaluated) => evaluated.result.warnings.iter().any(has_kind),
-        Err(error) => has_kind(&error.to_string()),
+        Ok(evaluated) => Vec::from_iter(evaluated.result.warnings.iter().cloned().map(Warning::into_fault)),
+        Err(EvaluateError::Query(error)) => vec![error.clone().into()],
+        Err(EvaluateError::Full(full)) => vec![full.clone().into()],
     }
 }
 

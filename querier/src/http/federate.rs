@@ -58,7 +58,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
             all.extend(batch);
             if all.len() > items_max {
                 let text = format!("more than {items_max} series are selected; narrow the selectors");
-                return Err(SelectError::Limit(text));
+                return Err(SelectError::limit(text));
             }
         }
         Ok((all, merged.warnings()))
@@ -84,7 +84,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
     for warning in warnings {
         tracing::warn!(
             tenant = request.tenant.as_str(),
-            warning,
+            warning = warning.text,
             "a federation response may be incomplete"
         );
     }
@@ -93,7 +93,7 @@ pub(super) async fn federate(State(querier): State<Arc<Querier>>, request: ApiRe
 
 /// Renders an error as plain text, because a scraper displays it verbatim.
 fn plain(error: ApiError) -> Response {
-    (error.kind.status(), format!("{}\n", error.text)).into_response()
+    (error.kind.status(), format!("{}\n", error.fault.text)).into_response()
 }
 
 /// The newest sample of a series.

@@ -19,6 +19,7 @@ use crate::{
 use axum::body::Body;
 use futures::future::BoxFuture;
 use model::{
+    error::WarningKind,
     external::TENANT_LABEL,
     label::Labels,
     matcher::MatchOp,
@@ -161,7 +162,12 @@ async fn serve(
             replica_labels: evaluation.replica_labels(),
             is_declared_safe: has_disjoint_sites,
         };
-        result.warnings.extend(site.warnings(querier, &request, &series).await?);
+        result.warnings.extend(
+            site.warnings(querier, &request, &series)
+                .await?
+                .into_iter()
+                .map(|text| WarningKind::Remark.because(text)),
+        );
     }
     if !result.warnings.is_empty() {
         querier.metrics.warned.inc();
@@ -223,7 +229,7 @@ fn respond(querier: &Arc<Querier>, mut encoder: QueryEncoder, series: Vec<Matrix
         result.warnings.sort();
         result.warnings.dedup();
         for warning in &result.warnings {
-            pieces.send(QueryEncoder::warning(warning)).await?;
+            pieces.send(QueryEncoder::warning(&warning.text)).await?;
         }
         for one in &series {
             if let Some(message) = encoder.series(&one.labels, &one.floats, &one.histograms) {
@@ -238,13 +244,13 @@ fn respond(querier: &Arc<Querier>, mut encoder: QueryEncoder, series: Vec<Matrix
     })
 }
 
-fn failure(ApiError { kind, text }: ApiError) -> QueryFailure {
+fn failure(ApiError { kind, fault }: ApiError) -> QueryFailure {
     match kind {
-        ErrorType::BadData => QueryFailure::Invalid(text),
-        ErrorType::Execution => QueryFailure::Execution(text),
-        ErrorType::Canceled => QueryFailure::Canceled(text),
-        ErrorType::Timeout => QueryFailure::Timeout(text),
-        ErrorType::Unavailable => QueryFailure::Unavailable(text),
-        ErrorType::Internal | ErrorType::Disabled => QueryFailure::Internal(text),
+        ErrorType::BadData => QueryFailure::Invalid(fault),
+        ErrorType::Execution => QueryFailure::Execution(fault),
+        ErrorType::Canceled => QueryFailure::Canceled(fault),
+        ErrorType::Timeout => QueryFailure::Timeout(fault),
+        ErrorType::Unavailable => QueryFailure::Unavailable(fault),
+        ErrorType::Internal | ErrorType::Disabled => QueryFailure::Internal(fault),
     }
 }

@@ -18,6 +18,7 @@ use axum::{
     response::Response,
 };
 use model::{
+    error::{Warning, WarningKind},
     matcher::{Matcher, compiles_quickly},
     metadata::Metadata,
     quota,
@@ -111,14 +112,14 @@ impl Bound {
     }
 
     /// Returns the truncation warning for `found` items; `None` if all fit.
-    fn warning(&self, found: usize) -> Option<String> {
+    fn warning(&self, found: usize) -> Option<Warning> {
         let wanted = self.wanted;
         (found > wanted).then(|| {
-            if self.by_client {
+            WarningKind::Remark.because(if self.by_client {
                 TRUNCATED.to_owned()
             } else {
                 format!("{TRUNCATED}: this server returns at most {wanted} items; narrow the selectors or the time")
-            }
+            })
         })
     }
 }
@@ -216,7 +217,7 @@ struct SeriesWriter {
     bound: Bound,
     found: usize,
     /// The warning that the time range was narrowed.
-    narrowed: Option<String>,
+    narrowed: Option<Warning>,
 }
 
 /// The outcome of [`SeriesWriter::write`].
@@ -234,7 +235,7 @@ impl SeriesWriter {
     async fn open(
         select: &dyn Select,
         sets: Vec<Vec<Matcher>>,
-        (range, narrowed): (TimeRange, Option<String>),
+        (range, narrowed): (TimeRange, Option<Warning>),
         bound: Bound,
         account: Arc<dyn Account>,
     ) -> Result<Self, SelectError> {

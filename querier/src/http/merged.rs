@@ -9,7 +9,7 @@ use super::{
 use crate::frontend::Merged;
 use ::http::{HeaderMap, StatusCode, header};
 use axum::{body::Body, response::Response};
-use model::env::Env;
+use model::{env::Env, error::WarningKind};
 use std::{sync::Arc, time::Duration};
 
 /// Whether a request or a response says `Cache-Control: no-store`.
@@ -35,7 +35,14 @@ pub(super) fn respond(env: &Env, send_timeout: Duration, merged: Arc<Merged>) ->
             next += 1;
         }
         out.extend_from_slice(b"]}");
-        out.extend(ApiResponse::tail(&mut Vec::new(), &mut merged.infos.clone()));
+        out.extend(ApiResponse::tail(
+            &mut Vec::new(),
+            &mut merged
+                .infos
+                .iter()
+                .map(|info| WarningKind::Remark.because(info))
+                .collect(),
+        ));
         true
     };
     let body = match fill(&mut out) {

@@ -20,6 +20,7 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use model::{
+    error::Warning,
     matcher::{Matcher, compiles_quickly},
     quota,
     select::{Listed, Resolution, Select, SelectTenants},
@@ -338,7 +339,7 @@ impl ApiRequest {
 
     /// Parses `start` and `end`. A missing bound comes from the default range, or else is unbounded. A range that is
     /// longer than the tenant may read is an error if it has a `start`, and is otherwise narrowed, with a warning.
-    pub(crate) fn range(&self) -> ApiResult<(TimeRange, Option<String>)> {
+    pub(crate) fn range(&self) -> ApiResult<(TimeRange, Option<Warning>)> {
         let default = self.default_range.unwrap_or(TimeRange::new(TIME_MIN, TIME_MAX));
         let range = TimeRange::new(self.time_or("start", default.min)?, self.time_or("end", default.max)?);
         let has_end = range.max != TIME_MAX;
@@ -502,7 +503,7 @@ impl ApiRequest {
                 "only tenant {0} was read, and other tenants may have more: Thanos's query frontend names it for clients \
                  that name none; name the tenants in THANOS-TENANT, or confirm this one with X-Scope-OrgID: {0}",
                 self.tenant
-            ));
+            ).into());
         }
         Ok(list)
     }

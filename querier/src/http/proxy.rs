@@ -267,7 +267,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
     }
     let send = async {
         Ok(match &warning {
-            Some(warning) => proxy.send(&outgoing, true, usize::MAX).await?.warned(warning),
+            Some(warning) => proxy.send(&outgoing, true, usize::MAX).await?.warned(&warning.text),
             None => proxy.send(&outgoing, !is_admin, 0).await?.into_response(),
         })
     };
@@ -299,7 +299,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, request: Request) -> ApiResult
 /// PromQL.
 fn is_too_large(error: &QueryError) -> bool {
     match error {
-        QueryError::Parse(text) => ErrorKind::TooDeep.is_in(text),
+        QueryError::Parse(fault) => fault.kind == ErrorKind::TooDeep,
         _ => matches!(error, QueryError::PoolExhausted(_) | QueryError::Select(_)),
     }
 }

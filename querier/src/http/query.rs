@@ -24,7 +24,10 @@ use crate::{
 };
 use ::http::StatusCode;
 use axum::{body::Body, extract::State, response::Response};
-use model::time::{TimeRange, Timestamp};
+use model::{
+    error::WarningKind,
+    time::{TimeRange, Timestamp},
+};
 use promql::{
     engine::{Held, QueryError, QueryStats, Times},
     format::number::{write_timestamp, write_value},
@@ -219,7 +222,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
         Served::Merged(result) => return Ok(merged::respond(&querier.env, querier.settings.send_timeout, result)),
     };
     if truncate(&mut result.value, limit) {
-        result.warnings.push(TRUNCATED.to_owned());
+        result.warnings.push(WarningKind::Remark.because(TRUNCATED));
     }
     if !result.warnings.is_empty() {
         querier.metrics.warned.inc();
@@ -227,7 +230,7 @@ async fn run(querier: &Arc<Querier>, request: &ApiRequest, times: Times, limit: 
     let mut tail = Json::new();
     if stats == Stats::Unknown {
         let text = "unknown value of parameter \"stats\", treated as \"true\"; use \"true\" or \"all\"";
-        result.warnings.push(text.to_owned());
+        result.warnings.push(WarningKind::Remark.because(text));
     }
     if stats != Stats::None {
         write_stats(&mut tail, &result.stats, &spent);
@@ -380,19 +383,19 @@ fn stream_body(querier: &Arc<Querier>, json: Json, mut writer: ValueWriter, held
 
 impl From<EvaluateError> for ApiError {
     fn from(error: EvaluateError) -> Self {
-        let text = error.to_string();
-        let kind = match error {
+        let error = match error {
             EvaluateError::Full(full) => return full.into(),
-            EvaluateError::Query(QueryError::Parse(text)) => return ApiError::parameter("query", text),
-            EvaluateError::Query(QueryError::Select(error)) => ApiError::from(error).kind,
-            EvaluateError::Query(
-                QueryError::Execution(_) | QueryError::TooManySamples | QueryError::TooManyBytes(_),
-            ) => ErrorType::Execution,
-            EvaluateError::Query(QueryError::PoolExhausted { .. }) => ErrorType::Unavailable,
-            EvaluateError::Query(QueryError::Timeout(_)) => ErrorType::Timeout,
-            EvaluateError::Query(QueryError::Canceled(_)) => ErrorType::Canceled,
-            EvaluateError::Query(QueryError::Internal(_)) => ErrorType::Internal,
+            EvaluateError::Query(error) => error,
         };
-        ApiError::new(kind, text)
+        let kind = match &error {
+            QueryError::Parse(_) => return ApiError::invalid("query", error.into()),
+            QueryError::Select(error) => ApiError::from(error.clone()).kind,
+            QueryError::Execution(_) | QueryError::TooManySamples | QueryError::TooManyBytes(_) => ErrorType::Execution,
+            QueryError::PoolExhausted(_) => ErrorType::Unavailable,
+            QueryError::Timeout(_) => ErrorType::Timeout,
+            QueryError::Canceled(_) => ErrorType::Canceled,
+            QueryError::Internal(_) => ErrorType::Internal,
+        };
+        ApiError::new(kind, error)
     }
 }

@@ -56,7 +56,7 @@ const MATCHER_BYTES: usize = 256;
 
 pub(super) async fn read(State(querier): State<Arc<Querier>>, request: Request) -> Response {
     respond(&querier, request).await.unwrap_or_else(|error| {
-        let text = format!("{}\n", error.text);
+        let text = format!("{}\n", error.fault.text);
         let mut response = (error.kind.status(), text).into_response();
         error.add_headers(response.headers_mut());
         response
@@ -187,7 +187,7 @@ fn unreadable(what: impl Display) -> ApiError {
 /// every sample is returned.
 fn select_request(query: &Query, account: Arc<dyn Account>) -> ApiResult<SelectRequest> {
     let compile = |matcher: &proto::remote_read::LabelMatcher| {
-        Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.is_refusal() {
+        Matcher::new(matcher.op, &matcher.name, &matcher.value).map_err(|error| match error.kind().is_memory() {
             true => SelectError::from(error).into(),
             false => ApiError::bad_data(format!("matcher of {}: {error}", matcher.name)),
         })
@@ -268,7 +268,7 @@ fn panicked() -> ApiError {
 
 fn log_warnings(set: &dyn SeriesSet) {
     for warning in set.warnings() {
-        tracing::warn!(warning, "a remote read response may be incomplete");
+        tracing::warn!(warning = warning.text, "a remote read response may be incomplete");
     }
 }
 
@@ -321,7 +321,7 @@ fn streamed(querier: &Arc<Querier>, first: Option<Vec<u8>>, mut frames: Frames, 
             let mut piece = Some(first);
             while let Some(bytes) = piece {
                 pieces.send(bytes).await?;
-                piece = frames.next().await.map_err(|error| Aborted::Failed(error.text))?;
+                piece = frames.next().await.map_err(|error| Aborted::Failed(error.fault.text))?;
             }
             Ok(())
         }),

@@ -42,7 +42,7 @@ impl Querier {
         limits: Limits,
         observer: Option<Observer>,
     ) -> Result<QueryResult, QueryError> {
-        let refused = |error: ApiError| QueryError::Execution(error.text);
+        let refused = |error: ApiError| QueryError::Execution(error.fault);
         let parameters = [("query", query.text.clone()), ("partial_response", partial.to_string())];
         let sent = (
             parameters.map(|(name, value)| (name.to_owned(), value)).into(),
@@ -56,7 +56,7 @@ impl Querier {
         match within_limit(&self.env, &request.limits, run).await.map_err(refused)? {
             Ok(evaluated) => Ok(evaluated.result),
             Err(EvaluateError::Query(error)) => Err(error),
-            Err(EvaluateError::Full(full)) => Err(QueryError::PoolExhausted(full.to_string())),
+            Err(EvaluateError::Full(full)) => Err(QueryError::PoolExhausted(full.into())),
         }
     }
 }

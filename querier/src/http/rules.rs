@@ -14,7 +14,6 @@ use crate::{
 };
 use axum::extract::State;
 use model::{
-    error::compat::is_caveat,
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
     rules::{Alert, GroupStatus, RuleStatus},
@@ -68,7 +67,7 @@ fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: 
                 return false;
             };
             alerting.alerts.retain(is_permitted);
-            if let Some(error) = rule.last_error.as_mut().filter(|text| !is_caveat(text)) {
+            if let Some(error) = &mut rule.failure {
                 "the error may name other series, so it needs a credential without a selector".clone_into(error);
             }
             !alerting.alerts.is_empty()
@@ -80,7 +79,7 @@ fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: 
 /// Fails if the list is incomplete and the request wants no partial response.
 pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> ApiResult<Listed<T>> {
     match list.warnings.first() {
-        Some(warning) if !read_options.partial => Err(SelectError::Unavailable(warning.clone()).into()),
+        Some(warning) if !read_options.partial => Err(SelectError::Unavailable(warning.clone().into_fault()).into()),
         _ => Ok(list),
     }
 }
@@ -244,7 +243,7 @@ fn write_rule(json: &mut Json, rule: &RuleStatus, exclude_alerts: bool) {
         json.raw("]");
     }
     json.text_member("health", rule.health());
-    if let Some(error) = &rule.last_error {
+    if let Some(error) = rule.last_error() {
         json.text_member("lastError", error);
     }
     let kind = if rule.alerting.is_some() {

@@ -26,6 +26,7 @@ use axum::{
 };
 use best::{Best, Found, Order};
 use model::{
+    error::Warning,
     label::METRIC_NAME,
     matcher::Matcher,
     metadata::Metadata,
@@ -126,7 +127,7 @@ struct SearchRequest {
     label: Option<String>,
     selectors: Vec<Vec<Matcher>>,
     /// The time range, and a warning if it was narrowed.
-    range: (TimeRange, Option<String>),
+    range: (TimeRange, Option<Warning>),
     terms: SearchTerms,
     order: Order,
     results_max: usize,
@@ -174,7 +175,7 @@ impl SearchRequest {
                 "this server searches at most {} names; narrow the selectors or the time",
                 self.names_max
             );
-            warnings.push(text);
+            warnings.push(text.into());
         }
         let mut best = Best::new(self.order, self.results_max);
         let at_once = COMPARED_AT_ONCE / self.terms.texts().max(1);
@@ -258,7 +259,7 @@ struct Results {
     found: Vec<Found>,
     /// Whether a limit excluded some matches.
     has_more: bool,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     /// Metadata by family; `None` if it was not requested.
     metadata: Option<HashMap<String, Metadata>>,
 }
@@ -285,7 +286,7 @@ impl Results {
     }
 
     /// Encodes one line of the response.
-    fn line(&self, found: &[Found], mut warnings: Vec<String>, with_score: bool) -> Vec<u8> {
+    fn line(&self, found: &[Found], mut warnings: Vec<Warning>, with_score: bool) -> Vec<u8> {
         let mut json = Json::new();
         json.raw("{").key("results").raw("[");
         for one in found {

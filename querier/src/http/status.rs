@@ -15,7 +15,7 @@ use crate::{
     tenants::TenantSet,
 };
 use axum::extract::State;
-use model::select::SelectError;
+use model::{error::Warning, select::SelectError};
 use promql::ast::Function;
 use std::sync::Arc;
 
@@ -134,7 +134,7 @@ pub(super) async fn tsdb(State(querier): State<Arc<Querier>>, request: ApiReques
 }
 
 /// Returns the statistics of the tenant's heads across all nodes, together with any warnings.
-async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> ApiResult<(HeadStats, Vec<String>)> {
+async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> ApiResult<(HeadStats, Vec<Warning>)> {
     let (cluster, tenant, selector) = (&querier.cluster, &request.tenant, request.tenants.selector());
     let (heads, failures) = match selector.is_none() && cluster.statuses().is_empty() {
         true => Default::default(),
@@ -165,7 +165,7 @@ async fn head_stats(querier: &Querier, request: &ApiRequest, limit: usize) -> Ap
     let stats = async move { cardinality::count(&*source, (&heads, now), limit, account).await };
     let (mut stats, mut warnings) = querier.lookup(tenant, stats).await??;
     if warnings.is_empty() {
-        warnings = reasons;
+        warnings = reasons.into_iter().map(Warning::from).collect();
     }
     if selector.is_some() {
         // These are known only for whole heads.

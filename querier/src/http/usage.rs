@@ -105,13 +105,15 @@ async fn subject(querier: &Querier, tenants: &TenantSet) -> Subject {
     let mut rules = Listed::default();
     for list in lists {
         let (items, faults) = list.map_or_else(
-            |error| (Vec::new(), vec![error.to_string()]),
+            |error| (Vec::new(), vec![error.to_string().into()]),
             |list| (list.items, list.warnings),
         );
         rules.items.extend(items);
-        rules
-            .warnings
-            .extend(faults.iter().map(|fault| format!("not all rules are known: {fault}")));
+        rules.warnings.extend(
+            faults
+                .iter()
+                .map(|fault| format!("not all rules are known: {fault}").into()),
+        );
     }
     // Each HA replica is stored, so each counts.
     let read_options = ReadOptions::as_stored(querier.settings.dedup);

@@ -60,7 +60,7 @@ impl Tally {
         let exceeded = self
             .limits
             .refuse(key, format_args!("the query {what}; narrow its selectors"));
-        Err(SelectError::Limit(exceeded.0))
+        Err(SelectError::limit(exceeded.0))
     }
 }
 
@@ -126,8 +126,8 @@ impl Layer for Counted {
             }));
             return match self.inner.select_distributed(request, &counted).await? {
                 // The caller then discards the partial results, and selects the series.
-                Some(_) if !is_counted.load(Relaxed) => Err(SelectError::Unavailable(
-                    "the source does not count the bytes of a push-down".into(),
+                Some(_) if !is_counted.load(Relaxed) => Err(SelectError::unavailable(
+                    "the source does not count the bytes of a push-down",
                 )),
                 set => Ok(set),
             };

@@ -345,7 +345,7 @@ fn prepare(engine: &Engine, query: &Query, observer: Option<&Observer>) -> Resul
 }
 
 fn exceeded(exceeded: Exceeded) -> QueryError {
-    QueryError::Execution(exceeded.0)
+    QueryError::execution(exceeded.0)
 }
 
 fn timed_out(phase: &str) -> QueryError {

@@ -71,7 +71,7 @@ pub(super) async fn scan(
         }
         tokio::task::yield_now().await;
     }
-    Ok(set.warnings())
+    Ok(set.warnings().into_iter().map(|warning| warning.text).collect())
 }
 
 fn measure(

@@ -207,7 +207,9 @@ impl<'a> Builder<'a> {
         let is_complete = self.check_record(&record, [&missing[..], &self.buckets.1].concat(), asked);
         let (mut metrics, warnings) = self.measure(&subject, &record, &expected).await?;
         self.report.warnings.extend(warnings.iter().cloned());
-        let faults = warnings.into_iter().chain(subject.rules.warnings.iter().cloned());
+        let faults = warnings
+            .into_iter()
+            .chain(subject.rules.warnings.iter().map(ToString::to_string));
         self.report.advice_withheld.extend(faults);
         let is_advised = self.report.advice_withheld.is_empty();
         let caveats = [

@@ -493,7 +493,7 @@ async fn response_is_aborted_if_the_client_does_not_read() {
 
 #[tokio::test]
 async fn partial_result_warns_or_fails_as_requested() {
-    let bad = Memory::failing(SelectError::Unavailable("connection refused".into()));
+    let bad = Memory::failing(SelectError::unavailable("connection refused"));
     let sources = vec![("good".into(), ten_minutes().shared()), ("bad".into(), bad.shared())];
     let api = Api::with(
         Arc::new(Fanout::new(sources).with_policy(Policy::Partial)),
@@ -526,9 +526,9 @@ async fn more_than_ten_warnings_are_truncated_with_a_count_of_the_omitted() {
 #[tokio::test]
 async fn source_errors_map_to_status_codes() {
     let cases = [
-        (SelectError::Limit("too many series".into()), 422, "execution"),
-        (SelectError::Unavailable("starting".into()), 503, "unavailable"),
-        (SelectError::Corrupt("block 1, offset 7".into()), 500, "internal"),
+        (SelectError::limit("too many series"), 422, "execution"),
+        (SelectError::unavailable("starting"), 503, "unavailable"),
+        (SelectError::corrupt("block 1, offset 7"), 500, "internal"),
         (SelectError::Canceled("gone".into()), 499, "canceled"),
     ];
     for (error, code, kind) in cases {
@@ -542,7 +542,7 @@ async fn source_errors_map_to_status_codes() {
 #[tokio::test]
 async fn query_is_retried_after_a_corrupt_chunk() {
     let source = Memory {
-        damage: Some(SelectError::Corrupt("block 1, offset 7".into())),
+        damage: Some(SelectError::corrupt("block 1, offset 7")),
         ..ten_minutes()
     };
     let calls = Arc::clone(&source.calls);

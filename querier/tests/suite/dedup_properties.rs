@@ -6,7 +6,6 @@ use crate::common::{
     api::{Api, encoded},
 };
 use model::{
-    error::compat::is_caveat,
     histogram::{CUSTOM_BUCKETS_SCHEMA, Histogram, Span},
     label::Labels,
     sample::{HistogramSample, STALE_NAN},
@@ -425,7 +424,7 @@ async fn warns(api: &Api, query: &str) -> bool {
         .flatten()
         .filter_map(|text| text.as_str());
     let warning = warnings.find(|text| text.contains("disagree at a gap"));
-    assert!(warning.is_none_or(is_caveat), "{warning:?}");
+    assert!(warning.is_none_or(crate::common::is_caveat), "{warning:?}");
     warning.is_some()
 }
 

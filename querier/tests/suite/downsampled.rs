@@ -274,7 +274,7 @@ async fn estimate_from_few_windows_is_marked_for_rules() {
         let path = format!("/api/v1/query?time={}&query={}", END / 1000, encoded(query));
         let body = stored.get(&path).await.json();
         let mut infos = body["infos"].as_array().unwrap().iter();
-        let is_shown = infos.any(|info| model::error::compat::is_caveat(info.as_str().unwrap()));
+        let is_shown = infos.any(|info| crate::common::is_caveat(info.as_str().unwrap()));
         assert_eq!(is_shown, is_rough, "{query}: {body}");
     }
 }

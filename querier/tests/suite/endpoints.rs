@@ -7,6 +7,7 @@ use crate::common::{
 };
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     label::Labels,
     matcher::{MatchOp, Matcher},
     metadata::MetricType,
@@ -124,7 +125,7 @@ impl SeriesSet for ChunkedSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.0.warnings()
     }
 }
@@ -445,20 +446,17 @@ async fn endpoint_that_cannot_hold_matching_data_is_not_queried() {
 
 #[tokio::test]
 async fn errors_and_warnings_are_preserved_over_grpc() {
-    for error in [
-        SelectError::Limit("too much".into()),
-        SelectError::Corrupt("bad chunk".into()),
-    ] {
+    for error in [SelectError::limit("too much"), SelectError::corrupt("bad chunk")] {
         let server = serve(Memory::failing(error.clone()).shared()).await;
         let select = server.endpoint().tenant(&Tenant::default());
         assert_eq!(read_all(&*select, all()).await.unwrap_err(), error);
     }
     let mut memory = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
-    memory.late_error = Some(SelectError::Unavailable("disk gone".into()));
+    memory.late_error = Some(SelectError::unavailable("disk gone"));
     let server = serve(memory.shared()).await;
     let select = server.endpoint().tenant(&Tenant::default());
     let error = read_all(&*select, all()).await.unwrap_err();
-    assert_eq!(error, SelectError::Unavailable("disk gone".into()));
+    assert_eq!(error, SelectError::unavailable("disk gone"));
 
     let mut memory = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
     memory.warnings = vec!["a block is missing".into()];
@@ -467,7 +465,7 @@ async fn errors_and_warnings_are_preserved_over_grpc() {
     let mut set = select.select(all()).await.unwrap();
     assert_eq!(collect(&mut *set).await.unwrap().len(), 1);
     let expected = format!("endpoint {}: a block is missing", server.address);
-    assert_eq!(set.warnings(), [expected]);
+    assert_eq!(set.warnings(), [&*expected]);
 
     let mut memory = Memory::new().floats(&[("a", "1")], &[(NOW, 1.0)]);
     memory.broken_code = true;
@@ -508,7 +506,7 @@ async fn dead_endpoint_gives_a_warning_or_an_error_by_policy() {
         assert_eq!(collect(&mut *set).await.unwrap().len(), 1);
         let warnings = set.warnings();
         assert!(
-            warnings.len() == 1 && warnings[0].contains("source far failed"),
+            warnings.len() == 1 && warnings[0].text.contains("source far failed"),
             "{warnings:?}"
         );
     }
@@ -573,8 +571,8 @@ async fn query_finds_that_a_member_is_back_when_the_next_one_has_stopped() {
 #[tokio::test]
 async fn failing_queries_do_not_open_the_circuit_breaker() {
     for error in [
-        SelectError::Unavailable("no such block".into()),
-        SelectError::Corrupt("bad chunk".into()),
+        SelectError::unavailable("no such block"),
+        SelectError::corrupt("bad chunk"),
     ] {
         let broken = Tenant::new("broken").unwrap();
         let server = serve(Arc::new(One(Arc::new(Memory::failing(error.clone())), broken.clone()))).await;
@@ -601,7 +599,7 @@ async fn slow_endpoint_times_out() {
     };
     let select = server.endpoint_with(settings).tenant(&Tenant::default());
     let error = read_all(&*select, all()).await.unwrap_err();
-    assert_eq!(error, SelectError::Unavailable("no response within 0.3 s".into()));
+    assert_eq!(error, SelectError::unavailable("no response within 0.3 s"));
 }
 
 /// An endless series stream that counts the series taken from it.
@@ -621,7 +619,7 @@ impl SeriesSet for Endless {
         Box::pin(async move { Some(Ok(vec![Series { labels, samples }])) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }
@@ -807,10 +805,7 @@ async fn failed_endpoint_does_not_matter_if_its_labels_exclude_the_query() {
 async fn result_says_so_only_if_an_ha_replica_has_stood_in() {
     let pair = [("sidecar", "site=eu,ha=a", 0), ("sidecar", "site=eu,ha=b", 0)];
     let infos = without_first(&pair, "absent(up)", "").await["infos"].clone();
-    assert!(
-        infos[0].as_str().is_some_and(model::error::compat::is_caveat),
-        "{infos}"
-    );
+    assert!(infos[0].as_str().is_some_and(crate::common::is_caveat), "{infos}");
     assert!(without_first(&pair, "up{ha='b'}", "").await["infos"].is_null());
     assert!(without_first(&[("query", "site=eu", 0); 2], "up", "").await["infos"].is_null());
 }

@@ -245,11 +245,14 @@ async fn run_query(fanout: &Fanout) -> Result<(usize, Vec<String>), SelectError>
     let select = select(fanout);
     let mut set = select.select(request()).await?;
     let series = collect(&mut *set).await?;
-    Ok((series.len(), set.warnings()))
+    Ok((
+        series.len(),
+        set.warnings().into_iter().map(|warning| warning.text).collect(),
+    ))
 }
 
 fn refused() -> SelectError {
-    SelectError::Unavailable("connection refused".into())
+    SelectError::unavailable("connection refused")
 }
 
 #[tokio::test]
@@ -337,10 +340,7 @@ async fn failing_source_fails_a_strict_query() {
         ]
     };
     let error = run_query(&Fanout::new(sources())).await.unwrap_err();
-    assert_eq!(
-        error,
-        SelectError::Unavailable("source bad failed: connection refused".into())
-    );
+    assert_eq!(error, SelectError::unavailable("source bad failed: connection refused"));
     let names = select(&Fanout::new(sources()))
         .label_names(vec![], TimeRange::ALL, 0)
         .await;
@@ -358,12 +358,13 @@ async fn partial_result_names_the_failed_source() {
     let warning = "the result may be incomplete: source bad failed: connection refused".to_owned();
     assert_eq!(run_query(&fanout).await.unwrap(), (20, vec![warning.clone()]));
     let names = select(&fanout).label_names(vec![], TimeRange::ALL, 0).await.unwrap();
-    assert_eq!(names.warnings, std::slice::from_ref(&warning));
+    assert_eq!(names.warnings, [&*warning]);
     let values = select(&fanout)
         .label_values("i".into(), vec![], TimeRange::ALL, 0)
         .await
         .unwrap();
-    assert_eq!((values.items.len(), values.warnings), (10, vec![warning]));
+    assert_eq!(values.items.len(), 10);
+    assert_eq!(values.warnings, [&*warning]);
 }
 
 #[tokio::test]
@@ -376,7 +377,7 @@ async fn failure_of_the_only_source_is_an_error_under_every_policy() {
     for policy in [Policy::Strict, Policy::Partial] {
         for memory in [refusing(), breaking()] {
             let fanout = Fanout::new(vec![("far:10901".into(), memory.shared())]).with_policy(policy);
-            let expected = SelectError::Unavailable("source far:10901 failed: connection refused".to_owned());
+            let expected = SelectError::unavailable("source far:10901 failed: connection refused");
             assert_eq!(run_query(&fanout).await.unwrap_err(), expected);
         }
         let fanout = Fanout::new(vec![("far:10901".into(), refusing().shared())]).with_policy(policy);
@@ -412,10 +413,10 @@ async fn mid_stream_source_failure_fails_a_strict_query_and_is_named_in_a_partia
 
 #[tokio::test]
 async fn limit_error_fails_even_a_partial_query() {
-    let greedy = Memory::failing(SelectError::Limit("more than 5 series".into()));
+    let greedy = Memory::failing(SelectError::limit("more than 5 series"));
     let fanout = Fanout::new(vec![("a".into(), source("a").shared()), ("b".into(), greedy.shared())]);
     let error = run_query(&fanout.with_policy(Policy::Partial)).await.unwrap_err();
-    assert_eq!(error, SelectError::Limit("source b failed: more than 5 series".into()));
+    assert_eq!(error, SelectError::limit("source b failed: more than 5 series"));
 }
 
 #[tokio::test]
@@ -430,7 +431,7 @@ async fn source_that_returns_unsorted_series_fails_the_merge_as_corrupt() {
     ]);
     let error = run_query(&fanout).await.unwrap_err();
     assert!(
-        matches!(&error, SelectError::Corrupt(text) if text.contains("source b failed: series are not sorted")),
+        matches!(&error, SelectError::Corrupt(text) if text.text.contains("source b failed: series are not sorted")),
         "{error}"
     );
 }
@@ -540,7 +541,7 @@ async fn replica_failures_within_the_quorum_are_tolerated() {
     let error = run_query(&replicas(2)).await.unwrap_err();
     assert_eq!(
         error,
-        SelectError::Unavailable("source node-1 failed: connection refused".into())
+        SelectError::unavailable("source node-1 failed: connection refused")
     );
     let (series, warnings) = run_query(&replicas(2).with_policy(Policy::Partial)).await.unwrap();
     assert_eq!((series, warnings.len()), (20, 2));
@@ -651,16 +652,13 @@ async fn every_lookup_reports_source_failures_and_warnings() {
     };
     let failed = "source a failed: connection refused";
     let partial = Fanout::new(sources(Memory::failing(refused()))).with_policy(Policy::Partial);
-    let expected = vec![
-        "block 7 is damaged".to_owned(),
-        format!("the result may be incomplete: {failed}"),
-    ];
+    let expected = ["block 7 is damaged", &format!("the result may be incomplete: {failed}")];
     for warnings in lookup_warnings(select(&partial)).await {
         assert_eq!(warnings.unwrap(), expected);
     }
     let strict = Fanout::new(sources(Memory::failing(refused())));
     for refusal in lookup_warnings(select(&strict)).await {
-        assert_eq!(refusal, Err(SelectError::Unavailable(failed.into())));
+        assert_eq!(refusal, Err(SelectError::unavailable(failed.into())));
     }
     let answering = Fanout::new(sources(source("a")));
     for warnings in lookup_warnings(select(&answering)).await {

@@ -401,7 +401,7 @@ async fn overloaded_source_fails_the_read_unless_replicas_have_its_data() {
         "memory limit reached: select less data",
     );
     for (text, spare, status) in [(busy, 1, 200), (busy, 0, 503), (small, 1, 200), (small, 0, 422)] {
-        let overloaded = Memory::failing(SelectError::Limit(text.to_owned()));
+        let overloaded = Memory::failing(SelectError::limit(text));
         let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
         let sources =
             [("a", ten_minutes()), ("b", overloaded)].map(|(name, memory)| Source::replica(name, memory.shared()));

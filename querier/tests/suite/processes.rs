@@ -95,7 +95,7 @@ async fn run_query(fanout: &Fanout) -> Result<(Vec<f64>, Vec<String>), SelectErr
     let mut set = select.select(request).await?;
     let mut series = collect(&mut *set).await?;
     let values = series.pop().map(|(_, samples)| samples.values).unwrap_or_default();
-    Ok((values, set.warnings()))
+    Ok((values, set.warnings().into_iter().map(|warning| warning.text).collect()))
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn read_before_the_ring_is_known_gives_a_warning_or_an_error_by_policy() {
                 let warning = format!("the result may be incomplete: {lack}");
                 assert_eq!(run_query(&fanout).await.unwrap().1, [warning]);
             }
-            Policy::Strict => assert_eq!(run_query(&fanout).await, Err(SelectError::Unavailable(lack.to_owned()))),
+            Policy::Strict => assert_eq!(run_query(&fanout).await, Err(SelectError::unavailable(lack.to_owned()))),
         }
         fanout.set_incomplete_reason(None);
         assert_eq!(run_query(&fanout).await.unwrap().1, [""; 0]);
@@ -202,5 +202,5 @@ async fn a_read_that_began_before_the_ring_was_known_keeps_its_warning() {
     fanout.set_sources(vec![Source::replica("a", holding(1.0).shared())], 0);
     fanout.set_incomplete_reason(None);
     let names = select.label_names(vec![], TimeRange::ALL, 0).await.unwrap();
-    assert_eq!(names.warnings, [format!("the result may be incomplete: {lack}")]);
+    assert_eq!(names.warnings, [&*format!("the result may be incomplete: {lack}")]);
 }

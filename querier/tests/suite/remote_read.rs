@@ -331,7 +331,7 @@ async fn unstreamed_responses_are_charged_to_the_query_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_result_is_an_error_unless_partial_is_requested() {
-    let bad = Memory::failing(SelectError::Unavailable("connection refused".into()));
+    let bad = Memory::failing(SelectError::unavailable("connection refused"));
     let sources = vec![("good".into(), world().shared()), ("bad".into(), bad.shared())];
     let api = Api::with(
         Arc::new(Fanout::new(sources).with_policy(Policy::Partial)),
@@ -370,7 +370,7 @@ async fn torn(api: &Api, body: Vec<u8>) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn source_failure_mid_stream_aborts_the_response() {
     let late = Memory {
-        late_error: Some(SelectError::Unavailable("connection reset".into())),
+        late_error: Some(SelectError::unavailable("connection reset")),
         batch: 1,
         ..world()
     };

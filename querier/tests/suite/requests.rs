@@ -288,7 +288,7 @@ async fn a_tenant_sees_its_own_series_only() {
 // --- Sources that fail ------------------------------------------------------------------------------------------------
 
 fn refused() -> SelectError {
-    SelectError::Unavailable("connection refused".into())
+    SelectError::unavailable("connection refused")
 }
 
 fn half_broken(settings: QuerierSettings) -> Api {
@@ -333,9 +333,9 @@ async fn partial_result_warns_or_fails_as_requested() {
 #[tokio::test]
 async fn source_errors_map_to_status_codes() {
     let cases = [
-        (SelectError::Limit("too many series".into()), 422, "execution"),
-        (SelectError::Unavailable("starting".into()), 503, "unavailable"),
-        (SelectError::Corrupt("block 1, offset 7".into()), 500, "internal"),
+        (SelectError::limit("too many series"), 422, "execution"),
+        (SelectError::unavailable("starting"), 503, "unavailable"),
+        (SelectError::corrupt("block 1, offset 7"), 500, "internal"),
         (SelectError::Canceled("gone".into()), 499, "canceled"),
     ];
     for (error, code, kind) in cases {

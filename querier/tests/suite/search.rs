@@ -235,7 +235,7 @@ async fn invalid_parameters_and_source_failures_get_error_statuses() {
         let reply = api().get(&format!("/api/v1/search/{uri}")).await;
         reply.fails(400, "bad_data", &format!("invalid parameter \"{name}\": {text}"));
     }
-    let failing = Memory::failing(SelectError::Corrupt("block x is damaged".to_owned()));
+    let failing = Memory::failing(SelectError::corrupt("block x is damaged"));
     let reply = api_of(failing).get("/api/v1/search/metric_names").await;
     reply.fails(500, "internal", "block x is damaged");
     let mut slow = fleet();

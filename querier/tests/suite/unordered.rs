@@ -26,7 +26,10 @@ async fn run_query(fanout: &Fanout, request: SelectRequest) -> Result<(Content, 
             samples.timestamps.iter().copied().zip(values).collect(),
         )
     };
-    Ok((series.into_iter().map(plain).collect(), set.warnings()))
+    Ok((
+        series.into_iter().map(plain).collect(),
+        set.warnings().into_iter().map(|warning| warning.text).collect(),
+    ))
 }
 
 fn unordered(names: Option<&[&str]>) -> SelectRequest {
@@ -110,7 +113,7 @@ fn seven(number: usize) -> Memory {
 
 #[test]
 fn hash_join_reports_a_failed_source_whatever_its_position() {
-    let refused = || SelectError::Unavailable("connection refused".into());
+    let refused = || SelectError::unavailable("connection refused");
     for position in 0..3 {
         let sources = |change: &dyn Fn(Memory) -> Memory| {
             let each = (0..3).map(|number| {

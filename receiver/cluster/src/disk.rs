@@ -9,7 +9,7 @@
 //! - sled flushes on a background timer, which is disabled.
 //! - Its threads can hold the file lock for a moment after the database is closed, so opening waits for the lock.
 
-use model::error::compat::Foreign;
+use model::error::peer_text::Foreign;
 use std::{
     io,
     os::unix::fs::DirBuilderExt as _,

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 use http_body_util::BodyExt;
-use model::{access::Selector, error::compat::WriteCause::ExceedsLimit};
+use model::access::Selector;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,7 +215,7 @@ fn declared_len(headers: &HeaderMap) -> Option<usize> {
 /// Drains the rest of the body and returns a 413 that states the limit.
 async fn too_large(body: Body, limit: usize) -> WriteResponse {
     drain_body(body).await;
-    let text = format!("the request body {ExceedsLimit} of {limit} bytes; send smaller requests");
+    let text = format!("the request body exceeds the limit of {limit} bytes; send smaller requests");
     WriteResponse::refused(StatusCode::PAYLOAD_TOO_LARGE, text)
 }
 

@@ -4,6 +4,7 @@
 use super::{http, otlp, text};
 use crate::{
     decode::headers::{self, VERSION_HEADER},
+    rejections::Example,
     senders::{Cause, Failure, Observation, SENDER_HEADERS, Senders},
     write::{Receiver, protocol::media_type},
 };
@@ -11,6 +12,7 @@ use ::http::{HeaderMap, HeaderValue, Method, Version, header};
 use axum::extract::Request;
 use model::{
     env::{Clock, Env},
+    error::Fault,
     tenant::Tenant,
 };
 use prometheus_client::registry::Registry;
@@ -107,9 +109,9 @@ impl Refusals {
         &self.senders
     }
 
-    /// Counts, lists and logs a refused write. The readers of `tenant` see the sender and `text`, so the caller must
+    /// Counts, lists and logs a refused write. The readers of `tenant` see the sender and `fault`, so the caller must
     /// have proved its access to that tenant.
-    pub fn record(&self, write: &AttemptedWrite, tenant: Option<&Tenant>, cause: Cause, text: &str) {
+    pub fn record(&self, write: &AttemptedWrite, tenant: Option<&Tenant>, cause: Cause, fault: &Fault) {
         self.senders.observe_refused(&Observation {
             tenant,
             peer: write.peer,
@@ -119,7 +121,7 @@ impl Refusals {
             stored: 0,
             last_sample: None,
             rejections: None,
-            failure: Some((Failure::Refused(cause), text)),
+            failure: Some((Failure::Refused(cause), Example::new(fault.kind, &fault.text))),
         });
     }
 
@@ -130,7 +132,7 @@ impl Refusals {
             headers: HeaderMap::from_iter([(header::USER_AGENT, THANOS_AGENT)]),
             protocol: headers::Version::V1.as_str(),
         };
-        self.record(&write, None, Cause::Invalid, text);
+        self.record(&write, None, Cause::Invalid, &text.into());
     }
 }
 

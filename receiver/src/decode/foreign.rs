@@ -39,7 +39,7 @@ pub(crate) fn fill(
         rejections,
         exemplars_since: None,
     };
-    document.fill(cursor, &mut sink).map_err(MalformedRequest)
+    document.fill(cursor, &mut sink).map_err(MalformedRequest::new)
 }
 
 struct SliceSink<'a> {

@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, StatusCode, header};
 use model::{
-    error::compat::WriteCause::TwoTenants,
+    error::{ErrorKind, Fault},
     tenant::{TENANT_HEADERS, Tenant, tenant_of},
 };
 use proto::compression::Encoding;
@@ -37,21 +37,21 @@ const V2_MESSAGE: &str = "io.prometheus.write.v2.Request";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) status: StatusCode,
-    pub(crate) text: String,
+    pub(crate) fault: Fault,
 }
 
 impl Refusal {
     fn unsupported(text: String) -> Self {
         Self {
             status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            text,
+            fault: text.into(),
         }
     }
 
-    fn bad(text: String) -> Self {
+    fn bad_tenant(text: String) -> Self {
         Self {
             status: StatusCode::BAD_REQUEST,
-            text,
+            fault: ErrorKind::InvalidTenant.because(text),
         }
     }
 }
@@ -123,7 +123,7 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
         if let Some(first) = values.next()
             && values.any(|value| value != first)
         {
-            return Err(Refusal::bad(format!("the header {name} names {TwoTenants}")));
+            return Err(Refusal::bad_tenant(format!("the header {name} names two tenants")));
         }
     }
     let by_header = tenant_of(|name| {
@@ -131,13 +131,13 @@ pub(crate) fn tenant(headers: &HeaderMap, in_path: Option<&str>) -> Result<Tenan
             .get(name)
             .map(|value| value.to_str().unwrap_or("not valid text"))
     })
-    .map_err(|error| Refusal::bad(error.to_string()))?;
+    .map_err(|error| Refusal::bad_tenant(error.to_string()))?;
     let Some(in_path) = in_path else { return Ok(by_header) };
-    let by_path = Tenant::new(in_path).map_err(|error| Refusal::bad(format!("tenant in the path: {error}")))?;
+    let by_path = Tenant::new(in_path).map_err(|error| Refusal::bad_tenant(format!("tenant in the path: {error}")))?;
     let named_by_header = TENANT_HEADERS.iter().any(|name| headers.contains_key(*name));
     if named_by_header && by_header != by_path {
-        return Err(Refusal::bad(format!(
-            "the request names {TwoTenants}: {by_path} in the path and {by_header} in a header"
+        return Err(Refusal::bad_tenant(format!(
+            "the request names two tenants: {by_path} in the path and {by_header} in a header"
         )));
     }
     Ok(by_path)
@@ -199,7 +199,7 @@ mod tests {
             expected,
         ) {
             (Ok(tenant), Ok(expected)) => assert_eq!(tenant.as_str(), expected),
-            (Err(refusal), Err(phrase)) => assert!(refusal.text.contains(phrase), "{}", refusal.text),
+            (Err(refusal), Err(phrase)) => assert!(refusal.fault.text.contains(phrase), "{}", refusal.fault.text),
             (found, expected) => panic!("{found:?} instead of {expected:?}"),
         };
         check(&[], None, Ok("default-tenant"));

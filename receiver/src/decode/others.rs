@@ -24,7 +24,7 @@ impl Rerouted {
         if self.0.len() == OTHER_TENANTS_MAX && !self.0.contains_key(&tenant) {
             let text =
                 format!("the request has series of more than {OTHER_TENANTS_MAX} tenants; send smaller requests");
-            return Err(MalformedRequest(text));
+            return Err(MalformedRequest::new(text));
         }
         self.0.entry(tenant).or_default().push(other);
         Ok(())

@@ -7,7 +7,7 @@
 
 use super::MalformedRequest;
 use crate::series::cache::{Key, KeyHasher};
-use model::error::compat::WriteCause::ExceedsLimit;
+use model::error::ErrorKind;
 use proto::remote_write::v2;
 use std::sync::OnceLock;
 
@@ -64,13 +64,15 @@ impl SymbolTable {
             let start = text.as_ptr().addr() - body.as_ptr().addr();
             if self.symbols.is_empty() {
                 if !text.is_empty() {
-                    return Err(MalformedRequest(
+                    return Err(MalformedRequest::new(
                         "symbols[0] of the request is not the empty string".to_owned(),
                     ));
                 }
                 self.contiguous_end = Some(start);
             } else if self.symbols.len() == max {
-                return Err(MalformedRequest(format!("the request {ExceedsLimit} of {max} symbols")));
+                return Err(MalformedRequest(
+                    ErrorKind::TooLarge.because(format!("the request exceeds the limit of {max} symbols")),
+                ));
             }
             self.push(start, text.len());
             Ok(())

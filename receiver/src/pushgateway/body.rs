@@ -13,7 +13,7 @@ use bytes::Bytes;
 use formats::exposition::{self, Sample, Value};
 use http::StatusCode;
 use model::{
-    error::compat::WriteCause::ExceedsTenantLimit,
+    error::ErrorKind,
     label::{Labels, METRIC_NAME},
     metadata::{Metadata, MetricType},
 };
@@ -136,7 +136,12 @@ pub(super) fn parse(
     let mut families = BTreeMap::<String, (MetricType, Vec<u8>)>::new();
     let (mut bytes, mut count, mut last_buckets) = (0, 0, LastBuckets::default());
     let count_max = allowance.samples_max.into_iter().chain(allowance.series_max).min();
-    let too_large = |text| Invalid::from(WriteResponse::refused(StatusCode::PAYLOAD_TOO_LARGE, text));
+    let too_large = |kind: ErrorKind, text| {
+        Invalid::from(WriteResponse::refused(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            kind.because(text),
+        ))
+    };
     let take = |sample: Sample<'_>| {
         if sample.has_timestamp {
             return Err(Invalid::Inconsistent(
@@ -174,14 +179,16 @@ pub(super) fn parse(
         bytes += series.len() + 4 + metadata.len() + if is_new { 160 + name.len() } else { 0 };
         count += 1;
         if bytes > GROUP_BYTES_MAX {
-            return Err(too_large(format!(
-                "the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"
-            )));
+            return Err(too_large(
+                ErrorKind::TooLarge,
+                format!("the group exceeds {GROUP_BYTES_MAX} bytes; split it by a grouping label"),
+            ));
         }
         if let Some(max) = count_max.filter(|max| count > *max) {
-            return Err(too_large(format!(
-                "the request {ExceedsTenantLimit} of {max} samples or series"
-            )));
+            return Err(too_large(
+                ErrorKind::TooLargeForTenant,
+                format!("the request exceeds the tenant's limit of {max} samples or series"),
+            ));
         }
         reserve(bytes).map_err(Invalid::Unreadable)?;
         if name == PUSH_TIME || name == FAILURE_TIME {

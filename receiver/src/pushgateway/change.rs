@@ -12,7 +12,7 @@ use super::{
 use crate::write::response::WriteResponse;
 use bytes::Bytes;
 use http::StatusCode;
-use model::{metadata::MetricType, tenant::Tenant, time::Timestamp};
+use model::{error::Fault, metadata::MetricType, tenant::Tenant, time::Timestamp};
 use serde_json::{Map, Value, json};
 use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
@@ -90,7 +90,7 @@ impl Pushgateway {
             match (status, input.text()?.trim_end().to_owned()) {
                 (status, _) if status.is_success() => Ok(WriteResponse::stored()),
                 (status, text) if status.is_server_error() => Err(text),
-                (status, text) => Ok(WriteResponse::refused(status, text)),
+                (status, text) => Ok(WriteResponse::refused(status, Fault::received(text, None))),
             }
         });
         answer.unwrap_or_else(|cause| self.unavailable(cause))

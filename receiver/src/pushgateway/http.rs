@@ -70,7 +70,7 @@ impl Pushgateway {
         request: &WriteRequest,
     ) -> Result<WriteResponse, WriteResponse> {
         let receiver = &self.receiver;
-        let tenant = headers::tenant(&request.headers, None).map_err(|refusal| bad_request(refusal.text))?;
+        let tenant = headers::tenant(&request.headers, None).map_err(|refusal| bad_request(refusal.fault))?;
         if uri.query().is_some_and(|query| !query.is_empty()) {
             return Err(bad_request(
                 "parameters are not supported; put labels in the path".to_owned(),
@@ -149,7 +149,7 @@ async fn push(State(gateway): State<Arc<Pushgateway>>, request: Request) -> Resp
 }
 
 async fn list(State(gateway): State<Arc<Pushgateway>>, headers: HeaderMap) -> Result<Response, WriteResponse> {
-    let tenant = headers::tenant(&headers, None).map_err(|refusal| bad_request(refusal.text))?;
+    let tenant = headers::tenant(&headers, None).map_err(|refusal| bad_request(refusal.fault))?;
     let (memory, mut body, mut from) = (gateway.env.memory(), br#"{"status":"success","data":["#.to_vec(), 0);
     let charge = memory.charge(Consumer::Reads);
     loop {

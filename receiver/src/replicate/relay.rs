@@ -17,7 +17,7 @@ use metadata::RecentMetadata;
 use model::{
     env::within,
     memory::Consumer,
-    push::{Origin, Push, PushError, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNote, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -170,7 +170,7 @@ impl Relay {
             *middle.link.delivered_at.lock() = clock.monotonic();
             if outcome.has_refused_series() {
                 let note = middle.sink.explain_refusal(&batch.tenant);
-                shared.notes.set(&batch.tenant, note.as_deref());
+                shared.notes.set(&batch.tenant, note);
             }
             Some(outcome)
         });
@@ -221,7 +221,7 @@ impl Push for Relay {
         }
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         self.replicator.explain_refusal(tenant)
     }
 

@@ -1,6 +1,7 @@
 //! The log of rejected writes. A misbehaving sender repeats its errors in every request, so the lines are limited.
 
 use super::{remedy::remedy, statistics::Sender};
+use crate::rejections::Example;
 use model::time::Timestamp;
 
 /// The minimum interval between two lines for one sender and reason, and the period of [`LINES_MAX`].
@@ -38,7 +39,7 @@ pub(super) struct Line<'a> {
     pub(super) reason: &'static str,
     /// The number of rejected samples and the time of the first; `None` if the request failed as a whole.
     pub(super) samples: Option<(u64, &'a str)>,
-    pub(super) example: &'a str,
+    pub(super) example: Example<'a>,
     /// Whether the request was accepted all the same.
     pub(super) is_warning: bool,
 }
@@ -48,14 +49,14 @@ impl Line<'_> {
         // String fields are quoted and escaped, so a sender's text cannot forge a field or a line.
         let (tenant, address, agent) = (&*sender.tenant, &*sender.address, &*sender.agent);
         let (protocol, reason, fix) = (&*sender.protocol, self.reason, remedy(self.reason, self.example));
-        let (first, error) = (self.example, self.example);
+        let (first, error) = (self.example.text, self.example.text);
         match self.samples {
             Some((count, at)) => tracing::warn!(
                 %tenant, address, agent, protocol, reason, count, at, first, fix,
                 "rejected samples of a request"
             ),
             None if self.is_warning => tracing::warn!(
-                %tenant, address, agent, protocol, reason, warning = self.example, fix,
+                %tenant, address, agent, protocol, reason, warning = error, fix,
                 "accepted a write request with a warning"
             ),
             None => tracing::warn!(%tenant, address, agent, protocol, reason, error, fix, "refused a write request"),

@@ -1,6 +1,6 @@
 //! The sender and the outcome of one write request.
 
-use crate::rejections::Rejections;
+use crate::rejections::{Example, Rejections};
 use http::{HeaderMap, HeaderName, header};
 use model::{tenant::Tenant, time::Timestamp};
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ pub(crate) struct Observation<'a> {
     /// The samples that were rejected individually, if any.
     pub(crate) rejections: Option<&'a Rejections>,
     /// What happened to the request as a whole, with the text of the response.
-    pub(crate) failure: Option<(Failure, &'a str)>,
+    pub(crate) failure: Option<(Failure, Example<'a>)>,
 }
 
 impl Observation<'_> {

@@ -2,6 +2,7 @@
 
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// The rejections of one sender for one reason.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,9 +17,34 @@ pub struct Rejection {
     pub last_at: Timestamp,
     /// The message that the sender received.
     pub example: String,
+    /// Advice on how to end these rejections.
+    #[serde(default)]
+    pub fix: Cow<'static, str>,
+    /// The series that grow fastest, at a series limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub explosion: Option<ExplodingSeries>,
     /// When this node last logged a rejection of this sender for this reason.
     #[serde(skip)]
     pub(super) logged_at: Option<Timestamp>,
+}
+
+impl Rejection {
+    /// The size of the texts that senders choose.
+    pub(super) fn text_bytes(&self) -> usize {
+        let names = |series: &ExplodingSeries| series.text.len() + series.metric.len() + series.label.len();
+        self.example.len() + self.explosion.as_ref().map_or(0, names)
+    }
+}
+
+/// An [explosion](model::push::Explosion) as the list of senders shows it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExplodingSeries {
+    /// What to call the series.
+    pub text: String,
+    /// Their metric name.
+    pub metric: String,
+    /// The label whose values multiply.
+    pub label: String,
 }
 
 /// The statistics of one sender, which is identified by its tenant, address, user agent, credential and protocol.

@@ -5,6 +5,8 @@ use super::{
     observation::{Failure, Observation, SENDER_HEADERS},
     statistics::{Rejection, Sender},
 };
+use super::{remedy::remedy, statistics::ExplodingSeries};
+use crate::rejections::Example;
 use model::{memory::Charge, tenant::Tenant, time::Timestamp};
 use std::{cmp::Reverse, collections::HashMap, hash::BuildHasher as _};
 
@@ -22,7 +24,7 @@ const BUDGET_DIVISOR: usize = 16;
 /// Estimated memory, in bytes, of one tracked sender including its strings, and of one rejection excluding its example
 /// text.
 const SENDER_BYTES: usize = 704;
-const REJECTION_BYTES: usize = 96;
+const REJECTION_BYTES: usize = 192;
 const SENDER_BYTES_MAX: usize = SENDER_BYTES + REASONS_MAX * (REJECTION_BYTES + EXAMPLE_BYTES_MAX);
 
 /// A sender that has been silent for this long may be evicted to make room for a new one.
@@ -54,7 +56,7 @@ impl Tracked {
         let rejections = self.sender.rejections.iter();
         SENDER_BYTES
             + rejections
-                .map(|rejection| REJECTION_BYTES + rejection.example.len())
+                .map(|rejection| REJECTION_BYTES + rejection.text_bytes())
                 .sum::<usize>()
     }
 
@@ -80,7 +82,13 @@ impl Tracked {
             count: line.samples.map_or(1, |(count, _)| count) + known.as_ref().map_or(0, |known| known.count),
             reason: line.reason.to_owned(),
             last_at: now,
-            example: line.example.to_owned(),
+            example: line.example.text.to_owned(),
+            fix: remedy(line.reason, line.example).into(),
+            explosion: line.example.explosion.map(|explosion| ExplodingSeries {
+                text: explosion.metric.clone(),
+                metric: explosion.metric.clone(),
+                label: explosion.label.clone(),
+            }),
             logged_at: known.and_then(|known| known.logged_at),
         };
         rejections.truncate(REASONS_MAX - 1);
@@ -91,23 +99,26 @@ impl Tracked {
     /// Records how `request` failed. Returns the lines that are due for the log.
     #[cold]
     fn fail<'a>(&mut self, request: &Observation<'a>, allowance: &mut Allowance) -> Vec<Line<'a>> {
-        let line = |reason, samples, text: &'a str| Line {
+        let line = |reason, samples, example: Example<'a>| Line {
             is_warning: false,
             reason,
             samples,
-            example: text[..text.floor_char_boundary(EXAMPLE_BYTES_MAX)].trim_end(),
+            example: Example {
+                text: example.text[..example.text.floor_char_boundary(EXAMPLE_BYTES_MAX)].trim_end(),
+                ..example
+            },
         };
         let rejected = request.rejections.into_iter().flat_map(|rejections| {
             let reasons = rejections.counts().zip(rejections.examples());
             reasons.map(|((reason, count), (at, example))| (line(reason, Some((count, at)), example), true))
         });
-        let failed = request.failure.map(|(failure, text)| match failure {
-            Failure::Refused(cause) => (line(cause.id(), None, text), true),
-            Failure::Notice(reason) => (line(reason, None, text), false),
+        let failed = request.failure.map(|(failure, example)| match failure {
+            Failure::Refused(cause) => (line(cause.id(), None, example), true),
+            Failure::Notice(reason) => (line(reason, None, example), false),
             Failure::Warning(reason) => (
                 Line {
                     is_warning: true,
-                    ..line(reason, None, text)
+                    ..line(reason, None, example)
                 },
                 true,
             ),

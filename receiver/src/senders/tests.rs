@@ -2,7 +2,9 @@ use super::{
     table::{EVICTING_MAX, EXAMPLE_BYTES_MAX, IDLE_MS, TENANT_SENDERS_MAX},
     *,
 };
+use crate::rejections::Example;
 use http::{HeaderMap, header};
+use model::error::ErrorKind;
 use model::tenant::Tenant;
 
 fn send(senders: &Senders, tenant: &str, agent: usize, now: Timestamp, failure: Option<(Failure, &str)>) {
@@ -15,7 +17,7 @@ fn send(senders: &Senders, tenant: &str, agent: usize, now: Timestamp, failure: 
         stored: 1000,
         last_sample: Some(now - 7),
         rejections: None,
-        failure,
+        failure: failure.map(|(failure, text)| (failure, Example::new(ErrorKind::Other, text))),
     });
 }
 
@@ -70,7 +72,10 @@ fn refuse(senders: &Senders, tenant: Option<&str>, host: u8, agent: usize, now: 
         stored: 0,
         last_sample: None,
         rejections: None,
-        failure: Some((Failure::Refused(Cause::Unauthenticated), &"x".repeat(5000))),
+        failure: Some((
+            Failure::Refused(Cause::Unauthenticated),
+            Example::new(ErrorKind::Other, &"x".repeat(5000)),
+        )),
     });
 }
 

@@ -4,7 +4,6 @@
 //! leave room for small ones, and each tenant leaves room for the others.
 
 use model::{
-    error::compat::WriteCause::MemoryFlag,
     memory::{self, Charge, Consumer, Demand, Exhausted, Pool},
     tenant::Tenant,
 };
@@ -40,7 +39,7 @@ pub(crate) enum Overload {
     #[error("the tenant's requests in progress hold {used} bytes, its share of the {max} that --memory.limit allows")]
     Tenant { used: usize, max: usize },
     #[error(
-        "the request needs {wanted} bytes of memory, too many for a {MemoryFlag} of {limit}; send smaller requests"
+        "the request needs {wanted} bytes of memory, too many for a --memory.limit of {limit}; send smaller requests"
     )]
     TooLarge { wanted: usize, limit: usize },
     #[error(transparent)]

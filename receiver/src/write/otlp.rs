@@ -127,7 +127,7 @@ pub(super) fn explain_misdirected(stop: Stop, body: &[u8]) -> Stop {
     match stop {
         Stop::Refused(status, _) if status != StatusCode::PAYLOAD_TOO_LARGE && otlp::is_export(body) => Stop::Refused(
             status,
-            "the body is OTLP, not remote write; send it to /v1/metrics".to_owned(),
+            "the body is OTLP, not remote write; send it to /v1/metrics".into(),
         ),
         stop => stop,
     }

@@ -5,12 +5,9 @@ use crate::{
     decode::{Counts, Request, Slice, columns},
     rejections::Rejections,
 };
+use model::push::{SampleKind, WriteOutcome};
 use model::time::{SECONDS, Timestamp};
 use model::verdict::{Reason, Verdict};
-use model::{
-    error::compat::WriteCause::InSeconds,
-    push::{SampleKind, WriteOutcome},
-};
 
 /// Stored samples by kind, including duplicates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -143,8 +140,7 @@ impl Tally {
 fn rejection_message(reason: Reason, labels: &str, at: Option<Timestamp>) -> String {
     match reason {
         Reason::TooOld if at.is_some_and(|at| SECONDS.contains(&at)) => {
-            // The cause precedes the labels, which may be truncated.
-            format!("{reason}: its timestamp seems to be {InSeconds}, not milliseconds, for series {labels}")
+            format!("{reason}: its timestamp seems to be in seconds, not milliseconds, for series {labels}")
         }
         Reason::TooOld => format!(
             "{reason} for series {labels}: the retention and --write.out-of-order-window set how old a sample may be"

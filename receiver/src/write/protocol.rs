@@ -12,7 +12,7 @@ use formats::{
     text::{influx, prometheus},
 };
 use http::{HeaderMap, header};
-use model::time::Timestamp;
+use model::{error::Fault, time::Timestamp};
 use proto::compression::Encoding;
 
 /// The protocol of a request body.
@@ -96,7 +96,7 @@ impl Protocol<'_> {
         body: &'a [u8],
         transcoded: &'a mut Vec<u8>,
         context: &Context<'a>,
-    ) -> Result<(Option<Document<'a>>, usize), String> {
+    ) -> Result<(Option<Document<'a>>, usize), Fault> {
         let now = context.received;
         let otlp = |body, more: usize| {
             let document = otlp::Document::with_deltas(body, context.options, now)?;

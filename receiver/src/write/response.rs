@@ -7,7 +7,10 @@
 use super::{outcome::Written, protocol::Protocol};
 use crate::decode::headers::{Version, is_vmagent_zstd};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use model::env::Rng;
+use model::{
+    env::Rng,
+    error::{ErrorKind, Fault, KIND_HEADER},
+};
 use std::time::Duration;
 
 /// Maximum length of a response body, in bytes. Prometheus reads the first 1,024.
@@ -28,6 +31,8 @@ pub struct WriteResponse {
     pub body: String,
     /// Whether this is a partial write: all samples not reported as rejected are stored.
     pub is_partial: bool,
+    /// The cause of a failure.
+    pub kind: ErrorKind,
 }
 
 impl WriteResponse {
@@ -37,12 +42,17 @@ impl WriteResponse {
             status: StatusCode::NO_CONTENT,
             headers: HeaderMap::new(),
             body: String::new(),
+            kind: ErrorKind::Other,
             is_partial: false,
         }
     }
 
     /// Returns an error response with a plain-text message.
-    pub(crate) fn refused(status: StatusCode, mut text: String) -> Self {
+    pub(crate) fn refused(status: StatusCode, fault: impl Into<Fault>) -> Self {
+        let Fault { mut text, mut kind, .. } = fault.into();
+        if (status, kind) == (StatusCode::PAYLOAD_TOO_LARGE, ErrorKind::Other) {
+            kind = ErrorKind::TooLarge;
+        }
         if text.len() > TEXT_BYTES_MAX {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         }
@@ -53,18 +63,20 @@ impl WriteResponse {
         );
         // The text echoes labels from the request, so browsers must not interpret it as HTML.
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(KIND_HEADER, HeaderValue::from_static(kind.id()));
         text.push('\n');
         Self {
             status,
             headers,
             body: text,
+            kind,
             is_partial: false,
         }
     }
 
     /// Returns a 503. `retry_after` is jittered by up to a factor of two, so that senders do not all retry at once.
-    pub(crate) fn unavailable(text: String, retry_after: Duration, rng: &dyn Rng) -> Self {
-        let mut reply = Self::refused(StatusCode::SERVICE_UNAVAILABLE, text);
+    pub(crate) fn unavailable(fault: impl Into<Fault>, retry_after: Duration, rng: &dyn Rng) -> Self {
+        let mut reply = Self::refused(StatusCode::SERVICE_UNAVAILABLE, fault);
         let least = retry_after.as_secs_f64().ceil().clamp(1.0, 3_600.0) as u64;
         let seconds = least + rng.next_u64() % (least + 1);
         reply.headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));

@@ -79,7 +79,7 @@ fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
     ruler.visit_groups(|tenant, group| {
         let mut rules = group.rules.iter();
         let name = match alert {
-            "NarthexRulesFailing" => rules.find(|rule| rule.failure().is_some()).map(|rule| &rule.name),
+            "NarthexRulesFailing" => rules.find(|rule| rule.failure.is_some()).map(|rule| &rule.name),
             "NarthexTemplatesFailing" => rules.find_map(|rule| {
                 let alerts = rule.alerting.iter().flat_map(|alerting| alerting.alerts.iter());
                 let mut texts = alerts.flat_map(|alert| alert.labels.iter().chain(alert.annotations.iter()));

@@ -2,12 +2,9 @@
 
 use super::{RequestTenant, Views, success};
 use axum::{extract::State, response::Response};
-use model::{env::Env, error::compat::Explosion, time::Timestamp, verdict::Reason};
+use model::{env::Env, time::Timestamp};
 use querier::cluster::{Cluster, Topic};
-use receiver::{
-    api::refusals::Refusals,
-    senders::{Sender, remedy},
-};
+use receiver::{api::refusals::Refusals, senders::Sender};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{cmp::Reverse, collections::BTreeMap, future::ready, sync::Arc};
@@ -98,17 +95,6 @@ async fn list(views: &Views, tenant: Option<String>) -> Response {
     let shown = senders.into_iter().map(|(sender, nodes)| {
         let mut shown = json!(sender);
         shown["nodes"] = nodes.into();
-        for (index, rejection) in sender.rejections.iter().enumerate() {
-            shown["rejections"][index]["fix"] = remedy(&rejection.reason, &rejection.example).into();
-            if rejection.reason == Reason::SeriesLimit.id()
-                && let Some((kind, name, label)) = Explosion::find(&rejection.example)
-            {
-                let metric = if kind == Explosion::Metric { &name } else { "" };
-                let others = if kind == Explosion::Label { " and others" } else { "" };
-                shown["rejections"][index]["explosion"] =
-                    json!({"text": format!("{name}{others}"), "metric": metric, "label": label});
-            }
-        }
         shown
     });
     success(json!({"now": now, "senders": Vec::from_iter(shown)}), warnings)

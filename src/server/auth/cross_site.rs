@@ -11,7 +11,6 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use model::error::compat::WriteCause::AnotherSite;
 
 /// A router layer that refuses cross-site browser requests that change state.
 pub async fn refuse_other_sites(request: Request, next: Next) -> Response {
@@ -24,9 +23,7 @@ pub async fn refuse_other_sites(request: Request, next: Next) -> Response {
 pub(super) fn check(request: &Request, permission: Option<Permission>) -> Result<(), Denial> {
     let may_change_state = !request.method().is_safe() && permission != Some(Permission::Read);
     match may_change_state && is_cross_site(request) {
-        true => Err(Reason::CrossSite.because(format!(
-            "requests from {AnotherSite}'s page may not change data or settings"
-        ))),
+        true => Err(Reason::CrossSite.because("requests from another site's page may not change data or settings")),
         false => Ok(()),
     }
 }

@@ -4,6 +4,7 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
+use model::error::{ErrorKind, Fault, KIND_HEADER};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Reason {
@@ -32,11 +33,14 @@ impl Reason {
         Self::WriteRateLimit,
     ];
 
-    pub(super) fn because(self, text: impl Into<String>) -> Denial {
-        Denial {
-            reason: self,
-            text: text.into(),
+    pub(super) fn because(self, fault: impl Into<Fault>) -> Denial {
+        let mut fault = fault.into();
+        match self {
+            Self::InvalidTenant => fault.kind = ErrorKind::InvalidTenant,
+            Self::CrossSite => fault.kind = ErrorKind::CrossSite,
+            _ => {}
         }
+        Denial { reason: self, fault }
     }
 
     /// The value of the metric label `reason`.
@@ -55,13 +59,13 @@ impl Reason {
 
 pub(super) struct Denial {
     pub(super) reason: Reason,
-    pub(super) text: String,
+    pub(super) fault: Fault,
 }
 
 impl Denial {
     /// The response with the JSON body that InfluxDB clients read.
     pub(super) fn into_influx_response(self) -> Response {
-        let text = self.text.clone();
+        let text = self.fault.text.clone();
         let (parts, _) = self.into_response().into_parts();
         receiver::api::text::influx_error(parts.status, parts.headers, &text)
     }
@@ -80,6 +84,7 @@ impl IntoResponse for Denial {
             Reason::RateLimit => (StatusCode::TOO_MANY_REQUESTS, Some(retry)),
             Reason::WriteRateLimit => (StatusCode::SERVICE_UNAVAILABLE, Some(retry)),
         };
-        (status, headers, self.text + "\n").into_response()
+        let kind = [(KIND_HEADER, self.fault.kind.id())];
+        (status, headers, kind, self.fault.text + "\n").into_response()
     }
 }

@@ -4,7 +4,7 @@ use super::{
     denial::{Denial, Reason},
     routes::Permission,
 };
-use model::{access::Selector, error::compat::WriteCause::TwoTenants, tenant::Tenant};
+use model::{access::Selector, tenant::Tenant};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -91,7 +91,7 @@ impl Grant {
             // A credential with one tenant and no roles counts as naming that tenant, like a tenant header. A request
             // for another tenant is therefore a conflict and gets the 400 that clients expect, rather than 403.
             Some(own) => {
-                Reason::InvalidTenant.because(format!("the request names {TwoTenants}: {own} by {name} and {tenant}"))
+                Reason::InvalidTenant.because(format!("the request names two tenants: {own} by {name} and {tenant}"))
             }
             None => Reason::Tenant.because(format!("{name} needs a header or path that names one of its tenants")),
         })

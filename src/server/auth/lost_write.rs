@@ -8,7 +8,7 @@ use axum::{
     extract::Request,
     http::{Method, StatusCode},
 };
-use model::tenant::Tenant;
+use model::{error::Fault, tenant::Tenant};
 use receiver::{
     api::{
         otlp,
@@ -57,20 +57,20 @@ impl LostWrite {
                 Cause::Forbidden
             }
         };
-        self.record(refusals, cause, &denial.text);
+        self.record(refusals, cause, denial.fault.clone());
     }
 
     /// Records that a route which takes no writes responded with `status`.
     pub(crate) fn record_response(&self, refusals: &Refusals, status: StatusCode) {
-        self.record(refusals, Cause::WrongUrl, &status.to_string());
+        self.record(refusals, Cause::WrongUrl, status.to_string().into());
     }
 
-    fn record(&self, refusals: &Refusals, cause: Cause, response: &str) {
-        let text = match &self.wrong_url {
-            Some(url) => &format!("this process takes no writes at {url}: {response}"),
+    fn record(&self, refusals: &Refusals, cause: Cause, response: Fault) {
+        let fault = match &self.wrong_url {
+            Some(url) => response.context(format_args!("this process takes no writes at {url}")),
             None => response,
         };
-        refusals.record(&self.write, self.tenant.as_ref(), cause, text);
+        refusals.record(&self.write, self.tenant.as_ref(), cause, &fault);
     }
 }
 

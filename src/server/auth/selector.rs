@@ -108,8 +108,8 @@ pub(super) fn attach(
     }
     // A request that matches no route gets 404.
     if route_of(request).is_some_and(|route| !FILTERED.iter().any(|routes| routes.contains(&route))) {
-        let text = format!("{RestrictedCredential} {selector}, and this route cannot be filtered");
-        return Err(Reason::Selector.because(text));
+        let text = format!("the credential is limited to the series {selector}, and this route cannot be filtered");
+        return Err(Reason::Selector.because(RestrictedCredential.because(text)));
     }
     let value = HeaderValue::try_from(selector.to_string()).expect("a selector's text has no control characters");
     request.headers_mut().insert(SELECTOR_HEADER, value);

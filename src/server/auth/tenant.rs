@@ -5,10 +5,7 @@ use super::{
     denial::{Denial, Reason},
 };
 use axum::{extract::Request, http::HeaderName};
-use model::{
-    error::compat::WriteCause::TwoTenants,
-    tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant},
-};
+use model::tenant::{DEFAULT_TENANT, PLACEHOLDER_ORG_ID, TENANT_HEADERS, Tenant};
 use percent_encoding::percent_decode_str;
 use querier::tenants::TenantSet;
 
@@ -90,7 +87,7 @@ impl Tenancy {
             match *known == tenant {
                 true => Ok(()),
                 false => Err(Reason::InvalidTenant.because(format!(
-                    "the request names {TwoTenants}: {known} by {by} and {tenant} by {source}"
+                    "the request names two tenants: {known} by {by} and {tenant} by {source}"
                 ))),
             }
         };

@@ -152,10 +152,10 @@ impl Server {
         let status = response.status();
         if !status.is_success() {
             let headers = response.headers().clone();
-            let message = received_error(&headers, &response.bytes().await.unwrap_or_default());
-            let error = anyhow!("{url} answered {status}: {message}");
+            let fault = received_error(&headers, &response.bytes().await.unwrap_or_default());
             // Dividing an unbounded time range to fit the tenant's range limit would never end.
-            let is_final = ErrorKind::OnlyDownsampled.is_in(&message) || ErrorKind::RangeLimit.is_in(&message);
+            let is_final = matches!(fault.kind, ErrorKind::OnlyDownsampled | ErrorKind::RangeLimit);
+            let error = fault.context(format_args!("{url} answered {status}")).into();
             return match status.as_u16() {
                 422 | 500.. if !is_final => Ok(Attempt::Failed(error)),
                 _ => Err(error),

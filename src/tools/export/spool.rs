@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use indicatif::ProgressBar;
 use model::{
     env::Env,
+    error::Warning,
     label::Labels,
     sample::SampleBuffer,
     select::{SelectError, Series, SeriesSet},
@@ -184,12 +185,12 @@ impl SeriesSet for Response {
         Box::pin(async move {
             Some(match self.read().transpose()? {
                 Ok(series) => Ok(vec![series]),
-                Err(error) => Err(SelectError::Corrupt(format!("the remote read response: {error:#}"))),
+                Err(error) => Err(SelectError::corrupt(format!("the remote read response: {error:#}"))),
             })
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

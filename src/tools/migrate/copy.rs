@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::{SinkExt as _, StreamExt as _, channel::mpsc, executor::block_on};
 use model::{
     env::Env,
-    error::compat::{WriteCause, has_only_conflicts},
+    error::{ErrorKind, Fault},
     time::{Moment, TimeRange},
 };
 use proto::{compression::snappy, remote_write::encode::V2Encoder};
@@ -184,15 +184,14 @@ impl Writer<'_> {
             }) => error,
             outcome => return outcome,
         };
-        let message = error.to_string();
-        if WriteCause::ExceedsTenantLimit.is_in(&message) {
-            return Err(Kind::TooLarge.of(error));
-        } else if has_only_conflicts(&message) {
-            self.conflicts += 1;
-        } else {
-            self.rejected += 1;
-            if self.rejected <= SHOWN_MAX {
-                tracing::error!("{message}");
+        match error.downcast_ref::<Fault>().map(|fault| fault.kind) {
+            Some(ErrorKind::TooLargeForTenant) => return Err(Kind::TooLarge.of(error)),
+            Some(ErrorKind::Conflict) => self.conflicts += 1,
+            _ => {
+                self.rejected += 1;
+                if self.rejected <= SHOWN_MAX {
+                    tracing::error!("{error}");
+                }
             }
         }
         Ok(())

@@ -129,8 +129,8 @@ impl<'a> Endpoint<'a> {
             408 | 500.. => Kind::Temporary,
             _ => Kind::Fatal,
         };
-        let message = received_error(response.headers(), &body);
-        Err(kind.of(anyhow!("{} answered {status}: {message}", self.shown(path))))
+        let fault = received_error(response.headers(), &body);
+        Err(kind.of(fault.context(format_args!("{} answered {status}", self.shown(path)))))
     }
 
     /// Waits for a part of the response of `path`, and says so if that takes long.

@@ -11,6 +11,7 @@ pub(crate) use records::{read_exemplars, read_metadata, write_exemplars, write_m
 
 use super::BlockMeta;
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     metadata::Metadata,
@@ -73,9 +74,11 @@ pub(crate) fn pages_of(file: &[u8]) -> Result<Vec<Page>, String> {
 }
 
 /// Builds the query warning for a block file that is partly or wholly unreadable.
-pub(crate) fn warning(meta: &BlockMeta, file: &str, reason: &str) -> String {
+pub(crate) fn warning(meta: &BlockMeta, file: &str, reason: impl Into<Warning>) -> Warning {
     let ulid = meta.ulid;
-    format!("the {file} file of block {ulid} cannot be read, so the result may be incomplete: {reason}")
+    reason.into().context(format_args!(
+        "the {file} file of block {ulid} cannot be read, so the result may be incomplete"
+    ))
 }
 
 /// Removes the exemplars in the intervals that `deleted` returns for their series.

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::index::RawSeries;
 use model::{
+    error::Warning,
     label::Labels,
     matcher::{Matcher, Pace},
     select::{ExemplarSeries, Listed, SelectError},
@@ -18,15 +19,15 @@ impl Block {
         extras::listed_size(self.meta(), EXEMPLARS_FILE).is_some()
     }
 
-    fn pages(&self, name: &str, warnings: &mut Vec<String>) -> (&[u8], Vec<Page>) {
+    fn pages(&self, name: &str, warnings: &mut Vec<Warning>) -> (&[u8], Vec<Page>) {
         let Some((_, file)) = self.inner.extras.iter().find(|(own, _)| *own == name) else {
             return (&[], Vec::new());
         };
         (file, self.or_warn(name, extras::pages_of(file), warnings))
     }
 
-    fn or_warn<T>(&self, name: &str, read: Result<Vec<T>, String>, warnings: &mut Vec<String>) -> Vec<T> {
-        let warn = |reason: &String| warnings.push(extras::warning(self.meta(), name, reason));
+    fn or_warn<T>(&self, name: &str, read: Result<Vec<T>, String>, warnings: &mut Vec<Warning>) -> Vec<T> {
+        let warn = |reason: &String| warnings.push(extras::warning(self.meta(), name, reason.as_str()));
         read.inspect_err(warn).unwrap_or_default()
     }
 
@@ -66,7 +67,7 @@ impl Block {
 
     /// Adds the block's metadata of `family`, or of all families if it is `None`, to `set`. Returns warnings about
     /// unreadable pages.
-    pub fn find_metadata(&self, family: Option<&str>, set: &mut MetadataSet) -> Result<Vec<String>, SelectError> {
+    pub fn find_metadata(&self, family: Option<&str>, set: &mut MetadataSet) -> Result<Vec<Warning>, SelectError> {
         let mut warnings = Vec::new();
         let (file, pages) = self.pages(METADATA_FILE, &mut warnings);
         for page in pages.iter().filter(|page| page.may_describe(family)) {

@@ -11,6 +11,7 @@ use crate::{
 use futures::{executor::block_on, future::BoxFuture};
 use inventory::BlockInventory;
 use model::{
+    error::Warning,
     identity::Identity,
     matcher::{Matcher, Pace},
     quota::Hold,
@@ -168,7 +169,7 @@ impl Inner {
 
 /// Builds the query error for a corrupt block.
 pub(crate) fn select_error(block: &str, error: impl std::fmt::Display) -> SelectError {
-    SelectError::Corrupt(format!("block {block}: {error}"))
+    SelectError::corrupt(format!("block {block}: {error}"))
 }
 
 /// The matching series of a block, found batch by batch.
@@ -265,7 +266,7 @@ impl BlockSet {
         }
     }
 
-    fn gap_warnings(&self) -> Vec<String> {
+    fn gap_warnings(&self) -> Vec<Warning> {
         self.gaps.as_ref().map(Gaps::warnings).unwrap_or_default()
     }
 
@@ -293,7 +294,7 @@ impl SeriesSet for BlockSet {
         Box::pin(ready(self.next_batch().map(|batch| batch.map(without_identities))))
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.gap_warnings()
     }
 }
@@ -312,7 +313,7 @@ impl IdentifiedSet for BlockSet {
         Vec::from_iter(scan.map(|scan| Box::new(BlockInventory::new(self, scan, listing)) as _))
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.gap_warnings()
     }
 }

@@ -458,7 +458,7 @@ fn tolerant_query_skips_only_the_corrupt_chunk_and_warns() {
         "a chunk is missing from the result: block {}: chunk at 8 of segment 1: the chunk fails its checksum",
         meta.ulid
     );
-    assert_eq!(set.warnings(), [warning]);
+    assert_eq!(set.warnings(), [&*warning]);
     let error = read(&block, request()).unwrap_err();
     assert!(matches!(error, SelectError::Corrupt(_)), "{error}");
     // Corruption in a deleted chunk causes no warning.

@@ -51,7 +51,7 @@ impl Samples for ColumnSamples {
         let mut chunks = Vec::new();
         for chunk in self.stored.chunks()? {
             let expanded = expand(&chunk, self.range, &mut chunks);
-            expanded.map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.stored.origin)))?;
+            expanded.map_err(|error| SelectError::corrupt(format!("{}: {error}", self.stored.origin)))?;
         }
         Ok(distinct(chunks))
     }

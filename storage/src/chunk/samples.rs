@@ -92,7 +92,7 @@ impl ChunkSamples {
             decoder.borrow_mut().decode(index, out)
         };
         read_merged(wanted, read, Conflict::Majority, buffer)
-            .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
+            .map_err(|error| SelectError::corrupt(format!("{}: {error}", self.origin)))
     }
 }
 
@@ -130,7 +130,7 @@ impl Samples for ChunkSamples {
             Conflict::Majority,
             buffer,
         )
-        .map_err(|error| SelectError::Corrupt(format!("{}: {error}", self.origin)))
+        .map_err(|error| SelectError::corrupt(format!("{}: {error}", self.origin)))
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {

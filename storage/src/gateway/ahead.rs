@@ -54,6 +54,6 @@ impl<T: Send + 'static> Ahead<T> {
             (None, Some(receiver)) => receiver.await.ok(),
             (None, None) => None,
         };
-        result.unwrap_or_else(|| Err(SelectError::Unavailable("a bucket read was aborted".to_owned())))
+        result.unwrap_or_else(|| Err(SelectError::unavailable("a bucket read was aborted")))
     }
 }

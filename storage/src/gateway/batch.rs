@@ -21,6 +21,7 @@ use crate::{
 };
 use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use model::{
+    error::Warning,
     identity::Identity,
     label::Labels,
     matcher::Pace,
@@ -469,7 +470,7 @@ impl SeriesSet for RemoteSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.context.gaps.warnings()
     }
 
@@ -493,7 +494,7 @@ impl IdentifiedSet for RemoteSet {
         requested + gathered + coming + usize::from(self.pending.is_some())
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.context.gaps.warnings()
     }
 

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{block::BlockMeta, merge::external_labels::rewrite_matchers};
 use model::{
+    error::Warning,
     external::COPY_LABEL,
     label::Labels,
     matcher::Matcher,
@@ -110,7 +111,7 @@ pub(super) struct Read<'a> {
 #[derive(Default)]
 pub(super) struct Narrowed {
     /// Why the remaining blocks may be incomplete.
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Warning>,
     /// The blocks still to be read that ring members wrote. Set only if local data covers the query's time range.
     pub(super) ring_blocks: Option<Vec<Ulid>>,
     /// The time from which local data would cover a query, if it does not cover this one.
@@ -188,7 +189,7 @@ impl Shared {
         let uncovered = |covered_since| Narrowed {
             warnings: [
                 state.warnings_except(tenant, range, is_unselected),
-                Vec::from_iter(read.overdue.clone()),
+                Vec::from_iter(read.overdue.clone().map(Warning::from)),
             ]
             .concat(),
             ring_blocks: None,
@@ -259,7 +260,7 @@ impl Shared {
             state
                 .emptied_warning()
                 .filter(|_| !blocks.is_empty())
-                .map(str::to_owned),
+                .map(Warning::from),
         );
         let ring_blocks = blocks.iter().filter(|block| is_covered(block));
         Narrowed {

@@ -231,7 +231,7 @@ impl Gateway {
                         .or_default()
                         .push(exact.clone());
                     if count > REPLACED_SERIES_MAX || replaced.len() > REPLACED_INTERVALS_MAX {
-                        return Err(SelectError::Limit(format!(
+                        return Err(SelectError::limit(format!(
                             "they differ in more than {REPLACED_SERIES_MAX} series or {REPLACED_INTERVALS_MAX} intervals"
                         )));
                     }

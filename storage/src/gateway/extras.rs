@@ -15,7 +15,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use model::{
-    error::ErrorKind::BlockVanished,
+    error::{ErrorKind::BlockVanished, Warning},
     external::rewrite_selectors,
     matcher::{Matcher, Pace},
     metadata::Metadata,
@@ -60,7 +60,7 @@ struct File<'a> {
 
 /// The result of reading part of a file: the decoded value with its memory reservation. The outer error fails the
 /// query; the inner one is a warning, after which the query continues.
-type Outcome<T> = Result<Result<(T, Hold), String>, SelectError>;
+type Outcome<T> = Result<Result<(T, Hold), Warning>, SelectError>;
 
 impl<'a> File<'a> {
     /// Reads and decodes a byte range of the file. Bytes are cached only if they decode. If a cached copy fails to
@@ -82,9 +82,9 @@ impl<'a> File<'a> {
         let read = read.map_err(|error| match error {
             object_store::Error::NotFound { .. } => {
                 block.status.missing.store(true, Relaxed);
-                format!("it {BlockVanished}")
+                BlockVanished.because("it is not in the bucket any more")
             }
-            error => error.to_string(),
+            error => error.to_string().into(),
         });
         let decoded = read.and_then(|bytes| {
             shared.metrics.needed_bytes.inc_by(bytes.len() as u64);
@@ -94,7 +94,7 @@ impl<'a> File<'a> {
             }
             Ok((decoded, hold))
         });
-        Ok(decoded.map_err(|reason| extras::warning(block.meta(), name, &reason)))
+        Ok(decoded.map_err(|reason| extras::warning(block.meta(), name, reason)))
     }
 
     fn pages(self) -> BoxFuture<'a, (Self, Outcome<Vec<Page>>)> {
@@ -129,7 +129,7 @@ impl<'a> File<'a> {
 impl TenantBlocks {
     /// Returns the blocks that have the file `name`, newest first, and the warnings for `range`. Includes the blocks
     /// that overlap `range` and those that start up to one block range after it, whose exemplars may lie in it.
-    async fn blocks_with(&self, name: &str, range: TimeRange) -> (Vec<Arc<RemoteBlock>>, Vec<String>) {
+    async fn blocks_with(&self, name: &str, range: TimeRange) -> (Vec<Arc<RemoteBlock>>, Vec<Warning>) {
         let read = Read {
             tenant: &self.tenant,
             matchers: &[],
@@ -157,7 +157,7 @@ impl TenantBlocks {
         &'a self,
         (blocks, name): (&'a [Arc<RemoteBlock>], &'static str),
         mut is_needed: impl FnMut(&RemoteBlock, &Page) -> bool,
-        warnings: &mut Vec<String>,
+        warnings: &mut Vec<Warning>,
     ) -> Result<(Vec<(File<'a>, Page)>, Hold), SelectError> {
         let (shared, mut reads) = (&*self.shared, Vec::new());
         for block in blocks {

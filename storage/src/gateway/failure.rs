@@ -1,6 +1,7 @@
 //! Why a block cannot be served.
 
 use crate::bucket::BucketError;
+use model::error::ErrorKind;
 use std::io;
 
 /// A failure to load a block.
@@ -11,6 +12,8 @@ pub(super) struct Failure {
     pub(super) kind: &'static str,
     /// Whether a retry may succeed without any change in the bucket.
     pub(super) transient: bool,
+    /// The cause that a read reports.
+    pub(super) cause: ErrorKind,
 }
 
 impl Failure {
@@ -34,6 +37,7 @@ impl Failure {
             reason: reason.into(),
             kind,
             transient: false,
+            cause: ErrorKind::Other,
         }
     }
 
@@ -43,6 +47,7 @@ impl Failure {
             reason: reason.into(),
             kind,
             transient: true,
+            cause: ErrorKind::Other,
         }
     }
 }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     env::Mapped,
-    error::ErrorKind::Overload,
+    error::ErrorKind::MemoryShortage,
     matcher::Matcher,
     memory::{Charge, Consumer},
 };
@@ -236,7 +236,10 @@ impl Shared {
     fn charge(&self, bytes: usize, problem: &str) -> Result<Charge, Failure> {
         let budget = self.env.memory();
         let charge = budget.charge(Consumer::Reads);
-        let refused = |error| Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; {Overload}"));
+        let refused = |error| Failure {
+            cause: MemoryShortage,
+            ..Failure::transient(Failure::LOCAL, format!("{error}, and {problem}; try again later"))
+        };
         charge.try_grow(budget.read_demand(bytes), bytes).map_err(refused)?;
         Ok(charge)
     }

@@ -248,7 +248,7 @@ impl Limits {
 
 /// Builds the error for a query that exceeds the limit set by `flag`.
 pub(super) fn limit(what: &str, flag: &str) -> SelectError {
-    SelectError::Limit(format!(
+    SelectError::limit(format!(
         "the query {what} in the blocks of the bucket ({flag}); narrow it down"
     ))
 }

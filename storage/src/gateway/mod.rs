@@ -54,7 +54,6 @@ mod versions;
 pub use coverage::LocalData;
 pub use deletions::part_for_copies;
 pub(crate) use owners::owners;
-pub use remote::BLOCK_VANISHED;
 pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use root::ListingId;
 pub use settings::{GatewaySettings, TimeBound};

@@ -56,9 +56,6 @@ const REREADS_MAX: usize = 2;
 /// Number of series whose index entries are read at once when checking whether deletions left them any samples.
 const DELETION_BATCH_SERIES: usize = 4096;
 
-/// The marker of [`BlockVanished`].
-pub const BLOCK_VANISHED: &str = BlockVanished.marker();
-
 /// A block that is served.
 pub(super) struct RemoteBlock {
     /// The block's metadata and file list, shared with the state that syncs keep.
@@ -355,10 +352,10 @@ impl RemoteBlock {
             self.status.missing.store(true, Ordering::Relaxed);
         }
         match error {
-            object_store::Error::NotFound { .. } => {
-                select_error(&self.ulid().to_string(), format_args!("{file} {BlockVanished}"))
-            }
-            error => SelectError::Unavailable(format!("block {}: read {file}: {error}", self.ulid())),
+            object_store::Error::NotFound { .. } => SelectError::Corrupt(
+                BlockVanished.because(format!("block {}: {file} is not in the bucket any more", self.ulid())),
+            ),
+            error => SelectError::unavailable(format!("block {}: read {file}: {error}", self.ulid())),
         }
     }
 

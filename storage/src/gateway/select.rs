@@ -26,6 +26,7 @@ use crate::{
 };
 use futures::{StreamExt as _, future::select};
 use model::{
+    error::Warning,
     external::TENANT_LABEL,
     matcher::{Matcher, Pace},
     metadata::Metadata,
@@ -192,7 +193,7 @@ impl TenantBlocks {
         range: TimeRange,
         choice: Choice,
         choose: impl Fn(&State) -> Chosen + Send,
-    ) -> Result<(Opened, Vec<String>), SelectError> {
+    ) -> Result<(Opened, Vec<Warning>), SelectError> {
         let read = Read {
             tenant: &self.tenant,
             matchers,
@@ -223,14 +224,14 @@ impl TenantBlocks {
                 Choice::Assigned => Vec::new(),
                 Choice::Named => [
                     state.warnings(&self.tenant, range),
-                    Vec::from_iter(read.overdue.clone()),
+                    Vec::from_iter(read.overdue.clone().map(Warning::from)),
                 ]
                 .concat(),
             };
             for block in &blocks {
                 let losses = block.losses.iter().filter(|loss| loss.range().overlaps(range));
                 let losses = losses.filter(|_| rewrite_matchers(matchers, &block.visible).is_some());
-                warnings.extend(losses.map(ToString::to_string));
+                warnings.extend(losses.map(|loss| loss.to_string().into()));
             }
             let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await?;
             blocks.retain(|block| block.status.missing.load(Ordering::Relaxed));
@@ -276,7 +277,7 @@ impl TenantBlocks {
         blocks: Vec<Arc<RemoteBlock>>,
         skipped: HashMap<Ulid, Vec<TimeRange>>,
         matchers: &[Matcher],
-        warnings: &mut Vec<String>,
+        warnings: &mut Vec<Warning>,
     ) -> Result<Opened, SelectError> {
         let mut shards = Vec::new();
         for block in blocks {
@@ -302,7 +303,9 @@ impl TenantBlocks {
                     let skipped = skipped.get(&block.ulid()).cloned().unwrap_or_default();
                     found.push((block, index, skipped));
                 }
-                Err(failure) if failure.kind == Failure::LOCAL => return Err(SelectError::Limit(failure.reason)),
+                Err(failure) if failure.kind == Failure::LOCAL => {
+                    return Err(SelectError::Limit(failure.cause.because(failure.reason)));
+                }
                 Err(failure) => {
                     // Do not trigger a sync if the bucket is unresponsive, since listing it would fail too.
                     block
@@ -310,7 +313,7 @@ impl TenantBlocks {
                         .missing
                         .fetch_or(!self.shared.reads.is_unresponsive(), Ordering::Relaxed);
                     let (ulid, reason) = (block.ulid(), failure.reason);
-                    warnings.push(format!("block {ulid} is missing from the result: {reason}"));
+                    warnings.push(format!("block {ulid} is missing from the result: {reason}").into());
                 }
             }
         }

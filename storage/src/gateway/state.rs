@@ -9,7 +9,7 @@ use super::{
     root::Summary,
 };
 use crate::bucket::BlockListing;
-use model::{label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
+use model::{error::Warning, label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{Arc, OnceLock},
@@ -207,7 +207,7 @@ impl State {
     }
 
     /// Returns warnings about data that a response to `tenant` over `range` may lack.
-    pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
+    pub(super) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<Warning> {
         self.warnings_except(tenant, range, |_| false)
     }
 
@@ -217,14 +217,14 @@ impl State {
         tenant: &Tenant,
         range: TimeRange,
         is_needless: impl Fn(&UnreadableBlock) -> bool,
-    ) -> Vec<String> {
+    ) -> Vec<Warning> {
         let mut warnings = self.block_warnings(tenant, range, is_needless);
         if !self.overlapping(tenant, range).is_empty() {
-            warnings.extend(self.emptied_warning().map(str::to_owned));
+            warnings.extend(self.emptied_warning().map(Warning::from));
         }
-        warnings.extend(self.listing_warning().map(str::to_owned));
+        warnings.extend(self.listing_warning().map(Warning::from));
         let unloaded = "the tenant's blocks could not be loaded from the bucket's index; their data is missing";
-        warnings.extend(self.unloaded_of(tenant, range).next().map(|_| unloaded.to_owned()));
+        warnings.extend(self.unloaded_of(tenant, range).next().map(|_| unloaded.into()));
         warnings
     }
 
@@ -251,7 +251,7 @@ impl State {
         tenant: &Tenant,
         range: TimeRange,
         is_needless: impl Fn(&UnreadableBlock) -> bool,
-    ) -> Vec<String> {
+    ) -> Vec<Warning> {
         let concerns = |block: &UnreadableBlock| {
             (!block.foreign || tenant.is_all())
                 && !is_needless(block)
@@ -266,14 +266,15 @@ impl State {
             Some(_) => format!("block {ulid} is missing from the result: {}", block.reason),
             None => format!("block {ulid} cannot be read and may be missing from the result"),
         };
-        let mut warnings: Vec<String> = self
+        let mut warnings: Vec<Warning> = self
             .unreadable
             .iter()
             .filter(|(_, block)| concerns(block))
             .map(format_warning)
+            .map(Warning::from)
             .collect();
         let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
-        warnings.extend(self.unreadable_deletions.iter().map(unreadable));
+        warnings.extend(self.unreadable_deletions.iter().map(unreadable).map(Warning::from));
         warnings
     }
 }

@@ -142,7 +142,7 @@ impl World {
                 found.push((series.labels.to_string(), buffer.timestamps));
             }
         }
-        Ok((found, set.warnings()))
+        Ok((found, set.warnings().into_iter().map(|warning| warning.text).collect()))
     }
 
     /// Returns a new gateway with the same bucket and cache directory.

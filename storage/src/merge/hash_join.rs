@@ -243,7 +243,7 @@ mod tests {
         fn hold(&self, bytes: usize) -> Result<(), SelectError> {
             match self.0.fetch_add(bytes, Ordering::Relaxed) + bytes {
                 0..=2_000 => Ok(()),
-                held => Err(SelectError::Limit(format!("{held} bytes"))),
+                held => Err(SelectError::limit(format!("{held} bytes"))),
             }
         }
 

@@ -2,6 +2,7 @@
 
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     identity::{Description, Identity},
     label::Labels,
     select::{
@@ -54,7 +55,7 @@ impl IdentifiedSet for ByLabels {
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.set.warnings()
     }
 
@@ -158,7 +159,7 @@ impl IdentifiedSet for WithLabels {
         self.set.inventories(listing).into_iter().map(wrap).collect()
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.set.warnings()
     }
 

@@ -5,6 +5,7 @@
 use super::{Conflict, MergedSamples, SeriesMerge, VotedSamples, stragglers::await_responses};
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     label::Labels,
     select::{Samples, SelectError, Series, SeriesSet},
 };
@@ -22,7 +23,7 @@ pub trait OnFailure: Send + Sync {
     fn failed(&mut self, input: usize, error: SelectError) -> Result<(), SelectError>;
 
     /// Returns warnings about the inputs skipped so far.
-    fn warnings(&self) -> Vec<String>;
+    fn warnings(&self) -> Vec<Warning>;
 
     /// Returns a future that completes when the merge should stop waiting for slow inputs, or `None` if the inputs are
     /// required. `missing` lists the inputs that have not responded yet or have just failed.
@@ -35,7 +36,7 @@ pub trait OnFailure: Send + Sync {
 
     /// Like [`Self::failed`], for an input abandoned after the grace period.
     fn given_up(&mut self, input: usize) -> Result<(), SelectError> {
-        self.failed(input, SelectError::Unavailable("timed out".to_owned()))
+        self.failed(input, SelectError::unavailable("timed out"))
     }
 }
 
@@ -47,7 +48,7 @@ impl OnFailure for FailAlways {
         Err(error)
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }
@@ -65,7 +66,7 @@ pub struct MergedSet<F: OnFailure> {
     /// The last merged series. It is held back because an input may continue it in its next batch.
     pending: Option<(Labels, Vec<Part>)>,
     on_failure: F,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     /// The blocks queried by the inputs that have ended.
     blocks: Vec<String>,
     /// Number of series that the limit still allows.
@@ -101,7 +102,7 @@ impl Input {
         {
             self.set = None;
             let text = format!("series are not sorted: {} came after {previous}", series.labels);
-            on_failure.failed(index, SelectError::Corrupt(text))?;
+            on_failure.failed(index, SelectError::corrupt(text))?;
         }
         self.has_head = next.is_some();
         Ok(next.map(|series| (series.labels, (index, series.samples))))
@@ -275,7 +276,7 @@ impl<F: OnFailure> SeriesSet for MergedSet<F> {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         let mut warnings = self.on_failure.warnings();
         warnings.extend(self.warnings.iter().cloned());
         for set in self.inputs.iter().filter_map(|input| input.set.as_ref()) {

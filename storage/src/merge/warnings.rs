@@ -1,6 +1,6 @@
 //! Collects a response's warnings about unreadable blocks and corrupt parts of blocks.
 
-use model::select::SelectError;
+use model::{error::Warning, select::SelectError};
 use tracing_mutex::parkinglot::Mutex;
 
 /// The phrase that warnings use for a chunk that was skipped.
@@ -11,13 +11,13 @@ const REPORTED_MAX: usize = 8;
 
 /// The warnings about data missing from one response.
 pub(crate) struct Gaps {
-    warnings: Mutex<Vec<String>>,
+    warnings: Mutex<Vec<Warning>>,
     warnings_max: usize,
 }
 
 impl Gaps {
     /// Starts with the warnings `known` before any data is read.
-    pub(crate) fn new(known: Vec<String>) -> Self {
+    pub(crate) fn new(known: Vec<Warning>) -> Self {
         Self {
             warnings_max: known.len() + REPORTED_MAX,
             warnings: Mutex::new(known),
@@ -28,9 +28,9 @@ impl Gaps {
     pub(crate) fn note(&self, part: &str, error: &SelectError) {
         let mut warnings = self.warnings.lock();
         if warnings.len() < self.warnings_max {
-            let text = format!("{part} is missing from the result: {error}");
-            if !warnings.contains(&text) {
-                warnings.push(text);
+            let warning = Warning::from(error.clone()).context(format_args!("{part} is missing from the result"));
+            if !warnings.contains(&warning) {
+                warnings.push(warning);
             }
         }
     }
@@ -48,7 +48,7 @@ impl Gaps {
     }
 
     /// Returns the recorded warnings.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<Warning> {
         self.warnings.lock().clone()
     }
 }

@@ -125,7 +125,7 @@ impl SeriesListing for HeadInventory {
         }
         match out.len() == end {
             true => Ok(()),
-            false => Err(SelectError::Unavailable("a listed series has left the head".to_owned())),
+            false => Err(SelectError::unavailable("a listed series has left the head")),
         }
     }
 }

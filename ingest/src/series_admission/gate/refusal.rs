@@ -7,12 +7,10 @@ use crate::series_admission::{
     ranking::{Name, Pair},
 };
 use model::{
-    error::compat::{
-        Explosion,
-        WriteCause::{MemoryFlag, SelectorLimit},
-    },
+    error::ErrorKind,
     label::Labels,
     memory::Demand,
+    push::{Explosion, RefusalNote},
     time::Timestamp,
 };
 
@@ -58,12 +56,26 @@ impl Gate<'_> {
             .map(|leader| (leader.pair, leader.name(&head.index.read())));
         let mut note = self.describe(limit);
         if let Some((_, name)) = &named {
-            note = format!("{note}: {}", Explosion::Metric.describe(&name.metric, &name.label));
+            note = format!(
+                "{note}: metric {:?} grows fastest, by label {:?}",
+                name.metric, name.label
+            );
             if !name.job.is_empty() {
                 note = format!("{note}, in job {:?}", name.job);
             }
         }
-        admission.notes.set(self.batch.tenant, Some(&note));
+        let kind = match limit {
+            Limit::Selector(_) => ErrorKind::SelectorLimit,
+            Limit::Churn | Limit::Memory => ErrorKind::MemoryLimit,
+            Limit::Tenant | Limit::StandIn | Limit::Process => ErrorKind::Other,
+        };
+        let explosion = named.as_ref().map(|(_, name)| Explosion {
+            metric: name.metric.to_string(),
+            label: name.label.to_string(),
+        });
+        admission
+            .notes
+            .set(self.batch.tenant, Some(RefusalNote::new(kind, &note, explosion)));
         named
     }
 
@@ -81,7 +93,7 @@ impl Gate<'_> {
             Limit::Selector(position) => {
                 let text = &self.selectors[position].text;
                 format!(
-                    "the tenant's limit of active series is reached for a selector ({SelectorLimit}: {max} on this node for {text})"
+                    "the tenant's limit of active series is reached for a selector (series_limits: {max} on this node for {text})"
                 )
             }
             Limit::Tenant | Limit::StandIn => {
@@ -92,7 +104,7 @@ impl Gate<'_> {
             }
             Limit::Churn => format!(
                 "the tenant replaces its series too fast (at most {} new series in two hours on this node, which follows \
-                 from active_series_max and {MemoryFlag})",
+                 from active_series_max and --memory.limit)",
                 self.churn_max()
             ),
             Limit::Memory => {
@@ -102,7 +114,7 @@ impl Gate<'_> {
                     false => ("the node uses", budget.used(), budget.threshold(Demand::NewSeries)),
                 };
                 format!(
-                    "the node's memory limit for active series is reached ({MemoryFlag} is {} MiB; {what} {} of {} MiB)",
+                    "the node's memory limit for active series is reached (--memory.limit is {} MiB; {what} {} of {} MiB)",
                     budget.limit() >> 20,
                     used >> 20,
                     max >> 20

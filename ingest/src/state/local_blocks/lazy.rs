@@ -3,6 +3,7 @@
 use crate::lock::Mutex;
 use model::{
     env::Fs,
+    error::ErrorKind,
     memory::{Budget, Demand},
     select::{IdentifiedSet, Layer, Pending, Select, SelectError, SelectRequest, SelectResult},
     time::Timestamp,
@@ -202,16 +203,16 @@ impl LazyBlock {
             if open >= MAPPED_MAX && self.meta().bytes > UNMAPPED_BYTES_MAX {
                 let reason =
                     format!("the limit of {MAPPED_MAX} open local blocks is reached; query a shorter time range");
-                return Err(SelectError::Limit(reason));
+                return Err(SelectError::limit(reason));
             }
             if open > 2 * blocks.capacity() {
                 let room = blocks.budget.check(Demand::LargeRead, OPEN_BYTES);
-                room.map_err(|error| SelectError::Limit(error.to_string()))?;
+                room.map_err(|error| SelectError::Limit(ErrorKind::MemoryLimit.because(error.to_string())))?;
             }
         }
         let block = self
             .open()
-            .map_err(|error| SelectError::Unavailable(format!("open local block {}: {error}", self.meta().ulid)))?;
+            .map_err(|error| SelectError::unavailable(format!("open local block {}: {error}", self.meta().ulid)))?;
         Ok(match self.bears_damage {
             true => block.tolerating_damage(),
             false => block,
@@ -267,7 +268,7 @@ impl Layer for LazyBlock {
         let request = request.clone();
         Some(Box::pin(async move {
             let block = self.open_for_query()?;
-            let unsupported = || SelectError::Unavailable("the block cannot identify its series".into());
+            let unsupported = || SelectError::unavailable("the block cannot identify its series");
             block.select_identified(&request, key).ok_or_else(unsupported)?.await
         }))
     }

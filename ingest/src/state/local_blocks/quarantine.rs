@@ -5,6 +5,7 @@
 
 use model::{
     env::Fs,
+    error::Warning,
     tenant::Tenant,
     time::{TimeRange, Timestamp},
 };
@@ -172,14 +173,14 @@ impl Quarantine {
     }
 
     /// Returns warnings about the samples that a read of `tenant` over `range` may lack.
-    pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<String> {
+    pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<Warning> {
         let lost = self.lost.read();
         let is_read = |loss: &Loss| {
             loss.tenant.as_ref().is_none_or(|own| own == tenant) && loss.ranges.iter().any(|lost| lost.overlaps(range))
         };
         let warning = |ulid| format!("local block {ulid} was damaged before its upload; its samples may be missing");
         (lost.iter().filter(|(_, loss)| is_read(loss)))
-            .map(|(ulid, _)| warning(ulid))
+            .map(|(ulid, _)| warning(ulid).into())
             .collect()
     }
 }

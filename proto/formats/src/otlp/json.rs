@@ -7,7 +7,7 @@ use base64::{
     Engine,
     prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD},
 };
-use model::error::compat::WriteCause::ExceedsLimit;
+use model::error::{ErrorKind, Fault};
 use proto::protobuf::{put_bytes, put_double, put_integer, put_tag, put_varint, wire, zigzag};
 use serde::de::{
     self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
@@ -149,7 +149,7 @@ static KEY_VALUE_LIST: Schema = Schema(&[("values", 1, Repeated(&KEY_VALUE_TYPE)
 
 /// Transcodes the OTLP/JSON request in `json` to protobuf, replacing the contents of `out`. Fails if the output exceeds
 /// `limit` bytes.
-pub fn transcode(json: &[u8], out: &mut Vec<u8>, limit: usize) -> Result<(), String> {
+pub fn transcode(json: &[u8], out: &mut Vec<u8>, limit: usize) -> Result<(), Fault> {
     out.clear();
     let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
     let invalid = |error: &dyn fmt::Display| format!("invalid OTLP JSON: {error}");
@@ -162,7 +162,10 @@ pub fn transcode(json: &[u8], out: &mut Vec<u8>, limit: usize) -> Result<(), Str
         limit,
     };
     let result = deserializer.deserialize_map(request).and_then(|()| deserializer.end());
-    result.map_err(|error| invalid(&error))
+    result.map_err(|error| match out.len() > limit {
+        true => ErrorKind::TooLarge.because(invalid(&error)),
+        false => invalid(&error).into(),
+    })
 }
 
 /// A serde visitor that reads the JSON value of one field and appends it to `out` as protobuf.
@@ -206,7 +209,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         if self.out.len() > self.limit {
-            let text = format!("the decoded request {ExceedsLimit} of {} bytes", self.limit);
+            let text = format!("the decoded request exceeds the limit of {} bytes", self.limit);
             return Err(de::Error::custom(text));
         }
         if !matches!(self.kind, Double) {

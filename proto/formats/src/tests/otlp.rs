@@ -28,7 +28,9 @@ fn encode(resource: &[(&str, &str)], metrics: &[Value]) -> Vec<u8> {
 
 fn transcode(json: &[u8]) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
-    otlp::json::transcode(json, &mut body, 1 << 20).map(|()| body)
+    otlp::json::transcode(json, &mut body, 1 << 20)
+        .map(|()| body)
+        .map_err(|fault| fault.text)
 }
 
 fn read_with(body: &[u8], options: &Options, deltas: &Accumulator) -> Result<Vec<String>, String> {

@@ -1,62 +1,106 @@
-use super::{compat::*, *};
+use super::{peer_text::*, *};
 use crate::label::Labels;
 use proptest::prelude::*;
 
+/// Messages of release 0.5.
+const MESSAGES: [(ErrorKind, &str); 10] = [
+    (ErrorKind::Overload, "too many concurrent requests; try again later"),
+    (
+        ErrorKind::MemoryShortage,
+        "memory limit reached: all is taken; try again later",
+    ),
+    (ErrorKind::MemoryLimit, "memory limit reached: this alone needs more"),
+    (ErrorKind::OnlyDownsampled, "only downsampled data is left of up"),
+    (
+        ErrorKind::RangeLimit,
+        "tenant limit query_range_max_ms: the query covers more",
+    ),
+    (ErrorKind::BlockVanished, "index is not in the bucket any more"),
+    (
+        ErrorKind::HandedOver,
+        "this node moved its samples to the bucket during the query",
+    ),
+    (ErrorKind::UnknownFunction, "parse error: unknown function with name"),
+    (
+        ErrorKind::RestrictedCredential,
+        "the credential is limited to the series",
+    ),
+    (
+        ErrorKind::TooLargeForTenant,
+        "the request exceeds the tenant's limit of 5 bytes",
+    ),
+];
+
 #[test]
-fn kind_from_a_header_survives_any_wording_and_wrapping() {
-    for (kind, id) in IDS {
-        let received = with_kind("an \"unfinished quote".to_owned(), Some(id.as_bytes()));
-        let wrapped = format!("endpoint {{zone=\"a\"}}: {received}");
-        assert!(kind.is_in(&wrapped), "{wrapped}");
-        assert_eq!(kind_id(&wrapped), id);
-        assert_eq!(with_kind(wrapped.clone(), Some(id.as_bytes())), wrapped);
+fn kind_that_a_peer_names_outranks_its_text() {
+    for kind in ErrorKind::ALL {
+        let fault = Fault::received("try again later".to_owned(), Some(kind.id().as_bytes()));
+        let warning = Warning::from(fault.of_source(&"a".into())).context("b");
+        assert_eq!(warning, "b: source a failed: try again later");
+        let relayed = Warning::received(warning.text.clone(), warning.kind.id());
+        assert_eq!(relayed.into_fault().kind, *kind);
+        assert_eq!(warning.into_fault().source, Some("a".into()));
     }
-    assert_eq!(with_kind("text".to_owned(), Some(b"of_a_later_release")), "text");
+    assert_eq!(ErrorKind::from_id(b"of_a_later_release"), ErrorKind::Other);
+    assert!(Warning::received(Warning::tied_values().text, "of_a_later_release").is_gap());
+}
+
+#[test]
+fn warnings_that_are_no_gaps_keep_their_kind_with_and_without_its_id() {
+    for warning in [
+        Warning::partial_histogram(Some("a")),
+        Warning::tied_values(),
+        Warning::substituted("a"),
+    ] {
+        let warning = warning.context("endpoint");
+        assert!(!warning.is_gap());
+        assert_eq!(Warning::received(warning.text.clone(), ""), warning);
+        assert_eq!(Warning::received("x".to_owned(), warning.kind.id()).kind, warning.kind);
+        assert_eq!(prometheus_annotation(warning.text).kind, warning.kind);
+    }
+}
+
+#[test]
+fn annotations_are_told_from_gaps() {
+    use WarningKind::*;
+    for (text, kind) in [
+        (
+            "PromQL info: metric might not be a counter: \"downsampled\" (1:6)",
+            Remark,
+        ),
+        ("PromQL info: input needed to be fixed for monotonicity (1:1)", Summary),
+        (
+            "PromQL warning: part of this result comes from downsampled data",
+            Downsampled,
+        ),
+        (
+            "PromQL warning: HA replicas of a counter disagree at a gap",
+            ReplicasDiffer,
+        ),
+        (
+            "part of this result is estimated from data downsampled to 5m",
+            Estimated,
+        ),
+        ("receive series from a: EOF", WarningKind::gap(ErrorKind::Other)),
+    ] {
+        assert_eq!(prometheus_annotation(text.to_owned()), kind.because(text));
+    }
 }
 
 #[test]
 fn unquoted_input_in_an_error_gives_it_no_kind() {
-    assert_eq!(
-        kind_id("error parsing regexp: missing closing ): `(\ntry again later`"),
-        "other"
-    );
+    let message = "error parsing regexp: missing closing ): `(\ntry again later`";
+    assert_eq!(narthex_error(message), ErrorKind::Other);
     assert!(!is_store_failure(
         "invalid regular expression in label_replace(): (connection refused"
     ));
 }
 
 #[test]
-fn wording_of_earlier_releases_is_pinned() {
-    for (id, phrase) in [
-        ("overload", "try again later"),
-        ("memory_limit", "memory limit reached"),
-        ("too_large_to_hold", "the series are too large to hold"),
-        ("only_downsampled", "only downsampled data is left"),
-        ("range_limit", "query_range_max_ms"),
-        ("block_vanished", "is not in the bucket any more"),
-        (
-            "unknown_members",
-            "the ring has members that this process has not discovered yet, or ring files differ",
-        ),
-        ("unknown_function", "unknown function"),
-    ] {
-        assert_eq!(with_kind("x".to_owned(), Some(id.as_bytes())), format!("{phrase}: x"));
-    }
-    assert_eq!(ErrorKind::SourceFailed.marker(), " failed: ");
-    assert_eq!(
-        ErrorKind::RestrictedCredential.marker(),
-        "the credential is limited to the series"
-    );
-    assert_eq!(
-        PARTIAL_HISTOGRAM,
-        "in this time range, so some may lack buckets, quantiles, a sum or a count"
-    );
-    assert!(has_only_conflicts(
-        "400 Bad Request: rejected 2 of 2 samples: 2 duplicate_timestamp\nfirst: x"
-    ));
-    assert!(!has_only_conflicts(
-        "rejected 2 of 2 samples: 1 out_of_order, 1 duplicate_timestamp"
-    ));
+fn write_is_a_conflict_only_if_every_rejected_sample_is() {
+    let kind = |counts| narthex_error(&format!("400 Bad Request: rejected 2 of 2 samples: {counts}\nfirst: x"));
+    assert_eq!(kind("2 duplicate_timestamp"), ErrorKind::Conflict);
+    assert_eq!(kind("1 out_of_order, 1 duplicate_timestamp"), ErrorKind::Other);
 }
 
 #[test]
@@ -73,21 +117,11 @@ fn labels_neither_fake_nor_hide_a_store_failure() {
 proptest! {
     #[test]
     fn labels_neither_fake_nor_hide_a_kind(noise in "[\"\\\\`{}\n :a]{0,6}") {
-        for (kind, id) in IDS {
-            let text = format!("{noise}{kind}{noise}");
+        for (kind, message) in MESSAGES {
+            let text = format!("{noise}{message}{noise}");
             let labels = Labels::new([(&*text, &*text), ("query_range_max_ms_", "1")]).unwrap();
-            prop_assert_eq!(kind_id(&format!("series {labels} of {text:?}")), "other");
-            prop_assert_eq!(kind_id(&format!("series {labels}: {kind}")), id);
-        }
-    }
-
-    #[test]
-    fn explosion_has_its_real_names_and_labels_cannot_pose_as_one(metric in "(?s).*", label in "e\u{301}.*") {
-        for kind in [Explosion::Metric, Explosion::Label, Explosion::Names] {
-            let message = format!("limit: {}; series x", kind.describe(&metric, &label));
-            prop_assert_eq!(Explosion::find(&message), Some((kind, metric.clone(), label.clone())));
-            let posing = format!("limit; x{{a={message:?}, b=\"c\"}}");
-            prop_assert_eq!(Explosion::find(&posing), None);
+            prop_assert_eq!(narthex_error(&format!("series {labels} of {text:?}")), ErrorKind::Other);
+            prop_assert_eq!(narthex_error(&format!("series {labels}: {message}")), kind);
         }
     }
 }

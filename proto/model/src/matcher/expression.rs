@@ -250,7 +250,7 @@ fn check_not_cancelled() -> Result<(), RegexError> {
 fn refused(refusal: Refusal) -> RegexError {
     match quota::current().filter(|_| refusal.is_temporary()) {
         Some(lease) => RegexError::Exhausted(lease.bytes_max()),
-        None => RegexError::Invalid(refusal.to_string()),
+        None => RegexError::Refused(refusal),
     }
 }
 

@@ -4,7 +4,6 @@
 //! component accounts for, such as fragmentation, counts too. Each [`Demand`] may fill the budget up to its own
 //! threshold, which gives the order in which work is refused.
 
-use crate::error::ErrorKind::MemoryLimit;
 use std::{
     fmt,
     sync::{
@@ -149,7 +148,7 @@ impl Demand {
 /// The error when a memory request would exceed the threshold for its `Demand`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{MemoryLimit}: {} are refused above {}% of --memory.limit ({} MiB); {} MiB are in use",
+    "memory limit reached: {} are refused above {}% of --memory.limit ({} MiB); {} MiB are in use",
     demand.subject(), demand.threshold_percent(), limit / MIB, used / MIB
 )]
 pub struct Exhausted {

@@ -2,6 +2,7 @@
 
 use super::{BLOCK_ID, LabelList, Samples, Select, SelectError, SelectRequest};
 use crate::{
+    error::Warning,
     matcher::Matcher,
     time::{TimeRange, Timestamp},
 };
@@ -63,7 +64,7 @@ pub struct Catalog {
     /// The blocks that the source would read from the bucket.
     pub bucket_blocks: Vec<CatalogBlock>,
     /// Why `bucket_blocks` may be incomplete.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
     /// The state of the bucket that the source reads. Older versions do not report it.
     pub bucket: Option<BucketStatus>,
     /// The bucket's blocks at all resolutions, each with its source blocks. A querier may choose among these instead of
@@ -105,7 +106,7 @@ pub struct BucketStatus {
     /// `is_covered` is true.
     pub ring_blocks: Vec<String>,
     /// The warnings in [`Catalog::warnings`] that concern the bucket.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Warning>,
 }
 
 /// A block in the bucket.

@@ -1,7 +1,7 @@
 //! Collects the lexicographically first label names or values, up to a limit.
 
 use super::{LabelList, SelectError};
-use crate::{quota::Hold, slots::SlotTable};
+use crate::{error::Warning, quota::Hold, slots::SlotTable};
 use std::{
     cmp::Ordering,
     hash::{BuildHasher as _, RandomState},
@@ -137,7 +137,7 @@ impl FirstTexts {
     }
 
     /// Returns the collected strings as a sorted list. Their memory stays charged until the read ends.
-    pub fn into_list(mut self, warnings: Vec<String>) -> LabelList {
+    pub fn into_list(mut self, warnings: Vec<Warning>) -> LabelList {
         self.sort_and_truncate();
         let are_mixed = !self.merged.is_empty() && !self.items.is_empty();
         self.merged

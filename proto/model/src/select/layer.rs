@@ -4,7 +4,7 @@ use super::{
     Catalog, ExemplarSeries, IdentifiedSet, LabelList, LabelQuery, Listed, Pending, PushDown, Select, SelectError,
     SelectRequest, SelectResult, Series, SeriesSet,
 };
-use crate::{matcher::Matcher, metadata::Metadata, time::TimeRange};
+use crate::{error::Warning, matcher::Matcher, metadata::Metadata, time::TimeRange};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
@@ -130,7 +130,7 @@ pub trait SetLayer: Send + Sized + 'static {
     }
 
     /// Changes the warnings of the wrapped set.
-    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
         inner
     }
 
@@ -173,7 +173,7 @@ impl<L: SetLayer> SeriesSet for Layered<L> {
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.layer.on_warnings(self.inner.warnings())
     }
 
@@ -210,7 +210,7 @@ mod tests {
         const PERMITS_PUSH_DOWN: bool = PUSH_DOWN;
 
         async fn inner(&self) -> SelectResult<Arc<dyn Select>> {
-            Err(SelectError::Unavailable("forwarded".to_owned()))
+            Err(SelectError::unavailable("forwarded"))
         }
     }
 

@@ -5,7 +5,10 @@
 //! are buffered. They are charged to the query's memory account.
 
 use super::{Account, Deferred, Samples, SelectError, SelectRequest, Series, SeriesSet};
-use crate::label::{Labels, sort_by_labels};
+use crate::{
+    error::Warning,
+    label::{Labels, sort_by_labels},
+};
 use futures::future::BoxFuture;
 use std::{collections::VecDeque, sync::Arc};
 
@@ -198,7 +201,7 @@ impl Regrouped {
         self.held += bytes;
         match &self.account {
             Some(account) => account.hold(bytes),
-            None if self.held > UNACCOUNTED_BYTES_MAX => Err(SelectError::Limit(format!(
+            None if self.held > UNACCOUNTED_BYTES_MAX => Err(SelectError::limit(format!(
                 "sorting the series {} needs more than {UNACCOUNTED_BYTES_MAX} bytes; select fewer series",
                 self.change.description
             ))),
@@ -250,7 +253,7 @@ impl SeriesSet for Regrouped {
         }))
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.input.warnings()
     }
 

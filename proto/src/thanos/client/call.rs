@@ -51,7 +51,7 @@ pub struct CallSession {
 }
 
 fn ended() -> SelectError {
-    SelectError::Unavailable("the read session ended early".to_owned())
+    SelectError::unavailable("the read session ended early")
 }
 
 impl StoreClient {
@@ -99,13 +99,13 @@ impl Routes {
     fn deliver(&self, frame: SessionFrame, is_shared: bool) -> Result<(), SelectError> {
         let index = frame.session.checked_sub(is_shared.into());
         let session = index.and_then(|index| self.sessions.get(index as usize));
-        let replaced = || SelectError::Unavailable("an earlier release has taken this address".to_owned());
+        let replaced = || SelectError::unavailable("an earlier release has taken this address");
         let response = match Code::from(frame.code) {
             Code::Ok => Ok(Some(frame.payload)),
-            code => Err(convert::error_of(&Status::new(
-                code,
-                String::from_utf8_lossy(&frame.payload),
-            ))),
+            code => Err(convert::error_with_kind(
+                &Status::new(code, String::from_utf8_lossy(&frame.payload)),
+                frame.error_kind.as_deref(),
+            )),
         };
         // The session may have been dropped.
         _ = session.ok_or_else(replaced)?.unbounded_send(response);
@@ -166,6 +166,7 @@ impl CallSession {
             session: self.number,
             kind: kind.into(),
             code: 0,
+            error_kind: None,
         });
     }
 

@@ -10,6 +10,7 @@ use crate::thanos::{
 };
 use http::uri::PathAndQuery;
 use model::{
+    error::Warning,
     rules::GroupStatus,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -26,7 +27,9 @@ impl StoreClient {
     pub async fn rules(&self, tenant: &Tenant) -> Result<Listed<GroupStatus>, SelectError> {
         self.list(tenant, "/thanos.Rules/Rules", 0, |frame: RulesResponse, found| {
             found.items.extend(frame.group.map(|group| group.read()).transpose()?);
-            found.warnings.extend(frame.warning);
+            found
+                .warnings
+                .extend(frame.warning.map(|text| Warning::received(text, &frame.warning_kind)));
             Ok(())
         })
         .await
@@ -40,7 +43,9 @@ impl StoreClient {
             state as i32,
             |frame: TargetsResponse, found| {
                 found.items.extend(frame.targets.unwrap_or_default().read()?);
-                found.warnings.extend(frame.warning);
+                found
+                    .warnings
+                    .extend(frame.warning.map(|text| Warning::received(text, &frame.warning_kind)));
                 Ok(())
             },
         )

@@ -59,7 +59,7 @@ impl SessionStream {
     pub async fn receive(&mut self) -> Result<Bytes, SelectError> {
         match self.responses.message().await {
             Ok(Some(frame)) => Ok(frame.payload),
-            Ok(None) => Err(SelectError::Unavailable("the read session ended early".to_owned())),
+            Ok(None) => Err(SelectError::unavailable("the read session ended early")),
             Err(status) => Err(convert::error_of(&status)),
         }
     }

@@ -6,7 +6,6 @@ use crate::thanos::{
     message::{LabelSet, PartialResponse},
 };
 use model::{
-    error::compat::is_caveat,
     label::Labels,
     rules::{self, AlertState, AlertingStatus, GroupStatus, RuleStatus},
     time::Timestamp,
@@ -33,6 +32,9 @@ pub(crate) struct RulesResponse {
     pub(crate) group: Option<RuleGroup>,
     #[prost(string, optional, tag = "2")]
     pub(crate) warning: Option<String>,
+    /// Narthex only: the kind of the warning.
+    #[prost(string, tag = "10904")]
+    pub(crate) warning_kind: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -41,6 +43,9 @@ pub(crate) struct TargetsResponse {
     pub(crate) targets: Option<TargetDiscovery>,
     #[prost(string, optional, tag = "2")]
     pub(crate) warning: Option<String>,
+    /// Narthex only: the kind of the warning.
+    #[prost(string, tag = "10904")]
+    pub(crate) warning_kind: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -253,7 +258,7 @@ impl Rule {
             query: rule.query,
             labels: Some(labels_to_wire(&rule.labels)),
             health: health.to_owned(),
-            last_error: rule.last_error.unwrap_or_default(),
+            last_error: rule.failure.or(rule.caveat).unwrap_or_default(),
             evaluation_seconds: rule.evaluation_time.as_secs_f64(),
             last_evaluation: time_to_wire(rule.last_evaluation),
         };
@@ -319,11 +324,16 @@ impl Rule {
             }
             (None, None) => return Err(Status::internal("a rule is neither recording nor alerting")),
         };
+        let (failure, caveat) = match common.health.as_str() {
+            "err" => (Some(common.last_error), None),
+            _ => (None, Some(common.last_error).filter(|text| !text.is_empty())),
+        };
         Ok(RuleStatus {
             name: common.name,
             query: common.query,
             labels: labels(common.labels)?,
-            last_error: (common.health == "err" || is_caveat(&common.last_error)).then_some(common.last_error),
+            failure,
+            caveat,
             last_evaluation: time(common.last_evaluation),
             evaluation_time: duration(common.evaluation_seconds),
             alerting,
@@ -429,7 +439,8 @@ mod tests {
             name: "Down".into(),
             query: "up == 0".into(),
             labels: labels.clone(),
-            last_error: Some("timeout".into()),
+            failure: Some("timeout".into()),
+            caveat: None,
             last_evaluation: Some(5678),
             evaluation_time: second,
             alerting: Some(AlertingStatus {

@@ -196,7 +196,10 @@ fn series_responses_match_the_schema() {
         }),
     ];
     for result in results {
-        let frame = wire::SeriesResponse { result: Some(result) };
+        let frame = wire::SeriesResponse {
+            result: Some(result),
+            warning_kind: "other".into(),
+        };
         read("thanos.SeriesResponse", &frame.encode_to_vec());
     }
 }
@@ -207,11 +210,13 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
     let names = wire::LabelNamesResponse {
         names: list.clone(),
         warnings: warnings.clone(),
+        warning_kinds: warnings.clone(),
         hints: some_any(),
     };
     assert_described("thanos.LabelNamesResponse", &names.encode_to_vec());
     let values = wire::LabelValuesResponse {
         values: list,
+        warning_kinds: warnings.clone(),
         warnings,
         hints: some_any(),
     };
@@ -241,6 +246,7 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
     };
     let frame = wire::ExemplarsResponse {
         result: Some(wire::ExemplarsResult::Data(data)),
+        warning_kind: "other".into(),
     };
     assert_described("thanos.ExemplarsResponse", &frame.encode_to_vec());
     let meta = wire::Meta {
@@ -254,6 +260,7 @@ fn label_hint_exemplar_metadata_and_info_messages_match_the_schema() {
     };
     let frame = wire::MetadataResponse {
         result: Some(wire::MetadataResult::Metadata(map)),
+        warning_kind: "other".into(),
     };
     assert_described("thanos.MetricMetadataResponse", &frame.encode_to_vec());
     let info = wire::InfoResponse {

@@ -3,6 +3,7 @@
 use crate::thanos::convert::status_of;
 use model::{
     admission::{Bounds, Gate, RULE_SLOTS},
+    error::ErrorKind,
     quota,
     select::SelectError,
     tenant::Tenant,
@@ -45,7 +46,11 @@ impl SeriesGate {
     pub(super) async fn enter(&self, tenant: &Tenant) -> Result<Permit, Status> {
         let gate = if quota::is_for_rule() { &self.rules } else { &self.reads };
         let entered = gate.enter(tenant).await;
-        entered.map_err(|full| status_of(&SelectError::Limit(format!("{full} (--store.concurrency)"))))
+        entered.map_err(|full| {
+            status_of(&SelectError::Limit(
+                ErrorKind::Overload.because(format!("{full} (--store.concurrency)")),
+            ))
+        })
     }
 }
 

@@ -12,7 +12,7 @@ use super::{
 };
 use futures::{FutureExt as _, future::Either};
 use model::{
-    error::compat::is_substitution,
+    error::Warning,
     label::Labels,
     select::{Chunk, Samples, SelectError, Series, SeriesSet},
     time::TimeRange,
@@ -28,7 +28,7 @@ use std::{
     },
     vec,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Approximate chunk bytes per frame. Each response holds up to four copies of a frame (chunks, encoded series,
 /// message, send buffer), and larger frames are not faster.
@@ -89,7 +89,7 @@ pub(super) struct Frames {
     left: usize,
     frame_series: usize,
     strategy: i32,
-    warnings: vec::IntoIter<String>,
+    warnings: vec::IntoIter<Warning>,
     /// Whether the response ends with a frame that lists the queried blocks.
     reports_blocks: bool,
     /// The queried blocks, once they are known.
@@ -116,7 +116,7 @@ pub(super) async fn step(mut frames: Frames) -> Step {
         .catch_unwind()
         .await;
     let frame = frame.unwrap_or_else(|_| Err(panicked()))?;
-    Ok(frame.map(|result| (wire::SeriesResponse { result: Some(result) }, frames)))
+    Ok(frame.map(|frame| (frame, frames)))
 }
 
 impl Frames {
@@ -170,18 +170,23 @@ impl Frames {
         Self { usage, ..self }
     }
 
-    async fn next(&mut self) -> Result<Option<SeriesResult>, Status> {
+    async fn next(&mut self) -> Result<Option<wire::SeriesResponse>, Status> {
+        let frame = |result, warning_kind| wire::SeriesResponse {
+            result: Some(result),
+            warning_kind,
+        };
+        let plain = |result| frame(result, String::new());
         if let Some(blocks) = self.blocks.take_if(|_| self.set.is_some()) {
-            return Ok(Some(hints_frame(blocks, None)));
+            return Ok(Some(plain(hints_frame(blocks, None))));
         }
         loop {
-            let frame = self.gather()?;
-            if frame.is_some() {
-                return Ok(frame);
+            if let Some(result) = self.gather()? {
+                return Ok(Some(plain(result)));
             }
             let Some(set) = &mut self.set else {
-                let warning = self.warnings.next().map(SeriesResult::Warning);
-                return Ok(warning.or_else(|| Some(hints_frame(self.blocks.take()?, self.usage.as_deref()))));
+                let warning = self.warnings.next().map(convert::warning_to_wire);
+                let warning = warning.map(|(text, kind)| frame(SeriesResult::Warning(text), kind));
+                return Ok(warning.or_else(|| Some(plain(hints_frame(self.blocks.take()?, self.usage.as_deref())))));
             };
             match set.next().await {
                 Some(Ok(batch)) if self.left > 0 => self.batch = batch.into_iter(),
@@ -279,7 +284,7 @@ fn wanted(
     }
     if !downsampled.is_empty() {
         for mut chunk in downsampled {
-            let truncated = || convert::status_of(&SelectError::Corrupt("truncated aggregate chunk".to_owned()));
+            let truncated = || convert::status_of(&SelectError::corrupt("truncated aggregate chunk"));
             if aggregate::retain(&mut chunk, aggregates).ok_or_else(truncated)? {
                 chunks.push(chunk);
             }
@@ -313,21 +318,22 @@ fn hints_frame(blocks: Vec<String>, usage: Option<&BucketUsage>) -> SeriesResult
 /// Fails if there are warnings and the request disallows partial responses. The notice that an HA replica stood in for
 /// another is no reason to fail, but such a caller would abort on it. So the notice is removed, and logged for every
 /// hundredth call.
-pub(super) fn check_partial_response(strategy: i32, warnings: &mut Vec<String>) -> Result<(), Status> {
+pub(super) fn check_partial_response(strategy: i32, warnings: &mut Vec<Warning>) -> Result<(), Status> {
     static WITHHELD: AtomicU64 = AtomicU64::new(0);
     if strategy != wire::PartialResponse::Abort as i32 {
         return Ok(());
     }
-    if let Some(notice) = warnings.iter().find(|warning| is_substitution(warning))
+    if let Some(notice) = warnings.iter().find(|warning| warning.is_substitution())
         && WITHHELD.fetch_add(1, Ordering::Relaxed).is_multiple_of(100)
     {
         tracing::warn!(
-            notice,
+            notice = notice.text,
             "a caller that aborts on warnings got a result that may be incomplete, and may cache it"
         );
     }
-    warnings.retain(|warning| !is_substitution(warning));
-    (warnings.first()).map_or(Ok(()), |warning| Err(Status::aborted(warning.clone())))
+    warnings.retain(|warning| !warning.is_substitution());
+    let abort = |warning: &Warning| convert::status_with_kind(Code::Aborted, &warning.clone().into_fault());
+    warnings.first().map(abort).map_or(Ok(()), Err)
 }
 
 /// Returns the status for a panic, which fails only its own call.

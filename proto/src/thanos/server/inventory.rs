@@ -1,6 +1,7 @@
 //! Serves `thanos.Rules` and `thanos.Targets`.
 
 use super::{ResponseStream, StoreService, frames::check_partial_response, streaming};
+use crate::thanos::convert::warning_to_wire;
 use crate::thanos::{
     convert::status_of,
     inventory::{
@@ -10,7 +11,7 @@ use crate::thanos::{
 };
 use axum::Router;
 use futures::{StreamExt as _, stream};
-use model::select::Listed;
+use model::{error::Warning, select::Listed};
 use std::sync::Arc;
 use tonic::{Request, Status};
 
@@ -55,10 +56,16 @@ async fn rules(
             !group.rules.is_empty()
         });
     }
-    let groups = items.into_iter().map(|group| (Some(group.into()), None));
-    let frames = groups.chain(warnings.into_iter().map(|warning| (None, Some(warning))));
+    let groups = items.into_iter().map(|group| (Some(group.into()), None, String::new()));
+    let frames = groups.chain(warnings.into_iter().map(warning_frame));
     Ok(stream::iter(frames)
-        .map(|(group, warning)| Ok(RulesResponse { group, warning }))
+        .map(|(group, warning, warning_kind)| {
+            Ok(RulesResponse {
+                group,
+                warning,
+                warning_kind,
+            })
+        })
         .boxed())
 }
 
@@ -83,9 +90,21 @@ async fn targets(
     check_partial_response(request.partial_response_strategy, &mut warnings)?;
     let batches = stream::iter(items)
         .chunks(BATCH_TARGETS)
-        .map(|batch| (Some(batch[..].into()), None));
-    let frames = batches.chain(stream::iter(warnings).map(|warning| (None, Some(warning))));
+        .map(|batch| (Some(batch[..].into()), None, String::new()));
+    let frames = batches.chain(stream::iter(warnings).map(warning_frame));
     Ok(frames
-        .map(|(targets, warning)| Ok(TargetsResponse { targets, warning }))
+        .map(|(targets, warning, warning_kind)| {
+            Ok(TargetsResponse {
+                targets,
+                warning,
+                warning_kind,
+            })
+        })
         .boxed())
+}
+
+/// Returns the fields of a frame that has only a warning.
+fn warning_frame<T>(warning: Warning) -> (Option<T>, Option<String>, String) {
+    let (text, kind) = warning_to_wire(warning);
+    (None, Some(text), kind)
 }

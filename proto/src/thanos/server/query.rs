@@ -9,6 +9,7 @@ use crate::thanos::{
 use axum::{Router, body::Body};
 use futures::{StreamExt as _, future::BoxFuture};
 use model::{
+    error::Fault,
     external::TENANT_LABEL,
     label::Labels,
     select::{Layer, PushDown, Select, SelectRequest, SelectResult, SeriesSet},
@@ -99,30 +100,30 @@ impl Layer for Scoped {
 #[derive(Debug)]
 pub enum QueryFailure {
     /// The request is invalid.
-    Invalid(String),
+    Invalid(Fault),
     /// The query cannot be evaluated, or exceeds a limit.
-    Execution(String),
+    Execution(Fault),
     /// The query was cancelled.
-    Canceled(String),
+    Canceled(Fault),
     /// The query timed out.
-    Timeout(String),
+    Timeout(Fault),
     /// A source or the querier is unavailable for now.
-    Unavailable(String),
+    Unavailable(Fault),
     /// The querier or its data is at fault.
-    Internal(String),
+    Internal(Fault),
 }
 
 impl From<QueryFailure> for Status {
     fn from(failure: QueryFailure) -> Self {
-        let (code, text) = match failure {
-            QueryFailure::Invalid(text) => (Code::InvalidArgument, text),
-            QueryFailure::Execution(text) => (Code::Aborted, text),
-            QueryFailure::Canceled(text) => (Code::Cancelled, text),
-            QueryFailure::Timeout(text) => (Code::DeadlineExceeded, text),
-            QueryFailure::Unavailable(text) => (Code::Unavailable, text),
-            QueryFailure::Internal(text) => (Code::Internal, text),
+        let (code, fault) = match failure {
+            QueryFailure::Invalid(fault) => (Code::InvalidArgument, fault),
+            QueryFailure::Execution(fault) => (Code::Aborted, fault),
+            QueryFailure::Canceled(fault) => (Code::Cancelled, fault),
+            QueryFailure::Timeout(fault) => (Code::DeadlineExceeded, fault),
+            QueryFailure::Unavailable(fault) => (Code::Unavailable, fault),
+            QueryFailure::Internal(fault) => (Code::Internal, fault),
         };
-        convert::status_with_kind(Status::new(code, text))
+        convert::status_with_kind(code, &fault)
     }
 }
 

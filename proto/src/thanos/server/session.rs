@@ -164,6 +164,7 @@ impl Call {
                 None => (self.requests, self.sessions) = (None, BTreeMap::new()),
             }
         }
+        let mut error_kind = None;
         let (session, code, payload) = match std::task::ready!(self.responses.poll_next_unpin(context)) {
             None if self.requests.is_some() => return Poll::Pending,
             None => return Poll::Ready(self.failure.take().map(Err)),
@@ -171,6 +172,7 @@ impl Call {
             Some((session, Ok(payload))) => (session, 0, payload),
             Some((session, Err(status))) => {
                 let frame = (session, status.code().into(), status.message().to_owned().into());
+                error_kind = convert::kind_of(&status).map(Vec::from);
                 self.failure.get_or_insert(status);
                 frame
             }
@@ -180,6 +182,7 @@ impl Call {
             session,
             code,
             kind: 0,
+            error_kind,
         })))
     }
 

@@ -1,6 +1,7 @@
 use super::{super::message::SeriesResult, *};
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     sample::SampleBuffer,
     select::{BLOCK_ID, Chunk, LabelList, ReadySet, Samples, Series},
 };
@@ -15,8 +16,8 @@ impl SeriesSet for NoSeries {
         Box::pin(async { None })
     }
 
-    fn warnings(&self) -> Vec<String> {
-        vec!["one".to_owned()]
+    fn warnings(&self) -> Vec<Warning> {
+        vec!["one".to_owned().into()]
     }
 
     fn blocks(&self) -> Vec<String> {
@@ -168,7 +169,7 @@ impl SeriesSet for Endless {
         Box::pin(async { Some(Ok(vec![series])) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

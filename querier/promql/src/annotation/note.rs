@@ -4,10 +4,7 @@ use crate::{
     ast::{AggregateOp, BinaryOp},
     format::quote,
 };
-use model::{
-    error::compat::{ANNOTATION, MONOTONICITY},
-    histogram::text::Shortest,
-};
+use model::histogram::text::Shortest;
 use std::{borrow::Cow, fmt};
 
 const QUANTILE_DOCS: &str = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
@@ -61,7 +58,7 @@ pub(crate) enum Note<'a> {
         quote(.kind), quote(.metric)
     )]
     PossibleNonCounterType { metric: Cow<'a, str>, kind: Cow<'a, str> },
-    #[error("input to histogram_quantile needed to be fixed for {MONOTONICITY} (see {QUANTILE_DOCS}){}", for_metric(.0))]
+    #[error("input to histogram_quantile needed to be fixed for monotonicity (see {QUANTILE_DOCS}){}", for_metric(.0))]
     ForcedMonotonicity(Cow<'a, str>),
     #[error("incompatible sample types encountered for binary operator \"{op}\": {left} {op} {right}")]
     IncompatibleTypes { left: Kind, op: BinaryOp, right: Kind },
@@ -133,7 +130,7 @@ impl Note<'_> {
     /// Returns the message with its level.
     pub(crate) fn text(&self) -> String {
         let level = if self.is_warning() { "warning" } else { "info" };
-        format!("{ANNOTATION}{level}: {self}")
+        format!("PromQL {level}: {self}")
     }
 
     pub(super) fn is_warning(&self) -> bool {

@@ -15,7 +15,10 @@ use crate::{
     query::{Cancel, QueryError},
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
-use model::select::{Deferred, Series, SeriesSet};
+use model::{
+    error::Warning,
+    select::{Deferred, Series, SeriesSet},
+};
 use std::{
     collections::VecDeque,
     mem::take,
@@ -219,7 +222,7 @@ impl<'a> Batches<'a> {
     }
 
     /// Reads `set` to its end, or until a result [is inexact](Partial::is_inexact). Returns its warnings.
-    pub(super) async fn drain(&mut self, mut set: Box<dyn SeriesSet>) -> Result<Vec<String>, QueryError> {
+    pub(super) async fn drain(&mut self, mut set: Box<dyn SeriesSet>) -> Result<Vec<Warning>, QueryError> {
         while !self.results.iter().any(|(partial, _)| partial.is_inexact) {
             if let Some((count, peak)) = self.first
                 && let Some(deferred) = set.defer(count)

@@ -13,6 +13,7 @@ use crate::{
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use model::{
+    error::Warning,
     select::{Aggregation, PushDown, Select, SelectError, SelectRequest, Series},
     time::Timestamp,
 };
@@ -36,7 +37,7 @@ pub(super) struct Part {
     /// The result of each reduction, over all other series.
     pub(super) partials: Vec<Partial>,
     /// Warnings that the selection may be incomplete.
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Warning>,
 }
 
 /// Loads one selection.
@@ -102,7 +103,7 @@ impl Aggregation for Offer {
 
     fn add_partial(&self, bytes: &[u8]) -> Result<(), SelectError> {
         let added = self.partial().as_mut().map(|partial| partial.add_encoded(bytes));
-        let failed = |error: QueryError| SelectError::Unavailable(error.to_string());
+        let failed = |error: QueryError| SelectError::unavailable(error);
         added.transpose().map(drop).map_err(failed)
     }
 

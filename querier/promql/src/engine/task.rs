@@ -173,7 +173,7 @@ impl PartialAggregation {
             Some(partial) => partial,
             None => Partial::new(&reductions[0], &job.budget)?,
         };
-        (partial.encode()).ok_or_else(|| QueryError::Execution("these series cannot be aggregated in parts".into()))
+        (partial.encode()).ok_or_else(|| QueryError::execution("these series cannot be aggregated in parts"))
     }
 }
 

@@ -153,11 +153,14 @@ mod tests {
         let total = histogram_increase(&samples, counter, false, from_zero, &mut notes);
         assert_eq!(total.as_ref().map(|total| total.count), expected, "{items:?}");
         assert!(total.is_none_or(|total| total.reset_hint == ResetHint::Gauge));
-        let (warnings, infos) = all.into_texts("m");
+        let (warnings, infos) = all.into_warnings("m");
         let notes = [warnings, infos].concat();
         assert!(notes.len() == expected_notes.len(), "{items:?}: {notes:?}");
         assert!(
-            notes.iter().zip(expected_notes).all(|(note, text)| note.contains(text)),
+            notes
+                .iter()
+                .zip(expected_notes)
+                .all(|(note, text)| note.text.contains(text)),
             "{items:?}: {notes:?}"
         );
     }

@@ -456,8 +456,8 @@ mod tests {
                 span: Span::default(),
             },
         );
-        let (warnings, infos) = all.into_texts("m");
-        (point, [warnings, infos].concat())
+        let (warnings, infos) = all.into_warnings("m");
+        (point, warnings.iter().chain(&infos).map(ToString::to_string).collect())
     }
 
     fn check(kernel: Kernel, values: &[f64], expected: f64) {

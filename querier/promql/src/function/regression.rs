@@ -78,7 +78,7 @@ pub(crate) fn check_smoothing(smoothing: f64, trend: f64) -> Result<(), QueryErr
                 crate::format::float_f(factor)
             };
             let text = format!("invalid {name} factor. Expected: 0 < {letters} < 1, got: {factor}");
-            return Err(QueryError::Execution(text));
+            return Err(QueryError::execution(text));
         }
     }
     Ok(())

@@ -158,12 +158,12 @@ impl Budget {
 impl Account for Budget {
     fn hold(&self, bytes: usize) -> Result<(), SelectError> {
         self.charge_bytes(bytes).map_err(|error| {
-            let text = error.to_string();
+            let refused = SelectError::limit(error.clone());
             if matches!(error, QueryError::PoolExhausted(_)) {
                 // `set` fails only if an equivalent pool error is already saved.
                 let _ = self.pool_error.set(error);
             }
-            SelectError::Limit(text)
+            refused
         })
     }
 
@@ -307,7 +307,7 @@ mod tests {
         let mut charge = budget.empty_charge();
         charge.grow_bytes(60).unwrap();
         budget.hold(40).unwrap();
-        assert!(matches!(budget.hold(1), Err(SelectError::Limit(text)) if text.contains("100")));
+        assert!(matches!(budget.hold(1), Err(SelectError::Limit(text)) if text.text.contains("100")));
         budget.release(41);
         assert_eq!(charge.grow_bytes(41).unwrap_err(), QueryError::TooManyBytes(100));
     }
@@ -319,7 +319,7 @@ mod tests {
         let first = budgets[0].charge_samples(8).unwrap();
         let error = budgets[1].charge_samples(3).unwrap_err();
         assert!(
-            matches!(&error, QueryError::PoolExhausted(text) if text.contains("tenant a together would hold more than 10 samples")),
+            matches!(&error, QueryError::PoolExhausted(text) if text.text.contains("tenant a together would hold more than 10 samples")),
             "{error}"
         );
         drop(first);
@@ -336,7 +336,7 @@ mod tests {
         assert_eq!(pool.samples(), 7);
         let pool_error = other.empty_charge().grow_bytes(61).unwrap_err();
         assert!(matches!(pool_error, QueryError::PoolExhausted(_)), "{pool_error}");
-        assert!(matches!(other.hold(61), Err(SelectError::Limit(text)) if text == pool_error.to_string()));
+        assert!(matches!(other.hold(61), Err(SelectError::Limit(text)) if text.text == pool_error.to_string()));
         assert_eq!(other.underlying_error(QueryError::TooManySamples), pool_error);
         // The 61 bytes of the rejected `hold` were never released. Dropping the budget `other` must release them.
         drop((charge, other));

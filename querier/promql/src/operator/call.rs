@@ -168,7 +168,7 @@ pub(super) fn text(node: &Node) -> Result<&str, QueryError> {
 /// Returns a string argument as a label name. If it is empty or not UTF-8, `invalid` builds the error message.
 pub(super) fn label_name(node: &Node, invalid: impl Fn(&StringLiteral) -> String) -> Result<&str, QueryError> {
     match &node.kind {
-        Kind::Text(text) if text.value.is_empty() || text.bytes.is_some() => Err(QueryError::Execution(invalid(text))),
+        Kind::Text(text) if text.value.is_empty() || text.bytes.is_some() => Err(QueryError::execution(invalid(text))),
         _ => text(node),
     }
 }

@@ -492,7 +492,7 @@ fn have_distinct_hashes(columns: &[Column]) -> bool {
 
 /// Returns the error for a vector with duplicate label sets.
 pub(crate) fn same_labelset() -> QueryError {
-    QueryError::Execution("vector cannot contain metrics with the same labelset".into())
+    QueryError::execution("vector cannot contain metrics with the same labelset")
 }
 
 /// Returns the union of both sides' cells, or `None` if both have a value at the same step.

@@ -149,7 +149,7 @@ fn valid_times(
         let histogram = histogram.map(|sample| (sample.at, is_stale(sample.histogram.sum), true));
         let last = float.max(histogram).filter(|&(time, stale, _)| time > oldest && !stale);
         if last.is_some_and(|(_, _, is_histogram)| is_histogram) {
-            return Err(QueryError::Execution("info sample should be float".into()));
+            return Err(QueryError::execution("info sample should be float"));
         }
         times.push(last.map(|(time, ..)| time));
     }
@@ -190,7 +190,7 @@ fn newest<'a>(series: &[&'a InfoSeries], step: usize) -> Result<Option<&'a InfoS
                     "found duplicate series for info metric: existing {} @ {known_time}, new {} @ {time}",
                     known.labels, candidate.labels
                 );
-                return Err(QueryError::Execution(text));
+                return Err(QueryError::execution(text));
             }
             Some((_, known_time)) if known_time > time => {}
             _ => newest = Some((candidate, time)),
@@ -257,7 +257,7 @@ fn enriched(base: &Labels, infos: &[&InfoSeries], data: &[Matcher]) -> Result<La
         }
         match added.iter().find(|(known, _)| *known == name) {
             Some((_, known)) if *known != value => {
-                return Err(QueryError::Execution(format!("conflicting label: {name}")));
+                return Err(QueryError::execution(format!("conflicting label: {name}")));
             }
             Some(_) => {}
             None => added.push((name, value)),

@@ -28,10 +28,10 @@ impl Evaluator<'_> {
         // Evaluate the operand before compiling the regex, so that nested calls hold only one compiled regex at a time.
         let matrix = self.vector(vector, grid)?;
         let regex = Capturing::new(pattern).map_err(|error| match error {
-            RegexError::Exhausted(_) => QueryError::PoolExhausted(error.to_string()),
-            RegexError::Invalid(_) if error.is_refusal() => SelectError::from(error).into(),
+            RegexError::Exhausted(_) => QueryError::PoolExhausted(error.into()),
+            RegexError::Refused(_) => SelectError::from(error).into(),
             RegexError::Invalid(_) => {
-                QueryError::Execution(format!("invalid regular expression in label_replace(): {pattern}"))
+                QueryError::execution(format!("invalid regular expression in label_replace(): {pattern}"))
             }
         })?;
         let target = label_name(target, |name| invalid_target("label_replace", name))?;

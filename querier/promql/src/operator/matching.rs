@@ -103,10 +103,10 @@ impl Evaluator<'_> {
             let earlier = sides
                 .ambiguous_matches(self)?
                 .filter(|other| other.step < ambiguity.step);
-            return Err(QueryError::Execution(earlier.unwrap_or(ambiguity).text));
+            return Err(QueryError::execution(earlier.unwrap_or(ambiguity).text));
         }
         if let Some(ambiguity) = sides.ambiguous_matches(self)? {
-            return Err(QueryError::Execution(ambiguity.text));
+            return Err(QueryError::execution(ambiguity.text));
         }
         let many = Vec::from_iter(sides.many.iter().zip(&sides.many_groups));
         let parts = self.par_map_chunks(&many, PARALLEL_SERIES_CHUNK, |shared, many, scratch| {

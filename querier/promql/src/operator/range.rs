@@ -614,7 +614,7 @@ pub(super) fn check_extension(function: Function, extension: Extension) -> Resul
     }
     let names: Vec<&str> = allowed.iter().map(|function| function.as_str()).collect();
     let (modifier, names) = (extension.as_str(), names.join(", "));
-    Err(QueryError::Execution(format!(
+    Err(QueryError::execution(format!(
         "{modifier} modifier can only be used with: {names} - not with {function}"
     )))
 }

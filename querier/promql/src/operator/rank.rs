@@ -87,7 +87,7 @@ impl Evaluator<'_> {
     /// Rejects invalid parameters. Returns `false` if they select nothing at any step.
     fn check_param(&mut self, op: AggregateOp, params: &Scalars, span: Span) -> Result<bool, QueryError> {
         let values = params.values();
-        let reject = |text: String| Err(QueryError::Execution(text));
+        let reject = |text: String| Err(QueryError::execution(text));
         let has_nan = values.iter().any(|value| value.is_nan());
         let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let least = values.iter().copied().fold(f64::INFINITY, f64::min);

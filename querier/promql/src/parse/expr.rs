@@ -1,6 +1,6 @@
 //! Parsing of expressions: operators by precedence, and their operands.
 
-use super::{Node, Parsed, Parser};
+use super::{Node, ParseError, Parsed, Parser};
 use crate::ast::{Aggregate, AggregateOp, BinaryOp, Call, Expr, Function, Number, Paren, Span, StringLiteral, Unary};
 use crate::format::quote;
 use crate::lex::{Keyword, Kind, Token, parse_duration, parse_number};
@@ -152,7 +152,10 @@ impl Parser<'_> {
             _ => Function::from_name(text),
         };
         let Some(function) = known else {
-            return Err(self.error(name.span, format!("{UnknownFunction} with name {}", quote(text))));
+            return Err(ParseError {
+                kind: UnknownFunction,
+                ..self.error(name.span, format!("unknown function with name {}", quote(text)))
+            });
         };
         if function.signature().experimental && !self.options.experimental_functions {
             return Err(self.error(name.span, format!("function {} is not enabled", quote(text))));

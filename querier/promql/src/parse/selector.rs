@@ -5,7 +5,7 @@ use crate::ast::{At, BinaryOp, Expr, Extension, MatrixSelector, Shift, Span, Sub
 use crate::format::{float_f, quote};
 use crate::lex::{Keyword, Kind, Token};
 use model::label::METRIC_NAME;
-use model::matcher::{MatchOp, Matcher, RegexError};
+use model::matcher::{MatchOp, Matcher};
 
 const AFTER_SELECTORS: &str =
     "modifier must be preceded by an instant vector selector or range vector selector or a subquery";
@@ -101,7 +101,7 @@ impl Parser<'_> {
         }
         let value = self.utf8_string(value)?;
         Matcher::new(op, name, &value).map_err(|error| ParseError {
-            temporary: matches!(error, RegexError::Exhausted(_)),
+            kind: error.kind(),
             ..self.error(span, error.to_string())
         })
     }

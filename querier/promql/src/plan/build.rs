@@ -271,9 +271,7 @@ impl Builder {
             None => self.options.subquery_step_ms,
         };
         if step_ms <= 0 {
-            return Err(QueryError::Execution(
-                "zero or negative subquery step is not allowed".into(),
-            ));
+            return Err(QueryError::execution("zero or negative subquery step is not allowed"));
         }
         let ends = shift.apply_span(context.span);
         let grid = subquery_grid(ends, range_ms, step_ms);
@@ -486,7 +484,7 @@ impl Builder {
         let offset_ms = match &shift.offset {
             Some(offset) => offset
                 .resolve(self.durations)
-                .map_err(|error| QueryError::Parse(error.to_string()))?,
+                .map_err(|error| QueryError::Parse(error.to_string().into()))?,
             None => 0,
         };
         let at = shift.at.map(|at| match at {
@@ -500,7 +498,7 @@ impl Builder {
     fn duration(&self, duration: &DurationExpr) -> Result<i64, QueryError> {
         duration
             .resolve_positive(self.durations)
-            .map_err(|error| QueryError::Parse(error.to_string()))
+            .map_err(|error| QueryError::Parse(error.to_string().into()))
     }
 }
 

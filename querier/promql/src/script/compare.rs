@@ -5,7 +5,7 @@ use crate::engine::{QueryResult, Times};
 use crate::format::{float_g, quote};
 use crate::series::Item;
 use crate::value::{MatrixSeries, Point, Value, VectorSample};
-use model::error::compat::without_position;
+use model::error::{Warning, peer_text::without_position};
 use model::histogram::{Histogram, ResetHint};
 use model::label::Labels;
 use model::sample::is_stale;
@@ -244,8 +244,9 @@ pub(super) fn almost_equal(left: f64, right: f64) -> bool {
 
 /// Checks warnings and infos. If the expression was `rewritten`, positions differ and are ignored.
 pub(super) fn annotations(eval: &Eval, result: &QueryResult, rewritten: bool) -> Compared {
-    annotations_of("warning", &eval.warnings, &result.warnings, rewritten)?;
-    annotations_of("info", &eval.infos, &result.infos, rewritten)
+    let texts = |list: &[Warning]| Vec::from_iter(list.iter().map(ToString::to_string));
+    annotations_of("warning", &eval.warnings, &texts(&result.warnings), rewritten)?;
+    annotations_of("info", &eval.infos, &texts(&result.infos), rewritten)
 }
 
 fn annotations_of(kind: &str, expected: &Annotations, found: &[String], rewritten: bool) -> Compared {

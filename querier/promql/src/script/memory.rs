@@ -243,8 +243,8 @@ impl Samples for Reader {
     }
 
     fn chunks(&self) -> Result<Vec<Chunk>, SelectError> {
-        Err(SelectError::Unavailable(
-            "series of a script are not kept in chunks; read their samples instead".to_owned(),
+        Err(SelectError::unavailable(
+            "series of a script are not kept in chunks; read their samples instead",
         ))
     }
 

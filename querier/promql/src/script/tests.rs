@@ -46,7 +46,7 @@ impl Target for Canned {
         let stats = QueryStats::default();
         Ok(QueryResult {
             value,
-            warnings: self.warnings.clone(),
+            warnings: self.warnings.iter().map(|text| text.as_str().into()).collect(),
             infos: Vec::new(),
             stats,
             held: Held::default(),
@@ -154,7 +154,7 @@ fn missing_extra_duplicate_and_misordered_series_fail() {
 
 #[test]
 fn expected_errors_match_by_message_or_regex() {
-    let error = || canned(Err(QueryError::Execution("it broke".to_owned())));
+    let error = || canned(Err(QueryError::execution("it broke")));
     assert_eq!(check("eval instant at 0 x\n  expect fail\n", error()), Ok(()));
     assert_eq!(
         check("eval instant at 0 x\n  expect fail msg: it broke\n", error()),

@@ -3,6 +3,7 @@
 use crate::shared;
 use futures::executor::block_on;
 use model::{
+    error::Warning,
     label::Labels,
     sample::SampleBuffer,
     select::{Chunk, Layer, Samples, Select, SelectRequest, SelectResult, Series, SeriesSet},
@@ -46,7 +47,7 @@ impl SeriesSet for Single {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

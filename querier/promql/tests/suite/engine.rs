@@ -2,6 +2,7 @@
 
 use futures::{executor::block_on, future::BoxFuture};
 use model::{
+    error::Warning,
     label::Labels,
     matcher::Matcher,
     sample::{STALE_NAN, SampleBuffer},
@@ -169,12 +170,9 @@ fn selectors_pass_function_grouping_and_step_hints() {
 
 #[test]
 fn source_errors_and_warnings_are_propagated() {
-    let failing = RecordingSource::new(|| Err(SelectError::Unavailable("peer 3 is away".into())));
+    let failing = RecordingSource::new(|| Err(SelectError::unavailable("peer 3 is away")));
     let error = run(&Engine::default(), &failing, &query("x", Times::Instant(0))).unwrap_err();
-    assert_eq!(
-        error,
-        QueryError::Select(SelectError::Unavailable("peer 3 is away".into()))
-    );
+    assert_eq!(error, QueryError::Select(SelectError::unavailable("peer 3 is away")));
     assert_eq!(error.to_string(), "expanding series: peer 3 is away");
     let partial = RecordingSource::new(|| Ok(ReadySet::new(Vec::new(), vec!["block 7 is missing".into()])));
     let result = run(&Engine::default(), &partial, &query("x + y", Times::Instant(0))).unwrap();
@@ -442,7 +440,7 @@ fn metric_names_are_dropped_per_function_by_default_and_at_the_end_with_delayed_
         })
     };
     let renamed = "label_replace(rate({job='x'}[1m]), 'was', '$1', '__name__', '(.*)')";
-    let same = QueryError::Execution("vector cannot contain metrics with the same labelset".into());
+    let same = QueryError::execution("vector cannot contain metrics with the same labelset");
     assert_eq!(run(&immediate, renamed), Err(same.clone()));
     let both = ["{job=\"x\", was=\"a\"}".to_owned(), "{job=\"x\", was=\"b\"}".to_owned()];
     assert_eq!(run(&delayed, renamed), Ok(both.to_vec()));
@@ -660,7 +658,7 @@ impl SeriesSet for BatchSet {
         Box::pin(async { (!batch.is_empty()).then_some(Ok(batch)) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }

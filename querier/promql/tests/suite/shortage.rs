@@ -24,11 +24,11 @@ fn exhausted_regex_memory_is_a_retryable_error() {
         .collect();
     let error = Engine::default().prepare(&query).unwrap_err();
     assert!(
-        matches!(&error, QueryError::PoolExhausted(text) if text.contains("try again later")),
+        matches!(&error, QueryError::PoolExhausted(text) if text.kind.is_overload()),
         "{error}"
     );
-    assert!(parse_selector(&query.text).unwrap_err().temporary);
-    assert!(!parse_selector("up{job=~\"(\"}").unwrap_err().temporary);
+    assert!(parse_selector(&query.text).unwrap_err().kind.is_overload());
+    assert!(!parse_selector("up{job=~\"(\"}").unwrap_err().kind.is_overload());
     drop(in_use);
     assert!(Engine::default().prepare(&query).is_ok());
 }

@@ -221,7 +221,7 @@ impl Gaps {
         );
         if stored.as_ref().is_none_or(|(known, _)| *known != window) {
             *stored = match Recorded::read(&self.server, job, window, &mut self.added).await {
-                Err(Failure::Permanent(error)) if ErrorKind::OnlyDownsampled.is_in(&error) => Some((window, None)),
+                Err(failure) if failure.is(ErrorKind::OnlyDownsampled) => Some((window, None)),
                 recorded => Some((window, Some(recorded?))),
             };
         }

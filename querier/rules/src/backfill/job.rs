@@ -95,7 +95,7 @@ impl Job {
         at: Timestamp,
     ) -> Result<Result<Vec<VectorSample>, String>, Failure> {
         match server.retrying(|| self.group.record(&self.rule, at)).await {
-            Err(Failure::Permanent(error)) => Ok(Err(error)),
+            Err(Failure::Permanent(error)) => Ok(Err(error.text)),
             Err(failure) => Err(failure),
             Ok((samples, warning)) => {
                 if let Some(warning) = warning {

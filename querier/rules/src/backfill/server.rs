@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env},
-    error::{ErrorKind, compat::has_only_conflicts},
+    error::ErrorKind,
     label::{Labels, METRIC_NAME},
     matcher::{MatchOp, Matcher},
     sample::is_stale,
@@ -116,11 +116,8 @@ impl Server {
             .map_err(temporary)?;
         match response.status().as_u16() {
             status if status == expected => client::body(response, RESPONSE_BYTES_MAX).await.map_err(temporary),
-            429 | 500.. => Err(temporary(client::refusal(response).await)),
-            _ => Err(Failure::Permanent(format!(
-                "{url}: {}",
-                client::refusal(response).await
-            ))),
+            429 | 500.. => Err(temporary(client::refusal(response).await.text)),
+            _ => Err(Failure::Permanent(client::refusal(response).await.context(&url))),
         }
     }
 
@@ -131,7 +128,7 @@ impl Server {
             .post((&self.reads, "/api/v1/status/walreplay"), 200, |request| request)
             .await
         {
-            Err(Failure::Permanent(error)) => Ok(ErrorKind::RestrictedCredential.is_in(&error)),
+            Err(Failure::Permanent(error)) => Ok(error.kind == ErrorKind::RestrictedCredential),
             outcome => outcome.map(|_| false),
         }
     }
@@ -216,7 +213,7 @@ impl Sink for Server {
                     .retrying(|| self.post((&self.writes, "/api/v1/write"), 204, build))
                     .await
                 {
-                    Err(Failure::Permanent(error)) if has_only_conflicts(&error) => {
+                    Err(error) if error.is(ErrorKind::Conflict) => {
                         tracing::warn!("keeping stored values that differ: {error}");
                     }
                     outcome => drop(outcome?),
@@ -233,7 +230,7 @@ fn protobuf(request: RequestBuilder, compressed: Bytes) -> RequestBuilder {
 }
 
 fn invalid(error: impl Display) -> Failure {
-    Failure::Permanent(format!("the server's response is invalid: {error}"))
+    Failure::permanent(format!("the server's response is invalid: {error}"))
 }
 
 impl StoredSeries {

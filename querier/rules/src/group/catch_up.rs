@@ -16,7 +16,7 @@ use crate::{
     reads::{Reads, Selector},
     spec::RuleSpec,
 };
-use model::{admission::Permit, error::compat::WriteCause, label::Labels, time::Timestamp};
+use model::{admission::Permit, error::ErrorKind, label::Labels, time::Timestamp};
 use std::{collections::HashSet, sync::Arc, time::Duration};
 use tracing_mutex::parkinglot::Mutex;
 
@@ -254,9 +254,9 @@ impl CatchUp {
                         rule.backlog.lock().remove(time);
                         // A duplicate timestamp means that another ring member has already recorded this evaluation, so
                         // it does not count as missed.
-                        if !WriteCause::Conflict.is_in(&error) {
+                        if error.kind != ErrorKind::Conflict {
                             counts.missed += 1;
-                            tracing::debug!(?error, rule = ?rule.spec.name, "cannot repeat a missed evaluation");
+                            tracing::debug!(error = ?error.text, rule = ?rule.spec.name, "cannot repeat a missed evaluation");
                         }
                     }
                 }

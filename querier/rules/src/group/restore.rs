@@ -247,7 +247,7 @@ impl Restoration {
             Some(Err(Failure::Temporary(error))) => error,
             Some(Err(Failure::Permanent(error))) => {
                 (self.state, self.retry_at) = (Some(State::default()), 0);
-                error
+                error.text
             }
             None => {
                 (*timeouts, self.timeouts) = (*timeouts + 1, self.timeouts + 1);

@@ -61,7 +61,7 @@ type Output = (Vec<VectorSample>, HashSet<Labels>);
 fn output(samples: Vec<VectorSample>) -> Result<Output, Failure> {
     let series: HashSet<Labels> = samples.iter().map(|sample| sample.labels.clone()).collect();
     match series.len() < samples.len() {
-        true => Err(Failure::Permanent(
+        true => Err(Failure::permanent(
             "vector contains metrics with the same labelset after applying rule labels".to_owned(),
         )),
         false => Ok((samples, series)),
@@ -299,7 +299,7 @@ impl Rule {
                 ..Alert::default()
             };
             if found.insert(labels, (alert, sample.labels.clone())).is_some() {
-                return Err(Failure::Permanent(
+                return Err(Failure::permanent(
                     "vector contains metrics with the same labelset after applying alert labels".to_owned(),
                 ));
             }
@@ -337,7 +337,7 @@ impl Rule {
         }
         if let (Some(error), None) = (&error, &self.last_error) {
             let (tenant, file, group, rule) = (&inputs.tenant, &inputs.spec.file, &inputs.spec.name, &self.spec.name);
-            tracing::warn!(%tenant, ?file, ?group, ?rule, ?error, "rule evaluation failed");
+            tracing::warn!(%tenant, ?file, ?group, ?rule, error = error.to_string(), "rule evaluation failed");
         }
         self.last_error = error;
     }
@@ -347,7 +347,8 @@ impl Rule {
             name: self.spec.name.clone(),
             query: self.spec.formatted.clone(),
             labels: labels_of(&self.spec.labels),
-            last_error: (self.last_error.as_ref().map(ToString::to_string)).or_else(|| self.warning.clone()),
+            failure: self.last_error.as_ref().map(ToString::to_string),
+            caveat: self.warning.clone().filter(|_| self.last_error.is_none()),
             last_evaluation: self.last_evaluation,
             evaluation_time: self.evaluation_time,
             alerting: self.spec.alerting.as_ref().map(|spec| AlertingStatus {

@@ -308,7 +308,7 @@ async fn rule_that_runs_out_of_memory_reports_an_error_and_keeps_its_alerts() {
     assert_eq!(run(&mut group, 1..2).await, Some(1));
     assert!(
         group.status().rules[0]
-            .last_error
+            .failure
             .as_ref()
             .unwrap()
             .contains("--memory.limit")

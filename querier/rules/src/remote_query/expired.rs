@@ -4,7 +4,7 @@
 use super::{Data, RemoteQuery, Request};
 use crate::{backend::Failure, reads::selector_text};
 use model::{
-    error::compat::{ANNOTATION, DOWNSAMPLED},
+    error::{Warning, WarningKind},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -47,7 +47,7 @@ struct Watched {
 
 impl Expired {
     /// Notes that a rule was evaluated at `at`. Returns a warning if its last check found expired samples.
-    pub(super) fn warning(&self, tenant: &Tenant, expr: &str, at: Timestamp) -> Option<String> {
+    pub(super) fn warning(&self, tenant: &Tenant, expr: &str, at: Timestamp) -> Option<Warning> {
         let key = (tenant.clone(), xxh3_64(expr.as_bytes()));
         // Parse without the lock, which all groups share.
         let is_known = self.0.lock().contains_key(&key);
@@ -62,9 +62,9 @@ impl Expired {
         });
         rule.evaluated_at = at;
         rule.is_expired.then(|| {
-            format!(
-                "{ANNOTATION}warning: the result lacks the oldest part of its range: only {DOWNSAMPLED} data is left of it, \
-                 and the querier reads only raw samples for rules; use a Narthex querier, or keep raw samples longer"
+            WarningKind::Downsampled.because(
+                "PromQL warning: the result lacks the oldest part of its range: only downsampled data is left of it, \
+                 and the querier reads only raw samples for rules; use a Narthex querier, or keep raw samples longer",
             )
         })
     }

@@ -50,7 +50,7 @@ fn key(labels: &Labels) -> Labels {
 }
 
 fn refusal(labels: &Labels) -> Failure {
-    Failure::Permanent(format!(
+    Failure::permanent(format!(
         "cannot record the native histogram {labels}: the query API does not report all its custom bucket bounds; \
          use a Narthex querier"
     ))
@@ -93,7 +93,7 @@ async fn resolve_ambiguous<F: Future<Output = Result<Vec<Decoded>, Failure>>>(
     // A server that lacks `histogram_stdvar` has no custom buckets either. The line break in the query ends any
     // trailing comment in `expr`.
     let variances = match query(format!("histogram_stdvar({expr}\n)")).await {
-        Err(Failure::Permanent(error)) if ErrorKind::UnknownFunction.is_in(&error) => Vec::new(),
+        Err(failure) if failure.is(ErrorKind::UnknownFunction) => Vec::new(),
         variances => variances?,
     };
     let variances: HashMap<_, _> = variances

@@ -15,7 +15,9 @@ fn response_is_charged_to_the_memory_quota_before_it_is_decoded() {
         futures::executor::block_on(receive(response, "url", &quota.lease(&Tenant::default())))
     };
     assert_eq!(received(500_000).unwrap().len(), 500_000);
-    assert!(matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.starts_with("memory limit reached")));
+    assert!(
+        matches!(received(2 << 20), Err(Failure::Permanent(text)) if text.text.starts_with("memory limit reached"))
+    );
 }
 /// Returns a `RemoteQuery` for `servers` mock queriers. `respond` maps a server's index and the queried expression to
 /// the response's status and body.
@@ -132,7 +134,7 @@ async fn error_kind_crosses_http_whatever_the_message() {
         .status(422)
         .header(KIND_HEADER, "only_downsampled");
     let error = client::refusal(response.body(r#"{"error":"no raw samples"}"#).unwrap().into()).await;
-    assert!(model::error::ErrorKind::OnlyDownsampled.is_in(&error), "{error}");
+    assert_eq!(error.kind, model::error::ErrorKind::OnlyDownsampled, "{error}");
 }
 
 #[tokio::test]

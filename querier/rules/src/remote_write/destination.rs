@@ -293,10 +293,10 @@ impl Destination {
                 "the receiver does not confirm remote write 2.0".to_owned(),
             )),
             200..300 => Ok(()),
-            400 | 409 | 413 | 422 => Err(Failure::Permanent(client::refusal(response).await)),
-            429 if !self.retries_429 => Err(Failure::Permanent(client::refusal(response).await)),
+            400 | 409 | 413 | 422 => Err(Failure::permanent(client::refusal(response).await)),
+            429 if !self.retries_429 => Err(Failure::permanent(client::refusal(response).await)),
             // Retry on any other status: wrong credentials or a wrong path can be corrected, so the data is kept.
-            _ => Err(Failure::Temporary(client::refusal(response).await)),
+            _ => Err(Failure::Temporary(client::refusal(response).await.text)),
         }
     }
 }

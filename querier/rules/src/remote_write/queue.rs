@@ -322,7 +322,7 @@ impl Queue {
         let body = self.with_file(tenant_queue, request, |fs, path| fs.read(path)).await;
         let body = body.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
-                Failure::Permanent(format!("{} was removed", request.name(&tenant_queue.tenant)))
+                Failure::permanent(format!("{} was removed", request.name(&tenant_queue.tenant)))
             }
             _ => Failure::Temporary(format!("read {}: {error}", request.name(&tenant_queue.tenant))),
         })?;

@@ -137,7 +137,7 @@ async fn rule_fails_if_the_output_it_reads_was_not_delivered() {
     };
     let mut group = Group::new(Tenant::default(), Arc::new(spec.unwrap().remove(0)), Arc::new(context));
     group.evaluate(0).await;
-    let errors: Vec<_> = group.status().rules.into_iter().map(|rule| rule.last_error).collect();
+    let errors: Vec<_> = group.status().rules.into_iter().map(|rule| rule.failure).collect();
     assert!(
         matches!(&errors[..], [None, Some(error), None] if error.contains("503")),
         "{errors:?}"

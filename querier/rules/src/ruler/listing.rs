@@ -11,6 +11,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     rules::{GroupStatus, RuleSource},
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -105,6 +106,7 @@ impl Ruler {
                 .take(1)
                 .map(|(_, problem)| format!("a stored rule group is invalid: {problem}")),
         );
+        let warnings = warnings.into_iter().map(Warning::from).collect();
         Listed { items, warnings }
     }
 
@@ -118,9 +120,8 @@ impl Ruler {
             .collect();
         if !unreported.is_empty() && listed.warnings.is_empty() {
             let count = unreported.len();
-            (listed.warnings).push(format!(
-                "the alerts of {count} rule groups are missing: no member evaluates them now"
-            ));
+            (listed.warnings)
+                .push(format!("the alerts of {count} rule groups are missing: no member evaluates them now").into());
         }
         let status = |spec| Group::new(tenant.clone(), spec, self.context.clone()).status();
         listed.items.extend(unreported.into_iter().map(status));
@@ -137,9 +138,9 @@ impl RuleSource for Ruler {
                 for (address, response) in members.iter().zip(responses) {
                     match response.and_then(|bytes| status::decode(&bytes)) {
                         Some(groups) => listed.items.extend(groups),
-                        None => listed.warnings.push(format!(
-                            "the rule groups of member {address} are missing: it did not respond"
-                        )),
+                        None => listed.warnings.push(
+                            format!("the rule groups of member {address} are missing: it did not respond").into(),
+                        ),
                     }
                 }
             }

@@ -93,7 +93,7 @@ pub(crate) struct Expansion<'a> {
 fn refused(refusal: Refusal) -> Failure {
     match refusal.is_temporary() {
         true => Failure::Temporary(refusal.to_string()),
-        false => Failure::Permanent(refusal.to_string()),
+        false => Failure::permanent(refusal.to_string()),
     }
 }
 
@@ -209,7 +209,7 @@ impl<'a> Expansion<'a> {
         };
         let samples = samples.map_err(|failure| match failure {
             Failure::Temporary(error) => Failure::Temporary(super::abbreviated(error, 1024)),
-            Failure::Permanent(error) => Failure::Permanent(super::abbreviated(error, 1024)),
+            Failure::Permanent(error) => Failure::permanent(super::abbreviated(error.text, 1024)),
         })?;
         let bytes = |sample: &VectorSample| match &sample.value {
             Point::Float(_) => SAMPLE_BYTES + sample.labels.text_len(),

@@ -12,6 +12,7 @@ use crate::{
 };
 use futures::future::try_join_all;
 use model::{
+    error::Warning,
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
     matcher::{MatchOp, Matcher},
@@ -93,7 +94,7 @@ impl LabelSets {
         })
     }
 
-    fn warning(&self, origin: Option<Origin>) -> Option<String> {
+    fn warning(&self, origin: Option<Origin>) -> Option<Warning> {
         let what = match origin? {
             Origin::Labelled | Origin::Unlabelled => return None,
             Origin::Either => "also fit a source without it, and may belong to the default tenant",
@@ -103,7 +104,7 @@ impl LabelSets {
             "{}: some series with the label {TENANT_LABEL} {what}; give each source of this Thanos querier an external \
              label of its own, or query the sources directly",
             self.endpoint
-        ))
+        ).into())
     }
 
     /// Returns selectors for the series in which the tenant label may be an ordinary series label rather than an
@@ -154,7 +155,7 @@ struct Part {
 }
 
 impl Part {
-    fn has(&self, series: &Labels, warnings: &mut Vec<String>) -> bool {
+    fn has(&self, series: &Labels, warnings: &mut Vec<Warning>) -> bool {
         let origin = self.sets.origin(series);
         let warning = self.sets.warning(origin);
         warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
@@ -196,7 +197,7 @@ impl Layer for Part {
 
 struct PartFilter {
     part: Part,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl SetLayer for PartFilter {
@@ -208,7 +209,7 @@ impl SetLayer for PartFilter {
         Some(batch)
     }
 
-    fn on_warnings(&self, inner: Vec<String>) -> Vec<String> {
+    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
         [inner, self.warnings.clone()].concat()
     }
 }

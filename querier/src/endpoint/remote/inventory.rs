@@ -3,6 +3,7 @@
 use super::Endpoint;
 use futures::future::BoxFuture;
 use model::{
+    error::Fault,
     rules::GroupStatus,
     select::{Listed, SelectError},
     tenant::Tenant,
@@ -23,11 +24,15 @@ impl Endpoint {
                 false => Ok(Listed::default()),
             }
         };
-        let named = |text: &str| format!("endpoint {}: {text}", self.address());
+        let name = || format!("endpoint {}", self.address());
         let mut list = list
             .await
-            .map_err(|error| SelectError::Unavailable(named(&error.to_string())))?;
-        list.warnings.iter_mut().for_each(|warning| *warning = named(warning));
+            .map_err(|error| SelectError::Unavailable(Fault::from(error).context(name())))?;
+        list.warnings = list
+            .warnings
+            .into_iter()
+            .map(|warning| warning.context(name()))
+            .collect();
         Ok(list)
     }
 }

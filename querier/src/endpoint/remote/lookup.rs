@@ -1,6 +1,7 @@
 //! Builds the response to a request for label names or values by combining several reads.
 
 use model::{
+    error::Warning,
     label::{Labels, METRIC_NAME},
     matcher::Matcher,
     quota,
@@ -14,7 +15,7 @@ const ITEM_BYTES: usize = 64;
 pub(super) struct Lookup<'a> {
     query: &'a LabelQuery,
     items: BTreeSet<String>,
-    pub(super) warnings: BTreeSet<String>,
+    pub(super) warnings: BTreeSet<Warning>,
 }
 
 impl<'a> Lookup<'a> {

@@ -48,7 +48,7 @@ impl Shared {
                 match select(ping, timeout).await {
                     Either::Left((Ok(()), _)) => {}
                     Either::Left((Err(error), _)) => break error,
-                    Either::Right(_) => break SelectError::Unavailable("it stopped responding".to_owned()),
+                    Either::Right(_) => break SelectError::unavailable("it stopped responding"),
                 }
             };
             let clock = &self.env.clock;
@@ -169,7 +169,7 @@ impl Session for RemoteSession {
             let endpoint = self.endpoint.clone();
             let exchange = Box::pin(self.try_exchange(request, None));
             let response = endpoint.call(endpoint.watch_if(true, exchange)).await?;
-            response.ok_or_else(|| SelectError::Unavailable("it serves no read sessions".to_owned()))
+            response.ok_or_else(|| SelectError::unavailable("it serves no read sessions"))
         })
     }
 }

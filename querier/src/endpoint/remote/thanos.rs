@@ -9,6 +9,7 @@ use super::RemoteSelect;
 use crate::downsampled::{has_windows, resolve};
 use futures::future::{BoxFuture, try_join};
 use model::{
+    error::Warning,
     label::Labels,
     select::{Chunk, Resolution, SelectError, SelectRequest, Series, SeriesSet},
     time::TimeRange,
@@ -239,7 +240,7 @@ impl SeriesSet for Levels {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         let coarser = self.coarser.iter().filter_map(|(_, cursor)| cursor.as_ref());
         let cursors = [&self.preferred, &self.listed].into_iter().chain(coarser);
         let mut warnings = Vec::from_iter(cursors.flat_map(|cursor| cursor.set.warnings()));

@@ -33,9 +33,7 @@ fn is_complete_after_loss(
             .anchors
             .extend((!has(word, b'0') && !has(word, b'e')).then_some(u64::from(has(word, b'o'))));
         (status.is_whole, status.is_current) = (!has(word, b'p'), word[1] == b'+');
-        status
-            .warnings
-            .extend((word[1] == b'?').then(|| "not listed".to_owned()));
+        status.warnings.extend((word[1] == b'?').then(|| "not listed".into()));
         (word[0] != b'x' && word[1] != b'!').then_some(status)
     };
     let (zones, statuses): (Vec<_>, Vec<_>) = words.iter().map(|word| (zone(word), status(word))).unzip();

@@ -21,6 +21,7 @@ use crate::{
 };
 use futures::future::{BoxFuture, try_join_all};
 use model::{
+    error::Warning,
     label::sort_by_labels,
     quota::{self, Hold},
     select::{Aggregation, PushDown, SelectError, Series, SeriesSet},
@@ -67,7 +68,7 @@ impl PushDownSet {
     pub(super) fn take_warnings(&mut self) -> Result<(), SelectError> {
         for holder in &mut self.holders {
             if let (Some(warning), true) = (holder.warnings.first(), holder.is_bucket && self.gateways > 1) {
-                return Err(SelectError::Unavailable(warning.clone()));
+                return Err(SelectError::Unavailable(warning.clone().into_fault()));
             }
             for warning in take(&mut holder.warnings) {
                 if !self.failures.reported.contains(&warning) {
@@ -256,7 +257,7 @@ impl PushDownSet {
                     .sum(),
             )?;
             if hold.bytes() > bytes_max {
-                return Err(SelectError::Limit("the series must be streamed".to_owned()));
+                return Err(SelectError::limit("the series must be streamed"));
             }
             all.extend(series);
         }
@@ -273,7 +274,7 @@ impl PushDownSet {
 /// The result of a series lookup.
 struct Sorted {
     series: std::vec::IntoIter<Series>,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     _hold: Hold,
 }
 
@@ -283,7 +284,7 @@ impl SeriesSet for Sorted {
         Box::pin(async move { (!batch.is_empty()).then_some(Ok(batch)) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.warnings.clone()
     }
 }
@@ -301,7 +302,7 @@ impl SeriesSet for PushDownSet {
                         tracing::debug!(%error, "a push-down failed");
                         self.scans.fallbacks.inc();
                         self.failures.trace.abandon(obstacles::FAILED);
-                        break Some(Err(SelectError::Unavailable(error.to_string())));
+                        break Some(Err(SelectError::unavailable(error)));
                     }
                 }
             };
@@ -311,7 +312,7 @@ impl SeriesSet for PushDownSet {
         })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.failures.warnings()
     }
 }

@@ -7,6 +7,7 @@ use super::worker::{
 use crate::fanout::{observed::Probe, obstacles};
 use bytes::{Buf as _, Bytes};
 use model::{
+    error::Warning,
     label::Labels,
     quota::Hold,
     select::{Estimates, SelectError, Series, Session},
@@ -97,7 +98,7 @@ pub(super) struct Holder {
     pub(super) is_other_process: bool,
     pub(super) order: Order,
     /// The warnings of the pages received so far, for the caller to take.
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Warning>,
     /// The memory charge for the summaries, if all of them are held for lookups.
     hold: Hold,
     /// The source may drop the series that it has hashed below this position. It is `u32::MAX` until a window's first
@@ -148,7 +149,7 @@ impl Holder {
 
     /// Adds the next page of summaries. `frontier` is `Some` if the page lists a range of labels; see
     /// [`Order::Labels`].
-    pub(super) fn add(&mut self, page: Page, frontier: Option<Option<Labels>>) -> Result<(), SelectError> {
+    pub(super) fn add(&mut self, mut page: Page, frontier: Option<Option<Labels>>) -> Result<(), SelectError> {
         let is_stuck = page.entries.is_empty() && !page.is_last && frontier.is_none();
         if !page.entries.len().is_multiple_of(Entry::BYTES) || is_stuck {
             return Err(malformed());
@@ -157,8 +158,8 @@ impl Holder {
             (self.order, self.position) = (Order::Labels(frontier), 0);
         }
         self.warnings
-            .extend(page.warnings.into_iter().map(|warning| match &self.scan {
-                Scan::Remote(_, name) => format!("{name}: {warning}"),
+            .extend(page.take_warnings().into_iter().map(|warning| match &self.scan {
+                Scan::Remote(_, name) => warning.context(name),
                 Scan::Local(_) => warning,
             }));
         self.is_listed = page.is_last;

@@ -151,11 +151,11 @@ impl TenantFanout {
             |input: &Input| input.is_whole() || (!input.is_needed() && failures.is_tolerated(input.source, &[]));
         if let Some(input) = (voters.iter()).find(|input| opened[input.source].is_none() && !can_be_left_out(input)) {
             let text = format!("source {} did not open its scan", self.sources[input.source].name);
-            return Err(SelectError::Unavailable(text));
+            return Err(SelectError::unavailable(text));
         }
         let voters = voters.iter().filter_map(|input| opened[input.source].take());
         let Some(holders) = voters.chain(shares?).collect::<Option<Vec<_>>>() else {
-            return Err(SelectError::Unavailable("an endpoint did not open its scan".to_owned()));
+            return Err(SelectError::unavailable("an endpoint did not open its scan"));
         };
         let replicas = work.deduplication.clone();
         let mut set = PushDownSet {
@@ -210,7 +210,7 @@ impl TenantFanout {
             // push-downs.
             Err(error) if input.is_whole() && !is_site && !matches!(error, SelectError::Limit(_)) => Err(error),
             Err(_) if input.is_whole() => Ok(None),
-            Err(error) => Err(SelectError::Unavailable(error.to_string())),
+            Err(error) => Err(SelectError::unavailable(error)),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::merge::selectors::select_any;
 use model::{
+    error::Warning,
     matcher::{Matcher, Pace},
     quota::Hold,
     sample::SampleBuffer,
@@ -29,7 +30,7 @@ pub(super) struct Affected {
     pub(super) windows: u64,
     /// The time range from the first to the last sample.
     pub(super) range: Option<TimeRange>,
-    pub(super) warnings: Vec<String>,
+    pub(super) warnings: Vec<Warning>,
 }
 
 impl Affected {
@@ -57,7 +58,7 @@ impl Affected {
     }
 
     fn add_series(&mut self, series: &dyn Samples, range: TimeRange) -> Result<(), SelectError> {
-        let corrupt = |error: storage::chunk::ChunkError| SelectError::Corrupt(error.to_string());
+        let corrupt = |error: storage::chunk::ChunkError| SelectError::corrupt(error.to_string());
         let (mut chunks, before) = (series.chunks()?, self.samples);
         chunks.sort_by_key(|chunk| chunk.min_time);
         let (windows, raw): (Vec<_>, Vec<_>) = chunks.iter().partition(|chunk| chunk.encoding == ENCODING_AGGREGATE);

@@ -23,7 +23,7 @@ use ::http::{HeaderMap, Method, StatusCode, header, response::Parts};
 use axum::{extract::State, response::Response};
 use bytes::Bytes;
 use model::{
-    error::{ErrorKind, compat},
+    error::peer_text,
     matcher::compiles_quickly,
     quota::Hold,
     select::Account,
@@ -237,7 +237,7 @@ impl Remote<'_> {
                 }
                 Err(_) => false,
             },
-            400 => compat::is_unknown_route(&body),
+            400 => peer_text::is_unknown_route(&body),
             404 | 405 | 501 => true,
             _ => false,
         };
@@ -307,7 +307,11 @@ fn cut_matrix(body: &[u8], cutter: &mut Cutter) -> Option<()> {
     if envelope.data.kind != "matrix" || envelope.is_partial || !envelope.warnings.is_empty() {
         return None;
     }
-    cutter.infos = envelope.infos;
+    cutter.infos = envelope
+        .infos
+        .into_iter()
+        .map(peer_text::prometheus_annotation)
+        .collect();
     for series in envelope.data.result {
         let series: Series<'_> = serde_json::from_str(series.get()).ok()?;
         for (kind, points) in [
@@ -343,7 +347,7 @@ fn take_versions(body: &mut Bytes) -> Option<Read> {
 /// Whether a response says that the downstream has too much to do at once.
 fn is_overload(response: &Parts, body: &[u8]) -> bool {
     match response.status {
-        StatusCode::SERVICE_UNAVAILABLE => ErrorKind::Overload.is_in(&received_error(&response.headers, body)),
+        StatusCode::SERVICE_UNAVAILABLE => received_error(&response.headers, body).kind.is_overload(),
         status => status == StatusCode::TOO_MANY_REQUESTS,
     }
 }

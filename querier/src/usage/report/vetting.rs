@@ -134,7 +134,9 @@ impl Builder<'_> {
                 }
                 tokio::task::yield_now().await;
             }
-            self.report.warnings.extend(set.warnings());
+            self.report
+                .warnings
+                .extend(set.warnings().into_iter().map(|warning| warning.text));
         }
         if !new.is_empty() {
             let cause = if was_read {
@@ -166,7 +168,9 @@ impl Builder<'_> {
             .source
             .label_values(METRIC_NAME.to_owned(), with_colon, range, 0))
         .await?;
-        self.report.advice_withheld.extend(stored.warnings);
+        self.report
+            .advice_withheld
+            .extend(stored.warnings.into_iter().map(|warning| warning.text));
         let rules = subject.rules.items.iter().flat_map(|group| &group.rules);
         for name in stored.items.iter().chain(rules.map(|rule| &rule.name)) {
             names.remove(name);

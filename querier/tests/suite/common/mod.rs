@@ -4,7 +4,10 @@
 pub mod api;
 
 use futures::future::BoxFuture;
-use model::env::testing::{TestClock, TestSpawn};
+use model::{
+    env::testing::{TestClock, TestSpawn},
+    error::Warning,
+};
 use model::{
     env::{Entry, Env, File, Fs, Mapped, Rng},
     identity::Identity,
@@ -156,7 +159,7 @@ impl Memory {
     fn listed<T>(&self, items: Vec<T>) -> Listed<T> {
         Listed {
             items,
-            warnings: self.warnings.clone(),
+            warnings: self.warnings.iter().map(|text| text.as_str().into()).collect(),
         }
     }
 }
@@ -262,8 +265,8 @@ impl SeriesSet for Batches {
         Box::pin(async move { next })
     }
 
-    fn warnings(&self) -> Vec<String> {
-        self.warnings.clone()
+    fn warnings(&self) -> Vec<Warning> {
+        self.warnings.iter().map(|text| text.as_str().into()).collect()
     }
 }
 
@@ -296,7 +299,7 @@ impl IdentifiedSet for Identified {
         self.left
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         self.set.warnings()
     }
 }
@@ -334,7 +337,7 @@ impl Memory {
             batches: batches.into_iter(),
             late_error: self.late_error.clone(),
             late_silence: self.late_silence,
-            warnings: self.warnings.clone(),
+            warnings: self.warnings.iter().map(|text| text.as_str().into()).collect(),
         })
     }
 }
@@ -542,4 +545,9 @@ pub fn scripts() -> impl Iterator<Item = (String, String)> {
     let directory = std::env::var_os("NARTHEX_PROMQL_SCRIPTS").map_or(own, Into::into);
     let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     paths.map(|path| (path.display().to_string(), std::fs::read_to_string(path).unwrap()))
+}
+
+/// Whether a rule that reads this annotation from the HTTP API shows it.
+pub(crate) fn is_caveat(text: &str) -> bool {
+    model::error::peer_text::prometheus_annotation(text.to_owned()).is_caveat()
 }

@@ -27,7 +27,7 @@ impl Session for Echo {
     fn exchange(&mut self, request: Bytes) -> BoxFuture<'_, Result<Bytes, SelectError>> {
         Box::pin(async move {
             match &request[..] {
-                b"fail" => Err(SelectError::Limit("too much".to_owned())),
+                b"fail" => Err(SelectError::limit("too much")),
                 b"hang" => {
                     self.0.notify_one();
                     pending().await
@@ -69,7 +69,7 @@ async fn sessions_of_a_call_fail_and_are_canceled_independently() {
     let call = failing.shared_call().unwrap();
     let [hanging, mut waiting, mut versions] = std::array::from_fn(|_| call.session().unwrap());
     failing.send("fail".into());
-    assert!(matches!(failing.receive().await, Err(SelectError::Limit(text)) if text == "too much"));
+    assert!(matches!(failing.receive().await, Err(SelectError::Limit(text)) if text == "too much".into()));
     hanging.send("hang".into());
     hangs.notified().await;
     ["one", "two"].into_iter().for_each(|text| waiting.send(text.into()));

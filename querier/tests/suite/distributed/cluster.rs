@@ -5,7 +5,7 @@ use crate::common::{collect, env};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
-    error::ErrorKind,
+    error::{ErrorKind, Warning},
     label::Labels,
     matcher::Matcher,
     sample::SampleBuffer,
@@ -133,7 +133,7 @@ impl Node {
 }
 
 fn broken() -> SelectError {
-    SelectError::Unavailable("broken".to_owned())
+    SelectError::unavailable("broken")
 }
 
 /// A source for either the local data or the bucket of a node.
@@ -145,7 +145,7 @@ impl Part {
         let Self(node, origin) = self;
         let (head, is_local) = (node.head.lock(), *origin == Origin::Local);
         if node.has(Fault::HandsOver) && is_local && request.origin() == Some(Origin::Local) {
-            return Err(SelectError::Unavailable(ErrorKind::HandedOver.to_string()));
+            return Err(SelectError::unavailable(ErrorKind::HandedOver.because("handed over")));
         }
         let is_missed = (node.has(Fault::MissesBlocks) && request.origin().is_some())
             || (node.has(Fault::DeletesLocalBlocks) && is_local);
@@ -196,7 +196,7 @@ impl SeriesSet for Batches {
         Box::pin(std::future::ready(self.0.next()))
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 
@@ -340,7 +340,7 @@ impl Cluster {
         (
             all.len(),
             all.iter().map(|series| series.1.timestamps.len()).sum(),
-            set.warnings(),
+            set.warnings().into_iter().map(|warning| warning.text).collect(),
         )
     }
 

@@ -2,6 +2,7 @@
 
 use futures::future::BoxFuture;
 use model::{
+    error::Warning,
     identity::Identity,
     select::{IdentifiedBatch, IdentifiedSet, Listing, SelectError, Series, SeriesListing, SeriesSet, Summary},
 };
@@ -42,7 +43,7 @@ impl IdentifiedSet for Selected {
         vec![Box::new(Inventory(summaries, std::mem::take(&mut self.0)))]
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use ingest::Ingester;
 use model::{
     env::Clock,
-    push::{Origin, Push, PushError, WriteBatch, WriteOutcome},
+    push::{Origin, Push, PushError, RefusalNote, WriteBatch, WriteOutcome},
     tenant::Tenant,
     time::Timestamp,
 };
@@ -144,7 +144,7 @@ impl Push for Gate {
         }
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         self.ingester.explain_refusal(tenant)
     }
 }
@@ -196,7 +196,7 @@ impl Push for CountingSink {
         }
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         match &self.relay {
             Some(relay) => relay.explain_refusal(tenant),
             None => self.gate.explain_refusal(tenant),

@@ -100,7 +100,7 @@ impl Round<'_> {
         // A member of an earlier release gives no explanation, which must not erase that of another.
         if note.is_some() || !self.refusals.is_explained {
             self.refusals.is_explained = note.is_some();
-            self.shared.notes.set(&self.batch.tenant, note.as_deref());
+            self.shared.notes.set(&self.batch.tenant, note);
         }
     }
 

@@ -16,7 +16,9 @@ use model::{
     env::{Clock, Env, within},
     label::Labels,
     memory::{Charge, Consumer},
-    push::{Exception, Origin, Push, PushError, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome},
+    push::{
+        Exception, Origin, Push, PushError, RefusalNote, SampleKind, SeriesId, SeriesRef, WriteBatch, WriteOutcome,
+    },
     tenant::Tenant,
     time::Timestamp,
     verdict::{Reason, Verdict},
@@ -92,7 +94,7 @@ impl Push for MixedPeer {
         })
     }
 
-    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<str>> {
+    fn explain_refusal(&self, tenant: &Tenant) -> Option<Arc<RefusalNote>> {
         self.client.explain_refusal(tenant)
     }
 }

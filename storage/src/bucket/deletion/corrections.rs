@@ -58,7 +58,7 @@ impl Corrections {
                     found.0.insert(key, digests(&samples));
                 }
             }
-            warnings.extend(set.warnings());
+            warnings.extend(set.warnings().into_iter().map(|warning| warning.text));
         }
         Ok((found, warnings))
     }

@@ -217,6 +217,6 @@ impl World {
                 assert_eq!(data.insert(series.labels.to_string(), samples), None);
             }
         }
-        (data, set.warnings())
+        (data, set.warnings().into_iter().map(|warning| warning.text).collect())
     }
 }

@@ -25,7 +25,8 @@ fn warnings(world: &World) -> Vec<String> {
     settings.writes_manifest = true;
     let reader = gateway(world.bucket.clone(), settings);
     while block_on(reader.sync()).unwrap().from_manifest {}
-    (reader.shared.state()).warnings(&Tenant::new("t").unwrap(), TimeRange::ALL)
+    let warnings = (reader.shared.state()).warnings(&Tenant::new("t").unwrap(), TimeRange::ALL);
+    warnings.into_iter().map(|warning| warning.text).collect()
 }
 
 fn vanished(world: &World) -> Vec<Ulid> {

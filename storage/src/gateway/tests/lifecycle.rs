@@ -161,7 +161,7 @@ fn a_compacted_block_replaces_its_sources_even_if_they_vanish_between_syncs() {
         .iter()
         .for_each(|ulid| block_on(delete_block(&*world.bucket, *ulid)).unwrap());
     let (_, warnings) = world.read("t", vec![], TimeRange::ALL).unwrap();
-    assert!(warnings[0].ends_with(BLOCK_VANISHED), "{warnings:?}");
+    assert!(warnings[0].ends_with("is not in the bucket any more"), "{warnings:?}");
     assert_eq!(world.timestamps(), [[1, 2]]);
 }
 

@@ -32,7 +32,7 @@ impl SeriesSet for OneByOne {
         Box::pin(async { self.0.next().map(|labels| Ok(vec![Series { labels, samples }])) })
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }
 }
@@ -43,7 +43,7 @@ struct SmallAccount(AtomicUsize);
 impl Account for SmallAccount {
     fn hold(&self, bytes: usize) -> Result<(), SelectError> {
         let held = self.0.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        (held < 10_000).then_some(()).ok_or(SelectError::Limit("full".into()))
+        (held < 10_000).then_some(()).ok_or(SelectError::limit("full"))
     }
 
     fn release(&self, bytes: usize) {
@@ -104,8 +104,5 @@ fn only_buffered_series_count_against_the_memory_limit() {
     assert_eq!(count(Regroup::without(&replica, false)), Ok(1000));
     assert_eq!(count(Regroup::adding(cluster.clone(), true)), Ok(2000));
     assert_eq!(count(Regroup::adding(cluster, false)), Ok(2000));
-    assert_eq!(
-        count(Regroup::without(&replica, true)),
-        Err(SelectError::Limit("full".into()))
-    );
+    assert_eq!(count(Regroup::without(&replica, true)), Err(SelectError::limit("full")));
 }

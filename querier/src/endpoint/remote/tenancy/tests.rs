@@ -102,7 +102,7 @@ async fn expect(source: &dyn Select, names: &[&str], warning: Option<&str>) {
         found.sort();
         assert_eq!(found, names);
         assert_eq!(warnings.is_empty(), warning.is_none(), "{warnings:?}");
-        assert!(warnings.iter().all(|text| text.contains(warning.unwrap())));
+        assert!(warnings.iter().all(|text| text.text.contains(warning.unwrap())));
     }
     let found = source.label_names(matchers, TimeRange::ALL, 0).await.unwrap().items;
     assert_eq!(found.contains(&"secret".to_owned()), names.contains(&"total"));

@@ -10,6 +10,7 @@ use crate::{
 use model::{
     cpu::prefetch::prefetch,
     env::Clock,
+    error::Warning,
     identity::Identity,
     label::Labels,
     sample::SampleBuffer,
@@ -74,7 +75,7 @@ pub(in crate::fanout) struct HeldScan {
     /// the end of the last series.
     starts: Vec<u32>,
     blocks: Vec<String>,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
     account: Arc<dyn Account>,
     /// The bytes charged to `account` for the series that were loaded last.
     loaded_bytes: usize,
@@ -260,12 +261,13 @@ impl HeldScan {
             start += numbers.len();
             self.starts.push(start as u32);
         }
-        Page {
-            entries: entries.into(),
-            is_last: start == self.order.len() && self.ordered.as_ref().is_none_or(Ordered::is_exhausted),
-            blocks: take(&mut self.blocks),
-            warnings: take(&mut self.warnings),
-        }
+        let is_last = start == self.order.len() && self.ordered.as_ref().is_none_or(Ordered::is_exhausted);
+        Page::new(
+            entries.into(),
+            is_last,
+            take(&mut self.blocks),
+            take(&mut self.warnings),
+        )
     }
 
     /// Returns the positions of the listed series, if the scan is small and loading it does not prevent a later fetch.

@@ -143,7 +143,7 @@ impl Replicas {
         };
         if self.is_projected && !members[1..].iter().all(has_same_names) {
             let text = "the order of replicas with different label names depends on labels that were not read";
-            return Err(SelectError::Unavailable(text.to_owned()));
+            return Err(SelectError::unavailable(text));
         }
         if *first != self.last.0 {
             let without = first.without(|name| self.labels.iter().any(|label| label == name));

@@ -73,7 +73,7 @@ impl Ordered {
             bytes += size(&batch);
             let keys = self.frontier().into_iter().chain(batch.iter().map(|group| &group.key));
             if !keys.is_sorted_by(|a, b| order(a, b).is_lt()) {
-                return Err(SelectError::Unavailable("the series are not sorted".to_owned()));
+                return Err(SelectError::unavailable("the series are not sorted"));
             }
             self.progress = batch
                 .last()

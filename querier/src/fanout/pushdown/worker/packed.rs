@@ -221,7 +221,7 @@ mod tests {
             for &(group, member, digest) in &all {
                 Entry { group, member, digest, bytes: 5, is_plain: true }.write(&mut entries);
             }
-            let page = || Page { entries: entries.clone().into(), ..Page::default() };
+            let page = || Page::new(entries.clone().into(), false, Vec::new(), Vec::new());
             prop_assert_eq!(write_page(page(), Bytes::new()).unwrap(), encode(&page()));
             let response = write_page(page(), accepting_short_entries(Bytes::new())).unwrap();
             let (read, sent) = read_page(response.into()).unwrap();

@@ -168,7 +168,9 @@ impl Served {
                 let ranges = frontier.map(write_limit).transpose()?;
                 if ranges.is_some() && read_limit(request.clone())?.is_none() {
                     // A querier of an earlier release cannot read ranges. On this error it uses a sorted merge.
-                    return Err(SelectError::Limit(ErrorKind::TooLargeToHold.to_string()));
+                    return Err(SelectError::limit(
+                        ErrorKind::TooLargeToHold.because("the series are too large to hold"),
+                    ));
                 }
                 let mut prefetch = decode::<Prefetch>(request.clone())?;
                 if let Some(scan) = self.open.as_mut().filter(|_| page.is_last)
@@ -340,5 +342,5 @@ async fn evaluate(aggregation: &PartialAggregation, series: Vec<Series>, env: &E
         Box::pin(async move { quota::offload(&*spawn, "partial aggregation", work).await.unwrap_or(()) })
     });
     let result = aggregation.evaluate_on(series, &runner).await;
-    result.map_err(|error| SelectError::Unavailable(error.to_string()))
+    result.map_err(|error| SelectError::unavailable(error.to_string()))
 }
