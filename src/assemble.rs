@@ -23,10 +23,12 @@ mod inventory;
 mod sidecar;
 mod check;
 mod capnproto;
+mod releases;
 
 pub(crate) use check::check;
 pub use compact::assemble_compactor;
 pub(crate) use frontend::assemble_frontend;
+pub(crate) use releases::check_releases;
 pub(crate) use sidecar::assemble_sidecar;
 
 use crate::ops::status::RuleSlot;
@@ -255,7 +257,6 @@ pub async fn assemble_on_bucket(
         views = ::membership::readers::with_roster(views, member.clone());
     }
     let services = assembly.services.into_axum_router().merge(views).merge(sync_route);
-    let services = usage::notice_older_readers(services, reading.usage.clone());
     assembly.usage = Some((reading.usage, reading.cluster));
     assembly.services = match membership {
         Some(membership) => membership.identify(services).into(),

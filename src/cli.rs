@@ -361,6 +361,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
     if role.ingests() && !settings.is_thanos() {
         membership::member::require_full_hashrings(&membership::ToRingSettings::to_ring_settings(&settings), &env)?;
     }
+    assemble::check_releases(role, &settings, &env).await?;
     let listener = listen(&settings, settings.http_address, "--http.address")?;
     let rpc_listener = listen(&settings, settings.grpc_address, "--grpc.address")?;
     let address = listener.local_addr().context("read the listening address")?;

@@ -6,14 +6,14 @@ mod lookup;
 mod standing;
 pub mod handshakes;
 pub mod security;
+mod raw;
+pub mod release;
 pub(crate) mod link;
 pub mod trace_context;
-pub mod unary;
-mod topic;
 pub mod identity;
+pub mod unary;
 pub mod push_client;
 pub mod push_server;
-mod raw;
 pub mod inspect;
 mod snappy;
 pub mod thanos_write;
@@ -118,7 +118,8 @@ async fn serve_connections(
         }
     };
     let services = services.add_service(health).into_axum_router();
-    let services = Routes::from(services.layer(axum::middleware::from_fn(snappy::middleware)));
+    let services = services.layer(axum::middleware::from_fn(snappy::middleware));
+    let services = Routes::from(services.layer(axum::middleware::map_response(release::mark)));
     let server = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -179,8 +180,9 @@ pub(crate) fn describe_status(status: &Status) -> String {
 mod tests {
     use super::*;
     use futures::future::{Either, select};
+    use inspect::InspectError;
     use std::pin::pin;
-    use unary::{Topic, UnaryClient, UnaryError};
+    use unary::UnaryClient;
 
     #[tokio::test]
     async fn connection_errors_hint_at_a_wrong_port_and_state_their_cause_once() {
@@ -191,8 +193,8 @@ mod tests {
         let security = Security::default();
         let client = UnaryClient::new(1 << 10, security.clone());
         let served = pin!(serve(listener, ready, page, &security, std::future::pending()));
-        let called = pin!(client.request(&address, Topic::Ring, Default::default()));
-        let Either::Right((Err(UnaryError::Unreachable(text)), _)) = select(served, called).await else {
+        let called = pin!(client.call(&address, "/any.Service/Method", Default::default()));
+        let Either::Right((Err(InspectError::Failed(text)), _)) = select(served, called).await else {
             panic!("an HTTP page must be an error");
         };
         assert!(text.contains("not its HTTP port"), "{text}");
@@ -201,7 +203,8 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = socket.local_addr().unwrap().to_string();
-        let Err(UnaryError::Unreachable(text)) = client.request(&address, Topic::Ring, Default::default()).await else {
+        let Err(InspectError::Failed(text)) = client.call(&address, "/any.Service/Method", Default::default()).await
+        else {
             panic!("the port must be closed");
         };
         assert_eq!(text.matches("refused").count(), 1, "{text}");

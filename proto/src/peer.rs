@@ -3,7 +3,6 @@
 //! Each [`Topic`] is a unary method of `narthex.v1.Peer`. A process that does not serve it, because of its role or its
 //! release, responds with `UNIMPLEMENTED`, which the caller sees as [`Error::Unsupported`].
 
-pub mod legacy;
 mod client;
 mod server;
 #[cfg(test)]
@@ -79,7 +78,7 @@ impl Method {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The process does not serve the method.
-    #[error("it does not support this request: it has another role, or runs an earlier release or Thanos")]
+    #[error("it does not support this request: it has another role, or runs Thanos")]
     Unsupported,
     /// The process rejected the request, or its handler failed.
     #[error("{0}")]

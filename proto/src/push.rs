@@ -40,11 +40,7 @@ use model::{
 };
 
 /// The protocol version. Clients do not push to a server with a lower version.
-pub const PROTOCOL_VERSION: u64 = 2;
-
-/// The version from which a server reads compressed labels.
-#[cfg(feature = "grpc")]
-pub(crate) const COMPRESSED_LABELS_VERSION: u64 = 3;
+pub const PROTOCOL_VERSION: u64 = 3;
 
 /// Maximum size of a received message.
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
@@ -150,10 +146,10 @@ mod field {
     pub(super) const EXEMPLAR: u32 = 12;
     pub(super) const METADATA: u32 = 13;
     pub(super) const COMPRESSED_LABELS: u32 = 14;
-    /// The origin of the series, as an index into `ORIGINS`. Older servers skip this field.
+    /// The origin of the series, as an index into `ORIGINS`.
     #[cfg(feature = "grpc")]
     pub(super) const ORIGIN: u32 = 15;
-    /// The fencing token, unless it is 0. Older servers skip this field.
+    /// The fencing token, unless it is 0.
     #[cfg(feature = "grpc")]
     pub(super) const TOKEN: u32 = 16;
 

@@ -21,7 +21,7 @@ mod reflect;
 #[cfg(test)]
 mod conformance;
 
-pub use client::{CallSession, ClientTls, EndpointInfo, ReadCall, SeriesStream, SessionStream, StoreClient};
+pub use client::{CallSession, ClientTls, EndpointInfo, ReadCall, SeriesStream, StoreClient};
 pub use convert::selectors_to_query;
 pub use message::ReplicaLabels;
 pub use query::QueryEncoder;
@@ -37,7 +37,7 @@ const TENANT_KEY: &str = "thanos-tenant";
 /// Metadata key that marks a call from a Narthex process.
 const NATIVE_KEY: &str = "narthex-client";
 
-/// The value of [`NATIVE_KEY`]. Releases that do not record their own reads send `1`.
+/// The value of [`NATIVE_KEY`]. 0.2 sends `1`.
 const NATIVE_VALUE: &str = "2";
 
 /// Response metadata key under which a ring member lists the members that it knows.
@@ -49,7 +49,7 @@ const RULE_KEY: &str = "narthex-rule";
 /// The header that marks a StoreAPI response as coming from Narthex.
 const SERVER_KEY: &str = "narthex-store";
 
-/// The value of [`SERVER_KEY`]. Releases that serve one read session per call send `1`.
+/// The value of [`SERVER_KEY`].
 const SERVER_VALUE: &str = "2";
 
 /// The method of read sessions between Narthex processes. Their payloads are in [`session`].
@@ -60,7 +60,8 @@ const SESSION_PATH: &str = "/narthex.v1.Reads/Session";
 struct SessionFrame {
     #[prost(bytes = "bytes", tag = "1")]
     payload: bytes::Bytes,
-    /// The session's number within the call; 0 if it has the call to itself, and a failure ends the call.
+    /// The session's number within the call; 0 if it has the call to itself, and a failure ends the call. Only 0.5
+    /// sends 0, until it has had a response from the server.
     #[prost(uint32, tag = "2")]
     session: u32,
     #[prost(enumeration = "FrameKind", tag = "3")]
@@ -92,16 +93,3 @@ const PLACEHOLDER_LABEL: (&str, &str) = ("__store__", "narthex");
 /// Maximum size of a received message. Thanos's store gateway puts all chunks of a series into one message, which can
 /// be large; Narthex's messages are about a megabyte.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
-
-/// Whether a call with this path and these headers reads samples for a Narthex release that does not record its reads.
-pub fn is_read_by_older_release(path: &str, headers: &http::HeaderMap) -> bool {
-    let is_first_release = || {
-        headers
-            .get("user-agent")
-            .is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))
-    };
-    matches!(path, "/thanos.Store/Series" | SESSION_PATH)
-        && headers
-            .get(NATIVE_KEY)
-            .map_or_else(is_first_release, |value| value == "1")
-}

@@ -67,8 +67,7 @@ pub struct Report<R> {
     /// A random ID of the process, which reveals when one process is reached by several paths; `None` if it did not
     /// respond.
     process: Option<u64>,
-    /// A counter that grows when the sources of the process change. Older versions do not send it, so it is 0 for them.
-    #[serde(default)]
+    /// A counter that grows when the sources of the process change.
     epoch: u64,
     /// Whether the process is an endpoint of this one that did not reply, rather than one behind another querier.
     #[serde(skip)]

@@ -1,8 +1,8 @@
 //! Makes deletions and cancellations take effect on the processes that read the bucket without being in the ring.
 //!
 //! Each such reader posts a notice with its address in the bucket. The receiver that handles a request asks all of them
-//! to list the bucket. It also asks the readers that its settings name, since read-only processes, earlier releases and
-//! Thanos post no notice.
+//! to list the bucket. It also asks the readers that its settings name, since read-only processes and Thanos post
+//! no notice.
 
 use super::{Build, local::Local};
 use crate::notices::{self, Notice, Posted};

@@ -2,7 +2,6 @@
 
 use super::{Build, labels::Head, local::Local, query::ReadPath};
 use crate::env::spawn;
-use axum::{Router, extract::Request, middleware::map_request};
 use config::Role;
 use futures::executor::block_on;
 use membership::Membership;
@@ -77,14 +76,4 @@ impl Build<'_> {
             }
         });
     }
-}
-
-/// Makes a read by an older Narthex, which records nothing itself, leave a gap in the record.
-pub(super) fn notice_older_readers(services: Router, tracker: Arc<Tracker>) -> Router {
-    services.layer(map_request(move |request: Request| {
-        if proto::thanos::is_read_by_older_release(request.uri().path(), request.headers()) {
-            tracker.add_gap("a querier ran a release that does not record reads");
-        }
-        std::future::ready(request)
-    }))
 }

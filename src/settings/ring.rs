@@ -4,7 +4,7 @@ use super::Settings;
 use membership::{RingSettings, ToRingSettings};
 use std::net::SocketAddr;
 
-pub use membership::{Membership, deletion, member::http};
+pub use membership::{Membership, member::http};
 
 /// Settings for Cap'n Proto replication with Thanos receivers.
 #[derive(Debug, Clone, clap::Args)]
@@ -36,7 +36,6 @@ impl ToRingSettings for Settings {
             cluster_zone: self.cluster_zone.clone(),
             cluster_weight: self.cluster_weight,
             store_sync_interval: self.store_sync_interval,
-            web_enable_admin_api: self.web_enable_admin_api,
             has_bucket: self.has_bucket(),
         }
     }

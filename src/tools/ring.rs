@@ -229,15 +229,13 @@ async fn is_listening(url: &str) -> bool {
 /// copies which are missed later do not count.
 async fn request_repair(client: &reqwest::Client, base: &str, until: &Cell<Value>) -> anyhow::Result<Option<String>> {
     let (url, sent) = (format!("{base}/repair"), until.take());
-    let request = async |body: Value| call(client.post(&url).json(&body), &url).await;
-    let mut response = match sent {
-        Value::Null => request(json!({})).await?,
-        // A balancer may choose a member of an earlier release, which refuses the field.
-        sent => match request(json!({"until": sent})).await {
-            Ok(response) => response,
-            Err(_) => request(json!({})).await?,
-        },
+    let body = if sent.is_null() {
+        json!({})
+    } else {
+        json!({"until": sent})
     };
+    until.set(sent);
+    let mut response = call(client.post(&url).json(&body), &url).await?;
     until.set(response.pointer_mut("/data/until").map(Value::take).unwrap_or_default());
     let reasons = response["data"]["under_replicated"].as_array();
     let reasons = reasons.context("the response does not report redundancy")?;

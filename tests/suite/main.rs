@@ -11,6 +11,7 @@ mod kubernetes;
 mod locks;
 mod overload;
 mod packages;
+mod releases;
 mod roles;
 #[cfg(debug_assertions)]
 mod supervision;

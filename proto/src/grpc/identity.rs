@@ -3,16 +3,15 @@
 //! Another process may take over an address. A ring member therefore sends its identity with every response, and the
 //! caller's [`Verifier`] compares it with the ring. A rejected response becomes `UNAVAILABLE` before its body is read.
 
-use super::{causes, describe_status, link::Link, raw::Raw, topic::Topic};
-use bytes::Bytes;
+use super::{causes, describe_status, link::Link, release};
 use futures::future::{BoxFuture, poll_fn};
-use http::{HeaderValue, header::CONTENT_TYPE, uri::PathAndQuery};
+use http::{HeaderValue, header::CONTENT_TYPE};
 use std::{
     fmt,
     sync::Arc,
     task::{Context, Poll},
 };
-use tonic::{Code, Request, Status, body::Body, client::Grpc, codegen::Service, transport::Channel};
+use tonic::{Code, Status, body::Body, codegen::Service, transport::Channel};
 
 /// The response header in which a process identifies itself.
 pub const IDENTITY_KEY: &str = "narthex-identity";
@@ -28,9 +27,6 @@ pub enum Check {
     Accept,
     /// The response comes from another process; holds the reason.
     Reject(String),
-    /// The response has no identity header, because the peer runs an older version. Accept the response only if the
-    /// peer also accepts the enclosed [`Topic::Ring`] request.
-    Confirm(Bytes),
 }
 
 /// Checks that a response comes from the process expected at its address.
@@ -39,7 +35,7 @@ pub trait Verifier: fmt::Debug + Send + Sync {
     fn verify(&self, address: &str, identity: Option<&[u8]>) -> Check;
 }
 
-/// A gRPC channel that checks the sender's identity in each response, if it has a verifier.
+/// A gRPC channel that checks the sender of each response: its [`release`], and with a verifier its identity.
 #[derive(Debug, Clone)]
 pub(crate) struct Verified {
     link: Arc<Link>,
@@ -96,32 +92,24 @@ impl Service<http::Request<Body>> for Verified {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let mut channel = self.next.take().expect("a service is called only when it is ready");
         let response = channel.call(request);
-        let Some((address, verifier)) = self.expected.clone() else {
-            return Box::pin(response);
-        };
+        let (link, expected) = (self.link.clone(), self.expected.clone());
         Box::pin(async move {
             let response = response.await?;
-            let identity = response.headers().get(IDENTITY_KEY).map(HeaderValue::as_bytes);
-            let checked = match verifier.verify(&address, identity) {
-                Check::Accept => Ok(()),
-                Check::Reject(reason) => Err(reason),
-                Check::Confirm(request) => Box::pin(confirm(channel, request)).await,
-            };
-            Ok(checked.map_or_else(|reason| Status::unavailable(reason).into_http(), |()| response))
+            let headers = response.headers();
+            let identity = headers.get(IDENTITY_KEY).map(HeaderValue::as_bytes);
+            let check = expected.map_or(Check::Accept, |(address, verifier)| verifier.verify(&address, identity));
+            // Thanos is not asked for its release. The first releases send no identity, so they are rejected.
+            let may_be_old = !release::is_marked(headers)
+                && (check != Check::Accept || headers.keys().any(|name| name.as_str().starts_with("narthex-")));
+            if may_be_old && let Err(error) = link.check_release(channel).await {
+                return Ok(unavailable(&error.to_string()));
+            }
+            Ok(match check {
+                Check::Accept => response,
+                Check::Reject(reason) => unavailable(&reason),
+            })
         })
     }
-}
-
-/// Sends the confirmation request on the connection that carried the response, so that the same process replies.
-async fn confirm(channel: Channel, request: Bytes) -> Result<(), String> {
-    let mut grpc = Grpc::new(channel);
-    grpc.ready().await.map_err(|error| causes(&error))?;
-    let path = PathAndQuery::from_static(Topic::Ring.path());
-    let confirmed = grpc.unary(Request::new(request), path, Raw).await;
-    confirmed.map(drop).map_err(|status| {
-        let reason = describe_status(&status);
-        format!("the process at this address did not confirm that it is the ring member: {reason}")
-    })
 }
 
 /// Builds a gRPC `UNAVAILABLE` response with `reason` as its message.

@@ -14,7 +14,7 @@ const PATH: &str = "/narthex.v1.Inspect/Call";
 /// The reason an inspect call to another process failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InspectError {
-    /// The process is a Thanos component or an older Narthex.
+    /// The process is a Thanos component, or its role lacks the method.
     #[error("it does not support this request")]
     Unsupported,
     /// The process was unreachable, or the call failed.

@@ -3,10 +3,21 @@
 //! Reads and control requests open connections of their own, so that they and writes cannot delay each other. Periodic
 //! requests do not keep such a connection open: they move to the standing connection once no other request needs it.
 
-use super::security::Security;
-use std::time::Duration;
+use super::{
+    release::{self, TooOld},
+    security::Security,
+};
+use hyper_util::client::legacy::connect::HttpConnector;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 use tracing_mutex::parkinglot::Mutex;
 
 /// How long a connection outlasts its last request that was not periodic. It exceeds the usual interval of rules.
@@ -18,6 +29,26 @@ pub(crate) struct Link {
     /// How to connect again; `None` if the channel is never closed.
     target: Option<(String, Endpoint, Security)>,
     state: Mutex<State>,
+    release_check: ReleaseCheck,
+}
+
+/// Whether the peer has passed the check of its release since the link last connected.
+#[derive(Debug, Clone, Default)]
+struct ReleaseCheck(Arc<AtomicBool>);
+
+impl ReleaseCheck {
+    /// Returns a hook for a connector's requests. A new connection may lead to another process.
+    fn reset(&self) -> impl FnMut(http::Uri) -> http::Uri + Send + use<> {
+        let has_passed = self.0.clone();
+        move |uri| {
+            has_passed.store(false, Relaxed);
+            uri
+        }
+    }
+
+    fn channel(&self, endpoint: &Endpoint, security: &Security) -> Channel {
+        endpoint.connect_with_connector_lazy(security.connector().map_request(self.reset()))
+    }
 }
 
 #[derive(Debug)]
@@ -40,16 +71,35 @@ impl State {
 impl Link {
     /// Creates a link to another node, without connecting.
     pub(crate) fn new(address: &str, endpoint: Endpoint, security: &Security) -> Self {
+        let release_check = ReleaseCheck::default();
         Self {
-            state: Mutex::new(State::new(endpoint.connect_with_connector_lazy(security.connector()))),
+            state: Mutex::new(State::new(release_check.channel(&endpoint, security))),
             target: Some((address.to_owned(), endpoint, security.clone())),
+            release_check,
         }
     }
 
-    /// Creates a link that sends everything over `channel`.
-    pub(crate) fn fixed(channel: Channel) -> Self {
-        let state = Mutex::new(State::new(channel));
-        Self { target: None, state }
+    /// Creates a link that sends everything over one channel, with the TLS settings of `endpoint`.
+    pub(crate) fn fixed(endpoint: &Endpoint) -> Self {
+        let (mut tcp, release_check) = (HttpConnector::new(), ReleaseCheck::default());
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(endpoint.get_connect_timeout());
+        let channel = endpoint.connect_with_connector_lazy(tcp.map_request(release_check.reset()));
+        Self {
+            target: None,
+            state: Mutex::new(State::new(channel)),
+            release_check,
+        }
+    }
+
+    /// Fails if the peer, which has responded on `channel`, is too old.
+    pub(super) async fn check_release(&self, channel: Channel) -> Result<(), TooOld> {
+        if !self.release_check.0.load(Relaxed) {
+            Box::pin(release::check(channel)).await?;
+            self.release_check.0.store(true, Relaxed);
+        }
+        Ok(())
     }
 
     /// Returns the channel for one request.
@@ -63,7 +113,7 @@ impl Link {
         {
             // The replaced connection closes when its calls have ended.
             if state.is_used {
-                *state = State::new(endpoint.connect_with_connector_lazy(security.connector()));
+                *state = State::new(self.release_check.channel(endpoint, security));
             }
             return standing;
         }
@@ -75,7 +125,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::Ordering::Relaxed;
 
     #[tokio::test(start_paused = true)]
     async fn periodic_requests_need_no_connection_beside_a_prompt_push_session() {

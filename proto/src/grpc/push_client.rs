@@ -172,7 +172,6 @@ struct Session {
     epoch: u32,
     /// The process id from the peer's hello, if it sent one.
     process: Option<u64>,
-    compresses_labels: bool,
     send: UnboundedSender<Bytes>,
 }
 
@@ -572,7 +571,7 @@ impl Shared {
         received: Timestamp,
     ) -> Result<Vec<PendingResponse>, PushError> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
-        writer.compresses_labels = session.compresses_labels;
+        writer.compresses_labels = true;
         let series = WholeBatch {
             batch,
             epoch: session.epoch,
@@ -611,7 +610,7 @@ impl Shared {
         part: &BatchPart<'_>,
     ) -> Option<Result<PendingResponse, PushError>> {
         let mut writer = self.writers.lock().pop().unwrap_or_default();
-        writer.compresses_labels = session.compresses_labels;
+        writer.compresses_labels = true;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut written = writer.write(id, batch, received, 0, part);
         write_origin(origin, &mut written.message);

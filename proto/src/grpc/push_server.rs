@@ -11,7 +11,7 @@ use super::{
     raw::{Raw, unimplemented},
 };
 use crate::push::{
-    COMPRESSED_LABELS_VERSION, ClientMessage, MESSAGE_BYTES_MAX, PushRequest, read_client_message, read_push_header,
+    ClientMessage, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, PushRequest, read_client_message, read_push_header,
     write_hello, write_note, write_outcome, write_pong,
 };
 use bytes::Bytes;
@@ -165,7 +165,7 @@ impl StreamingService<Bytes> for Open {
             return Box::pin(ready(Err(refused)));
         }
         let mut hello = Vec::new();
-        write_hello(COMPRESSED_LABELS_VERSION, self.0.process, &mut hello);
+        write_hello(PROTOCOL_VERSION, self.0.process, &mut hello);
         Box::pin(ready(Ok(Response::new(Session {
             sink: Arc::clone(&self.0.sink),
             series: Arc::new(self.0.numbers.open(self.0.intake.budget())),

@@ -3,22 +3,15 @@
 use super::{
     identity::{Verified, Verifier},
     link::Link,
-    raw::{Raw, RawResponse, unary, unimplemented},
+    raw::{Raw, RawResponse, unary},
     security::Security,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
-use std::{
-    collections::{HashMap, HashSet},
-    convert::Infallible,
-    sync::Arc,
-    task::{Context, Poll},
-};
-use tonic::{Code, Request, Response, Status, body::Body, client::Grpc, codegen::Service, server::NamedService};
+use std::{collections::HashMap, sync::Arc};
+use tonic::{Request, Response, Status, body::Body, client::Grpc};
 use tracing_mutex::parkinglot::Mutex;
-
-pub use super::topic::Topic;
 
 /// Maximum size of a request or response between nodes. It leaves room for the largest ring document.
 pub const MESSAGE_BYTES_MAX: usize = 17 << 20;
@@ -39,18 +32,7 @@ pub(crate) enum Kind {
     Periodic,
 }
 
-/// An error from a unary call.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UnaryError {
-    /// The peer could not be reached.
-    #[error("{0}")]
-    Unreachable(String),
-    /// The peer rejected the request.
-    #[error("{0}")]
-    Refused(String),
-}
-
-/// The handler of the requests of one [`Topic`].
+/// The handler of the requests of one method.
 pub type UnaryHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
 /// A client that calls nodes by address and caches the connections. Clones share them.
@@ -58,8 +40,6 @@ pub type UnaryHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, St
 pub struct UnaryClient {
     security: Security,
     channels: Arc<Mutex<HashMap<String, Verified>>>,
-    /// The addresses at which an earlier release has responded.
-    pub(crate) older: Arc<Mutex<HashSet<String>>>,
     verifier: Option<Arc<dyn Verifier>>,
     message_bytes_max: usize,
 }
@@ -70,7 +50,6 @@ impl UnaryClient {
         Self {
             security,
             channels: Arc::default(),
-            older: Arc::default(),
             verifier: None,
             message_bytes_max,
         }
@@ -81,20 +60,6 @@ impl UnaryClient {
     pub fn with_verifier(self, verifier: Arc<dyn Verifier>) -> Self {
         let verifier = Some(verifier);
         Self { verifier, ..self }
-    }
-
-    /// Sends a request to the node at `address`. There is no timeout; drop the future to cancel.
-    pub async fn request(&self, address: &str, topic: Topic, payload: Bytes) -> Result<Bytes, UnaryError> {
-        let kind = if topic == Topic::Deletion {
-            Kind::Destructive
-        } else {
-            Kind::Plain
-        };
-        let response = self.post(address, topic.path(), payload, kind);
-        response.await.map_err(|status| match status.code() {
-            Code::InvalidArgument => UnaryError::Refused(status.message().to_owned()),
-            _ => UnaryError::Unreachable(super::describe_status(&status)),
-        })
     }
 
     /// Calls the method at `path`.
@@ -122,7 +87,6 @@ impl UnaryClient {
         }
         if channels.len() >= CHANNELS_MAX {
             channels.clear();
-            self.older.lock().clear();
         }
         let channel = Verified::new(Link::new(address, super::endpoint(address)?, &self.security));
         channels.insert(address.to_owned(), channel.clone());
@@ -156,45 +120,4 @@ pub(crate) async fn respond(
         Box::pin(async { response?.await.map_err(Status::invalid_argument) })
     };
     unary(request.map(Body::new), bytes_max, Box::new(handle)).await
-}
-
-/// The gRPC service that dispatches each request to the [`UnaryHandler`] of its topic.
-#[derive(Clone)]
-pub struct MembersService {
-    handlers: Arc<[(Topic, UnaryHandler)]>,
-    message_bytes_max: usize,
-}
-
-impl MembersService {
-    /// Creates a service that rejects messages longer than `message_bytes_max`.
-    pub fn new(handlers: impl Into<Arc<[(Topic, UnaryHandler)]>>, message_bytes_max: usize) -> Self {
-        Self {
-            handlers: handlers.into(),
-            message_bytes_max,
-        }
-    }
-}
-
-impl NamedService for MembersService {
-    const NAME: &'static str = "narthex.v1.Members";
-}
-
-impl Service<http::Request<Body>> for MembersService {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let path = request.uri().path();
-        let Some((_, handler)) = self.handlers.iter().find(|(topic, _)| topic.path() == path) else {
-            return Box::pin(unimplemented());
-        };
-        let (handler, bytes_max) = (Arc::clone(handler), self.message_bytes_max);
-        let request = request.map(axum::body::Body::new);
-        Box::pin(async move { Ok(respond(request, bytes_max, move |payload| Some(handler(payload))).await) })
-    }
 }

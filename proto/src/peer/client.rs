@@ -1,13 +1,10 @@
 //! Sends requests to other nodes.
 
-use super::{Error, Method, SERVICE, Topic, encode, legacy};
+use super::{Error, Method, SERVICE, Topic, encode};
 use crate::grpc::{describe_status, unary::UnaryClient};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use model::{
-    env::{Clock, within},
-    error::peer_text::Foreign,
-};
+use model::env::{Clock, within};
 use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};
 
@@ -56,35 +53,10 @@ impl Client {
 }
 
 impl UnaryClient {
-    /// The gRPC transport of a [`Client`]. An earlier release gets the request in the form that it knows.
+    /// The gRPC transport of a [`Client`].
     pub async fn send(&self, address: &str, method: Method, request: Bytes) -> Result<Bytes, Error> {
-        let post = async |path: String, request| self.post(address, &path, request, method.kind).await;
-        let form = legacy::Form::of(method);
-        if form.is_none() || !self.older.lock().contains(address) {
-            match post([SERVICE, method.name].concat(), request.clone()).await {
-                Err(status) if form.is_some() && is_unserved(&status) => {}
-                response => return response.map_err(error_of),
-            }
-        }
-        let form = form.ok_or(Error::Unsupported)?;
-        let response = post(form.path.to_owned(), form.encode(request)).await.map_err(error_of);
-        match response {
-            Ok(_) => _ = self.older.lock().insert(address.to_owned()),
-            // The node may come back upgraded. Missing an upgrade is harmless, since every release serves the earlier
-            // forms.
-            Err(Error::Unreachable(_)) => _ = self.older.lock().remove(address),
-            Err(_) => {}
-        }
-        response.map_err(|error| form.interpret(error))
-    }
-}
-
-/// Whether the node lacks a method, or a proxy denies it with a status or a page of its own.
-fn is_unserved(status: &Status) -> bool {
-    match status.code() {
-        Code::Unimplemented | Code::PermissionDenied => true,
-        Code::Internal => Foreign::NotGrpc.is_in(status.message()),
-        _ => false,
+        let path = [SERVICE, method.name].concat();
+        self.post(address, &path, request, method.kind).await.map_err(error_of)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Dispatches the requests of other nodes.
 
-use super::{Method, SERVICE, Topic, encode, legacy};
+use super::{Method, SERVICE, Topic, encode};
 use crate::grpc::unary::{UnaryHandler, respond};
 use axum::{Router, extract::Request, routing::post};
 use bytes::Bytes;
@@ -12,8 +12,6 @@ use tracing_mutex::parkinglot::RwLock;
 #[derive(Default)]
 pub struct Handlers {
     by_name: RwLock<HashMap<&'static str, UnaryHandler>>,
-    /// The handlers that dependent programs have registered by a prefix.
-    pub prefixed: legacy::Prefixed,
 }
 
 impl Handlers {
@@ -57,20 +55,17 @@ impl Handlers {
         self.by_name.read().get(name).cloned()
     }
 
-    /// The gRPC routes, including those that earlier releases call.
+    /// The gRPC routes.
     pub fn routes(self: Arc<Self>) -> Router {
         let serve = post(async move |request: Request| {
-            let path = request.uri().path().to_owned();
-            let dispatch = move |request| match path.strip_prefix(SERVICE) {
-                Some(name) => Some(self.get(name)?(request)),
-                None => self.prefixed.handle(&path, &request).or_else(|| {
-                    let (method, request) = legacy::decode(&path, &request)?;
-                    self.handle(method, request)
-                }),
-            };
+            let handler = request
+                .uri()
+                .path()
+                .strip_prefix(SERVICE)
+                .and_then(|name| self.get(name));
+            let dispatch = move |request| Some(handler.as_ref()?(request));
             respond(request, super::MESSAGE_BYTES_MAX, dispatch).await
         });
-        let current = Router::new().route(&format!("{SERVICE}{{method}}"), serve.clone());
-        (legacy::PATHS.iter()).fold(current, |routes, path| routes.route(path, serve.clone()))
+        Router::new().route(&format!("{SERVICE}{{method}}"), serve)
     }
 }

@@ -38,7 +38,7 @@ const COMPRESSED_BYTES_MIN: usize = 512;
 /// Encodes a batch into one or more messages, reusing its column buffers.
 #[derive(Debug, Default)]
 pub struct PushWriter {
-    /// Whether the server reads compressed labels.
+    /// Whether to compress the labels.
     pub(crate) compresses_labels: bool,
     series: Vec<u8>,
     labels: Vec<u8>,

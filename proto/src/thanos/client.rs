@@ -8,7 +8,6 @@ mod inventory;
 mod session;
 
 pub use call::{CallSession, ReadCall};
-pub use session::SessionStream;
 
 use super::{
     MESSAGE_BYTES_MAX, NATIVE_KEY, NATIVE_VALUE, PLACEHOLDER_LABEL, ROSTER_KEY, SERVER_KEY, TENANT_KEY, aggregate,
@@ -20,6 +19,7 @@ use super::{
 use crate::grpc::causes;
 use crate::grpc::identity::{Verified, Verifier};
 use crate::grpc::link::Link;
+use crate::grpc::release::TooOld;
 use crate::grpc::security::Security;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,7 +35,6 @@ use model::{
     time::TimeRange,
 };
 use prost::Message;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{
     sync::Arc,
     task::{Context, Poll},
@@ -124,7 +123,6 @@ pub struct StoreClient {
     channel: Verified,
     roster: Arc<Mutex<Option<Bytes>>>,
     program: Arc<Mutex<Program>>,
-    shares_calls: Arc<AtomicBool>,
     /// Narthex's part of the last Info response.
     announced: Arc<Mutex<wire::NarthexInfo>>,
 }
@@ -137,7 +135,7 @@ impl StoreClient {
             return Self::of_node(address, &Security::default());
         }
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let endpoint = endpoint(scheme, address)?.tcp_nodelay(true);
+        let endpoint = endpoint(scheme, address)?;
         let endpoint = match tls {
             None => endpoint,
             Some(tls) => endpoint
@@ -145,10 +143,9 @@ impl StoreClient {
                 .map_err(|error| format!("certificates for {address}: {error}"))?,
         };
         Ok(Self {
-            channel: Verified::new(Link::fixed(endpoint.connect_lazy())),
+            channel: Verified::new(Link::fixed(&endpoint)),
             roster: Arc::default(),
             program: Arc::default(),
-            shares_calls: Arc::default(),
             announced: Arc::default(),
         })
     }
@@ -159,7 +156,6 @@ impl StoreClient {
             channel: Verified::new(Link::new(address, endpoint("http", address)?, security)),
             roster: Arc::default(),
             program: Arc::default(),
-            shares_calls: Arc::default(),
             announced: Arc::default(),
         })
     }
@@ -192,15 +188,8 @@ impl StoreClient {
 
     /// Stores the ring member list from the response's metadata, and returns the message.
     fn received<A>(&self, response: Response<A>) -> A {
-        self.note_server(&response);
+        self.note_roster(&response);
         response.into_inner()
-    }
-
-    fn note_server<A>(&self, response: &Response<A>) {
-        let version = response.metadata().get(SERVER_KEY);
-        self.shares_calls
-            .store(version.is_some_and(|version| version != "1"), Relaxed);
-        self.note_roster(response);
     }
 
     fn note_roster<A>(&self, response: &Response<A>) {
@@ -218,18 +207,14 @@ impl StoreClient {
             INFO_PATH => {}
             _ => check_program(expected, &response).map_err(|status| convert::error_of(&status))?,
         }
-        self.note_server(&response);
+        self.note_roster(&response);
         Ok(response)
     }
 
     /// Calls the [inspection service](crate::grpc::inspect) of a Narthex process.
     pub async fn inspect(&self, payload: Bytes) -> Result<Bytes, crate::grpc::inspect::InspectError> {
         let response = crate::grpc::inspect::call(self.periodic().channel, payload).await?;
-        // Releases up to 0.3.0 list the ring only in their other responses.
-        if response.metadata().contains_key(ROSTER_KEY) {
-            self.note_roster(&response);
-        }
-        Ok(response.into_inner())
+        Ok(self.received(response))
     }
 
     /// Returns the replica labels in the last Info response, or `None` if the endpoint evaluates no queries. They are
@@ -248,8 +233,11 @@ impl StoreClient {
         let request = Request::new(wire::InfoRequest {});
         let response: Response<wire::InfoResponse> = self.periodic().unary(request, INFO_PATH).await?;
         if !response.metadata().contains_key(SERVER_KEY) {
-            let is_thanos = response.get_ref().narthex.is_none();
-            *self.program.lock() = if is_thanos { Program::Thanos } else { Program::Unknown };
+            // Up to 0.2, Narthex sent none of its headers.
+            if response.get_ref().narthex.is_some() {
+                return Err(SelectError::Unavailable(TooOld.to_string()));
+            }
+            *self.program.lock() = Program::Thanos;
         }
         let info = response.into_inner();
         let mut announced = info.narthex.clone().unwrap_or_default();
@@ -571,7 +559,7 @@ impl StoreClient {
 /// The kind of server that responded to the last Info call.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Program {
-    /// No Info call has succeeded yet, or the server is an older Narthex that does not send [`SERVER_KEY`].
+    /// No Info call has succeeded yet.
     #[default]
     Unknown,
     Narthex,

@@ -4,4 +4,6 @@
 mod push_session;
 #[cfg(feature = "grpc")]
 mod reflection;
+#[cfg(feature = "grpc")]
+mod releases;
 mod remote_write;

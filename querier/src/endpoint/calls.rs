@@ -30,7 +30,7 @@ pub(super) fn session(endpoint: &Arc<str>, tenant: &Tenant, start: impl Fn() -> 
         );
         calls.get(&key).and_then(ReadCall::session).unwrap_or_else(|| {
             let session = start();
-            calls.extend(session.shared_call().map(|call| (key, call)));
+            calls.insert(key, session.call());
             session
         })
     };

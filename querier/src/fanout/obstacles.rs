@@ -5,8 +5,7 @@ use model::select::PushDown;
 
 pub(super) const FAILED: &str = "the push-down failed, so the read was repeated";
 pub(super) const DIFFERING: &str = "no single source has most samples of some series, HA pairs or histograms";
-pub(super) const DECLINED: &str =
-    "a source sent its series, because they are smaller than the result, or it runs an older release";
+pub(super) const DECLINED: &str = "a source sent its series, because they are smaller than the result";
 pub(super) const FOREIGN: &str = "a source cannot aggregate, such as a Thanos component or a sidecar";
 pub(super) const NO_SOURCE: &str = "no source that can aggregate has data for this selector";
 

@@ -49,9 +49,7 @@ pub(super) fn choose(catalogs: &mut [&mut Catalog], range: TimeRange, resolution
         let matchers = choice.skipped.iter().map(|span| skip_matcher(id, *span));
         chosen.insert(id.clone(), matchers.collect());
     }
-    // Skip gateways of an earlier release. They do not report which blocks derive from which (the lineage), so they
-    // keep their own choice of blocks.
-    for catalog in catalogs.iter_mut().filter(|catalog| !catalog.lineage.is_empty()) {
+    for catalog in catalogs {
         let blocks = catalog.lineage.iter().map(|block| &block.block);
         catalog.bucket_blocks = blocks.filter(|block| chosen.contains_key(&block.id)).cloned().collect();
     }

@@ -86,6 +86,6 @@ export function selector({ __name__: name, ...labels }: Labels): string {
   return name && !pairs.length ? name : `${name ?? ""}{${pairs.join(", ")}}`;
 }
 
-/** Nodes of earlier releases report neither an address nor a user agent for rules and Thanos's gRPC writes. */
+/** Rules and Thanos's gRPC writes have no address. */
 export const agentName = (sender: { agent: string; address: string }) =>
   sender.agent || (sender.address ? "No user agent" : "Rules or Thanos gRPC");

@@ -35,13 +35,12 @@ export interface Senders {
 export interface NodeProblem {
   text: string;
   fix: string;
-  /** Nodes of earlier releases send none of these. */
-  alert?: string;
+  alert: string;
   reason?: string;
   tenant?: string;
   /** The rule, metric, block, setting or peer that is affected. */
   object?: string;
-  severity?: "critical" | "warning";
+  severity: "critical" | "warning";
 }
 
 export interface NodeStatus {

@@ -219,7 +219,6 @@ async fn fetch_document(network: &Network, member: Destination, known: &Document
         .await
         .map_err(|error| error.to_string())?
     {
-        // Older versions do not reject requests from another ring, so check here.
         Reply::Document(Some(document)) if !document.may_be_ring_of(known.founder) => {
             Err("it belongs to another ring".to_owned())
         }
@@ -239,11 +238,12 @@ mod tests {
     use crate::{
         document::{Command, Newcomer},
         member::MemberId,
-        peers::{Envelope, PeerError, decode, encode},
+        peers::{Envelope, decode, encode},
         testing::{TestClock, TestSpawn},
     };
     use bytes::Bytes;
     use futures::future::BoxFuture;
+    use proto::peer::{Error, Method};
     use std::collections::HashMap;
     use tracing_mutex::parkinglot::Mutex;
 
@@ -252,16 +252,16 @@ mod tests {
     struct FakePeers(Mutex<HashMap<String, Document>>);
 
     impl Peers for FakePeers {
-        fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        fn call(&self, to: Destination, _: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Error>> {
             let document = self.0.lock().get(&to.address).cloned();
             Box::pin(async move {
                 let Some(document) = document else {
-                    return Err(PeerError::Unreachable("nobody".into()));
+                    return Err(Error::Unreachable("nobody".into()));
                 };
-                let Request::Document { newer_than } = decode::<Envelope>(&request)?.request else {
-                    return Err(PeerError::Refused("another question".into()));
+                let Request::Document { newer_than } = decode::<Envelope>(&request).unwrap().request else {
+                    return Err(Error::Refused("another question".into()));
                 };
-                encode(&Reply::Document((document.epoch > newer_than).then_some(document)))
+                Ok(encode(&Reply::Document((document.epoch > newer_than).then_some(document))).unwrap())
             })
         }
     }

@@ -21,7 +21,7 @@ use openraft::{
         VoteResponse,
     },
 };
-use proto::peer::{self, Client, Method, legacy};
+use proto::peer::{self, Client, Method};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
@@ -62,20 +62,8 @@ pub enum PeerError {
 /// A transport to other members. Requests to one member may run concurrently and be reordered. Dropping the future
 /// cancels the request.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends a request in the [form of earlier releases](legacy), and returns the response.
-    fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
-
-    /// Calls `method`. The default supports only the methods that [`Self::send`] can carry.
-    fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
-        let response = legacy::ring_request(method, request).map(|request| self.send(to, request));
-        Box::pin(async {
-            let response = response.ok_or(peer::Error::Unsupported)?.await;
-            response.map_err(|error| match error {
-                PeerError::Unreachable(reason) => peer::Error::Unreachable(reason),
-                PeerError::Refused(reason) => peer::Error::Refused(reason),
-            })
-        })
-    }
+    /// Calls `method`, and returns the response.
+    fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>>;
 }
 
 /// Returns a client that sends its requests through `peers`.
@@ -125,17 +113,6 @@ pub(crate) enum Reply {
     NotAgreed(String),
     /// The document, or `None` if it is not newer than the requester's.
     Document(Option<Document>),
-}
-
-/// Encodes a no-op request that probes a node's identity. In every version, a node accepts it only if it is `member` of
-/// the ring that `founder` bootstrapped. If `member` is `None`, any node of that ring accepts it.
-pub fn identity_request(member: Option<MemberId>, founder: Option<MemberId>) -> Bytes {
-    let envelope = Envelope {
-        to: member,
-        ring: founder,
-        request: Request::Document { newer_than: u64::MAX },
-    };
-    encode(&envelope).expect("the request is short and holds only numbers")
 }
 
 /// Encodes a message as JSON, enforcing the size limit.

@@ -1,8 +1,7 @@
 //! The part of the ring document that can grow: named sections of versioned JSON entries.
 //!
 //! The group replicates and stores sections without interpreting them, so a member keeps sections that only a later
-//! release knows. Releases up to 0.3.0 drop all sections. An edit is an extra field of a [`Command`] and does not
-//! advance the epoch, so that those releases still agree on the rest of the document.
+//! release knows. An edit is an extra field of a [`Command`], and does not advance the epoch.
 
 use crate::document::{Command, DOCUMENT_BYTES_MAX, Document, DocumentError};
 use serde::{Deserialize, Serialize};
@@ -15,7 +14,7 @@ pub const EDITS_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of all sections as JSON.
 const BYTES_MAX: usize = DOCUMENT_BYTES_MAX / 2;
 
-/// The command of a proposal that has only edits. It is invalid, so earlier releases apply nothing.
+/// The command of a proposal that has only edits. It is invalid, so it changes nothing.
 const NO_COMMAND: Command = Command::SetReplicationFactor {
     replication_factor: 0,
     at_ms: 0,
@@ -135,7 +134,7 @@ pub(crate) struct Replicated {
 
 impl Replicated {
     /// Applies the command and, unless the command is rejected, the edits. Returns the epoch. Edits that exceed the
-    /// size limit are rejected without undoing the command, since earlier releases apply the command in any case.
+    /// size limit are rejected without undoing the command, as in the logs that are already stored.
     pub(crate) fn apply(&mut self, Proposal { command, edits }: Proposal) -> Result<u64, DocumentError> {
         if command != NO_COMMAND || edits.is_empty() {
             self.document = Arc::new(self.document.apply(&command)?);

@@ -150,11 +150,7 @@ pub(crate) async fn is_full(path: &Path, spawn: &dyn Spawn) -> bool {
 }
 
 /// Reads the id and the document of a member without writing to its disk.
-pub(crate) async fn peek(
-    path: &Path,
-    spawn: &dyn Spawn,
-    rng: &dyn Rng,
-) -> Result<(MemberId, Arc<Document>), DiskError> {
+pub async fn peek(path: &Path, spawn: &dyn Spawn, rng: &dyn Rng) -> Result<(MemberId, Arc<Document>), DiskError> {
     let (path, name) = (path.to_owned(), format!("narthex-ring-{:016x}", rng.next_u64()));
     let read = |disk: &Disk| {
         let id = disk

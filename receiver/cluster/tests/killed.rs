@@ -7,9 +7,10 @@ use bytes::Bytes;
 use cluster::{
     document::Command,
     group::{Group, GroupEnv, GroupError, GroupSettings},
-    peers::{Destination, PeerError, Peers},
+    peers::{Destination, Peers},
 };
 use futures::future::BoxFuture;
+use proto::peer::{Error, Method};
 use std::{
     io::{BufRead, BufReader},
     path::Path,
@@ -30,8 +31,8 @@ const CHANGES: u64 = 100;
 struct NoPeers;
 
 impl Peers for NoPeers {
-    fn send(&self, to: Destination, _request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        Box::pin(async move { Err(PeerError::Unreachable(to.address)) })
+    fn call(&self, to: Destination, _: Method, _: Bytes) -> BoxFuture<'static, Result<Bytes, Error>> {
+        Box::pin(async move { Err(Error::Unreachable(to.address)) })
     }
 }
 

@@ -8,14 +8,10 @@
 mod messages;
 mod catch_up;
 
-use crate::{
-    deletion::{ForwardedDeletion, RESPONSE_TIMEOUT},
-    member::Membership,
-    readers::Ring,
-};
+use crate::{member::Membership, readers::Ring};
 use futures::future::{BoxFuture, join_all};
-use ingest::{Ingester, Labelled};
-use messages::{Message, Outcome};
+use ingest::Ingester;
+use messages::{Message, Outcome, Padding};
 use model::{
     admin::{AdminError, Administer, Cancellation, Deleted, DeletionReceipt, DeletionReport, DeletionStatus},
     env::Env,
@@ -41,6 +37,9 @@ use storage::{
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
+
+/// Timeout for another member's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for checking whether an earlier attempt of a repeated request is already in the bucket.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,8 +88,6 @@ impl Deletions {
         stop: CancellationToken,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let with_bucket = || gateway.deleting_after(Arc::new(Labelled(ingester.clone())));
-        membership.deleter.with_bucket.lock().get_or_insert_with(with_bucket);
         let deletions = Arc::new_cyclic(|this| Self {
             this: this.clone(),
             catch_up: catch_up::State::new(registry),
@@ -100,9 +97,7 @@ impl Deletions {
             ingester,
             gateway,
         });
-        if deletions.settings.is_enabled {
-            deletions.membership.handlers.serve(&deletions, Self::respond);
-        }
+        deletions.membership.handlers.serve(&deletions, Self::respond);
         catch_up::start(&deletions, stop);
         deletions
     }
@@ -206,19 +201,16 @@ impl Deletions {
         restored.ok().flatten().map(|undo| undo.is_complete)
     }
 
-    async fn delete_everywhere(
-        &self,
-        tenant: &Tenant,
-        request: DeletionRequest,
-    ) -> Result<DeletionReceipt, AdminError> {
+    async fn delete_everywhere(&self, request: DeletionRequest) -> Result<DeletionReceipt, AdminError> {
         let earlier = self.earlier_attempt(&request).await;
         let (is_repeated, request) = (earlier.is_some(), earlier.unwrap_or(request));
         let id = request.id();
-        let selectors = request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
+        request.matchers().map_err(text).map_err(AdminError::Unavailable)?;
         let mut deleted = self.ingester.apply_deletion(&request).await?;
         let message = |bucket| Message::Delete {
             request: request.clone(),
-            plain: ForwardedDeletion::new(tenant, selectors, request.requested_range(), bucket),
+            bucket,
+            padding: Padding::default(),
         };
         let mut readers = Vec::new();
         for (address, is_separate, outcome) in self.forward(message).await {
@@ -231,22 +223,10 @@ impl Deletions {
                     // Members hold replicas of the same series, so report the maximum count rather than the sum.
                     deleted.series = deleted.series.max(outcome.series);
                     warnings.extend(outcome.unreached);
-                    if is_separate && !outcome.bucket {
-                        warnings.push(format!(
-                            "member {address} may have another bucket, from which it did not delete; send the request \
-                             to that member too"
-                        ));
-                    }
-                    if request.is_purge() && !outcome.recorded {
-                        warnings.push(format!(
-                            "member {address} runs an earlier release, which deleted its copies but cannot purge its \
-                             files; upgrade it and repeat the request"
-                        ));
-                    }
                 }
                 Err(reason) => warnings.push(format!(
                     "member {address} did not delete its copies: {reason}; it does so when it is available again, \
-                     unless it runs an earlier release or without --web.enable-admin-api: then repeat the request"
+                     unless it runs without --web.enable-admin-api: then repeat the request"
                 )),
             }
         }
@@ -377,8 +357,7 @@ impl Deletions {
         for (address, _, outcome) in outcomes {
             warnings.extend(outcome.map(|outcome| outcome.unreached).unwrap_or_else(|reason| {
                 vec![format!(
-                    "member {address} did not restore its copies: {reason}; it does so when it is available again, \
-                     unless it ran an earlier release at the time of the deletion"
+                    "member {address} did not restore its copies: {reason}; it does so when it is available again"
                 )]
             }));
         }
@@ -425,7 +404,7 @@ impl Administer for Deletions {
                 true => this.ingester.borrow_reserve().await,
                 false => None,
             };
-            let receipt = this.delete_everywhere(&tenant, request).await;
+            let receipt = this.delete_everywhere(request).await;
             if let Some(loan) = loan {
                 loan.repay(&this.env).await;
             }

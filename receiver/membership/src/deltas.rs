@@ -220,7 +220,7 @@ impl Members {
                     self.unsupported.call_once(|| {
                         tracing::warn!(
                             address,
-                            "a ring member runs Thanos or an older Narthex; OTLP delta totals are not exact until it is upgraded"
+                            "a ring member runs Thanos; OTLP delta totals are not exact until it is replaced"
                         );
                     });
                     break;

@@ -8,11 +8,9 @@
 
 pub mod settings;
 mod extended_limits;
-pub mod deletion;
 pub mod member;
 mod roster;
 pub mod readers;
-pub mod admin;
 pub mod deletions;
 pub mod limits;
 pub mod deltas;

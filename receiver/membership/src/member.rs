@@ -21,15 +21,12 @@ mod lifecycle;
 pub mod http;
 
 pub(crate) use groups::readers::Promises;
-pub use peers::identity::follower_verifier;
+pub use peers::{identity::follower_verifier, releases::check_releases};
 pub(crate) use records::gossip::{Fetched, fetch_history};
 pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
 pub(crate) use tenants::shards::{Shards, has_shards};
 
-use crate::{
-    deletion::Deleter,
-    settings::{RingSettings, ToRingSettings},
-};
+use crate::settings::{RingSettings, ToRingSettings};
 use anyhow::{Context, bail};
 use buckets::{bucket::OwnBucket, sharing};
 use cluster::{
@@ -41,7 +38,7 @@ use cluster::{
 };
 use config::{Role, reload::SettingsFiles};
 use gate::{CountingSink, Gate};
-use ingest::{Ingester, Labelled};
+use ingest::Ingester;
 use model::{
     env::Env,
     push::Push,
@@ -133,7 +130,6 @@ pub struct Membership {
     /// The gate that admits or rejects writes to the local ingester.
     gate: Arc<Gate>,
     usage: Arc<Usage>,
-    pub(crate) deleter: Arc<Deleter>,
     replica_labels: Vec<String>,
     env: Env,
 }
@@ -165,8 +161,6 @@ impl Membership {
             false => None,
         };
         let handlers = Arc::<Handlers>::default();
-        let own = Arc::new(Labelled(ingester.clone()));
-        let deleter = Deleter::serve(own, settings.web_enable_admin_api, &handlers);
         let dir = &settings.data_dir;
         let current = group
             .clone()
@@ -223,7 +217,6 @@ impl Membership {
             changed: watch::Sender::new(()),
             gate,
             usage: Arc::default(),
-            deleter,
             replica_labels,
             env: env.clone(),
         });
@@ -280,7 +273,9 @@ impl Membership {
         if self.has_ring() {
             self.bucket.serve(handlers);
             self.serve_reach();
-            handlers.serve(self, async |node, caller| Ok(node.respond_to_heartbeat(&caller)));
+            handlers.serve(self, async |node, caller| {
+                node.respond_to_heartbeat(&caller).map_err(|error| error.to_string())
+            });
             handlers.serve(self, async |node, report: Report| {
                 let (is_durable, response) = (report.is_durable, node.gossip.respond(report, node.founder()));
                 if is_durable {

@@ -23,8 +23,6 @@ pub struct RingSettings {
     pub cluster_weight: u32,
     /// The value of `--store.sync-interval`.
     pub store_sync_interval: Duration,
-    /// The value of `--web.enable-admin-api`.
-    pub web_enable_admin_api: bool,
     /// Whether a bucket is configured; otherwise the embedded one is used.
     pub has_bucket: bool,
 }

@@ -92,7 +92,7 @@ pub(super) fn exception_of(batch: &WriteBatch, series: u32, verdict: Verdict) ->
 }
 
 /// Returns the entry by which an outcome reports that deltas of `series` overlap. It names no sample and rejects
-/// nothing, so an earlier release that has forwarded the deltas ignores it.
+/// nothing.
 pub(crate) fn overlap_notice(series: u32) -> Exception {
     Exception {
         series,

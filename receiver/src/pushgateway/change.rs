@@ -119,9 +119,7 @@ impl Pushgateway {
                 Ok(reply) => return Ok(reply.payload),
                 Err(_) if view.is_member => {}
                 Err(error) => {
-                    cause = format!(
-                        "no ring member took the Pushgateway request (Thanos receivers and earlier releases cannot): {error}"
-                    );
+                    cause = format!("no ring member took the Pushgateway request (Thanos receivers cannot): {error}");
                 }
             }
         }

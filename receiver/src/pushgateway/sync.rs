@@ -165,7 +165,7 @@ impl Pushgateway {
         match own + replies.len() >= quorum {
             true => Ok(replies),
             false => Err(format!(
-                "Pushgateway quorum not reached (need {quorum} of {} members; Thanos receivers and earlier releases do \
+                "Pushgateway quorum not reached (need {quorum} of {} members; Thanos receivers do \
                  not count): {cause}",
                 view.members()
             )),

@@ -8,7 +8,7 @@ use crate::ring::Placement;
 use bytes::Bytes;
 use cluster::{
     member::MemberId,
-    peers::{Destination, MESSAGE_BYTES_MAX, PeerError, Peers},
+    peers::{Destination, MESSAGE_BYTES_MAX, Peers},
 };
 use futures::future::BoxFuture;
 use model::env::Env;
@@ -22,7 +22,7 @@ use proto::grpc::{
     identity::Verifier,
     push_client::{PushClient, PushClientSettings, SessionEpochs},
     security::Security,
-    unary::{Topic, UnaryClient, UnaryError},
+    unary::UnaryClient,
 };
 use proto::peer::{self, Method};
 use std::{
@@ -63,19 +63,6 @@ impl Peers for GrpcPeers {
     fn call(&self, to: Destination, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, peer::Error>> {
         let client = Arc::clone(&self.client);
         Box::pin(async move { client.send(&to.address, method, request).await })
-    }
-
-    fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        let client = Arc::clone(&self.client);
-        Box::pin(async move {
-            client
-                .request(&to.address, Topic::Ring, request)
-                .await
-                .map_err(|error| match error {
-                    UnaryError::Unreachable(reason) => PeerError::Unreachable(reason),
-                    UnaryError::Refused(reason) => PeerError::Refused(reason),
-                })
-        })
     }
 }
 

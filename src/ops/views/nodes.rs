@@ -150,7 +150,7 @@ async fn list(State(Nodes { cluster, env }): State<Nodes>) -> Response {
         nodes.push(node);
     }
     // Evaluate the cluster-wide conditions only if every replying node included its metrics. A node that has just
-    // started or runs an older version includes none, and its metrics might show that a condition does not hold.
+    // started includes none, and its metrics might show that a condition does not hold.
     let mut warnings = Vec::new();
     if let Some(shared) = Option::<Vec<String>>::from_iter(shared)
         && let Some(own) = nodes[0].get_mut("problems").and_then(Value::as_array_mut)

@@ -1,6 +1,6 @@
 //! A manifest: the listing and the metadata of some blocks. It is the format of the bucket's index and of the gateway's
-//! local cache. Earlier releases keep all blocks in one such object, which must stay, because they would forget their
-//! vanished blocks without it. The first line holds a checksum of the rest:
+//! local cache. Releases up to 0.4 kept all blocks in one such object, which is only read.
+//! The first line holds a checksum of the rest:
 //!
 //! ```text
 //! narthex-manifest 1 <crc32c of what follows, in hex>
@@ -137,21 +137,6 @@ pub(super) fn tag_of(object: &ObjectMeta) -> String {
     format!("{} {} {tag}", object.size, object.last_modified.timestamp_millis())
 }
 
-/// Writes the manifest and returns its tag. Concurrent writers are safe: each writes its own view, and the next sync
-/// corrects it.
-pub async fn write_manifest(store: &dyn ObjectStore, manifest: &Manifest) -> Result<String, BucketError> {
-    let path = Path::from(MANIFEST_FILE);
-    let bytes = manifest.to_bytes()?;
-    if bytes.len() as u64 > MANIFEST_BYTES_MAX {
-        return Err(BucketError::invalid(
-            &path,
-            "it would be too large; readers list the bucket instead",
-        ));
-    }
-    object::write(store, &path, bytes).await?;
-    Ok(manifest_tag(store).await?.unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,7 +158,9 @@ mod tests {
                 deletion_time: Some(4),
             })],
         };
-        let tag = block_on(write_manifest(&store, &manifest)).unwrap();
+        let (path, bytes) = (Path::from(MANIFEST_FILE), manifest.to_bytes().unwrap());
+        block_on(object::write(&store, &path, bytes)).unwrap();
+        let tag = block_on(manifest_tag(&store)).unwrap().unwrap();
         assert_eq!(block_on(read_manifest(&store)).unwrap(), Some((manifest.clone(), tag)));
         let bytes = manifest.to_bytes().unwrap();
         for at in 0..bytes.len() {

@@ -64,7 +64,7 @@ pub use layout::{
 };
 pub(crate) use listing::read_meta_bytes;
 pub use listing::{BlockListing, list_blocks, read_meta};
-pub use manifest::{MANIFEST_FILE, Manifest, ManifestBlock, manifest_tag, read_manifest, write_manifest};
+pub use manifest::{MANIFEST_FILE, Manifest, ManifestBlock, manifest_tag, read_manifest};
 pub use mark::{
     DeletionMark, Mark, NoCompactMark, NoDownsampleMark, NoQueryMark, delete_block, mark_for_deletion, read_mark,
     write_mark,

@@ -12,9 +12,8 @@ use crate::{
         read_decision, write_deletion,
     },
 };
-use futures::future::BoxFuture;
 use model::{
-    admin::{AdminError, Administer, Cancellation, Deleted, DeletionReport, DeletionStatus},
+    admin::{Cancellation, DeletionReport},
     external::rewrite_selectors,
     matcher::{MatchOp, Matcher},
     sample::SampleBuffer,
@@ -42,13 +41,6 @@ const REPLACED_SERIES_MAX: usize = 10_000;
 const REPLACED_INTERVALS_MAX: usize = 100;
 
 impl Gateway {
-    /// Wraps `inner` so that a deletion also applies to this bucket. `inner` runs first and must send the deletion to
-    /// every ingester, because the stored request applies only to blocks that are already in the bucket.
-    pub fn deleting_after(&self, inner: Arc<dyn Administer>) -> Arc<dyn Administer> {
-        let shared = self.shared.clone();
-        Arc::new(BucketDeletion { inner, shared })
-    }
-
     /// Extends `request` to the blocks that may hold matching samples, and stores it even if there is none. The
     /// deletion must already have been sent to every ingester. Returns warnings.
     pub async fn store_deletion(&self, request: &DeletionRequest) -> Result<Vec<String>, String> {
@@ -344,22 +336,6 @@ impl Shared {
         }
     }
 
-    /// Stores a deletion request that cannot be cancelled, if any block may hold matching samples. Returns warnings.
-    async fn request_deletion(
-        &self,
-        tenant: &Tenant,
-        selectors: &[Vec<Matcher>],
-        range: TimeRange,
-    ) -> Result<Vec<String>, String> {
-        let (known, mut warnings) = self.sync_for_deletion().await?;
-        let request = DeletionRequest::new(self.new_id(self.env.clock.now()), tenant, selectors, range);
-        let request = self.covering(&known, request, range, |_| true).await?;
-        if request.has_blocks() {
-            warnings.extend(self.store(&request).await?);
-        }
-        Ok(warnings)
-    }
-
     /// Writes a deletion request to the bucket and syncs, so that this gateway applies it. Returns a warning if the
     /// sync fails.
     async fn store(&self, request: &DeletionRequest) -> Result<Option<String>, String> {
@@ -442,61 +418,5 @@ impl Shared {
             unaffected.into_iter().for_each(|meta| request.note_unaffected(meta));
         }
         Ok(request)
-    }
-
-    async fn deletion_statuses(&self, known: &[Arc<ManifestBlock>], tenant: &Tenant) -> Vec<DeletionStatus> {
-        let ledger = self.syncing.lock().await;
-        let status = |request: &Arc<DeletionRequest>| DeletionStatus {
-            id: request.id().to_string(),
-            created: request.id().timestamp_ms() as i64,
-            selectors: request.selector_texts(),
-            range: request.range(),
-            pending_blocks: known.iter().filter(|block| request.is_pending_for(&block.meta)).count(),
-        };
-        let own = ledger
-            .inventory
-            .deletions
-            .iter()
-            .filter(|request| request.tenant() == tenant.as_str());
-        own.map(status).collect()
-    }
-}
-
-struct BucketDeletion {
-    inner: Arc<dyn Administer>,
-    shared: Arc<Shared>,
-}
-
-impl Administer for BucketDeletion {
-    fn delete_series<'a>(
-        &'a self,
-        tenant: &'a Tenant,
-        selectors: Vec<Vec<Matcher>>,
-        range: TimeRange,
-    ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
-        Box::pin(async move {
-            let mut deleted = self.inner.delete_series(tenant, selectors.clone(), range).await?;
-            let requested = self.shared.request_deletion(tenant, &selectors, range).await;
-            deleted.unreached.extend(requested.map_err(|reason| {
-                AdminError::Unavailable(format!("cannot delete from the bucket; repeat the request: {reason}"))
-            })?);
-            Ok(deleted)
-        })
-    }
-
-    fn deletions<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Vec<DeletionStatus>, AdminError>> {
-        Box::pin(async move {
-            let synced = self.shared.sync_listing().await;
-            let known = synced.map_err(|error| AdminError::Unavailable(error.to_string()))?;
-            Ok(self.shared.deletion_statuses(&known, tenant).await)
-        })
-    }
-
-    fn clean_tombstones<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
-        self.inner.clean_tombstones(tenant)
-    }
-
-    fn snapshot<'a>(&'a self, tenant: &'a Tenant, skip_head: bool) -> BoxFuture<'a, Result<String, AdminError>> {
-        self.inner.snapshot(tenant, skip_head)
     }
 }

@@ -1,4 +1,4 @@
-//! Upgrades from the released version, and the refusal to open data of a newer one.
+//! Upgrades from the previous release, and the refusal to open data of a newer one.
 
 use crate::cluster::{
     holes::total,
@@ -156,7 +156,7 @@ impl Scrapes {
 
 #[test]
 #[ignore = "needs the released binary: make upgrade"]
-fn upgraded_ring_near_its_limit_changes_over_to_replica_groups_without_refusing_a_write() -> Result<()> {
+fn ring_with_replica_groups_near_its_limit_refuses_no_write_during_an_upgrade() -> Result<()> {
     let released = std::env::var_os("NARTHEX_RELEASED_BIN").context("run `make upgrade`")?;
     let (mut cluster, members) = (Cluster::start(0, 3)?, 9);
     let mut scrapes = Scrapes {
@@ -189,12 +189,8 @@ fn upgraded_ring_near_its_limit_changes_over_to_replica_groups_without_refusing_
         scrapes.next(&cluster)?;
         cluster.restart(number)?;
     }
-    let relays = |cluster: &Cluster| total(&cluster.nodes, "narthex_receiver_replication_relays_total");
-    while relays(&cluster)? == 0.0 {
-        ensure!(scrapes.count < 120, "the changeover has not ended after six hours");
-        scrapes.next(&cluster)?;
-    }
     (0..10).try_for_each(|_| scrapes.next(&cluster))?;
+    assert!(total(&cluster.nodes, "narthex_receiver_replication_relays_total")? > 0.0);
     println!("{} scrapes, {} results with a warning", scrapes.count, scrapes.warned);
     assert!(scrapes.count > 10 * scrapes.warned);
     Ok(())

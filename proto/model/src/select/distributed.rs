@@ -65,10 +65,10 @@ pub struct Catalog {
     pub bucket_blocks: Vec<CatalogBlock>,
     /// Why `bucket_blocks` may be incomplete.
     pub warnings: Vec<Warning>,
-    /// The state of the bucket that the source reads. Older versions do not report it.
+    /// The state of the bucket that the source reads.
     pub bucket: Option<BucketStatus>,
     /// The bucket's blocks at all resolutions, each with its source blocks. A querier may choose among these instead of
-    /// reading `bucket_blocks`. Older versions do not report them.
+    /// reading `bucket_blocks`.
     pub lineage: Vec<Lineage>,
 }
 
@@ -99,8 +99,7 @@ pub struct BucketStatus {
     /// Whether the process that runs this store gateway still has, on its local disk, all the samples that it received
     /// for the requested time range.
     pub is_covered: bool,
-    /// The time from which `is_covered` would hold, if it does not and the process is a receiver. Older versions do not
-    /// report it.
+    /// The time from which `is_covered` would hold, if it does not and the process is a receiver.
     pub covered_since: Option<Timestamp>,
     /// The IDs of the blocks in [`Catalog::bucket_blocks`] that were written by current ring members. Set only if
     /// `is_covered` is true.

@@ -7,12 +7,10 @@ use crate::{
         identity::{Check, IDENTITY_KEY},
         push_server::{Purpose, RING},
         raw::Raw,
+        release,
         standing::Standing,
     },
-    push::{
-        COMPRESSED_LABELS_VERSION, MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message,
-        write_ping,
-    },
+    push::{MESSAGE_BYTES_MAX, PROTOCOL_VERSION, ServerMessage, read_note, read_server_message, write_ping},
 };
 use bytes::Bytes;
 use futures::{
@@ -97,9 +95,13 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Option<Arc<
             describe_status(&status)
         };
         let response = response.map_err(refused)?;
+        if !release::is_marked(response.metadata().as_ref())
+            && let Err(error) = release::check(channel.clone()).await
+        {
+            shared.foreign.store(false, Ordering::Relaxed);
+            return Err(error.to_string());
+        }
         let identity = response.metadata().get(IDENTITY_KEY).map(|value| value.as_bytes());
-        // Only an explicit rejection fails the session. A response without an identity header comes from an older
-        // version, which checks the ring ID itself, so no confirmation request is needed.
         let check = shared
             .verifier
             .as_ref()
@@ -112,24 +114,16 @@ async fn open(shared: &Shared) -> Result<(Session, Streaming<Bytes>, Option<Arc<
         let hello = messages.message().await.map_err(refused)?;
         shared.foreign.store(false, Ordering::Relaxed);
         let hello = hello.ok_or("the session ended before it began")?;
-        let (version, process) = match read_server_message(&hello) {
-            Ok(ServerMessage::Hello { version, process }) if version >= PROTOCOL_VERSION => (version, process),
-            Ok(ServerMessage::Hello { version, .. }) => {
-                return Err(format!("uses protocol version {version}, expected {PROTOCOL_VERSION}"));
-            }
+        let process = match read_server_message(&hello) {
+            Ok(ServerMessage::Hello { version, process }) if version >= PROTOCOL_VERSION => process,
+            Ok(ServerMessage::Hello { .. }) => return Err(release::TooOld.to_string()),
             Ok(_) => return Err("did not start the session with a hello message".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
         let epoch = shared.epochs.next().ok_or("too many sessions; restart this process")?;
         let process = Some(process).filter(|process| *process != 0);
-        let compresses_labels = version >= COMPRESSED_LABELS_VERSION;
         Ok((
-            Session {
-                epoch,
-                process,
-                compresses_labels,
-                send,
-            },
+            Session { epoch, process, send },
             messages,
             (shared.purpose == Purpose::Store)
                 .then(|| shared.settings.security.standing().share(&shared.address, channel)),

@@ -14,10 +14,7 @@ use model::{
     select::SelectError,
     tenant::Tenant,
 };
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status};
 use tracing::Instrument as _;
 use tracing_mutex::parkinglot::Mutex;
@@ -32,8 +29,6 @@ type Response = Result<Option<Bytes>, SelectError>;
 pub struct ReadCall {
     requests: mpsc::UnboundedSender<SessionFrame>,
     routes: Arc<Mutex<Routes>>,
-    /// False for releases up to 0.3.0, which serve one session per call.
-    is_shared: bool,
     _is_used: oneshot::Sender<()>,
 }
 
@@ -55,19 +50,13 @@ fn ended() -> SelectError {
 }
 
 impl StoreClient {
-    /// Whether the endpoint's last response said that it serves several sessions per call.
-    pub fn shares_calls(&self) -> bool {
-        self.shares_calls.load(Relaxed)
-    }
-
     /// Starts a call and returns its first session.
     pub fn read_call(&self, tenant: &Tenant, env: &Env) -> CallSession {
         let ((requests, queued), (_is_used, dropped)) = (mpsc::unbounded(), oneshot::channel());
-        let (routes, is_shared) = (Arc::<Mutex<Routes>>::default(), self.shares_calls());
+        let routes = Arc::<Mutex<Routes>>::default();
         let call = Arc::new(ReadCall {
             requests,
             routes: routes.clone(),
-            is_shared,
             _is_used,
         });
         let first = call.add(&mut routes.lock());
@@ -78,7 +67,7 @@ impl StoreClient {
                     return Ok(None);
                 };
                 while let Some(frame) = frames.message().await.map_err(|status| convert::error_of(&status))? {
-                    routes.lock().deliver(frame, is_shared)?;
+                    routes.lock().deliver(frame)?;
                 }
                 Err(ended())
             };
@@ -96,10 +85,10 @@ impl StoreClient {
 }
 
 impl Routes {
-    fn deliver(&self, frame: SessionFrame, is_shared: bool) -> Result<(), SelectError> {
-        let index = frame.session.checked_sub(is_shared.into());
+    fn deliver(&self, frame: SessionFrame) -> Result<(), SelectError> {
+        let index = frame.session.checked_sub(1);
         let session = index.and_then(|index| self.sessions.get(index as usize));
-        let replaced = || SelectError::unavailable("an earlier release has taken this address");
+        let unknown = || SelectError::unavailable("it responded to an unknown read session");
         let response = match Code::from(frame.code) {
             Code::Ok => Ok(Some(frame.payload)),
             code => Err(convert::error_with_kind(
@@ -108,7 +97,7 @@ impl Routes {
             )),
         };
         // The session may have been dropped.
-        _ = session.ok_or_else(replaced)?.unbounded_send(response);
+        _ = session.ok_or_else(unknown)?.unbounded_send(response);
         Ok(())
     }
 
@@ -124,7 +113,7 @@ impl ReadCall {
     /// Opens another session, unless the call has ended or is full.
     pub fn session(self: &Arc<Self>) -> Option<CallSession> {
         let mut routes = self.routes.lock();
-        (self.is_shared && !routes.has_ended && routes.sessions.len() < SESSIONS_MAX).then(|| self.add(&mut routes))
+        (!routes.has_ended && routes.sessions.len() < SESSIONS_MAX).then(|| self.add(&mut routes))
     }
 
     fn add(self: &Arc<Self>, routes: &mut Routes) -> CallSession {
@@ -132,20 +121,16 @@ impl ReadCall {
         routes.sessions.push(sender);
         CallSession {
             call: self.clone(),
-            number: if self.is_shared {
-                routes.sessions.len() as u32
-            } else {
-                0
-            },
+            number: routes.sessions.len() as u32,
             responses,
         }
     }
 }
 
 impl CallSession {
-    /// Returns the call if other sessions can join it.
-    pub fn shared_call(&self) -> Option<Arc<ReadCall>> {
-        self.call.is_shared.then(|| self.call.clone())
+    /// Returns the call, which other sessions can join.
+    pub fn call(&self) -> Arc<ReadCall> {
+        self.call.clone()
     }
 
     /// Sends a request. At most two may await their responses.
@@ -178,8 +163,6 @@ impl CallSession {
 
 impl Drop for CallSession {
     fn drop(&mut self) {
-        if self.call.is_shared {
-            self.send_frame(FrameKind::Close, Bytes::new());
-        }
+        self.send_frame(FrameKind::Close, Bytes::new());
     }
 }

@@ -1,6 +1,7 @@
 //! Determines the tenant of a StoreAPI call, and removes matchers that only select the tenant or store.
 
 use super::super::{NATIVE_KEY, PLACEHOLDER_LABEL, TENANT_KEY};
+use crate::grpc::release::TooOld;
 use model::{
     external::TENANT_LABEL,
     matcher::{MatchOp, Matcher},
@@ -18,8 +19,8 @@ pub(super) struct Caller {
     pub(super) sees_all_tenants: bool,
 }
 
-/// Whether the caller is a Narthex process. Narthex marks its calls with `NATIVE_KEY`; callers of the first release
-/// lack that key and are recognised by the user agent of their gRPC library.
+/// Whether the caller is a Narthex process. Calls for a tenant have `NATIVE_KEY`; others are recognised by the user
+/// agent of their gRPC library.
 fn is_native(metadata: &MetadataMap) -> bool {
     let agent = metadata.get("user-agent");
     metadata.contains_key(NATIVE_KEY) || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"))
@@ -27,6 +28,11 @@ fn is_native(metadata: &MetadataMap) -> bool {
 
 impl Caller {
     pub(super) fn of(metadata: &MetadataMap, default: &Tenant) -> Result<Self, Status> {
+        // 0.1 names its tenant without the key, and 0.2 sends another value.
+        let is_current = metadata.get(NATIVE_KEY).is_some_and(|value| value != "1");
+        if is_native(metadata) && metadata.contains_key(TENANT_KEY) && !is_current {
+            return Err(Status::failed_precondition(TooOld.to_string()));
+        }
         // A value that is not text must be rejected, not read as the default tenant.
         let header = |name: &str| metadata.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
         let tenant = match TENANT_HEADERS.iter().any(|name| metadata.contains_key(*name)) {
@@ -86,6 +92,17 @@ mod tests {
         assert_eq!(left(&[], Matcher::equal("tenant_id", "main")), 0);
         assert_eq!(left(&[acme], Matcher::equal("tenant_id", "other")), 1);
         assert_eq!(left(&[acme], Matcher::not_equal("tenant_id", "other")), 1);
-        assert_eq!(left(&[acme, (NATIVE_KEY, "1")], Matcher::equal("tenant_id", "acme")), 1);
+        assert_eq!(left(&[acme, (NATIVE_KEY, "2")], Matcher::equal("tenant_id", "acme")), 1);
+    }
+
+    #[test]
+    fn queriers_of_the_first_releases_are_refused() {
+        for (name, value) in [("user-agent", "tonic/0.14"), (NATIVE_KEY, "1")] {
+            let mut metadata = MetadataMap::new();
+            metadata.insert(TENANT_KEY, "acme".parse().unwrap());
+            metadata.insert(name, value.parse().unwrap());
+            let refusal = Caller::of(&metadata, &Tenant::default()).err().unwrap();
+            assert_eq!(refusal.message(), TooOld.to_string());
+        }
     }
 }

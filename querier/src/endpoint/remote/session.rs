@@ -61,7 +61,7 @@ impl Shared {
         }
     }
 
-    /// Requests the endpoint's catalog, the list of blocks that it would read; older versions give `None`. Also
+    /// Requests the endpoint's catalog, the list of blocks that it would read, if it has one. Also
     /// remembers which part of a bucket the endpoint serves.
     async fn catalog(
         self: &Arc<Self>,

@@ -25,7 +25,7 @@ impl Endpoint {
             .await
             .map_err(failed)?
             .ok_or(InspectError::Unsupported)?;
-        let Some(tenant) = tenant.filter(|_| self.shared.is_member && client.shares_calls()) else {
+        let Some(tenant) = tenant.filter(|_| self.shared.is_member) else {
             return client.inspect(payload).await;
         };
         let mut session = self.shared.session(tenant);

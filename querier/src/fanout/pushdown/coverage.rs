@@ -25,13 +25,13 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// Chooses the source with the most data. Returns `None` if it lacks a series, or the copies cannot be compared.
-    pub(super) fn new(copies: &[SeriesCopy], holders: &[Holder]) -> Option<Self> {
+    pub(super) fn new(copies: &[SeriesCopy]) -> Option<Self> {
         let bytes = |own: &[SeriesCopy]| own.iter().map(|copy| u64::from(copy.entry.bytes)).sum::<u64>();
         let own = (copies.chunk_by(|a, b| a.holder == b.holder)).min_by_key(|own| Reverse(bytes(own)))?;
         let mut parts = Vec::new();
         for copy in copies {
-            let (holder, whole) = (&holders[copy.holder], copy.among(own)?);
-            if !holder.abilities.hashes_spans || !copy.entry.is_plain || copy.entry.bytes > COPY_BYTES_MAX {
+            let whole = copy.among(own)?;
+            if !copy.entry.is_plain || copy.entry.bytes > COPY_BYTES_MAX {
                 return None;
             }
             parts.extend((whole.entry.digest != copy.entry.digest).then_some((*copy, whole.position)));

@@ -74,13 +74,6 @@ pub(super) enum Order {
     Labels(Option<Labels>),
 }
 
-/// What a source can do besides listing and sending series.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Abilities {
-    pub(super) hashes_spans: bool,
-    pub(super) takes_supplements: bool,
-}
-
 /// Where a scan runs.
 pub(super) enum Scan {
     Local(Box<HeldScan>),
@@ -94,7 +87,6 @@ pub(super) struct Holder {
     probe: Probe,
     /// Whether this source reads from the bucket, rather than from a receiver's local data.
     pub(super) is_bucket: bool,
-    pub(super) abilities: Abilities,
     pub(super) is_other_process: bool,
     pub(super) order: Order,
     /// The warnings of the pages received so far, for the caller to take.
@@ -131,7 +123,6 @@ impl Holder {
             scan,
             probe,
             is_bucket,
-            abilities: Abilities::default(),
             order: Order::Hashes(Vec::new()),
             warnings: Vec::new(),
             hold: Hold::current(),
@@ -174,6 +165,11 @@ impl Holder {
             return Ok(());
         }
         self.next_page().await
+    }
+
+    /// Whether the scan runs in another process.
+    pub(super) fn is_remote(&self) -> bool {
+        matches!(self.scan, Scan::Remote(..))
     }
 
     async fn next_page(&mut self) -> Result<(), SelectError> {

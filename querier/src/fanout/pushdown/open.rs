@@ -2,7 +2,7 @@
 
 use super::{
     coordinator::PushDownSet,
-    holder::{Abilities, Holder, Scan, received_page, with_prefetch},
+    holder::{Holder, Scan, received_page, with_prefetch},
     window::Purpose,
     worker::{
         HeldScan, Replicas, Scans,
@@ -28,7 +28,7 @@ use model::{
     time::Timestamp,
 };
 use promql::engine::PartialAggregation;
-use proto::thanos::session::{Command, HashSpans, Open, Prefetch, Read, Supplement, decode, malformed};
+use proto::thanos::session::{Command, Open, Prefetch, Read, decode, malformed};
 use std::sync::Arc;
 
 /// An aggregation over a longer time range probably needs the bucket, so members are not asked to prefetch it.
@@ -225,10 +225,6 @@ impl TenantFanout {
         input.verify(&page.blocks)?;
         let name = format!("endpoint {}", self.sources[input.source].name).into();
         let mut holder = Holder::new(Scan::Remote(session, name), input.is_share, probe);
-        holder.abilities = Abilities {
-            hashes_spans: decode::<HashSpans>(response.clone())?.is_supported,
-            takes_supplements: decode::<Supplement>(response.clone())?.is_supported,
-        };
         let fetched = decode::<Prefetch>(response.clone())?.fetched;
         holder.prefetched = fetched.and_then(|all| Some((all, Hold::of(response.len()).ok()?)));
         holder.add(page, read_limit(response)?).map(|()| holder)
@@ -250,7 +246,6 @@ impl TenantFanout {
             input.is_share,
             self.trace.source(input.source),
         );
-        holder.abilities.hashes_spans = true;
         holder.add(page, frontier).map(|()| holder)
     }
 }

@@ -113,7 +113,7 @@ impl Window {
             } else if let Some(evaluator) = evaluator(&copies, holders) {
                 window.request(&mut copies, Some(evaluator), holders);
             } else if !purpose.depends_on_chunks
-                && let Some(candidate) = Candidate::new(&copies, holders)
+                && let Some(candidate) = Candidate::new(&copies)
             {
                 (candidate_bytes, candidate_series) =
                     (candidate_bytes + size(&copies), candidate_series + copies.len());
@@ -217,7 +217,7 @@ impl Window {
 fn evaluator(copies: &[SeriesCopy], holders: &[Holder]) -> Option<usize> {
     let own = (copies.chunk_by(|a, b| a.holder == b.holder)).max_by_key(|own| size(own))?;
     let holder = &holders[own[0].holder];
-    if !holder.is_bucket || !holder.abilities.takes_supplements {
+    if !holder.is_bucket || !holder.is_remote() {
         return None;
     }
     let mut distinct = Vec::from_iter(

@@ -66,7 +66,7 @@ async fn sessions_of_a_call_fail_and_are_canceled_independently() {
     let client = serve(hangs.clone()).await;
     client.info().await.unwrap();
     let mut failing = client.read_call(&Tenant::default(), &env());
-    let call = failing.shared_call().unwrap();
+    let call = failing.call();
     let [hanging, mut waiting, mut versions] = std::array::from_fn(|_| call.session().unwrap());
     failing.send("fail".into());
     assert!(matches!(failing.receive().await, Err(SelectError::Limit(text)) if text == "too much".into()));
@@ -82,17 +82,4 @@ async fn sessions_of_a_call_fail_and_are_canceled_independently() {
     let mut last = std::iter::from_fn(|| call.session()).last().unwrap();
     last.send("last".into());
     assert_eq!(last.receive().await.unwrap().unwrap(), "last");
-}
-
-#[tokio::test]
-async fn session_of_an_earlier_release_has_its_call_to_itself_and_ends_with_a_status() {
-    let client = serve(Arc::default()).await;
-    let mut unshared = client.read_call(&Tenant::default(), &env());
-    assert!(unshared.shared_call().is_none());
-    unshared.send("one".into());
-    assert_eq!(unshared.receive().await.unwrap().unwrap(), "one");
-    let mut released = client.session(&Tenant::default(), "one".into()).await.unwrap().unwrap();
-    assert_eq!(released.receive().await.unwrap(), "one");
-    released.send("fail".into());
-    assert!(matches!(released.receive().await, Err(SelectError::Limit(_))));
 }

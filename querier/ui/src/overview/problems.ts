@@ -39,11 +39,11 @@ const IS_AFFECTED: Record<string, (block: Block, facts: Facts) => unknown> = {
 
 const BLOCKS_MAX = 5;
 
-export const concernsBlocks = (nodes: NodeStatus[]) => nodeProblems(nodes).some(({ alert = "" }) => IS_AFFECTED[alert]);
+export const concernsBlocks = (nodes: NodeStatus[]) => nodeProblems(nodes).some(({ alert }) => IS_AFFECTED[alert]);
 
 /** Returns a copy of `problem` for each block that it concerns, or the problem itself if none is known. */
 function byBlock(problem: NodeProblem, facts: Facts): NodeProblem[] {
-  const affected = facts.blocks?.filter((block) => IS_AFFECTED[problem.alert ?? ""]?.(block, facts)) ?? [];
+  const affected = facts.blocks?.filter((block) => IS_AFFECTED[problem.alert]?.(block, facts)) ?? [];
   const named = affected.slice(0, BLOCKS_MAX).map(({ id, labels: { tenant_id: tenant } }) => {
     const text = `${problem.text.replace(/\.$/, "")}: ${id}${tenant ? ` of tenant ${tenant}` : ""}.`;
     return { ...problem, text, tenant, object: id };
@@ -52,7 +52,7 @@ function byBlock(problem: NodeProblem, facts: Facts): NodeProblem[] {
 }
 
 /** The page that shows the cause of a node's problem. */
-function placeOf({ alert = "", tenant, object = "", reason = "" }: NodeProblem): Pick<Problem, "page" | "params"> {
+function placeOf({ alert, tenant, object = "", reason = "" }: NodeProblem): Pick<Problem, "page" | "params"> {
   const at = (page: string, params = {}) => ({ page, params: { ...(tenant && { tenant }), ...params } });
   if (LOST_WRITES.includes(alert)) return at("senders", { tenant: "", search: reason });
   if (alert === "NarthexSeriesExplosion") return at("usage", { metric: object });

@@ -1,5 +1,5 @@
-//! Tests a mixed-version ring during a rolling upgrade. The first version has no `thin` or `founder` field. Both
-//! versions must read each other's output and agree on all other fields, including the epoch.
+//! Tests the documents and log entries that the first version stored, which have no `thin` or `founder` field. Members
+//! that start from them must agree on all other fields, including the epoch.
 
 use super::{tests::any_command, *};
 use proptest::prelude::*;

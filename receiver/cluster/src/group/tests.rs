@@ -10,6 +10,7 @@ use crate::{
 };
 use futures::future::BoxFuture;
 use openraft::raft::AppendEntriesRequest;
+use proto::peer::{Error, Method};
 use std::collections::{HashMap, HashSet};
 use tracing_mutex::parkinglot::Mutex;
 
@@ -30,14 +31,17 @@ struct Endpoint {
 }
 
 impl Peers for Endpoint {
-    fn send(&self, to: Destination, request: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+    fn call(&self, to: Destination, _: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Error>> {
         let cut = self.network.cut.lock();
         let reached = !cut.contains(&self.address) && !cut.contains(&to.address);
         let group = self.network.groups.lock().get(&to.address).cloned().filter(|_| reached);
         Box::pin(async move {
             match group {
-                Some(group) => group.respond(&request).await,
-                None => Err(PeerError::Unreachable(format!("no way to {}", to.address))),
+                Some(group) => group.respond(&request).await.map_err(|error| match error {
+                    PeerError::Unreachable(reason) => Error::Unreachable(reason),
+                    PeerError::Refused(reason) => Error::Refused(reason),
+                }),
+                None => Err(Error::Unreachable(format!("no way to {}", to.address))),
             }
         })
     }

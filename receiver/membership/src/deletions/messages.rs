@@ -1,9 +1,6 @@
 //! The JSON messages that members exchange about deletions.
-//!
-//! Releases up to 0.2.0 read a [`Message::Delete`] as a deletion without an id, and reject the other messages.
 
 use super::{Deletions, text};
-use crate::deletion::{ForwardedDeletion, WITH_ID};
 use model::{admin::Cancellation, tenant::Tenant, time::Timestamp};
 use proto::peer::{Method, Topic};
 use serde::{Deserialize, Serialize};
@@ -14,11 +11,12 @@ use xxhash_rust::xxh3::Xxh3;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Message {
-    /// Applies a deletion to the recipient's head and, if `plain.bucket` is set, to its bucket too.
+    /// Applies a deletion to the recipient's head and, if `bucket` is set, to its bucket too.
     Delete {
         request: DeletionRequest,
+        bucket: bool,
         #[serde(flatten)]
-        plain: ForwardedDeletion,
+        padding: Padding,
     },
     /// Makes the recipient read the deletion requests in its bucket now.
     Sync,
@@ -37,6 +35,16 @@ pub(super) enum Message {
     },
 }
 
+/// The fields without which 0.5 cannot decode a [`Message::Delete`]. It does not use their values.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Padding {
+    tenant: String,
+    selectors: Vec<serde_json::Value>,
+    min: i64,
+    max: i64,
+}
+
 /// The response to any message.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,17 +52,17 @@ pub(super) struct Outcome {
     pub(super) series: u64,
     /// Warnings about data that the deletion or cancellation could not be applied to.
     pub(super) unreached: Vec<String>,
-    /// Whether the receiving node also deleted from its own bucket.
-    pub(super) bucket: bool,
-    /// Whether the recipient recorded the deletion under its id. Always false in responses from earlier releases.
-    pub(super) recorded: bool,
+    /// Whether the receiving node also deleted from its own bucket. Only 0.5 reads it.
+    bucket: bool,
+    /// Always true. Without it, 0.5 warns that a purge was not carried out.
+    recorded: bool,
     /// In the response to `List`: each matching deletion, and whether it is cancelled.
     pub(super) deletions: Vec<(DeletionRequest, bool)>,
     pub(super) digest: u64,
 }
 
 impl Topic for Message {
-    const NAME: &'static str = WITH_ID;
+    const NAME: &'static str = "deletions";
     const METHOD: Method = Method::new(Self::NAME).destructive();
     type Reply = Outcome;
 
@@ -73,13 +81,16 @@ impl Deletions {
     }
 
     pub(super) async fn respond(self: Arc<Self>, message: Message) -> Result<Outcome, String> {
+        if !self.settings.is_enabled {
+            return Err("it runs without --web.enable-admin-api".to_owned());
+        }
         let mut outcome = Outcome {
             recorded: true,
             ..Outcome::default()
         };
         match message {
-            Message::Delete { request, plain } => {
-                let (id, tenant, bucket) = (request.id(), request.tenant(), plain.bucket);
+            Message::Delete { request, bucket, .. } => {
+                let (id, tenant) = (request.id(), request.tenant());
                 tracing::info!(deletion = %id, tenant, "deleting series at the request of another member");
                 let deleted = self.ingester.apply_deletion(&request).await.map_err(text)?;
                 (outcome.series, outcome.unreached, outcome.bucket) = (deleted.series, deleted.unreached, bucket);
@@ -148,29 +159,27 @@ mod tests {
     use model::{matcher::Matcher, time::TimeRange};
 
     #[test]
-    fn earlier_release_parses_delete_messages_but_rejects_cancel_messages() {
+    fn delete_messages_are_exchanged_with_the_previous_release() {
         let (tenant, selectors) = (Tenant::new("a").unwrap(), [vec![Matcher::equal("job", "x")]]);
         let request = DeletionRequest::new(ulid::Ulid(7), &tenant, &selectors, TimeRange::new(1, i64::MAX));
         let request = request.with_cancellation_until(9);
-        let delete = Message::Delete {
-            request: request.clone(),
-            plain: ForwardedDeletion::new(&tenant, &selectors, request.requested_range(), true),
-        };
-        let bytes = serde_json::to_vec(&delete).unwrap();
-        let order = serde_json::to_value(serde_json::from_slice::<ForwardedDeletion>(&bytes).unwrap()).unwrap();
-        let expected = serde_json::json!({
-            "tenant": "a", "selectors": [[["=", "job", "x"]]], "min": 1, "max": i64::MAX, "bucket": true
+        let received = serde_json::json!({
+            "action": "delete", "request": request, "bucket": true,
+            "tenant": "a", "selectors": [[["=", "job", "x"]]], "min": 1, "max": i64::MAX
         });
-        assert_eq!(order, expected);
-        let read: Message = serde_json::from_slice(&bytes).unwrap();
+        let read: Message = serde_json::from_str(&received.to_string()).unwrap();
         assert!(
-            matches!(read, Message::Delete { request, plain } if plain.bucket && request.cancellable_until() == Some(9))
+            matches!(read, Message::Delete { request, bucket: true, .. } if request.cancellable_until() == Some(9))
         );
-        let cancel = Message::Cancel {
+        let expected = serde_json::json!({
+            "action": "delete", "request": request, "bucket": true,
+            "tenant": "", "selectors": [], "min": 0, "max": 0
+        });
+        let sent = Message::Delete {
             request,
-            decision: Decision::cancel(5, Default::default()),
             bucket: true,
+            padding: Padding::default(),
         };
-        assert!(serde_json::from_slice::<ForwardedDeletion>(&serde_json::to_vec(&cancel).unwrap()).is_err());
+        assert_eq!(serde_json::to_value(sent).unwrap(), expected);
     }
 }

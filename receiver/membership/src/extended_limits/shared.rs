@@ -1,7 +1,7 @@
 //! This process's copy of a consensus ring's extended limits.
 //!
 //! Each tenant's entry has a version, and the highest wins, whether it comes from the ring document's section or from
-//! a peer. Peers are the source for processes outside the Raft group, and in a ring with releases that drop sections.
+//! a peer. Peers are the source for processes outside the Raft group, and for members without a leader.
 
 use super::{ExtendedLimits, Spec};
 use anyhow::{Context, ensure};

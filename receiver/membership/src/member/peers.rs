@@ -1,4 +1,4 @@
-//! Which process runs as which member, where, and with which capabilities.
+//! Which process runs as which member, where, and with which release.
 
 pub(super) mod lineage;
 pub(super) mod heartbeat;
@@ -6,3 +6,4 @@ pub(super) mod identity;
 pub(super) mod discovery;
 pub(super) mod admission;
 mod clock;
+pub(super) mod releases;

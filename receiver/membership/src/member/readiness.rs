@@ -170,7 +170,7 @@ impl Membership {
         while self.replicator.peers().iter().any(|(_, is_up)| !is_up) {
             let peers = self.peer_addresses();
             let replies = join_all(peers.iter().map(|address| self.client.call(address, &request))).await;
-            if !(replies.iter()).any(|reply| matches!(reply, Ok(true) | Err(Error::Unsupported))) {
+            if !replies.contains(&Ok(true)) {
                 return;
             }
             if self.readiness.awaited.lock().replace(ROLLOUT_PAUSED) != Some(ROLLOUT_PAUSED) {

@@ -97,7 +97,7 @@ impl Round<'_> {
             Replica::Local => self.shared.local.explain_refusal(&self.batch.tenant),
             Replica::Remote(peer) => peer.explain_refusal(&self.batch.tenant),
         };
-        // A member of an earlier release gives no explanation, which must not erase that of another.
+        // A Thanos receiver gives no explanation, which must not erase that of another.
         if note.is_some() || !self.refusals.is_explained {
             self.refusals.is_explained = note.is_some();
             self.shared.notes.set(&self.batch.tenant, note);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::bucket::{
     MANIFEST_FILE, Manifest, ManifestBlock, delete_block, expect_blocks, list_blocks, read_meta,
-    settle_expected_blocks, vanished_blocks, write_manifest,
+    settle_expected_blocks, vanished_blocks,
 };
 use futures::TryStreamExt as _;
 use object_store::{ObjectMeta, path::Path};
@@ -98,7 +98,12 @@ fn the_losses_in_an_old_manifest_move_to_the_index_and_the_manifest_stays() {
         written: world.gateway.shared.env.clock.now(),
         blocks: ids.iter().map(entry).collect(),
     };
-    block_on(write_manifest(&*world.bucket, &manifest)).unwrap();
+    block_on(
+        world
+            .bucket
+            .put(&MANIFEST_FILE.into(), manifest.to_bytes().unwrap().into()),
+    )
+    .unwrap();
     (ids[..2].iter()).for_each(|id| block_on(delete_block(&*world.bucket, *id)).unwrap());
     assert_eq!(vanished(&world), ids[..2]);
     assert_eq!(warnings(&world).len(), 2);

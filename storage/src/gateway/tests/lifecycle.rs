@@ -3,35 +3,12 @@
 use super::*;
 use crate::{
     block::BlockParent,
-    bucket::{DELETIONS_DIR, delete_block, list_deletions, record_deletions},
+    bucket::{DELETIONS_DIR, DeletionRequest, delete_block, list_deletions, record_deletions},
     downsample::downsample,
 };
-use model::admin::{AdminError, Administer, Deleted};
 
 const FIVE_MINUTES: i64 = 300_000;
 const TENANT: [(&str, &str); 1] = [("tenant_id", "t")];
-
-/// An ingester without data.
-struct NoIngester;
-
-impl Administer for NoIngester {
-    fn delete_series<'a>(
-        &'a self,
-        _: &'a Tenant,
-        _: Vec<Vec<Matcher>>,
-        _: TimeRange,
-    ) -> BoxFuture<'a, Result<Deleted, AdminError>> {
-        Box::pin(async { Ok(Deleted::default()) })
-    }
-
-    fn clean_tombstones<'a>(&'a self, _: &'a Tenant) -> BoxFuture<'a, Result<(), AdminError>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    fn snapshot<'a>(&'a self, _: &'a Tenant, _: bool) -> BoxFuture<'a, Result<String, AdminError>> {
-        Box::pin(async { Ok(String::new()) })
-    }
-}
 
 fn tenant() -> Tenant {
     Tenant::new("t").unwrap()
@@ -84,16 +61,15 @@ impl World {
         numbers
     }
 
-    fn admin(&self) -> Arc<dyn Administer> {
-        self.gateway.deleting_after(Arc::new(NoIngester))
-    }
-
+    /// Stores a request without terms, as the first releases did.
     fn delete(&self, job: &str, range: TimeRange) {
-        let deleted = block_on(
-            self.admin()
-                .delete_series(&tenant(), vec![vec![Matcher::equal("job", job)]], range),
+        let (now, stored) = (
+            self.gateway.shared.env.clock.now(),
+            block_on(list_deletions(&*self.bucket)).unwrap(),
         );
-        assert_eq!(deleted.unwrap().unreached, [""; 0]);
+        let id = Ulid::from_parts(now as u64, 1000 + stored.len() as u128);
+        let request = DeletionRequest::new(id, &tenant(), &[vec![Matcher::equal("job", job)]], range);
+        assert_eq!(block_on(self.gateway.store_deletion(&request)).unwrap(), [""; 0]);
     }
 
     fn jobs(&self, tenant: &str) -> Vec<String> {
@@ -191,7 +167,7 @@ fn a_deletion_hides_samples_and_labels_on_every_reader_and_spares_later_blocks()
     world.upload(3, 0, &TENANT, &[up("x", &[2])]);
     world.sync();
     assert_eq!(world.timestamps(), [[1, 2, 3]]);
-    assert_eq!(block_on(world.admin().deletions(&tenant())).unwrap().len(), 3);
+    assert_eq!(block_on(world.gateway.deletion_reports(&tenant())).unwrap().len(), 4);
 }
 
 #[test]
@@ -210,7 +186,12 @@ fn deletion_request_stays_pending_until_the_replaced_block_leaves_the_bucket() {
         }];
         record_deletions(meta, &requests);
     });
-    let status = || block_on(world.admin().deletions(&tenant())).unwrap().remove(0);
+    let status = || {
+        block_on(world.gateway.deletion_reports(&tenant()))
+            .unwrap()
+            .remove(0)
+            .status
+    };
     assert_eq!(
         (status().pending_blocks, status().selectors),
         (1, vec!["{job=\"x\"}".to_owned()])

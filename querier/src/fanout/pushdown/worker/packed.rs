@@ -27,7 +27,7 @@ pub(in crate::fanout) struct Entry {
     pub(in crate::fanout) digest: u64,
     /// The size of the series when sent, in bytes, capped at `i32::MAX`.
     pub(in crate::fanout) bytes: u32,
-    /// Whether all samples are raw floats. Queriers of earlier releases push down aggregations only for such series.
+    /// Whether all samples are raw floats.
     pub(in crate::fanout) is_plain: bool,
 }
 

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use model::{
     env::{Clock, Env},
-    error::ErrorKind,
     matcher::compiles_quickly,
     quota::{self, Hold},
     select::{Hints, Resolution, SelectError, SelectRequest, SelectTenants, Series, Session},
@@ -162,15 +161,14 @@ impl Served {
             }
             (Command::Open(open), None) => {
                 let page = self.open(open, decode(request.clone())?).await?;
+                // A querier of 0.5 uses neither unless it is announced.
                 let (mut hashes, mut supplements) = (HashSpans::default(), Supplement::default());
                 (hashes.is_supported, supplements.is_supported) = (true, true);
                 let frontier = self.open.as_ref().and_then(|scan| scan.held.frontier());
                 let ranges = frontier.map(write_limit).transpose()?;
                 if ranges.is_some() && read_limit(request.clone())?.is_none() {
-                    // A querier of an earlier release cannot read ranges. On this error it uses a sorted merge.
-                    return Err(SelectError::limit(
-                        ErrorKind::TooLargeToHold.because("the series are too large to hold"),
-                    ));
+                    // Every querier since 0.5 reads ranges.
+                    return Err(SelectError::unavailable(proto::grpc::release::TooOld.to_string()));
                 }
                 let mut prefetch = decode::<Prefetch>(request.clone())?;
                 if let Some(scan) = self.open.as_mut().filter(|_| page.is_last)

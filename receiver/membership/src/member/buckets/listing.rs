@@ -11,8 +11,8 @@ use tokio::sync::{Mutex, oneshot};
 
 const RETRY_DELAY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// How long a request waits for a listing. The timeout grows with each attempt, because earlier releases abandon the
-/// listing when the request times out.
+/// How long a request waits for a listing. The timeout grows with each attempt, so that a long listing causes few
+/// requests and warnings.
 const LISTING_TIMEOUT: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(1800));
 
 /// How many sync intervals to wait for a member that does not respond. A member that is down lists the bucket when it
@@ -25,19 +25,16 @@ const SILENT_INTERVALS: u32 = 3;
 struct ListBucket {
     timeout: Duration,
     /// A listing that began less than this long ago suffices.
-    #[serde(default)]
     age: Duration,
-    #[serde(default)]
     lister: Lister,
 }
 
 /// Whose listing a member must serve.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 enum Lister {
-    #[default]
+    /// The member's own listing, whose ID it returns. 0.5 returns it only under this name, and also sends the other.
+    #[serde(rename = "ItselfForAll", alias = "Itself")]
     Itself,
-    /// The member's own listing, whose ID it returns. A sender of an earlier release could not decode that response.
-    ItselfForAll,
     /// The member's own listing, or the listing with this ID from the block index.
     Any(ListingId),
 }
@@ -61,8 +58,7 @@ impl Membership {
                     let (turn, (sender, receiver)) = (turns.lock_owned().await, oneshot::channel());
                     let listing = async move {
                         let listed = match lister {
-                            Lister::Itself => gateway.list_since(since).await.map(|_| None),
-                            Lister::ItselfForAll => gateway.list_since(since).await,
+                            Lister::Itself => gateway.list_since(since).await,
                             Lister::Any(listing) => gateway.refresh_since(since, listing).await.map(|()| None),
                         };
                         _ = sender.send(listed.map_err(|error| error.to_string()));
@@ -82,7 +78,7 @@ impl Membership {
     /// have had time to sync.
     pub(crate) async fn wait_until_listed(&self, members: Vec<String>, sync_interval: Duration) {
         self.wait_for_listings(members, sync_interval).await;
-        // Separate store gateways and earlier releases cannot be asked to list the bucket. Within one sync interval
+        // Separate store gateways cannot be asked to list the bucket. Within one sync interval
         // they list it anyway, or read the index that a member has just written.
         self.env.clock.sleep(sync_interval).await;
     }
@@ -109,7 +105,7 @@ impl Membership {
         let reachable = self.replicator.peers().into_iter().filter(|(_, is_up)| *is_up);
         let own = self.replicator.own_placement().map(|_| self.address.clone());
         for member in BTreeSet::from_iter(reachable.map(|(address, _)| address).chain(own)) {
-            let (age, lister) = (self.monotonic() - since, Lister::ItselfForAll);
+            let (age, lister) = (self.monotonic() - since, Lister::Itself);
             let request = ListBucket { timeout, age, lister };
             if let Ok(Ok(listing)) = self.client.call_within(&member, &request, timeout + TIMEOUT).await {
                 return listing;

@@ -5,7 +5,6 @@
 
 use crate::member::{
     Membership,
-    peers::heartbeat::Capability,
     records::disks::{GroupRecord, Records},
     tenants::grouping::step_at,
 };
@@ -52,9 +51,7 @@ impl Membership {
 
     /// Returns what this member's disk record says about replica groups, except for its promise.
     pub(crate) fn groups_to_publish(&self) -> Option<GroupRecord> {
-        let since = self
-            .groups_since()
-            .or_else(|| self.changeover_start(Capability::ReplicaGroups))?;
+        let since = self.groups_since().or_else(|| self.changeover_start())?;
         let is_leader = (self.group.as_ref()).is_some_and(|group| group.status().leader == Some(group.id()));
         let own = self.gossip.own().and_then(|disk| disk.groups?.table);
         let newest = published(&self.gossip.disks.read().records).max().cloned();

@@ -2,14 +2,11 @@
 //! data directory.
 
 use super::{
-    heartbeat::{Admission, Heartbeat, Reply, TIMEOUT},
+    heartbeat::{Admission, Heartbeat, Reply},
     lineage::Lineage,
 };
 use crate::member::{Membership, PEERS_PER_ROUND, sample, sources::file};
-use cluster::{
-    member::is_same_address,
-    peers::{CONSENSUS, client, identity_request},
-};
+use cluster::{member::is_same_address, peers::client};
 use futures::future::join_all;
 use proto::peer::{Client, Error};
 use receiver::replicate::transport::GrpcPeers;
@@ -43,8 +40,7 @@ pub(crate) struct Findings {
     pub(crate) epoch: u64,
     /// Whether the `listed` address leads to this process.
     pub(crate) is_here: bool,
-    /// The heartbeat of another process that runs at the `listed` address with the same data directory. It has only the
-    /// disk id if that process is an older version.
+    /// The heartbeat of another process that runs at the `listed` address with the same data directory.
     pub(crate) twin: Option<Heartbeat>,
     /// The histories of this data directory that peers have recorded.
     pub(crate) seen: Vec<Lineage>,
@@ -102,12 +98,6 @@ impl Membership {
                 let is_same =
                     sender.disk == self.gossip.id() || (sender.member.is_some() && sender.member == self.id());
                 findings.twin = (is_same && sender.admission != Admission::Refused).then_some(sender);
-            }
-            Err(Error::Unsupported | Error::Refused(_)) if self.group.is_some() => {
-                let request = identity_request(self.id(), self.founder());
-                let response = self.unverified.send(&address, CONSENSUS.with_timeout(TIMEOUT), request);
-                let is_same = response.await.is_ok();
-                findings.twin = is_same.then(|| Heartbeat::of_older_version(self.gossip.id()));
             }
             Err(_) => {}
         }

@@ -1,6 +1,6 @@
 //! Heartbeats among the nodes of a ring: which process runs where, and on which state of its data directory.
 //!
-//! They need no consensus and go to any address, so they also find members that have moved. Older versions refuse them.
+//! They need no consensus and go to any address, so they also find members that have moved.
 
 use super::{clock::ClockOffset, lineage::Lineage};
 use crate::member::{
@@ -10,10 +10,13 @@ use crate::member::{
 use cluster::member::{MemberId, check_address};
 use model::{env::Env, time::Timestamp};
 use prometheus_client::registry::Registry;
-use proto::peer::{Client, Error, Method, Topic};
+use proto::{
+    grpc::release::TooOld,
+    peer::{Client, Error, Method, Topic},
+};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     path::{Path, PathBuf},
     sync::Arc,
@@ -22,24 +25,9 @@ use std::{
 use tokio::sync::watch;
 use tracing_mutex::parkinglot::Mutex;
 
-/// A behaviour that a ring may rely on only once [all members have it](Membership::all_members_have). A new request
-/// type needs no capability, because a member that lacks it responds that it is not supported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Capability {
-    /// Keeps the sections of the ring document, and reads extended limits from them.
-    Sections,
-    /// Places classic histograms and HA pairs together once the disk records say so.
-    Grouping,
-    /// Places series by replica groups once the disk records say so.
-    ReplicaGroups,
-    /// A capability of a later release.
-    #[serde(other)]
-    Unknown,
-}
-
-/// What this release announces.
-const CAPABILITIES: &[Capability] = &[Capability::Sections, Capability::Grouping, Capability::ReplicaGroups];
+/// What 0.5 requires of every member before it uses sections or changes the placement. 0.4 lacks [`REPLICA_GROUPS`].
+const CAPABILITIES: [&str; 3] = ["sections", "grouping", REPLICA_GROUPS];
+const REPLICA_GROUPS: &str = "replica_groups";
 
 /// Name of the file in the data directory that stores the history of this directory and of the peers' directories.
 const FILE: &str = "ring-lineage.json";
@@ -73,7 +61,7 @@ pub(crate) struct Heartbeat {
     is_disk_hanging: bool,
     /// The history of the sender's data directory. `None` until its current run is saved to disk.
     pub(crate) lineage: Option<Lineage>,
-    capabilities: Vec<Capability>,
+    capabilities: Vec<String>,
 }
 
 impl Topic for Heartbeat {
@@ -81,16 +69,6 @@ impl Topic for Heartbeat {
     const METHOD: Method = Method::new(Self::NAME).with_timeout(TIMEOUT).periodic();
     /// `None` from a node of another ring.
     type Reply = Option<Reply>;
-}
-
-impl Heartbeat {
-    /// Returns a placeholder heartbeat for a process of an older version that runs on `disk`.
-    pub(crate) fn of_older_version(disk: u64) -> Self {
-        Self {
-            disk,
-            ..Self::default()
-        }
-    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -150,8 +128,8 @@ pub(crate) struct State {
     pub(crate) leads: BTreeMap<MemberId, String>,
     /// The last heartbeat of each peer, by advertised address.
     pub(crate) heard: BTreeMap<String, PeerReport>,
-    /// What each member announced in its last heartbeat.
-    capabilities: BTreeMap<MemberId, Vec<Capability>>,
+    /// The members whose heartbeat has been received.
+    heard_members: BTreeSet<MemberId>,
 }
 
 pub(crate) struct Heartbeats {
@@ -217,13 +195,13 @@ impl Membership {
         *self.heartbeats.admission.borrow()
     }
 
-    /// Whether every other member of the consensus ring has announced `capability` to this process. It can turn false
-    /// again, as when a member joins.
-    pub(crate) fn all_members_have(&self, capability: Capability) -> bool {
+    /// Whether this process has had a heartbeat from every other member of the consensus ring. It can turn false again,
+    /// as when a member joins.
+    pub(crate) fn has_heard_all_members(&self) -> bool {
         let Some(document) = self.document() else { return false };
-        let announced = &self.heartbeats.state.lock().capabilities;
+        let heard = &self.heartbeats.state.lock().heard_members;
         let mut others = document.present().filter(|member| Some(member.id) != self.id());
-        others.all(|member| announced.get(&member.id).is_some_and(|all| all.contains(&capability)))
+        others.all(|member| heard.contains(&member.id))
     }
 
     fn heartbeat(&self) -> Heartbeat {
@@ -240,7 +218,7 @@ impl Membership {
             admission: self.admission(),
             is_disk_hanging: self.ingester.is_disk_hanging(),
             lineage: durable.map(|(_, durable)| state.saved.own.until(durable)),
-            capabilities: CAPABILITIES.to_vec(),
+            capabilities: CAPABILITIES.map(str::to_owned).into(),
         }
     }
 
@@ -264,10 +242,9 @@ impl Membership {
             at: now,
         };
         state.heard.insert(peer.address.clone(), heard);
-        let announced = peer.member.map(|id| (id, peer.capabilities.clone()));
-        state.capabilities.extend(announced);
-        if state.heard.len().max(state.capabilities.len()) > PEERS_MAX {
-            state.capabilities.clear();
+        state.heard_members.extend(peer.member);
+        if state.heard.len().max(state.heard_members.len()) > PEERS_MAX {
+            state.heard_members.clear();
             state.heard.clear();
         }
         let known = state.saved.seen.get(&peer.disk);
@@ -295,9 +272,12 @@ impl Membership {
         }
     }
 
-    pub(crate) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Option<Reply> {
+    pub(crate) fn respond_to_heartbeat(&self, caller: &Heartbeat) -> Result<Option<Reply>, TooOld> {
+        if !caller.capabilities.iter().any(|name| name == REPLICA_GROUPS) {
+            return Err(TooOld);
+        }
         if !self.is_same_ring(caller) {
-            return None;
+            return Ok(None);
         }
         self.hear(caller);
         let listed = self.document().and_then(|document| {
@@ -305,13 +285,13 @@ impl Membership {
             Some((document.epoch, member.address.clone()))
         });
         let seen = self.heartbeats.state.lock().saved.seen.get(&caller.disk).cloned();
-        Some(Reply {
+        Ok(Some(Reply {
             sender: self.heartbeat(),
             seen,
             listed,
             moved: self.group.iter().flat_map(|group| group.detours()).collect(),
             now: Some(self.env.clock.now()),
-        })
+        }))
     }
 
     /// Sends a heartbeat to whichever process has `address`.

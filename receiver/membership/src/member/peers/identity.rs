@@ -1,8 +1,7 @@
 //! The identity that a node sends with every gRPC response, and its check by callers.
 //!
 //! A member of a consensus ring is known by its id. One of a ring file is known by its disk and its [position in the
-//! file](crate::member::records::file_identity). Older versions send no identity, and confirm their id in a second
-//! call.
+//! file](crate::member::records::file_identity).
 
 use crate::member::{
     Membership,
@@ -20,7 +19,6 @@ use cluster::{
     document::Document,
     follow::Follower,
     member::{MemberId, is_same_address},
-    peers::identity_request,
 };
 use model::env::within;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
@@ -140,8 +138,7 @@ pub(crate) struct MemberVerifier {
     rejections: Counter,
 }
 
-/// The members of a ring file that have sent an identity at least once. Their later responses must include one too,
-/// unless their disk record shows a rollback to an older version.
+/// The members of a ring file that have sent an identity at least once. Their later responses must include one too.
 #[derive(Default)]
 struct Identified {
     addresses: BTreeSet<String>,
@@ -201,7 +198,7 @@ impl Identified {
         });
         let expected = expected.map(|member| member.id);
         let found = match identity {
-            None => return Check::Confirm(identity_request(expected, document.founder)),
+            None => "a process without identity".to_owned(),
             Some(identity) => {
                 let is_expected = match expected {
                     Some(_) => identity.member == expected && document.may_be_ring_of(identity.ring),
@@ -223,9 +220,7 @@ impl Identified {
     fn check_listed(&mut self, disks: &Disks, is_member: bool, address: &str, identity: Option<&Identity>) -> Check {
         let reject = |found: &str| Check::Reject(format!("expected a ring member at this address, but found {found}"));
         let Some(identity) = identity else {
-            let record = disks.disk_of(address).and_then(|id| disks.records.get(&id));
-            let is_rolled_back = record.is_some_and(|disk| disk.history.is_none());
-            return match self.addresses.contains(address) && !is_rolled_back {
+            return match self.addresses.contains(address) {
                 true => reject("a process without identity"),
                 false => Check::Accept,
             };
@@ -278,7 +273,6 @@ mod tests {
         match check {
             Check::Accept => "accept".to_owned(),
             Check::Reject(reason) => reason.split_once("found ").unwrap().1.to_owned(),
-            _ => "confirm".to_owned(),
         }
     }
 
@@ -288,10 +282,10 @@ mod tests {
             {"id":1,"address":"a:1","state":"ACTIVE"},{"id":2,"address":"b:1","state":"ACTIVE"}]}"#;
         let ring = Document::from_json(ring.as_bytes()).unwrap();
         for (address, sent, expected) in [
-            ("a:1", "null", "confirm"),
+            ("a:1", "null", "a process without identity"),
             ("a:1", r#"{"ring":1,"member":1}"#, "accept"),
-            ("a:1", "null", "confirm"),
-            ("b:1", "null", "confirm"),
+            ("a:1", "null", "a process without identity"),
+            ("b:1", "null", "a process without identity"),
             ("a:1", r#"{"ring":1,"member":2}"#, "member 2"),
             ("a:1", r#"{"ring":9,"member":1}"#, "a node of another ring"),
             ("a:1", r#"{"member":9}"#, "a node with a new data directory"),

@@ -172,7 +172,7 @@ pub(crate) struct Progress {
     /// been.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) scope: Option<MissedScope>,
-    /// Whether the member tells the owners that lack those writes. Earlier releases do not.
+    /// Whether the member tells the owners that lack those writes. False in the records of earlier releases.
     #[serde(default)]
     pub(crate) notifies_owners: bool,
     /// When the member started, if that was after a crash. Any owner may lack the copies that were in flight.
@@ -349,7 +349,7 @@ impl Disks {
                 Some(known) if disk.version == known.version => {
                     known.accepted |= disk.accepted;
                     known.repaired |= disk.repaired;
-                    // Earlier releases drop these fields from the records that they pass on.
+                    // A copy of the record that an earlier release has stored lacks these fields.
                     known.history = known.history.take().or(disk.history);
                     known.grouping = known.grouping.take().or(disk.grouping);
                     known.promise = known.promise.take().or(disk.promise);

@@ -1,6 +1,6 @@
 //! Shares the [disk records](super::disks) among the nodes of a ring and keeps them across restarts.
 //!
-//! The exchange needs no consensus, so it serves ring files too. Thanos receivers and older versions refuse the request
+//! The exchange needs no consensus, so it serves ring files too. Thanos receivers refuse the request
 //! and have no record. Nodes compare digests first, so only the records that differ travel.
 
 use super::{
@@ -42,7 +42,7 @@ pub(crate) struct Report {
     file: Option<FileIdentity>,
     disks: Records,
     /// The [digest](Disks::digest) of the sender's records. If it is set, `disks` may omit records. A member's request
-    /// without a digest makes the responder republish its own record. Releases up to 0.3.0 send no digest.
+    /// without a digest makes the responder republish its own record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     digest: Option<u64>,
     /// The [digest](Disk::digest) of each of the sender's records, so that the peer sends only the records that differ.
@@ -255,8 +255,10 @@ impl Gossip {
         let (is_self, theirs, known) = (report.disk == self.id(), report.digest, report.known.take());
         self.merge(report, founder);
         // Equal digests end the exchange, even if this node has learned something from another peer meanwhile.
-        if theirs.is_none() || (known.is_some() && theirs != Some(self.disks.read().digest())) {
-            let request = self.report(founder, known.map_or(Detail::All, Detail::Except));
+        if let Some(known) = known
+            && theirs != Some(self.disks.read().digest())
+        {
+            let request = self.report(founder, Detail::Except(known));
             // If this fails, a later round repeats it.
             if let Ok(report) = self.client.call(&address, &request).await {
                 self.merge(report, founder);

@@ -106,8 +106,8 @@ impl Membership {
         let in_document = document.as_ref().and_then(|document| document.find(member));
         let in_file = || placement.nodes().iter().find(|node| node.address == member);
         let zone = in_document.map(|own| &own.zone).or_else(|| Some(&in_file()?.zone));
-        // A member that runs an earlier release, and so publishes no history, may send two copies to one zone. The ring
-        // does not count as zoned while there is one.
+        // A member whose record has no history last ran an earlier release, which could send two copies to one zone. The
+        // ring does not count as zoned until that member has started again.
         let is_released = |disk: &Disk| is_live(disk) && disk.history.is_none() && disk.member != member;
         let is_zoned = placement.is_zoned() && !self.gossip.disks.read().records.values().any(is_released);
         let own = self.gossip.own();

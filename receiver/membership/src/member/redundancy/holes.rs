@@ -239,15 +239,16 @@ impl Membership {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::peers::{Destination, PeerError, Peers, client};
+    use cluster::peers::{Destination, Peers, client};
     use model::env::testing::TestClock;
+    use proto::peer::Error;
     use receiver::ring::thanos::{Algorithm, Rings};
 
     /// Fake peers that respond with process id 7 at every address except `d:1`, which never responds.
     struct OneProcess;
 
     impl Peers for OneProcess {
-        fn send(&self, to: Destination, _: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        fn call(&self, to: Destination, _: Method, _: Bytes) -> BoxFuture<'static, Result<Bytes, Error>> {
             match to.address.as_str() {
                 "d:1" => Box::pin(std::future::pending()),
                 _ => Box::pin(std::future::ready(Ok(7u64.to_le_bytes().to_vec().into()))),

@@ -105,6 +105,13 @@ pub fn tenant_labels(settings: &RingSettings, env: &Env) -> TenantLabels {
     rings.map(|rings| rings.labels_by_tenant()).unwrap_or_default()
 }
 
+/// Returns the addresses in the ring file. An invalid file yields none here; `follow` reports the error.
+pub(crate) fn addresses(path: &Path, env: &Env) -> Vec<String> {
+    let configs = reload::read(env, path).ok().and_then(|text| schema::parse(&text).ok());
+    let endpoints = configs.into_iter().flatten().flat_map(|config| config.endpoints);
+    endpoints.map(|endpoint| endpoint.address).collect()
+}
+
 /// Installs the placement from the ring file, and reinstalls it whenever the file changes.
 pub(crate) fn follow(
     membership: &Arc<Membership>,

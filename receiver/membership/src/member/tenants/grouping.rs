@@ -3,7 +3,7 @@
 //! A moved series is in two members' heads until the next cut, so series move in steps. The starting time spreads in
 //! the disk records, which also reach routers, and the earliest one applies.
 
-use crate::member::{Membership, peers::heartbeat::Capability, records::disks::Grouping};
+use crate::member::{Membership, records::disks::Grouping};
 use model::{
     push::{SeriesId, WriteBatch},
     tenant::Tenant,
@@ -66,13 +66,13 @@ impl Membership {
             .or_else(|| is_founding.then(|| self.own_grouping(Timestamp::MIN)))
     }
 
-    /// Returns the known grouping, or a new one once all members can group series.
+    /// Returns the known grouping, or a new one once all members are running.
     pub(crate) fn grouping_to_publish(&self) -> Option<Grouping> {
-        (self.known_grouping()).or_else(|| Some(self.own_grouping(self.changeover_start(Capability::Grouping)?)))
+        (self.known_grouping()).or_else(|| Some(self.own_grouping(self.changeover_start()?)))
     }
 
-    /// Returns the starting time of a changeover to another placement, if all members have its `capability`.
-    pub(crate) fn changeover_start(&self, capability: Capability) -> Option<Timestamp> {
+    /// Returns the starting time of a changeover to another placement, once all members are running.
+    pub(crate) fn changeover_start(&self) -> Option<Timestamp> {
         // If every member has every series, no series moves, so all steps apply at once. Adding 1 lets the founder's
         // `Timestamp::MIN` take precedence.
         let (copies, nodes) = self.copies_and_nodes();
@@ -81,7 +81,7 @@ impl Membership {
         } else {
             self.env.clock.now()
         };
-        self.all_members_have(capability).then_some(since)
+        self.has_heard_all_members().then_some(since)
     }
 
     /// Returns the current step and the replica labels.

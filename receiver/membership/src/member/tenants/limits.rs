@@ -1,13 +1,13 @@
 //! Keeps the extended limits in the ring document.
 //!
-//! While a member runs a release that drops sections, or this member is cut off from consensus, members send changes to
-//! each other. Afterwards the leader proposes the entries that the document lacks, so none is lost in an upgrade.
+//! While this member is cut off from consensus, members send changes to each other. Afterwards the leader proposes the
+//! entries that the document lacks, including those that an earlier release stored outside it.
 
 use crate::extended_limits::{
     Spec,
     shared::{Members, POLL_INTERVAL, SECTION, SharedLimits},
 };
-use crate::member::{Membership, peers::heartbeat::Capability, sources::current::Current};
+use crate::member::{Membership, sources::current::Current};
 use cluster::sections::{EDITS_BYTES_MAX, Edit};
 use model::env::within;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl Membership {
 
     /// Whether a change to a section reaches every member, including this one.
     fn uses_sections(&self) -> bool {
-        !self.is_out() && !self.lacks_leader() && self.all_members_have(Capability::Sections)
+        !self.is_out() && !self.lacks_leader()
     }
 
     fn other_members(&self, current: &Current) -> Members<'_> {
@@ -54,7 +54,6 @@ impl Membership {
         edit: Option<Edit>,
     ) -> anyhow::Result<Vec<String>> {
         if let Some(edit) = edit {
-            // A leader that has just been rolled back to an earlier release commits the proposal without the edit.
             let mut sections = current.group.sections();
             let applied = async { Some(sections.wait_for(|all| all.covers(&edit)).await.ok()?.clone()) };
             if let Some(Some(sections)) = within(&*self.env.clock, proto::peer::TIMEOUT, applied).await {
@@ -85,8 +84,8 @@ impl Membership {
         for round in 0_usize.. {
             let sections = Arc::clone(&changes.borrow_and_update());
             limits.adopt(&sections);
-            // A member cannot tell whether its document is current: the leader may not reach it, or an earlier release
-            // may have dropped the section. If nothing differs, this exchanges only a digest.
+            // A member cannot tell whether its document is current: the leader may not reach it.
+            // If nothing differs, this exchanges only a digest.
             limits.fetch(self.other_members(current).in_round(round)).await;
             let edits = limits.missing_from(&sections);
             if current.group.status().leader == Some(current.group.id())
