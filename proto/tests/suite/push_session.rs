@@ -113,7 +113,7 @@ fn settings() -> PushClientSettings {
     }
 }
 
-fn client(address: impl ToString) -> PushClient {
+pub(crate) fn client(address: impl ToString) -> PushClient {
     PushClient::new(
         address.to_string(),
         Arc::new(SessionEpochs::default()),

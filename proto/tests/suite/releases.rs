@@ -3,9 +3,11 @@
 
 use axum::{Router, middleware::map_response, response::Response};
 use bytes::Bytes;
+use model::push::{Push as _, WriteBatch, memory::MemorySink};
 use proto::{
     grpc::{
-        inspect,
+        Routes, inspect,
+        push_server::PushService,
         release::{TooOld, check_address},
         security::Security,
         unary::UnaryClient,
@@ -82,6 +84,19 @@ async fn only_releases_before_the_previous_one_are_refused() {
             .as_ref()
             .map_err(|error| error.to_string().contains(&TooOld.to_string()));
         assert_eq!(is_refused.err(), expected.is_err().then_some(true), "{name}: {info:?}");
+    }
+}
+
+#[tokio::test]
+async fn no_push_session_opens_with_a_member_that_is_too_old() {
+    for (version, is_refused) in [("0.4.0-dev", true), ("0.5.0-dev", false)] {
+        let push = Routes::new(PushService::new(Arc::new(MemorySink::default()), 1)).into_axum_router();
+        let routes = member(version, Arc::default()).route_service("/narthex.v1.Push/Session", push);
+        let mock = serve("127.0.0.1:0", routes).await;
+        let client = crate::push_session::client(&mock.address);
+        let pushed = client.push(&WriteBatch::default(), 0).await;
+        assert_eq!(pushed.is_err(), is_refused, "{version}: {pushed:?}");
+        assert_eq!(client.down_reason(), is_refused.then(|| TooOld.to_string()));
     }
 }
 

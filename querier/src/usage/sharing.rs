@@ -202,10 +202,10 @@ impl Tracker {
             };
             reached.clear();
             for report in cluster.gather_for(Members::Neighbours, &update, timeout).await {
-                match report.outcome {
-                    Outcome::Reply(run) if run != self.run => _ = reached.insert(run),
-                    Outcome::NotServed => self.add_gap("a process ran a release that does not record reads"),
-                    _ => {}
+                if let Outcome::Reply(run) = report.outcome
+                    && run != self.run
+                {
+                    reached.insert(run);
                 }
             }
             informed = Some(&reached & update.informed.as_ref().unwrap_or(&reached));

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// How long all writes must have had the right token before a withdrawn promise is renewed. A sender with an outdated
-/// ring catches up within seconds, but a router of an earlier release never does.
+/// ring catches up within seconds, but one that sends no token never does.
 const QUIET: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10 * 60));
 
 enum State {
