@@ -43,7 +43,7 @@ use crate::{
         views::{alertmanagers, culprits::Culprits},
     },
     server::{Front, auth::Web, grpc_tls, tenancy},
-    settings::{ServerSettings, Settings, bucket::Bucket},
+    settings::{Settings, bucket::Bucket},
 };
 use axum::Router;
 use config::{Role, reload::SettingsFiles};
@@ -132,38 +132,17 @@ impl Assembly {
     }
 }
 
-/// Calls [`assemble_server`], using the default for every flag that is not part of [`Settings`].
+/// Builds a process with this role, which listens on `addresses`. It uses `bucket`, if given, instead of the configured
+/// one. Background work ends when `stop` is cancelled.
 pub async fn assemble(
-    role: impl Into<Role>,
+    role: Role,
     settings: &Settings,
-    addresses: Addresses,
-    env: Env,
-    stop: CancellationToken,
-) -> anyhow::Result<Assembly> {
-    assemble_server(role, &settings.clone().into(), addresses, env, stop).await
-}
-
-/// Builds a process with this role, which listens on `addresses`. Background work ends when `stop` is cancelled.
-pub async fn assemble_server(
-    role: impl Into<Role>,
-    settings: &ServerSettings,
-    addresses: Addresses,
-    env: Env,
-    stop: CancellationToken,
-) -> anyhow::Result<Assembly> {
-    assemble_on_bucket(role, settings, addresses, env, None, stop).await
-}
-
-/// Like [`assemble_server`], but uses `bucket`, if given, instead of the configured bucket. Meant for simulations.
-pub async fn assemble_on_bucket(
-    role: impl Into<Role>,
-    settings: &ServerSettings,
     addresses: Addresses,
     env: Env,
     bucket: Option<Bucket>,
     stop: CancellationToken,
 ) -> anyhow::Result<Assembly> {
-    let role = match role.into() {
+    let role = match role {
         Role::All if settings.rules.is_separate_role => Role::Rule,
         role => role,
     };
@@ -266,7 +245,7 @@ pub async fn assemble_on_bucket(
 }
 
 /// Loads the TLS and authentication settings of the HTTP listener at `address`.
-fn open_web(settings: &ServerSettings, address: SocketAddr, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
+fn open_web(settings: &Settings, address: SocketAddr, files: &SettingsFiles) -> anyhow::Result<Arc<Web>> {
     let web = tenancy::open_web(&settings.tenancy, files)?;
     let authenticates = web.access().protections.authenticates();
     warn_if_exposed("HTTP", address, authenticates, "add credentials to --web.config.file");
@@ -297,7 +276,7 @@ fn warn_if_exposed(listener: &str, address: SocketAddr, authenticates: bool, rem
 struct Build<'a> {
     role: Role,
     web: Arc<Web>,
-    settings: &'a ServerSettings,
+    settings: &'a Settings,
     default_tenant: Tenant,
     addresses: Addresses,
     env: Env,

@@ -7,7 +7,7 @@
 use crate::{
     allocator, memory,
     settings::{
-        ServerSettings,
+        Settings,
         memory::{MemoryLimit, system_limit},
     },
 };
@@ -51,7 +51,7 @@ const PURGES_AFTER_REQUEST: u32 = 3;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns `env` with the budget that the settings or the system give, and starts the thread that monitors it.
-pub(crate) fn attach(env: Env, settings: &ServerSettings) -> anyhow::Result<Env> {
+pub(crate) fn attach(env: Env, settings: &Settings) -> anyhow::Result<Env> {
     let system = system_limit(&*env.fs);
     let explicit = (settings.memory_limit > 0).then_some(MemoryLimit {
         bytes: settings.memory_limit,

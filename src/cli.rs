@@ -16,7 +16,7 @@ use crate::{
     assemble, budget, env, memory,
     ops::{banner, traces},
     server,
-    settings::{self, ServerSettings, ring::CAPNPROTO_PORT},
+    settings::{self, Settings, ring::CAPNPROTO_PORT},
     supervisor,
     tools::{self, compact::Compact, maintenance::Maintenance},
 };
@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 #[command(name = "narthex", version = env!("NARTHEX_LONG_VERSION"), args_conflicts_with_subcommands = true)]
 struct CommandLine {
     #[command(flatten)]
-    settings: ServerSettings,
+    settings: Settings,
 
     #[command(subcommand)]
     command: Option<Command>,
@@ -51,19 +51,19 @@ struct CommandLine {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a ring member: accept, replicate and store writes, and serve queries
-    Receive(Box<ServerSettings>),
+    Receive(Box<Settings>),
     /// Run a store gateway: serve the blocks of a bucket over StoreAPI
-    Store(Box<ServerSettings>),
+    Store(Box<Settings>),
     /// Run a querier: serve PromQL over other processes and, optionally, a bucket
-    Query(Box<ServerSettings>),
+    Query(Box<Settings>),
     /// Run a query frontend: split, cache and queue the queries for any Prometheus API
-    QueryFrontend(Box<ServerSettings>),
+    QueryFrontend(Box<Settings>),
     /// Compact, downsample and expire the blocks of a bucket
     Compact(Box<Compact>),
     /// Run a ruler: evaluate rules on other processes (--query), and store or remote-write the results
-    Rule(Box<ServerSettings>),
+    Rule(Box<Settings>),
     /// Run a sidecar: serve a Prometheus server over StoreAPI, upload its blocks and reload its configuration
-    Sidecar(Box<ServerSettings>),
+    Sidecar(Box<Settings>),
     /// Tools for operators and developers
     #[command(subcommand)]
     Tools(Tool),
@@ -159,19 +159,19 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         Some(Command::Store(settings)) => (Role::Store, *settings),
         Some(Command::Query(settings)) => (Role::Query, *settings),
         Some(Command::QueryFrontend(settings)) => {
-            banner::start_logging(&settings)?;
+            banner::start_logging(&settings, None)?;
             warn(&arguments.warnings);
             warn(&settings::unknown_variables(&CommandLine::command()));
             return runtime()?.block_on(run_frontend(*settings));
         }
         Some(Command::Compact(compact)) => {
-            banner::start_logging(&compact.pass.settings)?;
+            banner::start_logging(&compact.pass.settings, None)?;
             warn(&arguments.warnings);
             return runtime()?.block_on(run_compactor(*compact, fits_both));
         }
         Some(Command::Rule(settings)) => (Role::Rule, *settings),
         Some(Command::Sidecar(mut settings)) => {
-            banner::start_logging(&settings)?;
+            banner::start_logging(&settings, None)?;
             warn(&arguments.warnings);
             warn(&settings::unknown_variables(&CommandLine::command()));
             settings.given = arguments.given;
@@ -212,7 +212,7 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     };
     settings.rules.is_separate_role = role == Role::Rule;
     let traces = start_tracing(&mut settings, &mut arguments.warnings)?;
-    banner::start_logging_with(&settings, traces.as_ref())?;
+    banner::start_logging(&settings, traces.as_ref())?;
     let settings = effective(role, settings, &arguments);
     drop(arguments);
     serve(role, settings, fits_both)
@@ -220,7 +220,7 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
 
 /// Starts exporting traces. On a Thanos command line, an unusable tracing configuration only causes a warning, so that
 /// command lines accepted by earlier releases still start.
-fn start_tracing(settings: &mut ServerSettings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
+fn start_tracing(settings: &mut Settings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
     let is_optional = settings.is_thanos() && !settings.tracing.is_on();
     let started = settings.tracing.load().and_then(|notes| {
         warnings.extend(notes);
@@ -243,7 +243,7 @@ fn warn(warnings: &[String]) {
 }
 
 /// The settings that a server runs with. Logs a warning for each one that has no effect.
-fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) -> ServerSettings {
+fn effective(role: Role, mut settings: Settings, arguments: &Arguments) -> Settings {
     warn(&arguments.warnings);
     warn(&settings::unknown_variables(&CommandLine::command()));
     // Only queriers, receivers, rulers and store gateways need this check. For the other roles, the parser has already
@@ -265,7 +265,7 @@ fn effective(role: Role, mut settings: ServerSettings, arguments: &Arguments) ->
             tracing::warn!("address {number} of --cluster.join is not of the form HOST:PORT, such as node1:10901");
         }
     }
-    settings.base.override_labels();
+    settings.override_labels();
     settings.given.clone_from(&arguments.given);
     settings.record_values(role_matches(arguments));
     settings
@@ -277,7 +277,7 @@ fn role_matches(Arguments { matches, .. }: &Arguments) -> &clap::ArgMatches {
 }
 
 /// Runs a server. Roles that ingest run queries on a separate runtime, so that writes do not wait behind them.
-fn serve(role: Role, mut settings: ServerSettings, fits_both: bool) -> anyhow::Result<ExitCode> {
+fn serve(role: Role, mut settings: Settings, fits_both: bool) -> anyhow::Result<ExitCode> {
     let runtime = runtime()?;
     if !role.ingests() {
         let env = env::real(runtime.handle().clone());
@@ -352,14 +352,14 @@ fn start_queries() -> anyhow::Result<Runtime> {
 }
 
 /// Runs a server until SIGTERM or SIGINT.
-async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyhow::Result<ExitCode> {
+async fn run_server(role: Role, mut settings: Settings, env: Env) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let (mut env, stop) = (budget::attach(env, &settings)?, CancellationToken::new());
     let bucket = stateless::adapt(role, &mut settings, &mut env);
     // Too few hashring members is an error, except on a Thanos command line: Thanos's controllers add members
     // gradually.
     if role.ingests() && !settings.is_thanos() {
-        membership::member::require_full_hashrings(&membership::ToRingSettings::to_ring_settings(&settings), &env)?;
+        membership::member::require_full_hashrings(&settings.ring(), &env)?;
     }
     assemble::check_releases(role, &settings, &env).await?;
     let listener = listen(&settings, settings.http_address, "--http.address")?;
@@ -375,7 +375,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
         None => None,
     };
     let capnproto_listener = listen_for_capnproto(role, &settings)?;
-    let assembly = assemble::assemble_on_bucket(role, &settings, addresses, env.clone(), bucket, stop.clone()).await?;
+    let assembly = assemble::assemble(role, &settings, addresses, env.clone(), bucket, stop.clone()).await?;
     if let Some(listener) = capnproto_listener {
         assembly.serve_capnproto(listener, &env, stop.clone())?;
     }
@@ -415,7 +415,7 @@ async fn run_server(role: Role, mut settings: ServerSettings, env: Env) -> anyho
 ///
 /// A Thanos receiver always listens on port 19391, since its routers choose the protocol. That port has neither TLS nor
 /// authentication, so it is not opened by default if another listener may be protected.
-fn listen_for_capnproto(role: Role, settings: &ServerSettings) -> anyhow::Result<Option<TcpListener>> {
+fn listen_for_capnproto(role: Role, settings: &Settings) -> anyhow::Result<Option<TcpListener>> {
     const FLAG: &str = "--cluster.capnproto-address";
     let is_required = settings.capnproto.cluster_capnproto_peers;
     let protections = [
@@ -464,7 +464,7 @@ async fn run_compactor(mut compact: Compact, fits_both: bool) -> anyhow::Result<
 }
 
 /// Runs a query frontend until SIGTERM or SIGINT.
-async fn run_frontend(settings: ServerSettings) -> anyhow::Result<ExitCode> {
+async fn run_frontend(settings: Settings) -> anyhow::Result<ExitCode> {
     let hangup = listen_for_hangup()?;
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
@@ -532,7 +532,7 @@ fn check_config(role: Role, file: &std::path::Path) -> anyhow::Result<ExitCode> 
             Ok(usage) => anyhow!("{}: {}", file.display(), usage.to_string().trim_end()),
             Err(error) => error,
         })?;
-    let mut settings = ServerSettings::from_arg_matches(role_matches(&arguments))?;
+    let mut settings = Settings::from_arg_matches(role_matches(&arguments))?;
     settings.rules.is_separate_role = role == Role::Rule;
     if role.queries() || role == Role::Store {
         let mut warnings = Vec::new();

@@ -16,7 +16,6 @@ pub(crate) mod rules;
 pub(crate) mod sidecar;
 mod listeners;
 pub(crate) mod thanos;
-mod server;
 mod derived;
 pub(crate) mod memory;
 pub(crate) mod relabel;
@@ -33,9 +32,8 @@ pub use listeners::ListenerSettings;
 pub use otlp::OtlpSettings;
 pub use pushgateway::PushgatewaySettings;
 pub use rules::RuleSettings;
-pub use server::ServerSettings;
 pub use sidecar::SidecarSettings;
-pub use store::{HeaderSettings, StoreSettings};
+pub use store::StoreSettings;
 pub use tenancy::TenancySettings;
 pub use thanos::ThanosSettings;
 pub use traces::TracingSettings;
@@ -44,7 +42,13 @@ pub use values::listening;
 pub(crate) use values::verbatim_label;
 
 use clap::Args;
-use std::{collections::HashSet, fmt, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    fmt,
+    net::SocketAddr,
+    path::PathBuf,
+    time::Duration,
+};
 pub(crate) use values::{duration, label, positive_duration, time_bound};
 use values::{one_of, origin, positive};
 
@@ -72,7 +76,10 @@ const FEATURES: [&str; 16] = [
 /// The default of `--query.max-samples`.
 pub(crate) const QUERY_SAMPLES_MAX_DEFAULT: usize = 50_000_000;
 
-/// Settings of a serving process.
+/// The default of `--write.out-of-order-window`.
+const WINDOW_DEFAULT: Duration = Duration::from_secs(2 * 60 * 60);
+
+/// The settings of a server process.
 #[derive(Clone, Args)]
 pub struct Settings {
     /// YAML file with settings; each key is also a flag and a NARTHEX_… variable
@@ -456,9 +463,151 @@ pub struct Settings {
     /// Settings for authentication, tenants and limits.
     #[command(flatten)]
     pub tenancy: TenancySettings,
+
+    /// Add the label tenant_id to series returned to a Thanos querier, so that they merge with those of Thanos receivers
+    /// and store gateways; by default only while the ring has a Thanos receiver
+    #[arg(long = "store.show-tenant-label", env = "NARTHEX_STORE_SHOW_TENANT_LABEL", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", help_heading = "Store gateway and StoreAPI")]
+    pub store_show_tenant_label: Option<bool>,
+
+    /// Show a Thanos querier that asks as the default tenant the series of all tenants, each with the label tenant_id
+    #[arg(long = "store.all-tenants", env = "NARTHEX_STORE_ALL_TENANTS", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Store gateway and StoreAPI")]
+    pub store_all_tenants: bool,
+
+    /// Size of the disk cache of index headers; the least recently used are removed
+    #[arg(
+        long = "store.header-disk-bytes",
+        env = "NARTHEX_STORE_HEADER_DISK_BYTES",
+        value_name = "BYTES",
+        value_parser = config::parse_bytes,
+        default_value_t = 10 << 30,
+        help_heading = "Store gateway and StoreAPI"
+    )]
+    pub store_header_disk_bytes: u64,
+
+    /// Treat range queries without max_source_resolution as `auto`: prefer data downsampled to a fifth of the step
+    #[arg(long = "query.auto-downsampling", env = "NARTHEX_QUERY_AUTO_DOWNSAMPLING", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
+    pub query_auto_downsampling: bool,
+
+    /// OTLP ingestion.
+    #[command(flatten)]
+    pub otlp: OtlpSettings,
+
+    /// Divide reads among Narthex processes, so that each block is read once and each series is sent once or aggregated
+    /// where it is stored; with false, every endpoint sends all it has
+    #[arg(long = "query.distributed", env = "NARTHEX_QUERY_DISTRIBUTED", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
+    pub query_distributed: bool,
+
+    /// After missed writes, copy the samples that this member lacks from the other members' heads, so that queries can
+    /// read one copy of each series again
+    #[arg(long = "cluster.fill-holes", env = "NARTHEX_CLUSTER_FILL_HOLES", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Cluster")]
+    pub cluster_fill_holes: bool,
+
+    /// Revision of this member's deployment. After a restart it is not ready while a member is down and a ready one has
+    /// another revision, which pauses a rollout
+    #[arg(
+        long = "cluster.revision",
+        env = "NARTHEX_CLUSTER_REVISION",
+        value_name = "TEXT",
+        help_heading = "Cluster"
+    )]
+    pub(crate) cluster_revision: Option<String>,
+
+    /// gRPC address of a store gateway that cannot announce itself in the bucket, such as a read-only one. It must confirm
+    /// each deletion, or the response warns. `dns+HOST:PORT` stands for all addresses of a name (repeatable)
+    #[arg(
+        long = "store.reader",
+        env = "NARTHEX_STORE_READER",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
+        help_heading = "Bucket"
+    )]
+    pub store_readers: Vec<String>,
+
+    /// Data directory of a stopped Thanos receiver or ruler. At start-up, its WAL and the blocks that it has not uploaded
+    /// are imported into the bucket; default: --data.dir
+    #[arg(
+        long = "import.thanos-dir",
+        env = "NARTHEX_IMPORT_THANOS_DIR",
+        value_name = "DIR",
+        help_heading = "Thanos compatibility"
+    )]
+    pub import_thanos_dir: Option<PathBuf>,
+
+    /// Memory that the process may use, such as 4GiB; it refuses work before it gets there. 0 = automatic: the limit of
+    /// its container or service, about half of its address-space limit, or the machine's memory, whichever is smallest
+    #[arg(long = "memory.limit", env = "NARTHEX_MEMORY_LIMIT", value_name = "BYTES", value_parser = memory::parse_limit, default_value_t = 0, help_heading = "General")]
+    pub memory_limit: u64,
+
+    /// Exemplars that each tenant may have in the head, unless its exemplars_max says otherwise; 0 stores none
+    #[arg(
+        long = "write.exemplars-max",
+        env = "NARTHEX_WRITE_EXEMPLARS_MAX",
+        value_name = "COUNT",
+        default_value_t = 1_000_000,
+        help_heading = "Writing"
+    )]
+    pub exemplars_max: u64,
+
+    /// Divide the blocks of a tenant with more series than this in the whole ring into partitions, which are cut and
+    /// compacted side by side; 0 divides none. Default: 100000, or 0 with --compat.thanos
+    #[arg(
+        long = "block.partition-series",
+        env = "NARTHEX_BLOCK_PARTITION_SERIES",
+        value_name = "N",
+        help_heading = "Writing"
+    )]
+    pub(crate) block_partition_series: Option<u64>,
+
+    /// Where routes are served.
+    #[command(flatten)]
+    pub listeners: ListenerSettings,
+
+    /// Replication from Thanos receivers.
+    #[command(flatten)]
+    pub capnproto: ring::CapnprotoSettings,
+
+    /// The Pushgateway API.
+    #[command(flatten)]
+    pub pushgateway: PushgatewaySettings,
+
+    /// The tracking of reads and costs.
+    #[command(flatten)]
+    pub(crate) usage: usage::UsageFlags,
+
+    /// The export of traces.
+    #[command(flatten)]
+    pub tracing: TracingSettings,
+
+    /// Compaction and retention.
+    #[command(flatten)]
+    pub compact: CompactSettings,
+
+    /// The query frontend.
+    #[command(flatten)]
+    pub frontend: FrontendFlags,
+
+    /// The ruler.
+    #[command(flatten)]
+    pub rules: RuleSettings,
+
+    /// The sidecar.
+    #[command(flatten)]
+    pub sidecar: SidecarSettings,
+
+    /// Compatibility with Thanos.
+    #[command(flatten)]
+    pub thanos: ThanosSettings,
+
+    /// The flags that were set by argument, variable or file, without their dashes.
+    #[arg(skip)]
+    pub given: Vec<String>,
+
+    /// The effective values of the flags, without secrets.
+    #[arg(skip)]
+    pub(crate) values: BTreeMap<String, String>,
 }
 
-/// Leaves out the bucket configuration, which may hold credentials.
+/// Leaves out values that may hold credentials.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.shown()).finish()
@@ -466,6 +615,45 @@ impl fmt::Debug for Settings {
 }
 
 impl Settings {
+    /// Whether the process was started with a Thanos command line, and so follows Thanos's conventions.
+    pub fn is_thanos(&self) -> bool {
+        self.thanos.is_thanos
+    }
+
+    /// Whether the process replaces a Thanos ruler.
+    pub(crate) fn is_thanos_ruler(&self) -> bool {
+        self.is_thanos() && self.rules.is_separate_role
+    }
+
+    /// Returns whether `--write.out-of-order-window` is set. It also compares the value with the default, because
+    /// settings built in code have no list of given flags.
+    pub(crate) fn limits_lateness(&self) -> bool {
+        self.given.iter().any(|flag| flag == "write.out-of-order-window")
+            || self.write_out_of_order_window != WINDOW_DEFAULT
+    }
+
+    /// Records the values of the flags for the status routes. Flags that take YAML or a URL are skipped,
+    /// since they may hold secrets.
+    pub(crate) fn record_values(&mut self, matches: &clap::ArgMatches) {
+        for arg in Self::augment_args(clap::Command::new("narthex")).get_arguments() {
+            let is_secret = arg
+                .get_value_names()
+                .into_iter()
+                .flatten()
+                .any(|name| name == "YAML" || name == "URL");
+            if let (Some(flag), false) = (arg.get_long(), is_secret) {
+                let values = matches
+                    .try_get_raw(arg.get_id().as_str())
+                    .ok()
+                    .flatten()
+                    .into_iter()
+                    .flatten();
+                let values: Vec<_> = values.map(|value| readable(&value.to_string_lossy())).collect();
+                self.values.insert(flag.to_owned(), values.join(","));
+            }
+        }
+    }
+
     /// Whether a bucket is configured, as opposed to the default one in the data directory.
     pub(crate) fn has_bucket(&self) -> bool {
         self.objstore_config.is_some() || self.objstore_config_file.is_some()
@@ -479,8 +667,8 @@ impl Settings {
         self.labels.reverse();
     }
 
-    /// Returns the flag names and values for the status pages. The inline bucket configuration may contain credentials
-    /// and is omitted.
+    /// Returns the flag names and values for the status routes, without secrets. The values listed here are in a normal
+    /// form; the others are as [recorded](Self::record_values).
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         let labels: Vec<String> = self
@@ -488,7 +676,8 @@ impl Settings {
             .iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
-        let mut shown: Vec<(String, String)> = [
+        let window = self.limits_lateness().then_some(self.write_out_of_order_window);
+        let normal = [
             ("cluster.advertise", self.cluster_advertise.clone().unwrap_or_default()),
             ("cluster.join", self.cluster_join.join(",")),
             (
@@ -519,14 +708,13 @@ impl Settings {
             ("web.enable-admin-api", self.web_enable_admin_api.to_string()),
             ("write.body-bytes-max", self.write_body_bytes_max.to_string()),
             ("write.future-max", seconds(self.write_future_max)),
-            ("write.out-of-order-window", seconds(self.write_out_of_order_window)),
-        ]
-        .map(|(name, value)| (name.to_owned(), value))
-        .to_vec();
+            ("write.out-of-order-window", window.map(seconds).unwrap_or_default()),
+        ];
+        let mut shown = self.values.clone();
+        shown.extend(normal.map(|(name, value)| (name.to_owned(), value)));
         shown.extend(self.shown_of_queries());
         shown.extend(self.tenancy.shown());
-        shown.sort();
-        shown
+        shown.into_iter().collect()
     }
 
     fn shown_of_queries(&self) -> impl Iterator<Item = (String, String)> {
@@ -561,6 +749,14 @@ impl Settings {
             ("query.timeout", seconds(self.query_timeout)),
         ];
         shown.into_iter().map(|(name, value)| (name.to_owned(), value))
+    }
+}
+
+/// Returns a flag's value for display, decoding it if it is a [verbatim label](verbatim_label).
+fn readable(value: &str) -> String {
+    match label(value) {
+        Ok((name, text)) if value.starts_with('\0') => format!("{name}={text}"),
+        _ => value.to_owned(),
     }
 }
 

@@ -1,7 +1,6 @@
 //! A dry run of start-up: calls the same loaders, but opens no listener and writes nothing.
 
 use super::{compact, frontend, labels, sidecar, translate};
-use crate::settings::ServerSettings;
 use crate::{
     ops::banner,
     server::{grpc_tls, tenancy},
@@ -13,17 +12,14 @@ use config::{
     Node, Role,
     reload::{self, SettingsFiles},
 };
-use membership::ToRingSettings;
 use membership::{limits::LimitBook, member};
 use model::env::Env;
 use prometheus_client::registry::Registry;
-use querier::endpoint::discovery::ToTargets;
 use std::{io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 /// Validates the settings and every file they refer to.
-pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::Result<()> {
-    let settings = &server.base;
+pub(crate) fn check(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     stop.cancel();
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
@@ -42,46 +38,46 @@ pub(crate) fn check(role: Role, server: &ServerSettings, env: &Env) -> anyhow::R
     }
     match role {
         Role::QueryFrontend => {
-            frontend::downstream(server, env)?;
-            server.separate_frontend(env).map(drop)
+            frontend::downstream(settings, env)?;
+            settings.separate_frontend(env).map(drop)
         }
         Role::Compact => {
-            server.compactor(env)?;
+            settings.compactor(env)?;
             if !settings.has_bucket() {
                 bucket::open_own(&settings.data_dir, env)?;
             }
             check_bucket(role, settings, env)
         }
         Role::Sidecar => {
-            sidecar::check(server, env)?;
+            sidecar::check(settings, env)?;
             if settings.has_bucket() {
-                let path = &server.sidecar.tsdb_path;
+                let path = &settings.sidecar.tsdb_path;
                 (env.fs.list(path)).with_context(|| format!("--tsdb.path: list {}", path.display()))?;
             }
             check_bucket(role, settings, env)
         }
-        _ => check_server(role, server, &files, env),
+        _ => check_server(role, settings, &files, env),
     }
 }
 
 /// Validates what only receivers, rulers, queriers and store gateways load.
-fn check_server(role: Role, server: &ServerSettings, files: &SettingsFiles, env: &Env) -> anyhow::Result<()> {
-    let (settings, tenants) = (&server.base, &server.base.tenancy);
-    labels::visible(server)?;
+fn check_server(role: Role, settings: &Settings, files: &SettingsFiles, env: &Env) -> anyhow::Result<()> {
+    let tenants = &settings.tenancy;
+    labels::visible(settings)?;
     bucket::selector(&settings.store, env)?;
     endpoints::endpoint_settings(settings, &*env.fs)?;
-    compact::embedded(role, server, env)?;
+    compact::embedded(role, settings, env)?;
     if role.queries() {
-        querier::endpoint::discovery::check(&settings.to_targets(), &*env.fs)?;
+        querier::endpoint::discovery::check(&settings.targets(), &*env.fs)?;
     }
     if role.ingests() {
-        member::check(&settings.to_ring_settings(), settings.grpc_address, env)?;
-        server.otlp.options(&settings.enable_feature)?;
-        super::rules::check(server, env)?;
+        member::check(&settings.ring(), settings.grpc_address, env)?;
+        settings.otlp.options(&settings.enable_feature)?;
+        super::rules::check(settings, env)?;
         tenancy::follow_rewrite_rules(tenants, files, drop)?;
     }
     if role.reads_bucket(settings.has_bucket()) {
-        translate::gateway(server, env)?;
+        translate::gateway(settings, env)?;
         check_bucket(role, settings, env)?;
         if let Err(error) = env.fs.list(&settings.data_dir)
             && error.kind() == io::ErrorKind::NotADirectory

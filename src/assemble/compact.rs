@@ -13,7 +13,7 @@ use crate::{
         views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
-    settings::{CompactSettings, ServerSettings, is_compactor_flag},
+    settings::{CompactSettings, Settings, is_compactor_flag},
 };
 use anyhow::ensure;
 use axum::{Router, routing::get};
@@ -36,7 +36,7 @@ const START_DELAY: Duration = Duration::from_secs(60);
 const LONGEST_READ: Duration = Duration::from_secs(10 * 60);
 
 /// The settings of the embedded compactor; `None` if the process runs none.
-pub(super) fn embedded(role: Role, settings: &ServerSettings, env: &Env) -> anyhow::Result<Option<CompactorSettings>> {
+pub(super) fn embedded(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<Option<CompactorSettings>> {
     if !role.ingests() {
         return Ok(None);
     }
@@ -85,7 +85,7 @@ impl Build<'_> {
 
 /// Starts a compactor that runs until `stop`, and returns what its HTTP listener serves.
 pub fn assemble_compactor(
-    settings: &ServerSettings,
+    settings: &Settings,
     store: Arc<dyn ObjectStore>,
     address: SocketAddr,
     env: &Env,

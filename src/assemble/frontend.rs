@@ -8,7 +8,7 @@ use crate::{
         views::nodes::Nodes,
     },
     server::{Front, auth::Web, tenancy},
-    settings::ServerSettings,
+    settings::Settings,
 };
 use anyhow::{Context as _, ensure};
 use axum::{body::Body, response::Response};
@@ -32,7 +32,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds a query frontend, and returns what its HTTP listener serves.
 pub(crate) fn assemble_frontend(
-    settings: &ServerSettings,
+    settings: &Settings,
     address: SocketAddr,
     env: &Env,
     stop: &CancellationToken,
@@ -46,7 +46,7 @@ pub(crate) fn assemble_frontend(
     let downstream = downstream(settings, env)?;
     tracing::info!(downstream = downstream.url, %address, "query frontend started");
     let frontend = Frontend::new(env.clone(), settings.separate_frontend(env)?, &mut registry);
-    let querier = translate::server_querier(settings, env);
+    let querier = translate::querier(settings, env);
     let book = Arc::<LimitBook>::default();
     if let Some(path) = &settings.tenancy.limits_file {
         book.follow_file(path.clone(), &files)?;
@@ -73,7 +73,7 @@ pub(crate) fn assemble_frontend(
     Ok((front, web))
 }
 
-pub(super) fn downstream(settings: &ServerSettings, env: &Env) -> anyhow::Result<Downstream> {
+pub(super) fn downstream(settings: &Settings, env: &Env) -> anyhow::Result<Downstream> {
     let flags = &settings.frontend;
     let url = flags.downstream_url.as_ref();
     let url = url.context("--query-frontend.downstream-url is required, such as http://localhost:9090")?;

@@ -1,6 +1,6 @@
 //! The external labels of this process: which ones queries see, and a check that the ring members agree on them.
 
-use crate::settings::{ServerSettings, Settings};
+use crate::settings::Settings;
 use anyhow::Context;
 use ingest::{Ingester, Labelled};
 use model::{
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The `--label` values that queries show on every series of the head.
-pub(super) fn visible(settings: &ServerSettings) -> anyhow::Result<Labels> {
+pub(super) fn visible(settings: &Settings) -> anyhow::Result<Labels> {
     if settings.is_thanos_ruler() {
         return Labels::new(settings.labels.iter().cloned()).context("the labels given by --label");
     }

@@ -4,12 +4,11 @@ use super::{Build, labels, translate};
 use crate::{
     backup_guard::unless_backup,
     data_format,
-    settings::{ServerSettings, bucket, compact::CompactSettings},
+    settings::{Settings, bucket, compact::CompactSettings},
 };
 use anyhow::{Context, anyhow};
 use config::Role;
 use ingest::{Ingester, IngesterParts, ThanosRole};
-use membership::ToRingSettings;
 use membership::limits::SeriesMetrics;
 use model::{admin::Administer, env::Env, error::peer_text::Foreign, label::Labels, tenant::Tenant};
 use querier::Source;
@@ -78,7 +77,7 @@ impl Build<'_> {
         // With an unwritable cache directory, every block would be quarantined and queries would return nothing.
         check_writable(env, &gateway_settings.cache_dir)?;
         let gateway = Gateway::new(env.clone(), store.clone(), gateway_settings, registry);
-        let gateway = gateway.with_header_disk_bytes(settings.headers.store_header_disk_bytes);
+        let gateway = gateway.with_header_disk_bytes(settings.store_header_disk_bytes);
         let gateway = gateway.with_ha_labels(settings.query_replica_labels.clone());
         if is_embedded {
             gateway.set_bucket_local();
@@ -139,13 +138,13 @@ impl Build<'_> {
 /// Returns the ingester's parts, and gives `gateway` the same exemplar retention.
 fn ingester_parts(
     role: Role,
-    settings: &ServerSettings,
+    settings: &Settings,
     default: &Tenant,
     gateway: &Arc<Gateway>,
     env: &Env,
 ) -> anyhow::Result<IngesterParts> {
     let mut parts = IngesterParts::default();
-    parts.tenant_labels = membership::member::tenant_labels(&settings.base.to_ring_settings(), env);
+    parts.tenant_labels = membership::member::tenant_labels(&settings.ring(), env);
     parts.thanos = settings.is_thanos().then(|| match settings.is_thanos_ruler() {
         true => ThanosRole::Ruler(default.clone()),
         false => ThanosRole::Receiver,

@@ -126,11 +126,11 @@ impl Build<'_> {
         reading: &ReadPath,
         membership: Option<&Arc<Membership>>,
     ) -> anyhow::Result<Vec<watch::Receiver<bool>>> {
-        let (settings, env, interval) = (&self.settings.base, &self.env, self.settings.endpoint_interval);
+        let (settings, env, interval) = (self.settings, &self.env, self.settings.endpoint_interval);
         let mut needed = Vec::new();
         if self.role.queries() && !(settings.endpoints.is_empty() && settings.endpoint_files.is_empty()) {
             let dns = dns::counted("endpoints", SystemDns::new()?);
-            let discovery = Discovery::new(settings, env.fs.clone(), dns).context("--endpoint")?;
+            let discovery = Discovery::new(settings.targets(), env.fs.clone(), dns).context("--endpoint")?;
             let endpoints = reading.endpoints.clone();
             needed.push(endpoints::follow(
                 discovery,
@@ -215,7 +215,7 @@ impl Build<'_> {
                 .with_inventory(self.fleet(reading))
                 .with_flags(translate::shown(self.settings, &self.env)),
         );
-        let settings = translate::server_querier(self.settings, &self.env);
+        let settings = translate::querier(self.settings, &self.env);
         let (env, fanout) = (self.env.clone(), reading.selected.clone());
         let sets = [&reading.endpoints, &reading.members].map(Arc::downgrade);
         let has_thanos = move || sets.iter().any(|set| set.upgrade().is_some_and(|set| set.has_thanos()));

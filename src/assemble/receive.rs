@@ -114,7 +114,7 @@ impl Build<'_> {
         };
         let membership = Membership::open(
             self.role,
-            &self.settings.base,
+            &self.settings.ring(),
             self.addresses.grpc,
             ingester.clone(),
             &self.security,
@@ -139,12 +139,11 @@ impl Build<'_> {
                     .get_or_init(|| self.reaching_readers(deletions, store, endpoints));
             }
         }
-        let (ring, dir) = (membership.clone(), &self.settings.data_dir);
-        self.book.follow_ring(ring, dir, &self.env, self.stop.clone());
+        self.book.follow_ring(membership.clone());
         if let Some(revision) = &self.settings.cluster_revision {
             membership.set_revision(revision);
         }
-        membership.follow(&self.settings.base, self.stop.clone());
+        membership.follow(&self.settings.ring(), self.stop.clone());
         if self.settings.cluster_fill_holes {
             membership.fill_holes(self.stop.clone(), &mut self.registry);
         }

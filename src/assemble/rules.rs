@@ -2,7 +2,7 @@
 
 use super::{Build, labels, local::Local, translate};
 use crate::ops::metrics::dns;
-use crate::settings::{ServerSettings, endpoints::SystemDns, relabel::relabel_rules};
+use crate::settings::{Settings, endpoints::SystemDns, relabel::relabel_rules};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use config::{Node, Secret, reload};
@@ -41,7 +41,7 @@ struct Loaded {
     destinations: Option<Vec<remote_write::Destination>>,
 }
 
-fn load(settings: &ServerSettings, env: &Env) -> anyhow::Result<Loaded> {
+fn load(settings: &Settings, env: &Env) -> anyhow::Result<Loaded> {
     let flags = &settings.rules;
     let alertmanagers = |builder: &EndpointsBuilder, root: Node| {
         root.check_keys(&["alertmanagers"])?;
@@ -137,7 +137,7 @@ fn endpoints(
 }
 
 /// Validates the ruler's settings and rule files.
-pub(super) fn check(settings: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+pub(super) fn check(settings: &Settings, env: &Env) -> anyhow::Result<()> {
     let parser = translate::querier(settings, env).engine_options().parser_options();
     load(settings, env)?.files.load(&*env.fs, parser).map(drop)
 }

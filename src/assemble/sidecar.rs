@@ -9,7 +9,7 @@ use crate::{
         views::nodes::Nodes,
     },
     server::{Front, grpc_tls, tenancy},
-    settings::{ServerSettings, bucket},
+    settings::{Settings, bucket},
 };
 use anyhow::Context as _;
 use axum::{Router, http::StatusCode, routing::get};
@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 /// Builds a sidecar. The returned future must be polled; it ends, with an error, only if Prometheus is configured
 /// unsafely.
 pub(crate) fn assemble_sidecar(
-    settings: &ServerSettings,
+    settings: &Settings,
     addresses: Addresses,
     env: &Env,
     stop: &CancellationToken,
@@ -143,12 +143,12 @@ pub(crate) fn assemble_sidecar(
 }
 
 /// Validates the sidecar's own settings, without contacting Prometheus.
-pub(super) fn check(settings: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+pub(super) fn check(settings: &Settings, env: &Env) -> anyhow::Result<()> {
     connect(settings, env)?;
     reloader(settings, env, &mut Registry::default()).map(drop)
 }
 
-fn reloader(settings: &ServerSettings, env: &Env, registry: &mut Registry) -> anyhow::Result<Option<Reloader>> {
+fn reloader(settings: &Settings, env: &Env, registry: &mut Registry) -> anyhow::Result<Option<Reloader>> {
     let flags = &settings.sidecar;
     if flags.reloader_config_file.is_none() && flags.reloader_rule_dirs.is_empty() {
         return Ok(None);
@@ -161,7 +161,7 @@ fn reloader(settings: &ServerSettings, env: &Env, registry: &mut Registry) -> an
     Reloader::new(watched, env, registry).map(Some)
 }
 
-fn connect(settings: &ServerSettings, env: &Env) -> anyhow::Result<Prometheus> {
+fn connect(settings: &Settings, env: &Env) -> anyhow::Result<Prometheus> {
     let flags = &settings.sidecar;
     let read = |path| anyhow::Ok(config::parse(&reload::read(env, path)?)?);
     let http = flags.prometheus_http_client_file.as_deref().map(read).transpose();

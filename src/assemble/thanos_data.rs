@@ -6,7 +6,6 @@ use super::{
     tsdb::{DELETED_AFTER_UPLOAD, convert, lock_data_dir},
 };
 use anyhow::{Context as _, Result, ensure};
-use membership::ToRingSettings as _;
 use model::{env::Fs, external::TENANT_LABEL, tenant::Tenant};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -125,7 +124,7 @@ impl Build<'_> {
             return Ok(());
         };
         let (fs, state_dir) = (&*self.env.fs, self.settings.data_dir.join(STATE_DIR));
-        let ring_labels = membership::member::tenant_labels(&self.settings.base.to_ring_settings(), &self.env);
+        let ring_labels = membership::member::tenant_labels(&self.settings.ring(), &self.env);
         fs.create_dir(&state_dir)?;
         let mut seen = BTreeSet::new();
         for (tenant, dir) in found {

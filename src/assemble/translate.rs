@@ -3,7 +3,7 @@
 mod reads;
 mod writes;
 
-pub(super) use reads::{gateway, querier, read_quota, samples_together_max, server_querier, shown};
+pub(super) use reads::{gateway, querier, read_quota, samples_together_max, shown};
 pub(super) use writes::{ingest, receiver};
 
 use crate::settings::Settings;

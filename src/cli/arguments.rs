@@ -2,7 +2,7 @@
 
 use super::{help, thanos};
 use crate::{
-    settings::{self, ServerSettings},
+    settings::{self, Settings},
     tools::{compact, import, maintenance::Maintenance},
 };
 use clap::{
@@ -106,7 +106,7 @@ fn without_overridden_variables(command: Command, arguments: &[OsString]) -> Com
 pub(super) fn prepared(command: Command) -> Command {
     prepare(
         Maintenance::attach(command),
-        &ServerSettings::augment_args(Command::new("narthex")),
+        &Settings::augment_args(Command::new("narthex")),
     )
     .args_override_self(true)
 }

@@ -1,7 +1,7 @@
 //! Decides whether a command line that is valid for both Narthex and Thanos is meant for Thanos. Reading a Thanos
 //! command line as a native one would change query results.
 
-use crate::settings::{ServerSettings, bucket};
+use crate::settings::{Settings, bucket};
 use anyhow::Context as _;
 use model::env::Env;
 
@@ -11,7 +11,7 @@ pub(super) const WARNING: &str = "this command line is also valid for Thanos, an
 
 /// Switches `settings` to Thanos's behaviour if the bucket has blocks written by Thanos. The listeners keep their
 /// native defaults.
-pub(super) async fn follow_bucket(settings: &mut ServerSettings, env: &Env) -> anyhow::Result<()> {
+pub(super) async fn follow_bucket(settings: &mut Settings, env: &Env) -> anyhow::Result<()> {
     if !settings.has_bucket() {
         return Ok(());
     }

@@ -1,6 +1,6 @@
 //! Opens listening sockets.
 
-use crate::{server, settings::ServerSettings};
+use crate::{server, settings::Settings};
 use anyhow::anyhow;
 use socket2::SockRef;
 use std::{
@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpSocket};
 const BACKLOG: u32 = 65_535;
 
 /// Listens on `address`, the value of `flag`. On a Thanos command line, it has the meaning that Go gives it.
-pub(super) fn listen(settings: &ServerSettings, address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
+pub(super) fn listen(settings: &Settings, address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
     match settings.is_thanos() {
         true => listen_as_go(address, flag),
         false => listen_exactly(address, flag),

@@ -6,14 +6,14 @@ use crate::{
     budget, env,
     ops::banner,
     server,
-    settings::ServerSettings,
+    settings::Settings,
 };
 use config::Role;
 use std::process::ExitCode;
 use tokio_util::sync::CancellationToken;
 
 /// Serves until SIGTERM or SIGINT, or until Prometheus turns out to have an unsafe set-up.
-pub(super) async fn run(settings: ServerSettings) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(settings: Settings) -> anyhow::Result<ExitCode> {
     let env = budget::attach(env::real(tokio::runtime::Handle::current()), &settings)?;
     let stop = CancellationToken::new();
     let http = listen(&settings, settings.http_address, "--http.address")?;

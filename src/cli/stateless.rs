@@ -3,7 +3,7 @@
 
 mod scratch;
 
-use crate::settings::{ServerSettings, bucket::Bucket};
+use crate::settings::{Settings, bucket::Bucket};
 use config::Role;
 use membership::member::STATELESS_ADDRESS;
 use model::env::Env;
@@ -23,7 +23,7 @@ fn is_writable(dir: &Path) -> bool {
 /// Moves the data directory into memory if it cannot be written and would hold nothing that must last. For a router (a
 /// receiver that only forwards writes), also returns an in-memory bucket to use instead of the embedded one; it stays
 /// empty.
-pub(super) fn adapt(role: Role, settings: &mut ServerSettings, env: &mut Env) -> Option<Bucket> {
+pub(super) fn adapt(role: Role, settings: &mut Settings, env: &mut Env) -> Option<Bucket> {
     let advertised = settings.cluster_advertise.as_deref();
     let is_router = role == Role::Receive && advertised.is_some_and(|address| address.starts_with("router.invalid:"));
     let is_stateless = (is_router && !settings.rules.has_rules()) || matches!(role, Role::Store | Role::Query);
@@ -37,12 +37,12 @@ pub(super) fn adapt(role: Role, settings: &mut ServerSettings, env: &mut Env) ->
         );
     }
     env.fs = Arc::new(scratch::Scratch::new(&settings.data_dir, env));
-    settings.base.store.store_cache_disk_bytes = 0;
-    settings.headers.store_header_disk_bytes = settings.headers.store_header_disk_bytes.min(HEADER_BYTES);
+    settings.store.store_cache_disk_bytes = 0;
+    settings.store_header_disk_bytes = settings.store_header_disk_bytes.min(HEADER_BYTES);
     if !is_router {
         return None;
     }
-    settings.base.cluster_advertise = Some(STATELESS_ADDRESS.to_owned());
+    settings.cluster_advertise = Some(STATELESS_ADDRESS.to_owned());
     (!settings.has_bucket()).then(|| Bucket {
         store: Arc::new(object_store::memory::InMemory::new()),
         shown: "none".to_owned(),

@@ -6,7 +6,7 @@ use crate::{
     env::spawn,
     metric_labels::label_value,
     notices::{self, Notice, Posted},
-    settings::{ServerSettings, compact::describe_retention},
+    settings::{Settings, compact::describe_retention},
 };
 use config::Role;
 use model::env::{Env, within};
@@ -63,7 +63,7 @@ impl Topic for SharedSettings {
 }
 
 impl Declared {
-    fn new(role: Role, settings: &ServerSettings, env: &Env) -> anyhow::Result<Self> {
+    fn new(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<Self> {
         let (tenancy, compacts) = (&settings.tenancy, settings.runs_compactor(role));
         let set = |items: &[String]| Vec::from_iter(BTreeSet::from_iter(items.iter().cloned())).join(",");
         let mut values = vec![("tenant.default", tenancy.default.clone())];
@@ -162,7 +162,7 @@ struct Checker {
 /// Checks until `stop`. Returns the notice of a process that compacts a shared bucket.
 pub(crate) fn start(
     role: Role,
-    settings: &ServerSettings,
+    settings: &Settings,
     mut peers: Peers,
     registry: &mut Registry,
     env: &Env,

@@ -3,7 +3,7 @@
 use super::traces::Export;
 use crate::{
     server::auth::Web,
-    settings::{ServerSettings, Settings, compact::describe_retention},
+    settings::{Settings, compact::describe_retention},
 };
 use anyhow::{Context, bail};
 use config::Role;
@@ -40,13 +40,8 @@ pub(crate) fn filter(text: &str) -> anyhow::Result<EnvFilter> {
         .with_context(|| format!("invalid log filter {text:?} (--log.level)"))
 }
 
-/// Starts logging to standard error with the configured level and format.
-pub fn start_logging(settings: &Settings) -> anyhow::Result<()> {
-    start_logging_with(settings, None)
-}
-
-/// Like [`start_logging`], and also exports spans to `traces`.
-pub(crate) fn start_logging_with(settings: &Settings, traces: Option<&Export>) -> anyhow::Result<()> {
+/// Starts logging to standard error with the configured level and format, and exporting spans to `traces`.
+pub(crate) fn start_logging(settings: &Settings, traces: Option<&Export>) -> anyhow::Result<()> {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         // Drop lines that cannot be written. Reporting the failure on the same closed pipe or full disk would panic in
@@ -97,7 +92,7 @@ fn base_url(address: SocketAddr, web: &Web) -> String {
 }
 
 /// Prints the start-up banner, with URLs below the route prefix.
-pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, web: &Web, bucket: &str, env: &Env) {
+pub(crate) fn print(role: Role, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str, env: &Env) {
     let url = base_url(address, web) + settings.listeners.route_prefix();
     let mut more = String::new();
     if settings.listeners.http_data_api && super::ui::is_built() {
@@ -114,10 +109,6 @@ pub(crate) fn print(role: Role, settings: &ServerSettings, address: SocketAddr, 
 }
 
 /// Returns the start-up banner.
-pub fn welcome(role: impl Into<Role>, settings: &Settings, address: SocketAddr, web: &Web, bucket: &str) -> String {
-    banner(role.into(), settings, address, web, bucket, &base_url(address, web), "")
-}
-
 fn banner(
     role: Role,
     settings: &Settings,
@@ -206,7 +197,15 @@ mod tests {
             (Role::Rule, "rule (ruler)", "Rules StoreAPI"),
             (Role::Sidecar, "sidecar (Prometheus sidecar)", "StoreAPI"),
         ] {
-            let text = welcome(role, &settings, settings.http_address, &Web::open(), "s3://b");
+            let text = banner(
+                role,
+                &settings,
+                settings.http_address,
+                &Web::open(),
+                "s3://b",
+                "http://host",
+                "",
+            );
             assert!(text.contains(&format!(": {title}\n")), "{text}");
             for line in ["Send", "Query", "StoreAPI", "Rules", "Blocks"] {
                 assert_eq!(text.contains(&format!("\n  {line} ")), lines.contains(line), "{text}");

@@ -15,7 +15,7 @@ pub(crate) use thanos::Component;
 use crate::{
     budget::BudgetMetrics,
     server::{connections::ConnectionMetrics, tls::expiry::Expiry},
-    settings::ServerSettings,
+    settings::Settings,
 };
 use axum::{
     http::StatusCode,
@@ -48,7 +48,7 @@ pub struct MetricsHandle {
 
 impl MetricsHandle {
     /// Returns a handle that serves `registry`, for a process without a receiver, a querier or a ruler.
-    pub(crate) fn of(registry: Registry, settings: &ServerSettings) -> Self {
+    pub(crate) fn of(registry: Registry, settings: &Settings) -> Self {
         let shown = Self::default();
         shown.add_thanos_names(settings, Component::default());
         shown.complete(registry);
@@ -67,7 +67,7 @@ impl MetricsHandle {
     }
 
     /// Enables the export of `component`'s metrics under Thanos's names, if the process has a Thanos command line.
-    pub(crate) fn add_thanos_names(&self, settings: &ServerSettings, component: Component) {
+    pub(crate) fn add_thanos_names(&self, settings: &Settings, component: Component) {
         if settings.is_thanos() {
             let _ = self.thanos.set(component);
         }
@@ -136,7 +136,7 @@ pub fn register(registry: &mut Registry, started_at_seconds: f64) {
 }
 
 /// Registers `narthex_bucket_embedded`, which lets alerts distinguish an embedded bucket from a shared one.
-pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &ServerSettings) {
+pub(crate) fn register_bucket(registry: &mut Registry, role: Role, settings: &Settings) {
     let is_embedded = role.ingests() && !settings.has_bucket();
     let help = "1 if this process keeps its bucket in its data directory";
     registry.register("narthex_bucket_embedded", help, ConstGauge::new(i64::from(is_embedded)));

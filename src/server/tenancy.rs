@@ -2,7 +2,7 @@
 
 use crate::{
     server::auth::{Field, Guard, Tenancy, ThanosReads, Web, strip_path_tenant},
-    settings::{ServerSettings, TenancySettings},
+    settings::{Settings, TenancySettings},
 };
 use anyhow::{Context, ensure};
 use axum::{Router, extract::Request, middleware};
@@ -57,7 +57,7 @@ pub fn guard(router: Router, settings: &TenancySettings, web: &Arc<Web>, env: &E
 
 /// Applies the Thanos compatibility settings for reads (tenant selection, default step and default time range) to
 /// `router`, which belongs to a querier or a query frontend and already has access control.
-pub(crate) fn with_thanos_reads(router: Router, settings: &ServerSettings, is_frontend: bool, env: &Env) -> Router {
+pub(crate) fn with_thanos_reads(router: Router, settings: &Settings, is_frontend: bool, env: &Env) -> Router {
     let (flags, clock) = (settings.thanos.clone(), env.clock.clone());
     if !flags.is_thanos && flags.lookup_range.is_zero() {
         return router;

@@ -1,7 +1,7 @@
 //! Settings of the compactor and the query frontend that derive from several groups of flags.
 
 use super::{
-    ServerSettings,
+    Settings,
     compact::{ReplicaFunc, warn_of_thanos_readers},
     frontend::system_file,
 };
@@ -28,7 +28,7 @@ const PROXY_PARTS_MAX: usize = 64;
 /// How long `narthex query-frontend` reuses results of a server that cannot report changes.
 const PROXY_FOREIGN_TTL: Duration = Duration::from_secs(300);
 
-impl ServerSettings {
+impl Settings {
     /// The settings of a compactor that works in this process's data directory.
     pub(crate) fn compactor(&self, env: &Env) -> anyhow::Result<CompactorSettings> {
         let flags = &self.compact;

@@ -5,7 +5,7 @@ use model::env::{Env, Fs};
 use proto::{grpc::security::ClientKeys, thanos::ClientTls};
 use querier::{
     EndpointSet, EndpointSettings,
-    endpoint::discovery::{self, EndpointTls, Targets, ToTargets},
+    endpoint::discovery::{self, EndpointTls, Targets},
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -14,21 +14,19 @@ use tokio_util::sync::CancellationToken;
 
 pub use querier::endpoint::discovery::{Discovery, Resolve, SystemDns};
 
-impl ToTargets for Settings {
-    fn to_targets(&self) -> Targets {
-        Targets {
-            endpoints: self.endpoints.clone(),
-            files: self.endpoint_files.clone(),
-        }
-    }
-
-    fn to_endpoint_tls(&self) -> EndpointTls {
+impl Settings {
+    /// The endpoints that flags name.
+    pub(crate) fn targets(&self) -> Targets {
         let name = |path: &Option<PathBuf>| path.as_ref().map(|path| path.to_string_lossy().into_owned());
         let mut tls = EndpointTls::default();
         tls.enabled = Some(self.endpoint_tls);
         tls.ca_file = name(&self.endpoint_tls_ca);
         (tls.cert_file, tls.key_file) = (name(&self.endpoint_tls_cert), name(&self.endpoint_tls_key));
-        tls
+        Targets {
+            endpoints: self.endpoints.clone(),
+            files: self.endpoint_files.clone(),
+            tls,
+        }
     }
 }
 
@@ -78,22 +76,4 @@ pub fn endpoint_settings(settings: &Settings, fs: &dyn Fs) -> anyhow::Result<End
         default_tenant: settings.tenancy.default_tenant()?,
         ..EndpointSettings::default()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use clap::{Args, Command, FromArgMatches};
-    use membership::ToRingSettings;
-
-    #[test]
-    fn to_targets_and_to_ring_settings_work_on_settings_inside_arc_and_box() {
-        fn read(settings: &(impl ToTargets + ToRingSettings)) -> (Vec<String>, PathBuf) {
-            (settings.to_targets().endpoints, settings.to_ring_settings().data_dir)
-        }
-        let arguments = ["narthex", "--endpoint=store:10901", "--data.dir=here"];
-        let matches = Settings::augment_args(Command::new("narthex")).get_matches_from(arguments);
-        let settings = Arc::new(Box::new(Settings::from_arg_matches(&matches).unwrap()));
-        assert_eq!(read(&settings), (vec!["store:10901".to_owned()], PathBuf::from("here")));
-    }
 }

@@ -1,6 +1,6 @@
 //! The settings file: its keys become flags that precede those of the command line, so one parser checks both.
 
-use super::ServerSettings;
+use super::Settings;
 use anyhow::Context;
 use clap::{Arg, ArgAction, Args as _, Command};
 use config::{self, Error, Node};
@@ -97,7 +97,7 @@ type Flags = BTreeMap<String, Vec<String>>;
 fn parse(text: &str) -> Result<Flags, Error> {
     let mut flags = Flags::new();
     flatten(
-        &ServerSettings::augment_args(Command::new("narthex")),
+        &Settings::augment_args(Command::new("narthex")),
         "",
         &Node::parse(text)?,
         &mut flags,

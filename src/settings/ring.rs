@@ -1,7 +1,7 @@
 //! Translates the `--cluster.*` and `--ring.*` settings for the ring.
 
 use super::Settings;
-use membership::{RingSettings, ToRingSettings};
+use membership::RingSettings;
 use std::net::SocketAddr;
 
 pub use membership::{Membership, member::http};
@@ -24,8 +24,9 @@ pub struct CapnprotoSettings {
 /// Thanos's default port for Cap'n Proto replication.
 pub(crate) const CAPNPROTO_PORT: u16 = 19391;
 
-impl ToRingSettings for Settings {
-    fn to_ring_settings(&self) -> RingSettings {
+impl Settings {
+    /// The settings that concern the ring.
+    pub(crate) fn ring(&self) -> RingSettings {
         RingSettings {
             data_dir: self.data_dir.clone(),
             ring_file: self.ring_file.clone(),
@@ -37,10 +38,7 @@ impl ToRingSettings for Settings {
             cluster_weight: self.cluster_weight,
             store_sync_interval: self.store_sync_interval,
             has_bucket: self.has_bucket(),
+            replica_labels: self.query_replica_labels.clone(),
         }
-    }
-
-    fn replica_labels(&self) -> Vec<String> {
-        self.query_replica_labels.clone()
     }
 }

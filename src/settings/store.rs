@@ -126,18 +126,3 @@ pub struct StoreSettings {
     )]
     pub store_query_bytes_max: u64,
 }
-
-/// The store gateway's cache of index headers.
-#[derive(Debug, Clone, Args)]
-pub struct HeaderSettings {
-    /// Size of the disk cache of index headers; the least recently used are removed
-    #[arg(
-        long = "store.header-disk-bytes",
-        env = "NARTHEX_STORE_HEADER_DISK_BYTES",
-        value_name = "BYTES",
-        value_parser = parse_bytes,
-        default_value_t = 10 << 30,
-        help_heading = "Store gateway and StoreAPI"
-    )]
-    pub store_header_disk_bytes: u64,
-}

@@ -4,7 +4,7 @@ use super::{bucket::TempDir, exit_code};
 use crate::{
     backup_guard::unless_backup,
     ops::banner::say,
-    settings::{CompactSettings, ServerSettings, bucket, is_compactor_flag},
+    settings::{CompactSettings, Settings, bucket, is_compactor_flag},
 };
 use clap::Args;
 use model::env::Env;
@@ -35,7 +35,7 @@ pub(crate) struct Pass {
     dry_run: bool,
 
     #[command(flatten)]
-    pub(crate) settings: ServerSettings,
+    pub(crate) settings: Settings,
 }
 
 /// Whether a flag affects the subcommand `tool`. The other server settings are accepted with a warning.

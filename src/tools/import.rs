@@ -46,11 +46,7 @@ pub struct Import {
     repeat: Repeat,
 
     #[command(flatten)]
-    settings: Settings,
-
-    /// The flags that are set.
-    #[arg(skip)]
-    pub(crate) given: Vec<String>,
+    pub(crate) settings: Settings,
 
     /// The command line, without the settings file.
     #[arg(skip)]
@@ -60,9 +56,10 @@ pub struct Import {
 /// Whether a flag affects the import. The other server settings are accepted with a warning.
 pub(crate) fn uses(flag: &str) -> bool {
     let used = [
-        "prometheus.",
+        "prometheus.data",
         "again",
-        "import.",
+        "import.tenant",
+        "import.replica",
         "objstore.",
         "config.file",
         "data.dir",
@@ -223,7 +220,7 @@ impl Import {
     /// working directory. A service gets its data directory from its unit file, so its settings file only seems to name
     /// its bucket.
     async fn check_destination(&self, env: &model::env::Env) -> anyhow::Result<()> {
-        let is_given = |flag: &str| self.given.iter().any(|given| given == flag);
+        let is_given = |flag: &str| self.settings.given.iter().any(|given| given == flag);
         if !is_given("config.file") || is_given("data.dir") || self.settings.has_bucket() {
             return Ok(());
         }

@@ -10,9 +10,9 @@ use model::{
     time::TimeRange,
 };
 use node::{
-    assemble::{Addresses, assemble_server},
+    assemble::{Addresses, assemble},
     server,
-    settings::ServerSettings,
+    settings::Settings,
 };
 use proto::thanos::StoreClient;
 use std::{sync::Arc, time::Duration};
@@ -76,17 +76,18 @@ async fn node_with_a_hanging_disk_refuses_writes_and_reads_until_it_recovers() {
         spawn: faulty.clone(),
         ..faulty.real.clone()
     };
-    let command = ServerSettings::augment_args(clap::Command::new("narthex"));
+    let command = Settings::augment_args(clap::Command::new("narthex"));
     let matches = command.get_matches_from(["narthex", "--data.dir", dir.path().to_str().unwrap()]);
-    let settings = ServerSettings::from_arg_matches(&matches).unwrap();
+    let settings = Settings::from_arg_matches(&matches).unwrap();
     let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listeners = (listen().await, listen().await);
     let (http, grpc) = (listeners.0.local_addr().unwrap(), listeners.1.local_addr().unwrap());
-    let assembly = assemble_server(
+    let assembly = assemble(
         Role::Receive,
         &settings,
         Addresses { http, grpc },
         env.clone(),
+        None,
         stop.clone(),
     );
     let assembly = Box::pin(assembly).await.unwrap();

@@ -442,6 +442,7 @@ impl EndpointsBuilder {
         let targets = Targets {
             endpoints: config.static_configs.into_iter().map(with_port).collect(),
             files: config.file_sd_configs.into_iter().flat_map(|sd| sd.files).collect(),
+            ..Targets::default()
         };
         ensure!(
             !targets.endpoints.is_empty() || !targets.files.is_empty(),
@@ -452,7 +453,7 @@ impl EndpointsBuilder {
             path_prefix: format!("/{}", config.path_prefix.trim_matches('/'))
                 .trim_end_matches('/')
                 .to_owned(),
-            discovery: Discovery::new(&targets, self.env.fs.clone(), self.dns.clone())?,
+            discovery: Discovery::new(targets, self.env.fs.clone(), self.dns.clone())?,
             scheme,
         })
     }

@@ -100,36 +100,8 @@ pub struct Targets {
     pub endpoints: Vec<String>,
     /// Values of `--endpoint.file`.
     pub files: Vec<PathBuf>,
-}
-
-/// Settings that translate to [`Targets`], directly or behind a pointer such as `Arc`.
-pub trait ToTargets {
-    /// Returns the endpoint addresses and endpoint files that these settings name.
-    fn to_targets(&self) -> Targets;
-
-    /// Returns the TLS settings from flags, which supply defaults for an endpoint's `client_config`.
-    fn to_endpoint_tls(&self) -> EndpointTls {
-        EndpointTls::default()
-    }
-}
-
-impl<P: std::ops::Deref<Target: ToTargets>> ToTargets for P {
-    fn to_targets(&self) -> Targets {
-        (**self).to_targets()
-    }
-
-    fn to_endpoint_tls(&self) -> EndpointTls {
-        (**self).to_endpoint_tls()
-    }
-}
-
-impl ToTargets for Targets {
-    fn to_targets(&self) -> Targets {
-        Self {
-            endpoints: self.endpoints.clone(),
-            files: self.files.clone(),
-        }
-    }
+    /// The TLS settings from flags, which supply defaults for an endpoint's `client_config`.
+    pub tls: EndpointTls,
 }
 
 /// Resolves [`Targets`] to addresses.
@@ -153,8 +125,7 @@ pub struct Discovery {
 
 impl Discovery {
     /// Creates the discovery for `targets`. An invalid address in a flag is an error; one in a file is logged later.
-    pub fn new(targets: &impl ToTargets, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
-        let (flag_tls, targets) = (targets.to_endpoint_tls(), targets.to_targets());
+    pub fn new(targets: Targets, fs: Arc<dyn Fs>, dns: Arc<dyn Resolve>) -> anyhow::Result<Self> {
         let fixed = targets.endpoints.iter().map(|text| Spec::parse(text));
         let fixed = fixed.collect::<Result<Vec<Spec>, String>>().map_err(anyhow::Error::msg);
         Ok(Self {
@@ -166,7 +137,7 @@ impl Discovery {
             listed: BTreeMap::new(),
             failures: BTreeMap::new(),
             gaps: Vec::new(),
-            flag_tls,
+            flag_tls: targets.tls,
             tls: BTreeMap::new(),
             keyring: tls::Keyring::default(),
         })

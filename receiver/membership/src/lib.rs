@@ -17,4 +17,4 @@ pub mod deltas;
 pub mod pushgateway;
 
 pub use member::Membership;
-pub use settings::{RingSettings, ToRingSettings};
+pub use settings::RingSettings;

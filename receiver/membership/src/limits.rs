@@ -33,7 +33,7 @@ use receiver::limits::LimitSource;
 use std::{
     collections::HashMap,
     fmt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -78,8 +78,8 @@ impl LimitBook {
     }
 
     /// Uses the ring's limits as the fallback for limits that the file does not set, and the ring's placement to
-    /// compute this node's part of each limit. The other parameters are not used.
-    pub fn follow_ring(self: &Arc<Self>, ring: Arc<Membership>, _: &Path, _: &Env, _: CancellationToken) {
+    /// compute this node's part of each limit.
+    pub fn follow_ring(&self, ring: Arc<Membership>) {
         // This runs once at startup, so `shared` and `ring` are not set yet and setting them cannot fail.
         let _ = ring.shared_limits().map(|shared| self.shared.set(shared));
         let _ = self.ring.set(ring);

@@ -26,7 +26,7 @@ pub(crate) use records::gossip::{Fetched, fetch_history};
 pub use sources::file::{STATELESS_ADDRESS, require_full_hashrings, tenant_labels};
 pub(crate) use tenants::shards::{Shards, has_shards};
 
-use crate::settings::{RingSettings, ToRingSettings};
+use crate::settings::RingSettings;
 use anyhow::{Context, bail};
 use buckets::{bucket::OwnBucket, sharing};
 use cluster::{
@@ -138,14 +138,14 @@ impl Membership {
     /// Opens the ring defined by the settings and the data directory. `listening` is the gRPC listen address.
     pub async fn open(
         role: Role,
-        settings: &impl ToRingSettings,
+        settings: &RingSettings,
         listening: SocketAddr,
         ingester: Arc<Ingester>,
         security: &Security,
         files: &SettingsFiles,
         registry: &mut Registry,
     ) -> anyhow::Result<Arc<Self>> {
-        let (replica_labels, settings, env) = (settings.replica_labels(), &settings.to_ring_settings(), &files.env);
+        let (replica_labels, env) = (settings.replica_labels.clone(), &files.env);
         let address = advertised(settings, listening)?;
         let has_group = settings.ring_file.is_none() && !is_standalone(role, settings, env);
         let confinement = has_group.then(|| Confinement::new(env.clock.clone()));
@@ -289,9 +289,8 @@ impl Membership {
     }
 
     /// Starts the background tasks that follow the ring and drive this node's lifecycle, until `stop` is cancelled.
-    pub fn follow(self: &Arc<Self>, settings: &impl ToRingSettings, stop: CancellationToken) {
+    pub fn follow(self: &Arc<Self>, settings: &RingSettings, stop: CancellationToken) {
         if self.has_ring() {
-            let settings = &settings.to_ring_settings();
             self.share_rates(stop.clone());
             self.replicate_limits(stop.clone());
             admission::start(self, settings, stop.clone());

@@ -25,25 +25,6 @@ pub struct RingSettings {
     pub store_sync_interval: Duration,
     /// Whether a bucket is configured; otherwise the embedded one is used.
     pub has_bucket: bool,
-}
-
-/// Settings that translate to [`RingSettings`], directly or behind a pointer such as `Arc`.
-pub trait ToRingSettings {
-    /// Returns a copy of the ring-related settings.
-    fn to_ring_settings(&self) -> RingSettings;
-
-    /// Returns the values of `--query.replica-label`.
-    fn replica_labels(&self) -> Vec<String> {
-        Vec::new()
-    }
-}
-
-impl<P: std::ops::Deref<Target: ToRingSettings>> ToRingSettings for P {
-    fn to_ring_settings(&self) -> RingSettings {
-        (**self).to_ring_settings()
-    }
-
-    fn replica_labels(&self) -> Vec<String> {
-        (**self).replica_labels()
-    }
+    /// The values of `--query.replica-label`.
+    pub replica_labels: Vec<String>,
 }

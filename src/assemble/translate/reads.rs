@@ -1,7 +1,7 @@
 //! Settings of the querier and the store gateway.
 
 use super::enabled;
-use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, ServerSettings, Settings, bucket};
+use crate::settings::{QUERY_SAMPLES_MAX_DEFAULT, Settings, bucket};
 use model::{env::Env, memory::Consumer, quota::Quota};
 use querier::{Dedup, QuerierSettings, SAMPLE_BYTES};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use storage::gateway::GatewaySettings;
 /// The upper bound of the computed default of `--store.query-memory-bytes`.
 const QUERY_MEMORY_BYTES_MAX: u64 = 256 << 20;
 
-pub(in crate::assemble) fn gateway(settings: &ServerSettings, env: &Env) -> anyhow::Result<GatewaySettings> {
+pub(in crate::assemble) fn gateway(settings: &Settings, env: &Env) -> anyhow::Result<GatewaySettings> {
     let (store, defaults) = (&settings.store, GatewaySettings::new(settings.data_dir.join("gateway")));
     let is_given = |name: &str| settings.given.iter().any(|flag| flag == name);
     let query_memory_bytes = match is_given("store.query-memory-bytes") {
@@ -95,21 +95,14 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         search: enabled("search-api"),
         dedup: Dedup::named(&settings.query_dedup).unwrap_or_default(),
         cors_origin: settings.web_cors_origin.clone(),
-        ..QuerierSettings::default()
-    }
-}
-
-/// Like [`querier`], but also applies the flags that are not part of [`Settings`].
-pub(in crate::assemble) fn server_querier(settings: &ServerSettings, env: &Env) -> QuerierSettings {
-    QuerierSettings {
         slow_query: settings.frontend.slow_query,
-        ..querier(settings, env)
+        ..QuerierSettings::default()
     }
 }
 
 /// Returns the flag values that the status routes show. Flags whose default depends on the memory limit show their
 /// effective value.
-pub(in crate::assemble) fn shown(settings: &ServerSettings, env: &Env) -> Vec<(String, String)> {
+pub(in crate::assemble) fn shown(settings: &Settings, env: &Env) -> Vec<(String, String)> {
     let mut shown = BTreeMap::from_iter(settings.shown());
     let mut set = |flag: &str, value: u64| shown.insert(flag.to_owned(), value.to_string());
     if let Ok(gateway) = gateway(settings, env) {

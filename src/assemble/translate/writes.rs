@@ -1,7 +1,7 @@
 //! Settings of the receiver and the ingester.
 
 use super::enabled;
-use crate::settings::{ServerSettings, Settings};
+use crate::settings::Settings;
 use ingest::{IngestSettings, OutOfOrderWindows, SeriesLimits, SyncPolicy};
 use membership::limits::LimitBook;
 use model::{env::Env, external::COPY_LABEL, memory::Consumer};
@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 /// The fsync interval under `--wal.sync interval`, and so the most that a power loss can lose.
 const SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(in crate::assemble) fn ingest(settings: &ServerSettings, book: &Arc<LimitBook>) -> IngestSettings {
+pub(in crate::assemble) fn ingest(settings: &Settings, book: &Arc<LimitBook>) -> IngestSettings {
     let [windows, series, all, selectors, exemplars] = [(); 5].map(|()| book.clone());
     let exemplars_max = settings.exemplars_max;
     let mut window = OutOfOrderWindows::all(settings.write_out_of_order_window);

@@ -10,7 +10,7 @@ use super::{
     exposition::{self, Sample},
     grpc::METHODS,
 };
-use crate::settings::ServerSettings;
+use crate::settings::Settings;
 use config::Role;
 use model::label::Labels;
 use rules::ruler::Ruler;
@@ -30,7 +30,7 @@ pub(crate) struct Component {
 }
 
 impl Component {
-    pub(crate) fn new(role: Role, settings: &ServerSettings, ruler: Option<&Arc<Ruler>>) -> Self {
+    pub(crate) fn new(role: Role, settings: &Settings, ruler: Option<&Arc<Ruler>>) -> Self {
         let is_ruler = role == Role::Rule;
         let is_querier = matches!(role, Role::Query | Role::All);
         Self {

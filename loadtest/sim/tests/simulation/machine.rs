@@ -7,8 +7,8 @@ use clap::{Args as _, FromArgMatches as _};
 use model::env::{Fs as _, memory::MemoryFs};
 use node::{
     Role,
-    assemble::{Addresses, assemble_compactor, assemble_on_bucket},
-    settings::ServerSettings,
+    assemble::{Addresses, assemble, assemble_compactor},
+    settings::Settings,
 };
 use std::{
     cell::{Cell, RefCell},
@@ -176,10 +176,10 @@ impl Machine {
             "narthex".to_owned(),
             format!("--data.dir={}", self.data_dir().display()),
         ];
-        let matches = ServerSettings::augment_args(clap::Command::new("narthex"))
+        let matches = Settings::augment_args(clap::Command::new("narthex"))
             .try_get_matches_from(own.iter().chain(&self.flags))
             .unwrap();
-        let settings = ServerSettings::from_arg_matches(&matches).unwrap();
+        let settings = Settings::from_arg_matches(&matches).unwrap();
         let (http, grpc) = (SocketAddr::new(self.ip, 10902), grpc_address(self.ip));
         let store = self.bucket.store();
         let Some(role) = self.role else {
@@ -189,7 +189,7 @@ impl Machine {
         let shown = store.to_string();
         let bucket = Some(node::settings::bucket::Bucket { store, shown });
         let incoming = env::listen(GRPC_PORT).await?;
-        let assembly = assemble_on_bucket(role, &settings, Addresses { http, grpc }, env, bucket, stop.clone());
+        let assembly = assemble(role, &settings, Addresses { http, grpc }, env, bucket, stop.clone());
         let assembly = assembly.await?;
         let (ready, services) = (assembly.readiness(), assembly.services.clone());
         let services = services

@@ -270,8 +270,9 @@ async fn endpoint_tls_inherits_file_defaults_and_flags_as_in_thanos() {
         let targets = Targets {
             endpoints: vec!["flag:1".to_owned()],
             files: vec!["/e".into()],
+            ..Targets::default()
         };
-        let mut discovery = Discovery::new(&targets, Arc::new(fs), Arc::new(FakeDns::default())).unwrap();
+        let mut discovery = Discovery::new(targets, Arc::new(fs), Arc::new(FakeDns::default())).unwrap();
         discovery.flag_tls.ca_file = Some("flag".to_owned());
         discovery.addresses().await;
         let found = ["flag:1", "inherits:1", "plain:1", "alone:1", "merged:1"]
