@@ -18,7 +18,7 @@ use crate::{
     server,
     settings::{self, Settings, ring::CAPNPROTO_PORT},
     supervisor,
-    tools::{self, compact::Compact, maintenance::Maintenance},
+    tools::{self, Tool, bucket_tool::BucketTool, compact::Compact},
 };
 use anyhow::{Context, anyhow};
 use arguments::Arguments;
@@ -74,30 +74,6 @@ enum Command {
     Check(Check),
 }
 
-/// All tools. New ones are added here because [`tools::Tool`] is a public enum whose variants must not change.
-#[derive(Debug, Subcommand)]
-enum Tool {
-    #[command(flatten)]
-    Released(tools::Tool),
-    /// Test or backfill rules
-    #[command(subcommand)]
-    Rules(tools::rules::RulesTool),
-    /// Validate rule files, with the flags of `thanos tools rules-check`
-    RulesCheck(tools::rules::Patterns),
-    /// Copy a running node or cluster to another bucket; a repeated run copies only what is new
-    Backup(Box<tools::backup::Backup>),
-    /// Bring back a backup, or one tenant or time range of it
-    Restore(Box<tools::restore::Restore>),
-    /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
-    Export(Box<tools::export::Export>),
-    /// Copy history from a running store through the write API, and verify that it has arrived
-    Migrate(Box<tools::migrate::Migrate>),
-    /// Rank what unused metrics and labels cost, and print the configuration that saves it; changes nothing
-    Usage(Box<tools::usage::Usage>),
-    #[command(flatten)]
-    Manual(tools::manual::Manual),
-}
-
 #[derive(Debug, Subcommand)]
 enum Check {
     /// Validate rule files
@@ -141,17 +117,6 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
         warn(&arguments.warnings);
         runtime()
     };
-    if let Some(tool) = Maintenance::chosen(&arguments.matches) {
-        let (mut tool, runtime) = (tool.unwrap_or_else(|error| error.exit()), start_tool()?);
-        let env = env::real(runtime.handle().clone());
-        if fits_both && let Maintenance::Downsample(pass) | Maintenance::Retention(pass) = &mut tool {
-            runtime.block_on(lineage::follow_bucket(&mut pass.settings, &env))?;
-        }
-        return match &arguments.service {
-            Some(repeated) => runtime.block_on(service::run(&arguments.matches, repeated, &env)),
-            None => runtime.block_on(tool.run(&env)),
-        };
-    }
     let parsed = CommandLine::from_arg_matches(&arguments.matches).unwrap_or_else(|error| error.exit());
     let (role, mut settings) = match parsed.command {
         None => (Role::All, parsed.settings),
@@ -177,32 +142,7 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
             settings.given = arguments.given;
             return runtime()?.block_on(sidecar::run(*settings));
         }
-        Some(Command::Tools(Tool::Released(mut tool))) => {
-            if let tools::Tool::Import(import) = &mut tool {
-                (import.given, import.typed) = (arguments.given.clone(), typed);
-            }
-            return tool.run(&start_tool()?);
-        }
-        Some(Command::Tools(Tool::Migrate(tool))) => {
-            let runtime = start_tool()?;
-            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
-        }
-        Some(Command::Tools(Tool::Rules(tool))) => return start_tool()?.block_on(tool.run()),
-        Some(Command::Tools(Tool::RulesCheck(tool))) => return Ok(start_tool()?.block_on(tool.check())),
-        Some(Command::Tools(Tool::Backup(tool))) => {
-            let runtime = start_tool()?;
-            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
-        }
-        Some(Command::Tools(Tool::Restore(tool))) => {
-            let runtime = start_tool()?;
-            return runtime.block_on(tool.run(&env::real(runtime.handle().clone())));
-        }
-        Some(Command::Tools(Tool::Export(tool))) => {
-            let runtime = start_tool()?;
-            return runtime.block_on(tool.run(&env::real(runtime.handle().clone()), &arguments.given));
-        }
-        Some(Command::Tools(Tool::Usage(tool))) => return start_tool()?.block_on(tool.run()),
-        Some(Command::Tools(Tool::Manual(tool))) => return tool.print(arguments::prepared(CommandLine::command())),
+        Some(Command::Tools(tool)) => return run_tool(tool, &arguments, typed, &start_tool()?),
         Some(Command::Check(Check::Rules(files))) => return Ok(start_tool()?.block_on(files.check())),
         Some(Command::Healthcheck(healthcheck)) => return start_tool()?.block_on(healthcheck.run()),
         Some(Command::Check(Check::Config { file, role })) => {
@@ -216,6 +156,40 @@ fn run_arguments(arguments: Vec<OsString>) -> anyhow::Result<ExitCode> {
     let settings = effective(role, settings, &arguments);
     drop(arguments);
     serve(role, settings, fits_both)
+}
+
+/// Runs a tool. `typed` is the command line without the settings file.
+fn run_tool(tool: Tool, arguments: &Arguments, typed: Vec<OsString>, runtime: &Runtime) -> anyhow::Result<ExitCode> {
+    let env = &env::real(runtime.handle().clone());
+    match tool {
+        Tool::Promqltest(tool) => tool.run(),
+        Tool::Bucket(mut tool) => {
+            if arguments.fits_both
+                && let BucketTool::Downsample(pass) | BucketTool::Retention(pass) = &mut *tool
+            {
+                runtime.block_on(lineage::follow_bucket(&mut pass.settings, env))?;
+            }
+            match &arguments.service {
+                Some(repeated) => runtime.block_on(service::run(&arguments.matches, repeated, env)),
+                None => runtime.block_on(tool.run(env)),
+            }
+        }
+        Tool::Block(tool) => tool.run(),
+        Tool::Cut(tool) => runtime.block_on(tool.run()),
+        Tool::Import(mut tool) => {
+            (tool.settings.given, tool.typed) = (arguments.given.clone(), typed);
+            runtime.block_on(tool.run())
+        }
+        Tool::Ring(tool) => runtime.block_on(tool.run()),
+        Tool::Rules(tool) => runtime.block_on(tool.run()),
+        Tool::RulesCheck(tool) => Ok(runtime.block_on(tool.check())),
+        Tool::Backup(tool) => runtime.block_on(tool.run(env)),
+        Tool::Restore(tool) => runtime.block_on(tool.run(env)),
+        Tool::Export(tool) => runtime.block_on(tool.run(env, &arguments.given)),
+        Tool::Migrate(tool) => runtime.block_on(tool.run(env)),
+        Tool::Usage(tool) => runtime.block_on(tool.run()),
+        Tool::Manual(tool) => tool.print(arguments::prepared(CommandLine::command())),
+    }
 }
 
 /// Starts exporting traces. On a Thanos command line, an unusable tracing configuration only causes a warning, so that
@@ -552,7 +526,7 @@ mod tests {
 
     #[test]
     fn clap_definition_passes_debug_assertions() {
-        Maintenance::attach(CommandLine::command()).debug_assert();
+        CommandLine::command().debug_assert();
     }
 
     #[test]

@@ -21,21 +21,20 @@ pub(crate) mod restore;
 pub(crate) mod export;
 pub(crate) mod migrate;
 pub(crate) mod usage;
-pub(crate) mod maintenance;
+pub(crate) mod bucket_tool;
 pub(crate) mod owner;
 
 use clap::Subcommand;
 use std::process::ExitCode;
-use tokio::runtime::Runtime;
 
 /// `narthex tools …`
 #[derive(Debug, Subcommand)]
-pub enum Tool {
+pub(crate) enum Tool {
     /// Run PromQL test scripts (`.test` files, or directories of them)
     Promqltest(promqltest::Promqltest),
     /// Inspect or change a bucket
     #[command(subcommand)]
-    Bucket(bucket::BucketTool),
+    Bucket(Box<bucket_tool::BucketTool>),
     /// Inspect a local block
     #[command(subcommand)]
     Block(bucket::BlockTool),
@@ -45,20 +44,23 @@ pub enum Tool {
     Import(Box<import::Import>),
     /// Show or change the ring of a running process
     Ring(ring::Ring),
-}
-
-impl Tool {
-    /// Runs the tool and returns its exit code.
-    pub fn run(self, runtime: &Runtime) -> anyhow::Result<ExitCode> {
-        match self {
-            Tool::Promqltest(tool) => tool.run(),
-            Tool::Bucket(tool) => runtime.block_on(tool.run()),
-            Tool::Block(tool) => tool.run(),
-            Tool::Cut(tool) => runtime.block_on(tool.run()),
-            Tool::Import(tool) => runtime.block_on(tool.run()),
-            Tool::Ring(tool) => runtime.block_on(tool.run()),
-        }
-    }
+    /// Test or backfill rules
+    #[command(subcommand)]
+    Rules(rules::RulesTool),
+    /// Validate rule files, with the flags of `thanos tools rules-check`
+    RulesCheck(rules::Patterns),
+    /// Copy a running node or cluster to another bucket; a repeated run copies only what is new
+    Backup(Box<backup::Backup>),
+    /// Bring back a backup, or one tenant or time range of it
+    Restore(Box<restore::Restore>),
+    /// Write raw samples from a server or a bucket as CSV, Parquet or OpenMetrics
+    Export(Box<export::Export>),
+    /// Copy history from a running store through the write API, and verify that it has arrived
+    Migrate(Box<migrate::Migrate>),
+    /// Rank what unused metrics and labels cost, and print the configuration that saves it; changes nothing
+    Usage(Box<usage::Usage>),
+    #[command(flatten)]
+    Manual(manual::Manual),
 }
 
 fn exit_code(is_success: bool) -> ExitCode {

@@ -3,7 +3,7 @@
 use super::{help, thanos};
 use crate::{
     settings::{self, Settings},
-    tools::{compact, import, maintenance::Maintenance},
+    tools::{compact, import},
 };
 use clap::{
     Arg, ArgMatches, Args as _, Command,
@@ -102,13 +102,9 @@ fn without_overridden_variables(command: Command, arguments: &[OsString]) -> Com
         .mut_subcommands(|subcommand| without_overridden_variables(subcommand, arguments))
 }
 
-/// Completes `command` with the bucket maintenance tools and the help adjustments of `prepare`.
+/// Completes `command` with the help adjustments of `prepare`.
 pub(super) fn prepared(command: Command) -> Command {
-    prepare(
-        Maintenance::attach(command),
-        &Settings::augment_args(Command::new("narthex")),
-    )
-    .args_override_self(true)
+    prepare(command, &Settings::augment_args(Command::new("narthex"))).args_override_self(true)
 }
 
 /// Whether a tool accepts `flag` only because it shares a group of flags with other subcommands.

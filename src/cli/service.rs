@@ -4,10 +4,11 @@ use super::{listen::listen_as_go, stop_on_signal, thanos::Service};
 use crate::{
     ops::metrics::tool_runs::ToolRuns,
     server::{self, Front, auth::Web},
-    tools::maintenance::Maintenance,
+    tools::bucket_tool::BucketTool,
 };
+use anyhow::Context as _;
 use axum::{Router, routing::get};
-use clap::ArgMatches;
+use clap::{ArgMatches, FromArgMatches as _};
 use model::env::Env;
 use std::{process::ExitCode, time::Duration};
 use tokio_util::sync::CancellationToken;
@@ -20,17 +21,20 @@ pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> a
     );
     stop_on_signal(env, (stop.clone(), Duration::ZERO), super::listen_for_hangup()?, None)?;
     super::systemd::ready();
-    let commands = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
-    let runs = ToolRuns::new(commands.last().map_or("", |(name, _)| name), env);
+    let bucket = matches
+        .subcommand_matches("tools")
+        .and_then(|tools| tools.subcommand_matches("bucket"));
+    let bucket = bucket.context("only a bucket tool can be repeated")?;
+    let runs = ToolRuns::new(bucket.subcommand_name().unwrap_or_default(), env);
     let router = Router::new()
         .route("/metrics", runs.route())
         .route("/-/healthy", get("Narthex is healthy.\n"))
         .route("/-/ready", get("Narthex is ready.\n"));
     let repeat = async {
         let mut is_first = true;
-        while let Some(tool) = Maintenance::chosen(matches) {
+        loop {
             let started = env.clock.monotonic();
-            let outcome = tool?.run(env).await;
+            let outcome = BucketTool::from_arg_matches(bucket)?.run(env).await;
             runs.count(&outcome, env.clock.monotonic().saturating_sub(started));
             match outcome {
                 Err(error) if is_first => return Err(error),
@@ -39,7 +43,6 @@ pub(super) async fn run(matches: &ArgMatches, service: &Service, env: &Env) -> a
             }
             env.clock.sleep(service.interval).await;
         }
-        Ok(ExitCode::SUCCESS)
     };
     tokio::select! {
         () = server::serve(listener, Front { router, writes: None }, Web::open(), env.clone(), stop) => Ok(ExitCode::SUCCESS),

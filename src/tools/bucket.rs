@@ -36,19 +36,6 @@ use ulid::Ulid;
 /// The number of `meta.json` files read concurrently.
 const READS_IN_FLIGHT: usize = 16;
 
-/// `narthex tools bucket …`
-#[derive(Debug, Subcommand)]
-pub enum BucketTool {
-    /// List the blocks of a bucket: id, span, level, resolution, series, samples, bytes, labels, marks
-    Ls(Options),
-    /// Sum up a bucket by stream of blocks (external labels and resolution)
-    Inspect(Options),
-    /// Check that every block is complete, and that every replaced block has its successor; with --deep read every sample
-    Verify(Verify),
-    /// Put a mark beside blocks: to be deleted, not to be compacted, downsampled or read
-    Mark(Mark),
-}
-
 /// `narthex tools block …`
 #[derive(Debug, Subcommand)]
 pub enum BlockTool {
@@ -152,28 +139,22 @@ struct ListedBlock {
     meta: Result<BlockMeta, String>,
 }
 
-impl BucketTool {
-    /// Runs the tool. The exit code is 1 if `verify` finds a problem.
-    pub async fn run(self) -> anyhow::Result<ExitCode> {
-        let env = env::real(tokio::runtime::Handle::current());
-        match self {
-            BucketTool::Ls(options) => {
-                let (_, blocks) = find(&options, &env).await?;
-                print(options.output, &blocks.iter().map(row).collect::<Vec<_>>());
-            }
-            BucketTool::Inspect(options) => {
-                let (_, blocks) = find(&options, &env).await?;
-                print(options.output, &streams(&blocks));
-            }
-            BucketTool::Verify(verify) => return verify.run(&env).await,
-            BucketTool::Mark(mark) => mark.run(&env).await?,
-        }
+impl Options {
+    pub(super) async fn list(self, env: &Env) -> anyhow::Result<ExitCode> {
+        let (_, blocks) = find(&self, env).await?;
+        print(self.output, &blocks.iter().map(row).collect::<Vec<_>>());
+        Ok(ExitCode::SUCCESS)
+    }
+
+    pub(super) async fn inspect(self, env: &Env) -> anyhow::Result<ExitCode> {
+        let (_, blocks) = find(&self, env).await?;
+        print(self.output, &streams(&blocks));
         Ok(ExitCode::SUCCESS)
     }
 }
 
 impl Mark {
-    async fn run(self, env: &Env) -> anyhow::Result<()> {
+    pub(super) async fn run(self, env: &Env) -> anyhow::Result<()> {
         let store = self.options.bucket.open(env)?;
         for id in &self.id {
             // Require the block to exist, or the marker would apply to a block uploaded later.

@@ -8,8 +8,10 @@ use crate::{
 
 /// A request body and how to read it. Bodies must be shorter than 4 GiB.
 pub enum Document<'a> {
-    /// Prometheus or OpenMetrics text, or [JSON lines](Self::json_lines).
+    /// Prometheus or OpenMetrics text.
     Prometheus(prometheus::Document<'a>),
+    /// The JSON lines of VictoriaMetrics.
+    Json(json::Lines<'a>),
     /// Influx line protocol.
     Influx(influx::Document<'a>),
     /// OTLP metrics in protobuf.
@@ -28,7 +30,7 @@ pub struct Cursor {
 impl<'a> Document<'a> {
     /// Creates a decoder for the JSON lines of VictoriaMetrics. `query` is the URL's query string.
     pub fn json_lines(body: &'a [u8], query: &str) -> Result<Self, String> {
-        prometheus::Document::of_json(body, query).map(Self::Prometheus)
+        json::Lines::new(body, query).map(Self::Json)
     }
 
     /// Sets how the `_created` lines of OpenMetrics are handled.
@@ -44,10 +46,8 @@ impl<'a> Document<'a> {
     /// is invalid.
     pub fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> Result<bool, String> {
         match self {
-            Self::Prometheus(document) => Ok(match document.json() {
-                Some(lines) => lines.fill(&mut cursor.json, sink),
-                None => document.fill(&mut cursor.prometheus, sink),
-            }),
+            Self::Prometheus(document) => Ok(document.fill(&mut cursor.prometheus, sink)),
+            Self::Json(lines) => Ok(lines.fill(&mut cursor.json, sink)),
             Self::Influx(document) => Ok(document.fill(&mut cursor.influx, sink)),
             Self::Otlp(document) => document.fill(&mut cursor.otlp, sink).map_err(|error| error.to_string()),
         }
@@ -57,10 +57,8 @@ impl<'a> Document<'a> {
     /// this series is invalid.
     pub fn series<R>(&self, locator: Locator, read: impl FnOnce(Series<'_>) -> R) -> Result<R, String> {
         match self {
-            Self::Prometheus(document) => match document.json() {
-                Some(lines) => lines.series(locator, read),
-                None => document.series(locator, read),
-            },
+            Self::Prometheus(document) => document.series(locator, read),
+            Self::Json(lines) => lines.series(locator, read),
             Self::Influx(document) => document.series(locator, read),
             Self::Otlp(document) => document.series(locator, read),
         }
@@ -70,6 +68,7 @@ impl<'a> Document<'a> {
     pub fn line(&self, locator: Locator) -> Option<usize> {
         let body = match self {
             Self::Prometheus(document) => document.body,
+            Self::Json(lines) => lines.body,
             Self::Influx(document) => document.body,
             Self::Otlp(_) => return None,
         };

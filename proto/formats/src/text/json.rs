@@ -3,7 +3,7 @@
 //! They are not quite JSON, since `vmctl` writes a bare `NaN` or `+Inf`. A line may hold years of samples, so its two
 //! arrays are read side by side and in batches.
 
-use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first};
+use super::{ExtraLabels, float, integer, line_end, line_number, skip_blanks, split_at_first, utf8_body};
 use crate::sink::{Key, Locator, Series, Sink, quoted};
 use model::sample::{FloatSample, STALE_NAN};
 use std::ops::Range;
@@ -18,9 +18,9 @@ const BATCH: usize = 1024;
 const EXACT_DIGITS: usize = 15;
 
 /// A body of JSON lines.
-pub(crate) struct Lines<'a> {
-    pub(super) body: &'a [u8],
-    pub(super) extra: &'a ExtraLabels,
+pub struct Lines<'a> {
+    pub(crate) body: &'a [u8],
+    extra: ExtraLabels,
 }
 
 #[derive(Default)]
@@ -39,7 +39,20 @@ struct Line {
     unread: usize,
 }
 
-impl Lines<'_> {
+impl<'a> Lines<'a> {
+    pub(crate) fn new(body: &'a [u8], query: &str) -> Result<Self, String> {
+        let mut extra = ExtraLabels::default();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            if name != "extra_label" {
+                let shown = quoted(name.as_bytes());
+                return Err(format!("unknown parameter {shown}; supported is extra_label"));
+            }
+            extra.add(&value)?;
+        }
+        let body = utf8_body(body)?;
+        Ok(Self { body, extra })
+    }
+
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
         let request_key = self.extra.key("json", sink);
         loop {

@@ -35,8 +35,6 @@ type Label<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 /// A request body in the Prometheus or OpenMetrics text format.
 pub struct Document<'a> {
     pub(crate) body: &'a [u8],
-    /// Whether the body is [JSON lines](super::json) instead. The released [`crate::Document`] cannot gain a variant.
-    is_json: bool,
     is_open_metrics: bool,
     lacks_eof: bool,
     /// Whether an unfinished last line was removed from `body`.
@@ -79,7 +77,6 @@ impl<'a> Document<'a> {
         let is_cut = lacks_eof && body.starts_with(b"#") && !first_entry(rest).is_empty() && !has_timestamp(rest);
         let mut document = Self {
             body: if is_cut { lines } else { body },
-            is_json: false,
             is_open_metrics: has_eof || lacks_eof,
             lacks_eof,
             is_cut,
@@ -106,24 +103,6 @@ impl<'a> Document<'a> {
             }
         }
         Ok(document)
-    }
-
-    pub(crate) fn of_json(body: &'a [u8], query: &str) -> Result<Self, String> {
-        if let Some((name, _)) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name != "extra_label") {
-            return Err(format!(
-                "unknown parameter {}; supported is extra_label",
-                quoted(name.as_bytes())
-            ));
-        }
-        Ok(Self {
-            is_json: true,
-            ..Self::new(body, "", query, 0)?
-        })
-    }
-
-    pub(crate) fn json(&self) -> Option<super::json::Lines<'_>> {
-        let (body, extra) = (self.body, &self.extra);
-        self.is_json.then_some(super::json::Lines { body, extra })
     }
 
     /// Whether the body is declared as OpenMetrics but does not end with `# EOF`.

@@ -1,17 +1,29 @@
-//! The subcommands of `narthex tools bucket` that change blocks or test the bucket. [`super::bucket::BucketTool`] is a
-//! released enum that cannot grow, so these are attached to the same command here.
+//! The subcommands of `narthex tools bucket`.
 
 use super::{
-    bucket::Check, compact::Pass, convert::Convert, import_mimir::ImportMimir, rewrite::Rewrite, transfer::Replicate,
+    bucket::{Check, Mark, Options, Verify},
+    compact::Pass,
+    convert::Convert,
+    import_mimir::ImportMimir,
+    rewrite::Rewrite,
+    transfer::Replicate,
     upload::UploadBlocks,
 };
-use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
+use clap::Subcommand;
 use model::env::Env;
 use std::process::ExitCode;
 use storage::compact::Scope;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Maintenance {
+pub(crate) enum BucketTool {
+    /// List the blocks of a bucket: id, span, level, resolution, series, samples, bytes, labels, marks
+    Ls(Options),
+    /// Sum up a bucket by stream of blocks (external labels and resolution)
+    Inspect(Options),
+    /// Check that every block is complete, and that every replaced block has its successor; with --deep read every sample
+    Verify(Verify),
+    /// Put a mark beside blocks: to be deleted, not to be compacted, downsampled or read
+    Mark(Mark),
     /// Try the requests that a role makes, under a prefix of its own, and say what each failure costs
     Check(Check),
     /// Delete or relabel series in chosen blocks
@@ -32,22 +44,13 @@ pub(crate) enum Maintenance {
     ImportMimir(ImportMimir),
 }
 
-impl Maintenance {
-    /// Adds the subcommands to the root command.
-    pub(crate) fn attach(root: Command) -> Command {
-        root.mut_subcommand("tools", |tools| {
-            tools.mut_subcommand("bucket", Self::augment_subcommands)
-        })
-    }
-
-    /// The subcommand that the root command's `matches` name, if it is one of these.
-    pub(crate) fn chosen(matches: &ArgMatches) -> Option<Result<Self, clap::Error>> {
-        let bucket = matches.subcommand_matches("tools")?.subcommand_matches("bucket")?;
-        Self::has_subcommand(bucket.subcommand_name()?).then(|| Self::from_arg_matches(bucket))
-    }
-
+impl BucketTool {
     pub(crate) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         match self {
+            Self::Ls(options) => options.list(env).await,
+            Self::Inspect(options) => options.inspect(env).await,
+            Self::Verify(tool) => tool.run(env).await,
+            Self::Mark(tool) => tool.run(env).await.map(|()| ExitCode::SUCCESS),
             Self::Check(tool) => tool.run(env).await,
             Self::Rewrite(tool) => tool.run(env).await,
             Self::Convert(tool) => tool.run(env).await,
