@@ -271,7 +271,7 @@ mod tests {
     impl LimitSource for Fixed {
         fn limits(&self, tenant: &Tenant) -> Limits {
             if tenant.as_str() == "bounded" {
-                self.0
+                self.0.clone()
             } else {
                 Limits::default()
             }
@@ -284,7 +284,7 @@ mod tests {
             150.0
         }
         fn of_process(&self) -> Limits {
-            self.1
+            self.1.clone()
         }
     }
 

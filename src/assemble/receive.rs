@@ -112,9 +112,10 @@ impl Build<'_> {
         let Some(ingester) = &local.ingester else {
             return Ok(None);
         };
+        let settings = self.settings.ring();
         let membership = Membership::open(
             self.role,
-            &self.settings.ring(),
+            &settings,
             self.addresses.grpc,
             ingester.clone(),
             &self.security,
@@ -143,7 +144,7 @@ impl Build<'_> {
         if let Some(revision) = &self.settings.cluster_revision {
             membership.set_revision(revision);
         }
-        membership.follow(&self.settings.ring(), self.stop.clone());
+        membership.follow(&settings, self.stop.clone());
         if self.settings.cluster_fill_holes {
             membership.fill_holes(self.stop.clone(), &mut self.registry);
         }

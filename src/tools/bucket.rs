@@ -6,7 +6,7 @@ mod verify;
 pub(crate) use check::Check;
 pub use verify::Verify;
 
-use crate::{env, ops::banner::say, settings::bucket};
+use crate::{ops::banner::say, settings::bucket};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueEnum};
 use config::{Secret, reload};

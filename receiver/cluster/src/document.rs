@@ -294,9 +294,9 @@ impl Document {
     pub fn limits_of(&self, tenant: &Tenant) -> Limits {
         self.tenants
             .get(tenant.as_str())
-            .copied()
+            .cloned()
             .unwrap_or_default()
-            .or(self.limits)
+            .or(&self.limits)
     }
 
     /// Returns the document that results from `command`. The epoch advances only if the command changes something.
@@ -320,8 +320,8 @@ impl Document {
                 replication_factor,
                 at_ms,
             } => next.set_replication_factor(*replication_factor, *at_ms)?,
-            Command::SetLimits { limits } => next.limits = *limits,
-            Command::SetTenant { tenant, limits } => next.set_tenant(tenant, *limits)?,
+            Command::SetLimits { limits } => next.limits = limits.clone(),
+            Command::SetTenant { tenant, limits } => next.set_tenant(tenant, limits.clone())?,
         }
         debug_assert_eq!(next.check(), Ok(()), "{command:?} made the ring document invalid");
         if (Document {

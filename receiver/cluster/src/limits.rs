@@ -1,84 +1,124 @@
-//! Per-tenant limits that all nodes share.
+//! The limits of a tenant.
 //!
-//! The document holds default limits and per-tenant overrides. An unset value falls back to the node's own setting.
+//! The ring holds default limits and per-tenant overrides. An unset value falls back to the node's own setting.
 
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
-/// The limits of one tenant. `None` means unset and 0 means unlimited. Unknown keys are ignored, so a newer member can
-/// set them while older members still run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Limits {
-    /// Number of nodes that the tenant's series are spread over; 0 means all. Raised to the replication factor if
-    /// lower.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub shard_size: Option<u32>,
-    /// Maximum active series across the cluster, not counting replicas.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub active_series_max: Option<u64>,
-    /// Maximum samples per second across the cluster.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub samples_per_second_max: Option<u64>,
-    /// Maximum burst across the cluster, in samples, which lets a sender catch up after an outage. Defaults to ten
-    /// seconds at the maximum rate.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub samples_burst_max: Option<u64>,
-    /// Maximum samples per request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_samples_max: Option<u64>,
-    /// Maximum series per request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_series_max: Option<u64>,
-    /// Maximum request size before decompression, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_bytes_max: Option<u64>,
-    /// Maximum labels per series.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub labels_per_series_max: Option<u64>,
-    /// Maximum length of a label name, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub label_name_bytes_max: Option<u64>,
-    /// Maximum length of a label value, in bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub label_value_bytes_max: Option<u64>,
-    /// How much older than its series' newest sample a sample may be, in milliseconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub out_of_order_window_ms: Option<u64>,
+/// Declares the limits, by where a ring stores them: in the body of its document, or in a [section](crate::sections).
+macro_rules! limits {
+    (
+        document { $($(#[$doc:meta])* $key:ident: $value:ty,)* }
+        section { $($(#[$section_doc:meta])* $section_key:ident: $section_value:ty,)* }
+    ) => {
+        /// The limits of one tenant. `None` means unset; 0 or an empty list means unlimited. Unknown keys are ignored, so
+        /// a newer member can set them while older members still run.
+        #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+        #[serde(default, expecting = "a map of limits")]
+        pub struct Limits {
+            $($(#[$doc])* #[serde(skip_serializing_if = "Option::is_none")] pub $key: Option<$value>,)*
+            $($(#[$section_doc])* #[serde(skip_serializing_if = "Option::is_none")]
+            pub $section_key: Option<$section_value>,)*
+        }
+
+        impl Limits {
+            /// The names of all fields, for parsers that reject unknown keys.
+            pub const KEYS: &[&str] = &[$(stringify!($key),)* $(stringify!($section_key),)*];
+
+            /// Returns these limits with unset fields taken from `fallback`.
+            pub fn or(self, fallback: &Self) -> Self {
+                Self {
+                    $($key: self.$key.or(fallback.$key),)*
+                    $($section_key: self.$section_key.or_else(|| fallback.$section_key.clone()),)*
+                }
+            }
+
+            /// Returns the limits that a ring stores in the body of its document.
+            pub fn for_document(&self) -> Self {
+                Self { $($key: self.$key,)* ..Self::default() }
+            }
+
+            /// Returns the limits that a ring stores in a section.
+            pub fn for_section(&self) -> Self {
+                Self { $($key: None,)* ..self.clone() }
+            }
+        }
+    };
+}
+
+limits! {
+    document {
+        /// Number of nodes that the tenant's series are spread over; 0 means all. Raised to the replication factor
+        /// if lower.
+        shard_size: u32,
+        /// Maximum active series across the cluster, not counting replicas.
+        active_series_max: u64,
+        /// Maximum samples per second across the cluster.
+        samples_per_second_max: u64,
+        /// Maximum burst across the cluster, in samples, which lets a sender catch up after an outage. Defaults to
+        /// ten seconds at the maximum rate.
+        samples_burst_max: u64,
+        /// Maximum samples per request.
+        request_samples_max: u64,
+        /// Maximum series per request.
+        request_series_max: u64,
+        /// Maximum request size before decompression, in bytes.
+        request_bytes_max: u64,
+        /// Maximum labels per series.
+        labels_per_series_max: u64,
+        /// Maximum length of a label name, in bytes.
+        label_name_bytes_max: u64,
+        /// Maximum length of a label value, in bytes.
+        label_value_bytes_max: u64,
+        /// How much older than its series' newest sample a sample may be, in milliseconds.
+        out_of_order_window_ms: u64,
+    }
+    section {
+        /// Maximum time range that a query reads, in milliseconds.
+        query_range_max_ms: u64,
+        /// Maximum series that a query selects.
+        query_series_max: u64,
+        /// Maximum bytes that a query fetches.
+        query_bytes_max: u64,
+        /// Maximum duration of a query, in milliseconds.
+        query_timeout_ms: u64,
+        /// Replaces `query_range_max_ms` for rules.
+        rule_query_range_max_ms: u64,
+        /// Replaces `query_series_max` for rules.
+        rule_query_series_max: u64,
+        /// Replaces `query_bytes_max` for rules.
+        rule_query_bytes_max: u64,
+        /// Replaces `query_timeout_ms` for rules.
+        rule_query_timeout_ms: u64,
+        /// The queries that are refused.
+        blocked_queries: Arc<[BlockedSpec]>,
+        /// Limits on the active series that match a selector.
+        series_limits: Arc<[SelectorSpec]>,
+        /// Maximum number of exemplars in each node's head. Unlike in the other limits, 0 means that none are kept.
+        exemplars_max: u64,
+    }
+}
+
+/// An entry of [`Limits::blocked_queries`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedSpec {
+    /// A regular expression over the text of a query.
+    pub pattern: String,
+    /// The explanation that a refused client gets.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+/// An entry of [`Limits::series_limits`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectorSpec {
+    /// A series selector.
+    pub selector: String,
+    /// Maximum active series that match it, across the cluster.
+    pub active_series_max: u64,
 }
 
 impl Limits {
-    /// The names of all fields, for parsers that reject unknown keys.
-    pub const KEYS: [&str; 11] = [
-        "shard_size",
-        "active_series_max",
-        "samples_per_second_max",
-        "samples_burst_max",
-        "request_samples_max",
-        "request_series_max",
-        "request_bytes_max",
-        "labels_per_series_max",
-        "label_name_bytes_max",
-        "label_value_bytes_max",
-        "out_of_order_window_ms",
-    ];
-
-    /// Returns these limits with unset fields taken from `fallback`.
-    pub fn or(self, fallback: Limits) -> Limits {
-        Limits {
-            shard_size: self.shard_size.or(fallback.shard_size),
-            active_series_max: self.active_series_max.or(fallback.active_series_max),
-            samples_per_second_max: self.samples_per_second_max.or(fallback.samples_per_second_max),
-            samples_burst_max: self.samples_burst_max.or(fallback.samples_burst_max),
-            request_series_max: self.request_series_max.or(fallback.request_series_max),
-            request_samples_max: self.request_samples_max.or(fallback.request_samples_max),
-            request_bytes_max: self.request_bytes_max.or(fallback.request_bytes_max),
-            labels_per_series_max: self.labels_per_series_max.or(fallback.labels_per_series_max),
-            label_name_bytes_max: self.label_name_bytes_max.or(fallback.label_name_bytes_max),
-            label_value_bytes_max: self.label_value_bytes_max.or(fallback.label_value_bytes_max),
-            out_of_order_window_ms: self.out_of_order_window_ms.or(fallback.out_of_order_window_ms),
-        }
-    }
-
     /// Returns whether no field is set.
     pub fn is_empty(&self) -> bool {
         *self == Limits::default()
@@ -88,14 +128,19 @@ impl Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     #[test]
-    fn keys_constant_lists_every_field_of_limits() {
-        let all = Limits::KEYS.map(|key| (key.to_owned(), serde_json::json!(1)));
-        let limits: Limits = serde_json::from_value(serde_json::Value::from_iter(all)).unwrap();
-        let written = serde_json::to_value(limits).unwrap();
-        assert_eq!(written.as_object().unwrap().len(), Limits::KEYS.len());
-        assert_eq!(Limits::default().or(limits), limits);
+    fn each_limit_is_stored_in_one_place_and_the_document_keeps_its_keys() {
+        let is_list = |key: &str| ["blocked_queries", "series_limits"].contains(&key);
+        let value = |key: &str| if is_list(key) { json!([]) } else { json!(1) };
+        let all = Value::from_iter(Limits::KEYS.iter().map(|key| (*key, value(key))));
+        let limits: Limits = serde_json::from_value(all.clone()).unwrap();
+        assert_eq!(json!(limits), all);
+        let parts = [limits.for_document(), limits.for_section()];
+        let counts = parts.each_ref().map(|part| json!(part).as_object().unwrap().len());
+        assert_eq!(counts, [11, Limits::KEYS.len() - 11]);
+        assert_eq!(Limits::default().or(&parts[0]).or(&parts[1]), limits);
     }
 
     #[test]
@@ -109,7 +154,7 @@ mod tests {
             active_series_max: Some(0),
             ..Limits::default()
         };
-        let merged = one.or(all);
+        let merged = one.clone().or(&all);
         assert_eq!((merged.shard_size, merged.active_series_max), (Some(3), Some(0)));
         assert_eq!(merged.request_bytes_max, None);
         assert_eq!(serde_json::to_string(&one).unwrap(), r#"{"active_series_max":0}"#);

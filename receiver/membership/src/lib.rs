@@ -7,7 +7,7 @@
 #![warn(missing_docs)]
 
 pub mod settings;
-mod extended_limits;
+mod checked_limits;
 pub mod member;
 mod roster;
 pub mod readers;

@@ -6,9 +6,9 @@ mod share;
 mod thanos;
 
 use crate::{
-    extended_limits::{
-        AllLimits, ExtendedLimits, KEYS, Layers,
-        shared::{DEFAULT, Members, POLL_INTERVAL, SharedLimits},
+    checked_limits::{
+        CheckedLimits,
+        shared::{Members, POLL_INTERVAL, SharedLimits},
     },
     member::Membership,
 };
@@ -50,10 +50,8 @@ const PROCESS_KEYS: [&str; 3] = ["samples_per_second_max", "samples_burst_max", 
 #[derive(Debug, Default, PartialEq)]
 struct LimitsFile {
     process: Limits,
-    default: Limits,
-    tenants: HashMap<Tenant, Limits>,
-    /// Extended limits by tenant id, with the defaults under [`DEFAULT`].
-    extended: HashMap<String, Arc<ExtendedLimits>>,
+    default: CheckedLimits,
+    tenants: HashMap<Tenant, CheckedLimits>,
 }
 
 /// Resolves the effective limits from the limits file and the ring document.
@@ -62,7 +60,7 @@ pub struct LimitBook {
     file: RwLock<Arc<LimitsFile>>,
     /// The ring membership. Set after construction, because the ingester needs the limits before the membership exists.
     ring: OnceLock<Arc<Membership>>,
-    /// The extended limits of the ring that this process belongs to or follows.
+    /// The section of limits of the ring that this process belongs to or follows.
     shared: OnceLock<Arc<SharedLimits>>,
 }
 
@@ -100,32 +98,53 @@ impl LimitBook {
         env.spawn.service("ring-limits", Box::pin(async { _ = poll.await }));
     }
 
-    fn layers(&self, tenant: &Tenant) -> Layers {
+    /// Passes the entries that apply to a tenant to `read`, highest precedence first: the tenant's entry and the default
+    /// from the limits file, then the same two from the ring's section.
+    fn entries<T>(&self, tenant: &Tenant, read: impl FnOnce([Option<&CheckedLimits>; 4]) -> T) -> T {
         let file = Arc::clone(&self.file.read());
-        let [own, default] = [tenant.as_str(), DEFAULT].map(|key| file.extended.get(key).cloned());
-        let [ring_own, ring_default] = self.shared.get().map(|shared| shared.of(tenant)).unwrap_or_default();
-        Layers([own, default, ring_own, ring_default])
+        let [own, default] = self.shared.get().map(|shared| shared.of(tenant)).unwrap_or_default();
+        read([
+            file.tenants.get(tenant),
+            Some(&file.default),
+            own.as_deref(),
+            default.as_deref(),
+        ])
+    }
+
+    fn first<T>(&self, tenant: &Tenant, key: impl Fn(&CheckedLimits) -> Option<T>) -> Option<T> {
+        self.entries(tenant, |entries| entries.into_iter().flatten().find_map(key))
+    }
+
+    fn read_limits(&self, tenant: &Tenant, is_rule: bool) -> QueryLimits {
+        let all = self.limits(tenant);
+        let bound = |of_queries, of_rules: Option<u64>| {
+            let max = if is_rule { of_rules.or(of_queries) } else { of_queries };
+            max.filter(|max| *max > 0)
+        };
+        QueryLimits {
+            range_max: bound(all.query_range_max_ms, all.rule_query_range_max_ms).map(Duration::from_millis),
+            series_max: bound(all.query_series_max, all.rule_query_series_max),
+            bytes_max: bound(all.query_bytes_max, all.rule_query_bytes_max),
+            timeout: bound(all.query_timeout_ms, all.rule_query_timeout_ms).map(Duration::from_millis),
+            blocked: self.first(tenant, |entry| entry.blocked.clone()).unwrap_or_default(),
+        }
     }
 
     /// Returns every limit that is set for a tenant, as a JSON object keyed by limit name.
     pub fn to_json(&self, tenant: &Tenant) -> serde_json::Value {
-        let mut limits = serde_json::json!(self.limits(tenant));
-        for (key, value) in self.layers(tenant).to_json() {
-            limits[key] = value;
-        }
-        limits
+        serde_json::json!(self.limits(tenant))
     }
 
     /// This node's share of the tenant's series limits per selector.
     pub fn selector_limits_of(&self, tenant: &Tenant) -> Vec<SelectorLimit> {
-        let limits = self.layers(tenant).selector_limits();
+        let limits = self.first(tenant, |entry| entry.selectors.clone()).unwrap_or_default();
         let share = |limit: &SelectorLimit| limit.with_max(self.share_of(tenant, limit.max()));
         limits.iter().map(share).collect()
     }
 
     /// Returns the maximum number of exemplars that a tenant may have in each node's head, if configured.
     pub fn exemplars_of(&self, tenant: &Tenant) -> Option<u64> {
-        self.layers(tenant).exemplars_max()
+        self.first(tenant, |entry| entry.limits.exemplars_max)
     }
 
     /// Returns this node's share of the tenant's cluster-wide active series limit.
@@ -155,10 +174,15 @@ impl LimitBook {
 
 impl LimitSource for LimitBook {
     fn limits(&self, tenant: &Tenant) -> Limits {
-        let file = Arc::clone(&self.file.read());
-        let own = file.tenants.get(tenant).copied().unwrap_or_default();
-        let agreed = self.ring.get().map(|ring| ring.limits(tenant)).unwrap_or_default();
-        own.or(file.default).or(agreed)
+        let listed = self.entries(tenant, |entries| {
+            let entries = entries.into_iter().flatten();
+            entries.fold(Limits::default(), |limits, entry| limits.or(&entry.limits))
+        });
+        // The body of the ring document and its section have no key in common, so their order does not matter.
+        match self.ring.get() {
+            Some(ring) => listed.or(&ring.limits(tenant)),
+            None => listed,
+        }
     }
 
     fn nodes(&self) -> usize {
@@ -176,17 +200,17 @@ impl LimitSource for LimitBook {
     }
 
     fn of_process(&self) -> Limits {
-        self.file.read().process
+        self.file.read().process.clone()
     }
 }
 
 impl QueryLimitSource for LimitBook {
     fn query_limits(&self, tenant: &Tenant) -> QueryLimits {
-        self.layers(tenant).query_limits(false)
+        self.read_limits(tenant, false)
     }
 
     fn rule_limits(&self, tenant: &Tenant) -> QueryLimits {
-        self.layers(tenant).query_limits(true)
+        self.read_limits(tenant, true)
     }
 }
 
@@ -201,47 +225,33 @@ fn parse(text: &str) -> anyhow::Result<LimitsFile> {
     }
     root.check_keys(&["process", "default", "tenants"])?;
     let mut file = LimitsFile {
-        process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?.basic,
-        ..LimitsFile::default()
+        process: limits(&root.get("process"), &PROCESS_KEYS).context("process")?.limits,
+        default: limits(&root.get("default"), Limits::KEYS).context("default")?,
+        tenants: HashMap::new(),
     };
-    file.default = file.add(DEFAULT, &root.get("default")).context("default")?;
     for (id, value) in root.get("tenants").entries().context("tenants")? {
         let tenant = Tenant::new(id.text()?)
             .map_err(|error| id.error(error))
             .context("tenants")?;
         // Catch a limit key with too little indentation, which would otherwise be read as a tenant name.
         ensure!(
-            !KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
+            !Limits::KEYS.contains(&tenant.as_str()) || value.entries().is_ok(),
             id.error(format_args!("{tenant} must be indented below a tenant"))
         );
-        let limits = file
-            .add(tenant.as_str(), value)
-            .with_context(|| format!("tenants: {tenant}"))?;
+        let limits = limits(value, Limits::KEYS).with_context(|| format!("tenants: {tenant}"))?;
         file.tenants.insert(tenant, limits);
     }
     Ok(file)
 }
 
-impl LimitsFile {
-    /// Parses the entry `node`, stores its extended limits under `key`, and returns its basic limits.
-    fn add(&mut self, key: &str, node: &Node) -> anyhow::Result<Limits> {
-        let AllLimits { basic, extended } = limits(node, &KEYS)?;
-        let extended = ExtendedLimits::new(extended)?;
-        if !extended.is_empty() {
-            self.extended.insert(key.to_owned(), Arc::new(extended));
-        }
-        Ok(basic)
-    }
-}
-
-fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<AllLimits> {
+fn limits(node: &Node, keys: &[&str]) -> anyhow::Result<CheckedLimits> {
     ensure!(
         node.get("shard_size").is_blank(),
         "shard_size affects placement, so all nodes must agree on it: set it in the ring (POST \
          /api/v1/cluster/ring/limits)"
     );
     node.check_keys(keys)?;
-    Ok(node.decode()?)
+    CheckedLimits::new(node.decode()?)
 }
 
 /// A collector that exports tenants' active series and their limits.
@@ -312,14 +322,14 @@ mod tests {
         assert_eq!(parse("tenants:\ndefault:\n").unwrap(), LimitsFile::default());
         let sized = parse("tenants: {007: {request_bytes_max: 2MB}}").unwrap();
         assert_eq!(
-            sized.tenants[&Tenant::new("007").unwrap()].request_bytes_max,
+            sized.tenants[&Tenant::new("007").unwrap()].limits.request_bytes_max,
             Some(2 << 20)
         );
         assert_eq!(parse("").unwrap(), LimitsFile::default());
     }
 
     #[test]
-    fn extended_limits_fall_back_to_the_default_per_key() {
+    fn limits_fall_back_to_the_default_per_key() {
         let text = r#"
 default:
   query_range_max_ms: 1000

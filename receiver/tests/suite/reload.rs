@@ -159,7 +159,7 @@ struct SharedLimits(Mutex<Limits>);
 
 impl LimitSource for SharedLimits {
     fn limits(&self, _: &Tenant) -> Limits {
-        *self.0.lock()
+        self.0.lock().clone()
     }
 
     fn nodes(&self) -> usize {
@@ -198,8 +198,8 @@ fn new_limits_apply_from_the_next_request() {
             limits: Some(source.clone()),
             ..ReceiverParts::default()
         });
-        let handle = source.clone();
-        hooked.during_next(move |_| *handle.0.lock() = narrow);
+        let (handle, narrowed) = (source.clone(), narrow.clone());
+        hooked.during_next(move |_| *handle.0.lock() = narrowed);
         assert_eq!(send(&receiver, NOW).status, 204, "{narrow:?}");
         assert_eq!(hooked.sink.sample_count(), SERIES, "{narrow:?}");
         // A rate limit admits a request while any tokens remain, even if that overdraws the bucket. Only the request

@@ -53,7 +53,7 @@ pub struct Verify {
 type Finding = Result<String, String>;
 
 impl Verify {
-    pub(super) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
+    pub(in crate::tools) async fn run(self, env: &Env) -> anyhow::Result<ExitCode> {
         let (store, mut blocks) = find(&self.options, env).await?;
         let dir = TempDir::new(env);
         let open = |store| BlockEditor::open(env.clone(), store, &dir.path);

@@ -314,11 +314,11 @@ fn tenant_overrides_take_precedence_over_default_limits() {
         active_series_max: Some(5),
         ..Limits::default()
     };
-    let mut document = ring(1, 1).apply(&Command::SetLimits { limits: all }).unwrap();
+    let mut document = ring(1, 1).apply(&Command::SetLimits { limits: all.clone() }).unwrap();
     document = document
         .apply(&Command::SetTenant {
             tenant: "a".into(),
-            limits: own,
+            limits: own.clone(),
         })
         .unwrap();
     let limits = |document: &Document, tenant| document.limits_of(&Tenant::new(tenant).unwrap());

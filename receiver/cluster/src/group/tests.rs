@@ -407,7 +407,7 @@ async fn new_member_catches_up_by_snapshot_after_log_purge() {
     };
     let changes = (0..40).map(|number| Command::SetTenant {
         tenant: format!("{number}{}", "x".repeat(100)),
-        limits,
+        limits: limits.clone(),
     });
     let results = futures::future::join_all(changes.map(|change| groups[0].propose(change))).await;
     assert!(results.iter().all(Result::is_ok));

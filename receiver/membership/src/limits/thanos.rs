@@ -1,6 +1,7 @@
 //! Reads a limits file in the format of Thanos Receive, which has the single key `write`.
 
 use super::LimitsFile;
+use crate::checked_limits::CheckedLimits;
 use cluster::limits::Limits;
 use config::Node;
 use model::tenant::Tenant;
@@ -30,7 +31,7 @@ pub(super) fn parse(root: &Node) -> anyhow::Result<LimitsFile> {
         if !counts_series && series.is_some_and(|series| series > 0) {
             tracing::warn!("as in Thanos, head_series_limit has no effect without meta_monitoring_url");
         }
-        anyhow::Ok(Limits {
+        CheckedLimits::new(Limits {
             request_bytes_max: request.get("size_bytes_limit").decode()?,
             request_series_max: request.get("series_limit").decode()?,
             request_samples_max: request.get("samples_limit").decode()?,

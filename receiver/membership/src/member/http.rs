@@ -3,7 +3,7 @@
 mod body;
 
 use super::{Membership, buckets::bucket::Shared, records::disks::Versions};
-use crate::extended_limits::{AllLimits, ExtendedLimits, shared::DEFAULT};
+use crate::checked_limits::{CheckedLimits, shared::DEFAULT};
 use axum::{
     Extension, Json, Router,
     extract::{Path, Request, State},
@@ -15,6 +15,7 @@ use body::json_body;
 use cluster::{
     document::{Command, Document, Newcomer},
     group::{Group, ProposeError},
+    limits::Limits,
     member::{self, Member, MemberId},
 };
 use config::Node;
@@ -44,7 +45,7 @@ struct ChangeRequest {
     weight: Option<u32>,
     replication_factor: Option<u32>,
     tenant: Option<String>,
-    limits: Option<AllLimits>,
+    limits: Option<Limits>,
     /// The `until` of an earlier response to a request for a repair.
     until: Option<Versions>,
 }
@@ -326,8 +327,8 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     let (Some(group), Some(current)) = (&membership.group, &membership.current) else {
         return refused(StatusCode::CONFLICT, membership.no_group_reason());
     };
-    let extended = (change == "limits").then(|| {
-        let spec = params.limits.as_ref().map(|limits| limits.extended.clone());
+    let section = (change == "limits").then(|| {
+        let spec = params.limits.as_ref().map(Limits::for_section);
         (
             params.tenant.as_deref().unwrap_or(DEFAULT).to_owned(),
             spec.unwrap_or_default(),
@@ -347,8 +348,8 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         return refused(StatusCode::CONFLICT, &reason);
     }
     let mut edit = None;
-    if let Some((key, spec)) = &extended {
-        if let Err(error) = ExtendedLimits::new(spec.clone()) {
+    if let Some((key, spec)) = &section {
+        if let Err(error) = CheckedLimits::new(spec.clone()) {
             return refused(StatusCode::UNPROCESSABLE_ENTITY, &format!("limits: {error:#}"));
         }
         match membership.prepare_limits(current, key, spec).await {
@@ -359,7 +360,7 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
     match group.propose_with(Some(command), Vec::from_iter(edit.clone())).await {
         Ok(epoch) => {
             let mut warnings = unused_keys(&change, &body);
-            if let Some((key, spec)) = &extended {
+            if let Some((key, spec)) = &section {
                 match membership.finish_limits(current, (key, spec), edit).await {
                     Ok(silent) => warnings.extend(silent.iter().map(|address| not_stored(address))),
                     Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
@@ -492,7 +493,7 @@ fn command(change: &str, params: ChangeRequest, document: &Document, now_ms: Tim
             replication_factor: params.replication_factor.ok_or("replication_factor is required")?,
             at_ms: now_ms,
         },
-        "limits" => match (params.tenant, params.limits.map(|limits| limits.basic)) {
+        "limits" => match (params.tenant, params.limits.as_ref().map(Limits::for_document)) {
             (Some(tenant), limits) => Command::SetTenant {
                 tenant,
                 limits: limits.unwrap_or_default(),

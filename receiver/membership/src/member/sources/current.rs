@@ -2,7 +2,7 @@
 //!
 //! Polling is how a removed member learns of its removal and keeps following the ring as a router.
 
-use crate::extended_limits::shared::SharedLimits;
+use crate::checked_limits::shared::SharedLimits;
 use anyhow::Context;
 use cluster::{
     document::Document,
@@ -37,7 +37,7 @@ pub(crate) struct Current {
 }
 
 impl Current {
-    /// Loads the saved removal document and extended limits, if any, from the Raft group's directory `dir`.
+    /// Loads the saved removal document and limits, if any, from the Raft group's directory `dir`.
     pub(crate) fn open(group: Group, dir: &Path, env: &Env) -> anyhow::Result<Self> {
         let path = dir.join(FILE);
         let context = || format!("read {}", path.display());

@@ -1,13 +1,11 @@
-//! Keeps the extended limits in the ring document.
+//! Keeps the section of limits in the ring document.
 //!
 //! While this member is cut off from consensus, members send changes to each other. Afterwards the leader proposes the
 //! entries that the document lacks, including those that an earlier release stored outside it.
 
-use crate::extended_limits::{
-    Spec,
-    shared::{Members, POLL_INTERVAL, SECTION, SharedLimits},
-};
+use crate::checked_limits::shared::{Members, POLL_INTERVAL, SECTION, SharedLimits, to_map};
 use crate::member::{Membership, sources::current::Current};
+use cluster::limits::Limits;
 use cluster::sections::{EDITS_BYTES_MAX, Edit};
 use model::env::within;
 use std::sync::Arc;
@@ -32,7 +30,7 @@ impl Membership {
         &self,
         current: &Current,
         key: &str,
-        spec: &Spec,
+        spec: &Limits,
     ) -> anyhow::Result<Option<Edit>> {
         // The change must also supersede entries that have not reached the document yet.
         current.limits.fetch(self.other_members(current)).await;
@@ -40,7 +38,7 @@ impl Membership {
         current.limits.adopt(&sections);
         current.limits.check_room(key, spec)?;
         let version = current.limits.next_version(key, current.group.id());
-        let edit = Edit::set(SECTION, key, version, spec.to_json().into());
+        let edit = Edit::set(SECTION, key, version, to_map(spec).into());
         let is_usable = self.uses_sections() && edit.bytes() <= EDITS_BYTES_MAX;
         Ok((is_usable && !current.limits.stays_unset(key, spec)).then_some(edit))
     }
@@ -50,7 +48,7 @@ impl Membership {
     pub(crate) async fn finish_limits(
         &self,
         current: &Current,
-        (key, spec): (&str, &Spec),
+        (key, spec): (&str, &Limits),
         edit: Option<Edit>,
     ) -> anyhow::Result<Vec<String>> {
         if let Some(edit) = edit {

@@ -1,12 +1,13 @@
-//! This process's copy of a consensus ring's extended limits.
+//! This process's copy of the limits that a consensus ring keeps in a section of its document.
 //!
 //! Each tenant's entry has a version, and the highest wins, whether it comes from the ring document's section or from
 //! a peer. Peers are the source for processes outside the Raft group, and for members without a leader.
 
-use super::{ExtendedLimits, Spec};
+use super::CheckedLimits;
 use anyhow::{Context, ensure};
 use cluster::{
     document::Document,
+    limits::Limits,
     member::MemberId,
     sections::{self, EDITS_BYTES_MAX, Edit, Sections, Version},
 };
@@ -35,7 +36,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum total size of all entries as JSON, in bytes.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The extended limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
+/// The limits of one tenant. A cleared entry is kept with no keys, so that its version overrides older copies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Entry {
     version: Version,
@@ -65,10 +66,10 @@ impl Topic for Message {
 struct State {
     entries: Entries,
     digest: u64,
-    compiled: HashMap<String, Arc<ExtendedLimits>>,
+    compiled: HashMap<String, Arc<CheckedLimits>>,
 }
 
-/// This process's copy of the ring's extended limits.
+/// This process's copy of the section.
 pub(crate) struct SharedLimits {
     state: RwLock<State>,
     /// The digest of the entries that were last saved to the file.
@@ -103,7 +104,7 @@ impl SharedLimits {
     }
 
     /// Returns the tenant's own entry and the default entry, in that order.
-    pub(crate) fn of(&self, tenant: &Tenant) -> [Option<Arc<ExtendedLimits>>; 2] {
+    pub(crate) fn of(&self, tenant: &Tenant) -> [Option<Arc<CheckedLimits>>; 2] {
         let state = self.state.read();
         [tenant.as_str(), DEFAULT].map(|key| state.compiled.get(key).cloned())
     }
@@ -122,12 +123,12 @@ impl SharedLimits {
 
     /// Fails if replacing the entry `key` with `spec` would exceed the total size limit. Clearing an entry is always
     /// allowed.
-    pub(crate) fn check_room(&self, key: &str, spec: &Spec) -> anyhow::Result<()> {
+    pub(crate) fn check_room(&self, key: &str, spec: &Limits) -> anyhow::Result<()> {
         let state = self.state.read();
         let others = state.entries.iter().filter(|(other, _)| *other != key);
         let bytes = to_json(&others.collect::<Vec<_>>()).len() + to_json(spec).len();
         ensure!(
-            bytes <= BYTES_MAX || *spec == Spec::default(),
+            bytes <= BYTES_MAX || spec.is_empty(),
             "the ring stores at most {BYTES_MAX} bytes of query and selector limits"
         );
         Ok(())
@@ -140,8 +141,8 @@ impl SharedLimits {
     }
 
     /// Whether `spec` clears an entry that does not exist.
-    pub(crate) fn stays_unset(&self, key: &str, spec: &Spec) -> bool {
-        self.version(key).is_none() && *spec == Spec::default()
+    pub(crate) fn stays_unset(&self, key: &str, spec: &Limits) -> bool {
+        self.version(key).is_none() && spec.is_empty()
     }
 
     fn version(&self, key: &str) -> Option<Version> {
@@ -151,11 +152,11 @@ impl SharedLimits {
     /// Replaces the entry `key` and sends it to `members`. Returns the addresses of those that did not store it.
     pub(crate) async fn set(
         &self,
-        (key, spec): (&str, &Spec),
+        (key, spec): (&str, &Limits),
         author: MemberId,
         members: Members<'_>,
     ) -> anyhow::Result<Vec<String>> {
-        let (version, limits) = (self.next_version(key, author), spec.to_json());
+        let (version, limits) = (self.next_version(key, author), to_map(spec));
         self.merge([(key.to_owned(), Entry { version, limits })].into());
         let saved = self.save();
         let silent = self.send(key, members).await;
@@ -263,7 +264,7 @@ impl SharedLimits {
                 continue;
             }
             let spec = serde_json::from_value(entry.limits.clone().into());
-            let compiled = spec.map_err(anyhow::Error::from).and_then(ExtendedLimits::new);
+            let compiled = spec.map_err(anyhow::Error::from).and_then(CheckedLimits::new);
             let mut state = self.state.write();
             if !is_newer(&state) {
                 continue;
@@ -315,6 +316,13 @@ impl<'a> Members<'a> {
         let index = round.checked_rem(self.addresses.len());
         self.addresses = Vec::from_iter(index.map(|index| self.addresses.swap_remove(index)));
         self
+    }
+}
+
+pub(crate) fn to_map(limits: &Limits) -> Map<String, Value> {
+    match serde_json::to_value(limits) {
+        Ok(Value::Object(keys)) => keys,
+        _ => unreachable!("a struct of plain values is a JSON object"),
     }
 }
 
