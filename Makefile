@@ -11,9 +11,8 @@ S3 := $(abspath $(TARGET)/s3)
 TOOLS := $(abspath $(TARGET)/tools)
 export PATH := $(TOOLS)/bin:$(PATH):$(S3)/bin
 
-# The commits of all releases, oldest first.
-RELEASES := 35140cd b38ed0a 2fc654d 1182c84
-RELEASED ?= $(lastword $(RELEASES))
+# The commit of the last release.
+RELEASED ?= 44bd5496
 
 # Many tests wait for timers or other processes.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))

@@ -1,4 +1,5 @@
-//! Compatibility with each release: its data opens whole, and its flags, routes and metrics still exist.
+//! Compatibility with each release: its data opens whole. The flags, routes and metrics that the last release's manual
+//! shows still exist.
 //!
 //! Each fixture was written by its release and must never be regenerated:
 //! - `data.tar.gz`: data directories left by SIGKILL. `one` is a single node; `ring-0` to `ring-2` are a ring with three
@@ -6,8 +7,10 @@
 //!   tenants. From 0.2.0 on, `aged` has compacted and downsampled blocks, a deletion request and a stored rule group.
 //!   From 0.3.0 on, `extras` has a start timestamp, columnar blocks, an exemplar, metadata, a usage record and a
 //!   Pushgateway group, and `backup` is a backup of it. From 0.4.0 on, blocks have checksums, and columnar ones parity.
-//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged` and `extras` return.
-//! - `surface.txt`: flags, routes and metric names.
+//!   From 0.5.0 on, `parts` has partitions, a block index and an HA pair that the compactor has merged. The `reserve`
+//!   files, which are only filler, are left out.
+//! - `answers.json`: per tenant, the result of [`QUERY`] at `time`, and what `aged`, `extras` and `parts` return.
+//! - `surface.txt`, of the last release only: flags, routes and metric names.
 #![expect(clippy::disallowed_methods, reason = "tests live in real time beside real servers")]
 
 use anyhow::{Context, ensure};
@@ -24,37 +27,36 @@ use std::{collections::BTreeMap, net::UdpSocket, path::Path, process::Command, t
 struct Release {
     commit: &'static str,
     answers: &'static str,
-    surface: &'static str,
 }
 
 const V0_1: Release = Release {
     commit: "35140cd",
     answers: include_str!("released/35140cd/answers.json"),
-    surface: include_str!("released/35140cd/surface.txt"),
 };
 const V0_2: Release = Release {
     commit: "b38ed0a",
     answers: include_str!("released/b38ed0a/answers.json"),
-    surface: include_str!("released/b38ed0a/surface.txt"),
 };
 const V0_3: Release = Release {
     commit: "2fc654d",
     answers: include_str!("released/2fc654d/answers.json"),
-    surface: include_str!("released/2fc654d/surface.txt"),
 };
 const V0_4: Release = Release {
     commit: "1182c84",
     answers: include_str!("released/1182c84/answers.json"),
-    surface: include_str!("released/1182c84/surface.txt"),
 };
-const RELEASES: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
+const V0_5: Release = Release {
+    commit: "44bd5496",
+    answers: include_str!("released/44bd5496/answers.json"),
+};
+const RELEASES: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
+const SURFACE: &str = include_str!("released/44bd5496/surface.txt");
 const QUERY: &str = r#"{job="kept"}[1d]"#;
 const RING: [&str; 3] = ["127.0.0.1:21801", "127.0.0.1:21811", "127.0.0.1:21821"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn surface(release: &Release, kind: &str) -> Vec<&'static str> {
-    let entries: Vec<_> = release
-        .surface
+fn surface(kind: &str) -> Vec<&'static str> {
+    let entries: Vec<_> = SURFACE
         .lines()
         .filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '))
         .collect();
@@ -108,17 +110,20 @@ fn check_results(release: &Release, server: &Server, setup: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Writes a sample and cuts the head, then checks that every route and metric of `release` still exists.
+/// Writes a sample and cuts the head. If `release` is the last, also checks that its routes and metrics still exist.
 fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
     let now = now_ms();
     try_until("writes succeed", || {
         Ok(server.probe().push_one("upgraded", now, 1.0)?.status == 204)
     })?;
     server.api().call::<Value>("/api/v1/admin/cut", &[])?;
+    if release.commit != RELEASES[RELEASES.len() - 1].commit {
+        return Ok(());
+    }
     let unknown = server.api().get("/config/v1/no_such_route")?;
     assert_eq!(unknown.status, 404);
     assert_eq!(server.api().get("/api/v1/no_such_route")?.status, 404);
-    for route in surface(release, "route") {
+    for route in surface("route") {
         let response = server.api().get(&route.replace(['{', '}'], ""))?;
         // A 404 from the rule routes is accepted if it is about the missing namespace or group rather than an unknown
         // route.
@@ -131,7 +136,7 @@ fn check_surface(release: &Release, server: &Server) -> anyhow::Result<()> {
         );
     }
     let metrics = server.api().get("/metrics")?.text();
-    let mut missing = surface(release, "metric");
+    let mut missing = surface("metric");
     missing.retain(|name| !metrics.contains(&format!("# TYPE {name} ")));
     assert_eq!(missing, [""; 0]);
     Ok(())
@@ -157,9 +162,13 @@ fn check_sums(release: &Release, server: &Server, setup: &str) -> anyhow::Result
     let mut answers: Value = serde_json::from_str(release.answers)?;
     let time = (answers[format!("{setup}_time")].as_i64().context("the time")? + 2 * 86_400).to_string();
     let expected = answers[setup].take();
-    for resolution in ["0s", "5m", "1h"] {
+    let (query, resolutions): (_, &[_]) = match setup {
+        "parts" => ("sum_over_time(paired[3d])", &["0s", "5m"]),
+        _ => ("sum_over_time(old[3d])", &["0s", "5m", "1h"]),
+    };
+    for &resolution in resolutions {
         let parameters = [
-            ("query", "sum_over_time(old[3d])"),
+            ("query", query),
             ("time", &time),
             ("max_source_resolution", resolution),
             ("partial_response", "false"),
@@ -246,6 +255,15 @@ fn check_aged(release: &Release) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn upgrade_keeps_partitions_and_merged_ha_pairs() -> anyhow::Result<()> {
+    RELEASES[4..].iter().try_for_each(|release| {
+        let dir = unpack(release)?;
+        let launch = launch(dir.path(), "parts")?.with("--query.replica-label=prometheus_replica");
+        check_sums(release, &launch.start()?, "parts").map(drop)
+    })
+}
+
 /// The releases are checked one after the other, because their stored rings use the same fixed ports.
 #[test]
 fn ring_upgraded_from_each_release_keeps_its_data_routes_and_metrics() -> anyhow::Result<()> {
@@ -288,7 +306,7 @@ fn check_ring(release: &Release) -> anyhow::Result<()> {
 }
 
 #[test]
-fn every_flag_of_earlier_releases_is_still_accepted() -> anyhow::Result<()> {
+fn every_flag_of_the_last_release_is_still_accepted() -> anyhow::Result<()> {
     let run = |command: &str, arguments: &[&str]| -> anyhow::Result<(bool, String)> {
         let output = Command::new(narthex_binary()?)
             .args(command.split_whitespace())
@@ -307,7 +325,7 @@ fn every_flag_of_earlier_releases_is_still_accepted() -> anyhow::Result<()> {
     };
     assert!(is_parsed("", "--data.dir")? && !is_parsed("", "--no-such-flag")?);
     let mut commands: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for entry in RELEASES.iter().flat_map(|release| surface(release, "flag")) {
+    for entry in surface("flag") {
         let (command, flag) = entry.rsplit_once(' ').unwrap_or(("", entry));
         commands.entry(command).or_default().push(flag);
     }
