@@ -50,7 +50,7 @@ pub struct CompareArguments {
     #[arg(long, value_name = "FILE", conflicts_with = "suite")]
     thanos: Option<PathBuf>,
     /// How often to run each query of `loadtest query` after the load; 0 skips them.
-    #[arg(long = "queries", alias = "questions", value_name = "TIMES", default_value_t = 20)]
+    #[arg(long = "queries", value_name = "TIMES", default_value_t = 20)]
     questions: u32,
     /// Also measure concurrent reads and writes, each phase for this long. Scrapes are then at most a second apart.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
