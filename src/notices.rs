@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 use storage::{
-    block::BlockMeta,
+    block::BlockInfo,
     chunk::aggregate::{RESOLUTION_1H, RESOLUTION_5M},
     compact::{CompactorSettings, Periods},
 };
@@ -237,27 +237,27 @@ impl RetentionNotice {
         })
     }
 
-    fn tenant<'a>(&'a self, meta: &'a BlockMeta) -> &'a String {
+    fn tenant<'a>(&'a self, meta: &'a BlockInfo) -> &'a String {
         let label = meta.thanos.as_ref().and_then(|thanos| thanos.labels.get(TENANT_LABEL));
         label.unwrap_or(&self.default_tenant)
     }
 
-    pub(crate) fn expires(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+    pub(crate) fn expires(&self, meta: &BlockInfo, now: Timestamp) -> bool {
         self.expires_at(meta.resolution(), meta, now)
     }
 
     /// Whether the compactor would remove any samples of a block.
-    pub(crate) fn affects(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+    pub(crate) fn affects(&self, meta: &BlockInfo, now: Timestamp) -> bool {
         self.expires(meta, now) || !self.rules(meta, now).is_empty()
     }
 
     /// Whether the samples of a block should still exist at a coarser resolution.
-    pub(crate) fn keeps_windows(&self, meta: &BlockMeta, now: Timestamp) -> bool {
+    pub(crate) fn keeps_windows(&self, meta: &BlockInfo, now: Timestamp) -> bool {
         let is_kept = |step: i64| step > meta.resolution() && !self.expires_at(step, meta, now);
         self.downsamples && (is_kept(RESOLUTION_5M) || is_kept(RESOLUTION_1H))
     }
 
-    fn expires_at(&self, resolution: i64, meta: &BlockMeta, now: Timestamp) -> bool {
+    fn expires_at(&self, resolution: i64, meta: &BlockInfo, now: Timestamp) -> bool {
         let [raw, five_minutes, one_hour] = *self.tenants.get(self.tenant(meta)).unwrap_or(&self.default);
         has_passed(
             Periods {
@@ -272,7 +272,7 @@ impl RetentionNotice {
     }
 
     /// The fingerprints of the series rules that apply to a block.
-    pub(crate) fn rules(&self, meta: &BlockMeta, now: Timestamp) -> Vec<String> {
+    pub(crate) fn rules(&self, meta: &BlockInfo, now: Timestamp) -> Vec<String> {
         let due = self.series.iter().filter(|(tenant, period, _)| {
             tenant.as_ref().is_none_or(|only| only == self.tenant(meta)) && has_passed(*period, meta, now)
         });
@@ -280,7 +280,7 @@ impl RetentionNotice {
     }
 }
 
-fn has_passed(period: Duration, meta: &BlockMeta, now: Timestamp) -> bool {
+fn has_passed(period: Duration, meta: &BlockInfo, now: Timestamp) -> bool {
     !period.is_zero() && i128::from(now) - i128::from(meta.max_time) >= period.as_millis() as i128
 }
 

@@ -77,7 +77,7 @@ async fn report_mimir_layout(store: Arc<dyn ObjectStore>, gateway: Arc<Gateway>,
             .iter()
             .any(|own| own.min_time < block.max_time)
     };
-    let is_copy = |own: &storage::block::BlockMeta| own.compaction.sources.contains(&block.ulid).then_some(());
+    let is_copy = |own: &storage::block::BlockInfo| own.compaction.sources.contains(&block.ulid).then_some(());
     let is_renamed = || !gateway.pick_blocks(is_copy).is_empty();
     loop {
         gateway.load(&Tenant::all()).await;

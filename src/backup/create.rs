@@ -294,7 +294,7 @@ impl<'a> Backup<'a> {
                 }
                 Secured::Lost(problem, meta) => {
                     problems.push(format!("block {id} is damaged: {problem}"));
-                    missing.extend(meta.map(|meta| *meta));
+                    missing.extend(meta.map(|meta| (*meta).into()));
                     continue;
                 }
                 Secured::Gone => {

@@ -6,7 +6,10 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectStore;
 use std::{collections::BTreeMap, sync::Arc};
 use storage::{
-    block::BlockMeta,
+    block::{
+        BlockInfo, BlockMeta,
+        replacement::{Ancestry, Rule, Sources},
+    },
     bucket::{
         BlockListing, BucketError, NO_COMPACT_MARK_FILE, NoCompactMark, block_object, check_files, list_blocks,
         read_mark, read_meta,
@@ -129,12 +132,12 @@ impl Inventory {
 
     /// Returns whether the block, or one compacted from it at the same resolution, is intact and not marked for
     /// deletion.
-    pub(crate) fn holds(&self, meta: &BlockMeta) -> bool {
+    pub(crate) fn holds(&self, meta: &BlockInfo) -> bool {
         self.holder(meta).is_some()
     }
 
     /// Returns the intact block that has the samples of `meta`; see [`Self::holds`].
-    pub(crate) fn holder(&self, meta: &BlockMeta) -> Option<Ulid> {
+    pub(crate) fn holder(&self, meta: &BlockInfo) -> Option<Ulid> {
         let wanted = sources(meta);
         let first = short_hash(*wanted.first()?);
         let later = &self.by_source[self.by_source.partition_point(|(hash, _)| *hash < first)..];
@@ -156,15 +159,13 @@ impl Inventory {
 
 /// Whether `other` is the block `meta`, or was compacted from it at the same resolution. Each comes with its
 /// [`sources`].
-pub(super) fn replaces((other, own): (&BlockMeta, &[Ulid]), (meta, wanted): (&BlockMeta, &[Ulid])) -> bool {
-    other.resolution() == meta.resolution()
-        && wanted.iter().all(|source| own.binary_search(source).is_ok())
-        && (own.len(), other.compaction.level, other.ulid) >= (wanted.len(), meta.compaction.level, meta.ulid)
-        && (other.min_time <= meta.min_time && meta.max_time <= other.max_time)
+pub(super) fn replaces((other, own): (&BlockInfo, &[Ulid]), (meta, wanted): (&BlockInfo, &[Ulid])) -> bool {
+    let new = Ancestry::with_sources(other, Sources::Sorted(own));
+    Rule::Backup.replaces(new, Ancestry::with_sources(meta, Sources::Sorted(wanted)))
 }
 
 /// The sources of a block, ascending.
-pub(super) fn sources(meta: &BlockMeta) -> Vec<Ulid> {
+pub(super) fn sources(meta: &BlockInfo) -> Vec<Ulid> {
     let mut sources = meta.compaction.sources.clone();
     sources.extend(sources.is_empty().then_some(meta.ulid));
     sources.sort_unstable();

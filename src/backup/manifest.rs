@@ -15,7 +15,7 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use storage::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     bucket::{BlockListing, UndoBlocks},
 };
 use ulid::Ulid;
@@ -95,7 +95,7 @@ impl Entry {
         (!self.sources.is_empty()).then_some(meta)
     }
 
-    pub(crate) fn new(meta: &BlockMeta, bytes: u64) -> Self {
+    pub(crate) fn new(meta: &BlockInfo, bytes: u64) -> Self {
         let sources = Vec::from_iter(storage::compact::losses_by_upload(meta).into_keys());
         Self {
             tenant: (meta.thanos.as_ref()).and_then(|thanos| thanos.labels.get(TENANT_LABEL).cloned()),
@@ -144,7 +144,7 @@ pub(crate) struct Manifest {
     pub(crate) blocks: BTreeMap<Ulid, Entry>,
     /// The blocks that the source should have had, but of which this backup has no copy.
     #[serde(default)]
-    pub(super) missing: Vec<BlockMeta>,
+    pub(super) missing: Vec<BlockInfo>,
     /// The SHA-256 of each of the [`objects`], by its path.
     pub(crate) objects: BTreeMap<String, String>,
     /// The undo blocks among `blocks`, by deletion ID. They keep deleted samples so that the deletion can be cancelled.

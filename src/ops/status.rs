@@ -122,10 +122,10 @@ impl StatusProvider for Status {
 
     fn blocks(&self, tenant: &Tenant) -> Vec<String> {
         let blocks = self.ingester.iter().flat_map(|ingester| ingester.blocks(tenant));
-        let shown = blocks.map(|meta| {
+        let shown = blocks.map(|mut meta| {
             // Omit the `thanos` section, which is only for buckets and which Prometheus does not return either.
-            let plain = BlockMeta { thanos: None, ..meta };
-            String::from_utf8_lossy(&plain.to_json()).into_owned()
+            meta.thanos = None;
+            String::from_utf8_lossy(&meta.to_json()).into_owned()
         });
         shown.collect()
     }

@@ -33,7 +33,10 @@ use std::{
     path::Path,
 };
 use storage::{
-    block::{BlockMeta, META_FILE},
+    block::{
+        BlockMeta, META_FILE,
+        replacement::{Ancestry, Rule},
+    },
     bucket::{
         BlockListing, StoredDeletion, UploadError, block_object, list_deletion_states, removed_blocks,
         upload_block_described,
@@ -418,12 +421,7 @@ fn is_for(tenant: &str, meta: &BlockMeta) -> bool {
 
 /// Whether a compactor would drop `meta` as a duplicate of `other`, although `other` does not name it as a parent.
 fn hides(other: &BlockMeta, meta: &BlockMeta) -> bool {
-    let sources = &other.compaction.sources;
-    other.ulid != meta.ulid
-        && other.resolution() == meta.resolution()
-        && other.range().overlaps(meta.range())
-        && other.compaction.parents.iter().all(|parent| parent.ulid != meta.ulid)
-        && meta.compaction.sources.iter().all(|id| sources.contains(id))
+    Rule::Import.replaces(Ancestry::of(other), Ancestry::of(meta))
 }
 
 /// Says how to remove the import of the block `id`, which `holder` has.

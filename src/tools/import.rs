@@ -17,7 +17,7 @@ use model::{
 };
 use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc};
 use storage::{
-    block::{Block, BlockMeta, META_FILE},
+    block::{Block, BlockInfo, BlockMeta, META_FILE},
     bucket::{BucketError, ObjectStore, list_blocks, read_meta},
     prometheus::{Import as Job, Imported, Summary},
 };
@@ -274,13 +274,13 @@ impl Present {
         let mut metas = futures::stream::iter(live).map(|block| read(block.ulid)).buffered(16);
         let mut present = Self::default();
         while let Some(meta) = metas.try_next().await? {
-            let Some(BlockMeta {
+            let Some(BlockInfo {
                 ulid,
                 compaction,
                 stats,
                 thanos: Some(thanos),
                 ..
-            }) = meta
+            }) = meta.map(BlockInfo::from)
             else {
                 continue;
             };

@@ -22,7 +22,7 @@ use model::{env::Env, external::TENANT_LABEL, matcher::Matcher, tenant::DEFAULT_
 use object_store::ObjectStore;
 use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duration};
 use storage::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     bucket::{
         DeletionRequest, DeletionState, expect_blocks, list_deletion_states, removed_blocks, settle_expected_blocks,
         vanished_blocks,
@@ -203,7 +203,7 @@ impl Replicate {
         Ok(requests().map(DeletionRequest::deletion_id).collect())
     }
 
-    fn selects(&self, meta: &BlockMeta, selector: &[Matcher]) -> bool {
+    fn selects(&self, meta: &BlockInfo, selector: &[Matcher]) -> bool {
         let value = |name: &str| meta.thanos.as_ref()?.labels.get(name).map(String::as_str);
         let resolution = Duration::from_millis(meta.resolution().unsigned_abs());
         (self.resolution.is_empty() || self.resolution.contains(&resolution))

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 use storage::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     bucket::{BucketError, ObjectStore, UploadError, list_blocks, read_meta, upload_block_as},
 };
 use ulid::Ulid;
@@ -170,12 +170,12 @@ impl Shipper {
             .missing_in_bucket(sources, labels)
             .await
             .context("list the bucket")?;
-        for BlockMeta {
+        for BlockInfo {
             ulid,
             compaction,
             stats,
             ..
-        } in pending
+        } in pending.into_iter().map(BlockInfo::from)
         {
             let sources = &compaction.sources;
             let is_missing =

@@ -16,7 +16,7 @@ use model::tenant::Tenant;
 use object_store::path::Path;
 use std::collections::BTreeSet;
 use storage::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     bucket::{expect_blocks, forget_retirement, settle_expected_blocks},
     compact::{BlockEditor, MergedBack, Wanted},
 };
@@ -90,7 +90,7 @@ impl Restore<'_> {
                         .damaged
                         .iter()
                         .map(|id| format!("the backup of block {id} is damaged; try an older backup too"));
-                    let losses = merged.meta.iter().flat_map(BlockMeta::open_losses);
+                    let losses = merged.meta.iter().flat_map(|meta| meta.open_losses());
                     let problems = damaged.chain(losses.map(|loss| format!("{loss}, and the backup may lack some")));
                     let was_damaged = |id| stored.blocks.get(id).is_some_and(|block| block.quarantine.is_some());
                     match merged.damaged.iter().all(was_damaged) {
@@ -132,9 +132,16 @@ impl Restore<'_> {
         let mut missing = Vec::from_iter(&self.manifest.missing);
         missing.retain(|meta| self.selection.has_block(&Entry::new(meta, 0)));
         let warning =
-            |meta: &&BlockMeta| format!("the backup lacks block {}, which its source should have had", meta.ulid);
+            |meta: &&BlockInfo| format!("the backup lacks block {}, which its source should have had", meta.ulid);
         report.warnings.extend(missing.iter().map(warning));
-        let expected = Vec::from_iter(copies.iter().filter_map(meta).chain(&lost).chain(missing));
+        let expected = Vec::from_iter(
+            copies
+                .iter()
+                .filter_map(meta)
+                .chain(&lost)
+                .map(|meta| &**meta)
+                .chain(missing),
+        );
         if self.dry_run || expected.is_empty() {
             return Ok(false);
         }

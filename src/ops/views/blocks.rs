@@ -23,7 +23,7 @@ use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
 };
-use storage::block::BlockMeta;
+use storage::block::BlockInfo;
 use tokio::sync::Mutex;
 use ulid::Ulid;
 
@@ -67,7 +67,7 @@ struct Block {
 }
 
 impl Block {
-    fn of(meta: &BlockMeta) -> Self {
+    fn of(meta: &BlockInfo) -> Self {
         let files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
         Self {
             id: meta.ulid,

@@ -9,7 +9,7 @@ mod records;
 pub(crate) use pages::{Page, PageWriter, TRAILER_BYTES, directory_range, read_directory};
 pub(crate) use records::{read_exemplars, read_metadata, write_exemplars, write_metadata};
 
-use super::BlockMeta;
+use super::BlockInfo;
 use model::{
     error::Warning,
     label::Labels,
@@ -31,7 +31,7 @@ const FAMILY_ENTRIES_MAX: usize = 4;
 const ITEM_BYTES: usize = 192;
 
 /// The size that `meta.json` records for a file; `None` if the block has no such file.
-pub(crate) fn listed_size(meta: &BlockMeta, name: &str) -> Option<u64> {
+pub(crate) fn listed_size(meta: &BlockInfo, name: &str) -> Option<u64> {
     let mut files = meta.thanos.iter().flat_map(|thanos| &thanos.files);
     files.find(|file| file.rel_path == name).map(|file| file.size_bytes)
 }
@@ -52,7 +52,7 @@ pub fn holding_exemplars(range: TimeRange) -> TimeRange {
 }
 
 /// Returns the time range of a block's samples and exemplars, which a deletion must cover.
-pub fn content_span(meta: &BlockMeta) -> TimeRange {
+pub fn content_span(meta: &BlockInfo) -> TimeRange {
     match listed_size(meta, EXEMPLARS_FILE) {
         Some(_) => exemplar_span(meta.range()),
         None => meta.range(),
@@ -74,7 +74,7 @@ pub(crate) fn pages_of(file: &[u8]) -> Result<Vec<Page>, String> {
 }
 
 /// Builds the query warning for a block file that is partly or wholly unreadable.
-pub(crate) fn warning(meta: &BlockMeta, file: &str, reason: impl Into<Warning>) -> Warning {
+pub(crate) fn warning(meta: &BlockInfo, file: &str, reason: impl Into<Warning>) -> Warning {
     let ulid = meta.ulid;
     reason.into().context(format_args!(
         "the {file} file of block {ulid} cannot be read, so the result may be incomplete"

@@ -1,6 +1,6 @@
 //! The block formats, and the files that a block of each consists of.
 
-use super::{BlockMeta, CHUNKS_DIR, INDEX_FILE, is_segment_name};
+use super::{BlockInfo, CHUNKS_DIR, INDEX_FILE, is_segment_name};
 use crate::columnar::{COLUMNS_DIR, SERIES_DIR, Shard, shard_file};
 use serde::Deserialize as _;
 
@@ -27,7 +27,7 @@ impl BlockFormat {
     }
 }
 
-impl BlockMeta {
+impl BlockInfo {
     /// Returns the block's format.
     pub fn format(&self) -> BlockFormat {
         if self.version == 2 {

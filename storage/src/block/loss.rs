@@ -1,6 +1,6 @@
 //! The record in `meta.json` of samples that a block lacks, although it lists the sources that had them.
 
-use super::BlockMeta;
+use super::BlockInfo;
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
@@ -40,7 +40,7 @@ impl fmt::Display for Loss {
     }
 }
 
-impl BlockMeta {
+impl BlockInfo {
     pub(crate) fn losses(&self) -> Vec<Loss> {
         let stored = self.unknown.get(KEY).and_then(|value| Vec::deserialize(value).ok());
         stored.unwrap_or_default()

@@ -6,7 +6,10 @@ use super::checksum::{correct_bit, differ_in_one_bit};
 use model::time::{TimeRange, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, DerefMut},
+};
 use ulid::Ulid;
 
 /// The start of a columnar block's `meta.json`. The CRC32C of all later lines follows, in hex.
@@ -20,10 +23,75 @@ fn checksum_lines(rest: &[u8]) -> String {
     format!("{CHECKSUM_PREFIX}{:08x}\",\n", crc32c::crc32c(rest))
 }
 
-/// A block's metadata, as stored in `meta.json`.
+/// The key in the `compaction` section that marks a shortened list of sources; see [`BlockInfo::abridgement`].
+pub(crate) const ABRIDGED_KEY: &str = "narthex_abridged";
+
+/// A block's metadata with all its sources, as stored in `meta.json`. Only this type can be written there, or describe
+/// the input of a compaction.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct BlockMeta(BlockInfo);
+
+impl Deref for BlockMeta {
+    type Target = BlockInfo;
+
+    fn deref(&self) -> &BlockInfo {
+        &self.0
+    }
+}
+
+impl DerefMut for BlockMeta {
+    fn deref_mut(&mut self) -> &mut BlockInfo {
+        &mut self.0
+    }
+}
+
+impl From<BlockMeta> for BlockInfo {
+    fn from(meta: BlockMeta) -> Self {
+        meta.0
+    }
+}
+
+/// Metadata in either form, for a holder that may have to change the block.
+#[derive(Debug, Clone)]
+pub(crate) enum KnownMeta {
+    Whole(BlockMeta),
+    Abridged(BlockInfo),
+}
+
+impl KnownMeta {
+    pub(crate) fn whole(&self) -> Option<&BlockMeta> {
+        match self {
+            Self::Whole(meta) => Some(meta),
+            Self::Abridged(_) => None,
+        }
+    }
+}
+
+impl From<BlockInfo> for KnownMeta {
+    fn from(info: BlockInfo) -> Self {
+        match info.is_abridged() {
+            true => Self::Abridged(info),
+            false => Self::Whole(BlockMeta(info)),
+        }
+    }
+}
+
+impl Deref for KnownMeta {
+    type Target = BlockInfo;
+
+    fn deref(&self) -> &BlockInfo {
+        match self {
+            Self::Whole(meta) => meta,
+            Self::Abridged(info) => info,
+        }
+    }
+}
+
+/// A block's metadata for reading and comparing. Its sources may be abridged, as those of old blocks are in the bucket's
+/// index, in a gateway and in the compactor's plans.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct BlockMeta {
+pub struct BlockInfo {
     /// The block's ID, which is also its directory name.
     pub ulid: Ulid,
     /// Start of the block's time range in milliseconds, inclusive.
@@ -218,23 +286,28 @@ pub struct IndexSizes {
     pub chunk_max_size: u64,
 }
 
-impl BlockMeta {
-    /// Creates the metadata of an empty level-1 block covering `min_time..max_time`.
-    pub fn new(ulid: Ulid, min_time: Timestamp, max_time: Timestamp) -> Self {
-        Self {
-            ulid,
-            min_time,
-            max_time,
-            stats: BlockStats::default(),
-            compaction: Compaction {
-                level: 1,
-                sources: vec![ulid],
-                ..Compaction::default()
-            },
-            version: 1,
-            thanos: None,
-            unknown: Map::new(),
-        }
+impl BlockInfo {
+    /// If the sources are abridged, the digest of the whole list and an identifier of how it was shortened.
+    pub(crate) fn abridgement(&self) -> Option<(u64, u64)> {
+        let value = self.compaction.unknown.get(ABRIDGED_KEY)?;
+        Some((value.get(0)?.as_u64()?, value.get(1)?.as_u64()?))
+    }
+
+    pub(crate) fn is_abridged(&self) -> bool {
+        self.abridgement().is_some()
+    }
+
+    /// Returns the block's metadata, unless its sources are abridged.
+    pub fn into_whole(self) -> Option<BlockMeta> {
+        (!self.is_abridged()).then_some(BlockMeta(self))
+    }
+
+    /// Returns the metadata of this block, given the whole list of its sources.
+    pub(crate) fn with_sources(&self, sources: Vec<Ulid>) -> BlockMeta {
+        let mut whole = self.clone();
+        whole.compaction.unknown.remove(ABRIDGED_KEY);
+        whole.compaction.sources = sources;
+        BlockMeta(whole)
     }
 
     /// Lists the files of the block besides `meta.json`, each with its size and its CRC-32C.
@@ -247,17 +320,6 @@ impl BlockMeta {
             listed.push(file);
         }
         listed.sort_by(|a, b| a.rel_path.cmp(&b.rel_path));
-    }
-
-    /// Adds a `thanos` section with the external labels and the creating component.
-    pub fn with_thanos(mut self, labels: BTreeMap<String, String>, source: &str) -> Self {
-        self.thanos = Some(ThanosMeta {
-            version: 1,
-            labels,
-            source: source.to_owned(),
-            ..ThanosMeta::default()
-        });
-        self
     }
 
     /// Returns the block's time range with both ends inclusive.
@@ -285,6 +347,37 @@ impl BlockMeta {
     pub fn resolution(&self) -> i64 {
         self.thanos.as_ref().map_or(0, |thanos| thanos.downsample.resolution)
     }
+}
+
+impl BlockMeta {
+    /// Creates the metadata of an empty level-1 block covering `min_time..max_time`.
+    pub fn new(ulid: Ulid, min_time: Timestamp, max_time: Timestamp) -> Self {
+        Self(BlockInfo {
+            ulid,
+            min_time,
+            max_time,
+            stats: BlockStats::default(),
+            compaction: Compaction {
+                level: 1,
+                sources: vec![ulid],
+                ..Compaction::default()
+            },
+            version: 1,
+            thanos: None,
+            unknown: Map::new(),
+        })
+    }
+
+    /// Adds a `thanos` section with the external labels and the creating component.
+    pub fn with_thanos(mut self, labels: BTreeMap<String, String>, source: &str) -> Self {
+        self.thanos = Some(ThanosMeta {
+            version: 1,
+            labels,
+            source: source.to_owned(),
+            ..ThanosMeta::default()
+        });
+        self
+    }
 
     /// Returns the original of a `meta.json` that has a checksum and one flipped bit.
     pub(crate) fn corrected(bytes: &[u8]) -> Option<Vec<u8>> {
@@ -304,7 +397,7 @@ impl BlockMeta {
     pub fn from_json(bytes: &[u8]) -> Result<Self, String> {
         let corrected = Self::corrected(bytes);
         let bytes = corrected.as_deref().unwrap_or(bytes);
-        let mut meta: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        let mut meta: BlockInfo = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if bytes.starts_with(CHECKSUM_PREFIX.as_bytes()) {
             let rest = bytes.get(checksum_lines(&[]).len()..).unwrap_or_default();
             if !bytes.starts_with(checksum_lines(rest).as_bytes()) {
@@ -320,7 +413,7 @@ impl BlockMeta {
         if meta.min_time > meta.max_time {
             return Err(format!("minTime {} is after maxTime {}", meta.min_time, meta.max_time));
         }
-        Ok(meta)
+        meta.into_whole().ok_or_else(|| "its sources are abridged".to_owned())
     }
 
     /// Serializes to JSON, indented with tabs.
@@ -378,6 +471,19 @@ mod tests {
         assert_eq!(meta.range(), TimeRange::new(-5, 7_199_999));
         let again: Value = serde_json::from_slice(&meta.to_json()).unwrap();
         assert_eq!(again, serde_json::from_str::<Value>(text).unwrap());
+    }
+
+    #[test]
+    fn abridged_metadata_is_not_read_or_converted_as_whole() {
+        let meta = BlockMeta::new(Ulid::nil(), 0, 1);
+        let mut info = BlockInfo::from(meta.clone());
+        assert_eq!(info.clone().into_whole(), Some(meta.clone()));
+        info.compaction.unknown.insert(ABRIDGED_KEY.to_owned(), [1, 2].into());
+        assert_eq!(info.clone().into_whole(), None);
+        assert_eq!(KnownMeta::from(info.clone()).whole(), None);
+        let stored = serde_json::to_vec(&info).unwrap();
+        assert!(BlockMeta::from_json(&stored).unwrap_err().contains("abridged"));
+        assert_eq!(info.with_sources(vec![meta.ulid]), meta);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod meta;
 mod loss;
 mod partition;
 pub(crate) mod revision;
+pub mod replacement;
 mod segment;
 mod format;
 mod tombstones;
@@ -30,8 +31,9 @@ pub(crate) use checksum::{differ_in_one_bit, file_checksum};
 pub use format::BlockFormat;
 pub(crate) use format::{is_index_file, is_samples_file};
 pub(crate) use loss::Loss;
+pub(crate) use meta::{ABRIDGED_KEY, KnownMeta};
 pub use meta::{
-    BlockFile, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,
+    BlockFile, BlockInfo, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,
 };
 pub use open::{Block, BlockError};
 pub use partition::Partition;

@@ -3,7 +3,7 @@
 //! Receivers divide their uploads, and a compactor only ever merges whole blocks. Blocks with different series
 //! therefore never share a source. A block without a partition may hold any series.
 
-use super::BlockMeta;
+use super::{BlockInfo, BlockMeta};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xxhash_rust::xxh64::xxh64;
@@ -116,7 +116,7 @@ impl Partition {
     }
 
     /// Returns the partition of a block.
-    pub fn of(meta: &BlockMeta) -> Self {
+    pub fn of(meta: &BlockInfo) -> Self {
         let stored = meta.thanos.as_ref().and_then(|thanos| thanos.unknown.get(KEY));
         let is_valid = |own: &Self| (1..=Self::BITS_MAX).contains(&own.bits) && own.index >> own.bits == 0;
         let parsed = stored.and_then(|value| Self::deserialize(value).ok());

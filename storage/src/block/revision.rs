@@ -4,7 +4,7 @@
 //! block whose samples changed therefore keeps its sources and gains one. A revision is recognisable by its ID, because
 //! Thanos's compactor keeps nothing else of `meta.json`.
 
-use super::BlockMeta;
+use super::BlockInfo;
 use crate::chunk::aggregate::RESOLUTION_5M;
 use ulid::Ulid;
 use xxhash_rust::xxh3::Xxh3;
@@ -55,14 +55,14 @@ fn level(resolution: i64) -> u128 {
 }
 
 /// Returns the block's `compaction.sources`, or its own ULID if there are none. A block that replaces it inherits them.
-pub(crate) fn own_sources(meta: &BlockMeta) -> Vec<Ulid> {
+pub(crate) fn own_sources(meta: &BlockInfo) -> Vec<Ulid> {
     let mut sources = meta.compaction.sources.clone();
     sources.extend(sources.is_empty().then_some(meta.ulid));
     sources
 }
 
 /// Returns all source IDs of a block, sorted, including those that Thanos's `rewrite` moved to `thanos.rewrites`.
-pub(crate) fn sources_of(meta: &BlockMeta) -> Vec<Ulid> {
+pub(crate) fn sources_of(meta: &BlockInfo) -> Vec<Ulid> {
     let rewrites = meta
         .thanos
         .as_ref()

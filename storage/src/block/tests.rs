@@ -476,7 +476,7 @@ fn missing_segment_marks_the_block_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let meta = write(dir.path(), &some_series(30), 5000);
     let folder = dir.path().join(meta.ulid.to_string());
-    let segments = meta.thanos.unwrap().segment_files;
+    let segments = meta.thanos.clone().unwrap().segment_files;
     assert!(segments.len() > 2);
     for name in segments.iter().rev() {
         Disk.remove_file(&folder.join("chunks").join(name)).unwrap();

@@ -6,7 +6,7 @@ use super::{
     list_blocks, read_meta,
     vanished::may_hold,
 };
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use futures::{StreamExt as _, stream};
 use model::time::Timestamp;
 use object_store::ObjectStore;
@@ -61,7 +61,7 @@ async fn find(store: &dyn ObjectStore, now: Timestamp) -> Result<Vanished, Bucke
             _ => {}
         }
     }
-    let present = Vec::from_iter(near.iter().map(|(meta, is_marked)| (meta, *is_marked)));
+    let present = Vec::from_iter(near.iter().map(|(meta, is_marked)| (&**meta, *is_marked)));
     vanished
         .review(store, index.exists(), &present)
         .await
@@ -70,7 +70,7 @@ async fn find(store: &dyn ObjectStore, now: Timestamp) -> Result<Vanished, Bucke
 
 /// Lists the blocks that the bucket had or expects but does not have, unless a successor, retention or a deletion
 /// explains their absence.
-pub async fn vanished_blocks(store: &dyn ObjectStore, now: Timestamp) -> Result<Vec<BlockMeta>, BucketError> {
+pub async fn vanished_blocks(store: &dyn ObjectStore, now: Timestamp) -> Result<Vec<BlockInfo>, BucketError> {
     let vanished = find(store, now).await?;
     let by_id = BTreeMap::from_iter(vanished.all().map(|block| (block.meta.ulid, &block.meta)));
     Ok(by_id.into_values().cloned().collect())

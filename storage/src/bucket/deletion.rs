@@ -33,7 +33,7 @@ pub(crate) use state::{list_deletion_parts, list_tenant_deletions};
 pub use undo::{UndoBlocks, clear_undo_staging, undo_staging};
 
 use super::{BucketError, object};
-use crate::block::{BlockMeta, extras::content_span};
+use crate::block::{BlockInfo, BlockMeta, extras::content_span};
 use futures::{StreamExt as _, TryStreamExt as _};
 use model::{
     matcher::{MatchOp, Matcher, RegexError},
@@ -202,7 +202,7 @@ impl DeletionRequest {
     }
 
     /// Notes that the block has no series that the selectors match.
-    pub(crate) fn note_unaffected(&mut self, meta: &BlockMeta) {
+    pub(crate) fn note_unaffected(&mut self, meta: &BlockInfo) {
         self.unaffected.insert(first_source(meta));
     }
 
@@ -293,22 +293,22 @@ impl DeletionRequest {
     }
 
     /// Whether the request applies to the block, regardless of whether it has been applied yet.
-    pub fn covers(&self, meta: &BlockMeta) -> bool {
+    pub fn covers(&self, meta: &BlockInfo) -> bool {
         self.group_of(meta).is_some()
     }
 
     /// Whether the request applies to the block by listing one of its sources. Earlier releases use only this test.
-    pub(crate) fn names(&self, meta: &BlockMeta) -> bool {
+    pub(crate) fn names(&self, meta: &BlockInfo) -> bool {
         self.overlaps(meta) && self.named_group(meta).is_some()
     }
 
     /// Whether the block, or a block that it was derived from, was in the bucket when the request was made.
-    pub(crate) fn knows(&self, meta: &BlockMeta) -> bool {
+    pub(crate) fn knows(&self, meta: &BlockInfo) -> bool {
         self.covers(meta) || lineage(meta).any(|source| self.unaffected.contains(source))
     }
 
     /// Extends the request to a block. `visible_labels` names the external labels that queries see on its series.
-    pub fn cover(&mut self, meta: &BlockMeta, visible_labels: BTreeSet<String>) {
+    pub fn cover(&mut self, meta: &BlockInfo, visible_labels: BTreeSet<String>) {
         let known = self
             .blocks
             .iter()
@@ -356,11 +356,11 @@ impl DeletionRequest {
     }
 
     /// Whether the block may still hold samples that this request deletes.
-    pub fn is_pending_for(&self, meta: &BlockMeta) -> bool {
+    pub fn is_pending_for(&self, meta: &BlockInfo) -> bool {
         self.group_of(meta).is_some() && !applied_ids(meta).any(|id| id == self.id)
     }
 
-    fn group_of(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
+    fn group_of(&self, meta: &BlockInfo) -> Option<&BlockGroup> {
         let find = || {
             self.named_group(meta)
                 .or_else(|| self.blocks.get(self.group_of_input(meta)?))
@@ -368,12 +368,12 @@ impl DeletionRequest {
         self.overlaps(meta).then(find)?
     }
 
-    fn overlaps(&self, meta: &BlockMeta) -> bool {
+    fn overlaps(&self, meta: &BlockInfo) -> bool {
         // Check for an empty range too, because stored requests from earlier releases may end before they start.
         !self.range().is_empty() && content_span(meta).overlaps(self.range())
     }
 
-    fn named_group(&self, meta: &BlockMeta) -> Option<&BlockGroup> {
+    fn named_group(&self, meta: &BlockInfo) -> Option<&BlockGroup> {
         let names = |group: &&BlockGroup| lineage(meta).any(|source| group.sources.contains(source));
         self.blocks.iter().find(names)
     }
@@ -396,22 +396,22 @@ impl DeletionRequest {
     }
 }
 
-fn first_source(meta: &BlockMeta) -> Ulid {
+fn first_source(meta: &BlockInfo) -> Ulid {
     meta.compaction.sources.first().copied().unwrap_or(meta.ulid)
 }
 
-fn lineage(meta: &BlockMeta) -> impl Iterator<Item = &Ulid> {
+fn lineage(meta: &BlockInfo) -> impl Iterator<Item = &Ulid> {
     meta.compaction.sources.iter().chain([&meta.ulid])
 }
 
 /// The entries of `thanos.rewrites`.
-fn rewrites(meta: &BlockMeta) -> impl Iterator<Item = &Value> {
+fn rewrites(meta: &BlockInfo) -> impl Iterator<Item = &Value> {
     let rewrites = meta.thanos.as_ref().and_then(|thanos| thanos.unknown.get(REWRITES));
     rewrites.and_then(Value::as_array).into_iter().flatten()
 }
 
 /// The requests that have been applied to a block.
-pub(crate) fn applied_ids(meta: &BlockMeta) -> impl Iterator<Item = Ulid> {
+pub(crate) fn applied_ids(meta: &BlockInfo) -> impl Iterator<Item = Ulid> {
     let applied = rewrites(meta).filter_map(|rewrite| rewrite.get("deletions_applied")?.as_array());
     applied
         .flatten()

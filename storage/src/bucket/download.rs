@@ -3,7 +3,7 @@
 use super::{BlockListing, BucketError, block_dir, block_object};
 use crate::{
     block::{
-        BlockMeta, CHUNKS_DIR, META_FILE,
+        BlockInfo, CHUNKS_DIR, META_FILE,
         extras::{EXEMPLARS_FILE, METADATA_FILE},
         is_index_file, is_samples_file,
     },
@@ -48,7 +48,7 @@ pub async fn list_block(store: &dyn ObjectStore, ulid: Ulid) -> Result<BlockList
 }
 
 /// Compares the objects of a block with the names and sizes in its `meta.json`. Returns one message per difference.
-pub fn check_files(files: &BTreeMap<String, u64>, meta: &BlockMeta) -> Vec<String> {
+pub fn check_files(files: &BTreeMap<String, u64>, meta: &BlockInfo) -> Vec<String> {
     let mut problems = Vec::new();
     if !files.keys().any(|name| is_index_file(name)) {
         problems.push("the index is missing".to_owned());

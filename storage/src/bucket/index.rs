@@ -21,9 +21,9 @@ use super::{
     delete_object,
     manifest::{Blocks, MANIFEST_BYTES_MAX, tag_of},
     manifest_tag, object, read_manifest,
-    sources::{SOURCES_DIR, digest, form, is_abridged, read_whole, sources_path},
+    sources::{SOURCES_DIR, digest, form, read_whole, sources_path},
 };
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use futures::{StreamExt as _, TryStreamExt as _, future::join, stream};
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
@@ -111,7 +111,7 @@ async fn write_sources<'a>(
     blocks: impl Iterator<Item = &'a Arc<ManifestBlock>>,
     whole: &BTreeMap<Ulid, Arc<ManifestBlock>>,
 ) -> Result<(), BucketError> {
-    let abridged = blocks.map(|block| &block.meta).filter(|meta| is_abridged(meta));
+    let abridged = blocks.map(|block| &block.meta).filter(|meta| meta.is_abridged());
     let mut wanted = BTreeMap::from_iter(abridged.map(|meta| (sources_path(digest(meta)), meta)));
     if wanted.is_empty() {
         return Ok(());
@@ -164,7 +164,7 @@ pub(crate) async fn read_part(store: &dyn ObjectStore, name: &str) -> Result<Man
 }
 
 /// Records that `blocks` belong in the bucket. Queries over their time warn until it has their samples.
-pub async fn expect_blocks(store: &dyn ObjectStore, blocks: &[&BlockMeta], now: Timestamp) -> Result<(), BucketError> {
+pub async fn expect_blocks(store: &dyn ObjectStore, blocks: &[&BlockInfo], now: Timestamp) -> Result<(), BucketError> {
     let shards = shards(blocks.iter().map(|meta| ManifestBlock::expected(meta)));
     let records = (shards.iter()).flat_map(|(shard, blocks)| blocks.chunks(EXPECTED_BLOCKS_MAX).zip(repeat(shard)));
     let writes = Vec::from_iter(records.map(|(blocks, shard)| async move {

@@ -4,16 +4,16 @@
 //! whether blocks share a source, whether one block has all sources of another, and which sources a deletion request
 //! names. So among blocks that overlap in time, sources that occur in exactly the same blocks can be replaced by one
 //! representative. An *abridged* block lists only the representatives, and every such comparison has the same result.
-//! An abridged block must never be written as a `meta.json` or used to derive one.
+//! It is a [`BlockInfo`] but no [`BlockMeta`], so it cannot be written as a `meta.json` or used to derive one.
 
 use super::{
     BucketError, DeletionRequest,
     index::{read_part, shard_of},
-    sources::{KEY, digest, form, hash, is_abridged, read_whole, with_sources},
+    sources::{digest, form, hash, read_whole, with_sources},
 };
 use crate::{
     block::{
-        BlockMeta,
+        ABRIDGED_KEY, BlockInfo, BlockMeta,
         revision::{is_revision, sources_of},
     },
     downsample::Backfill,
@@ -43,27 +43,27 @@ pub(crate) enum Need {
     Whole,
 }
 
-fn is_old(meta: &BlockMeta, now: Timestamp) -> bool {
+fn is_old(meta: &BlockInfo, now: Timestamp) -> bool {
     let newest = meta.compaction.sources.iter().max().unwrap_or(&meta.ulid);
     now.saturating_sub(newest.timestamp_ms() as i64) > WHOLE_SOURCES_MS
 }
 
 /// Whether the block is or may be abridged. A block that Thanos has rewritten lists sources in a second place too, and
 /// is never abridged.
-fn is_long(meta: &BlockMeta) -> bool {
+fn is_long(meta: &BlockInfo) -> bool {
     let count = meta.compaction.sources.len();
-    is_abridged(meta) || (count >= SOURCES_MIN && sources_of(meta).len() == count)
+    meta.is_abridged() || (count >= SOURCES_MIN && sources_of(meta).len() == count)
 }
 
 /// A hash of everything that determines the representatives of `group`: its distinct source lists, and the `named`
 /// sources.
-fn context(group: &[&BlockMeta], named: &BTreeSet<Ulid>) -> u64 {
+fn context(group: &[&BlockInfo], named: &BTreeSet<Ulid>) -> u64 {
     let digests = BTreeSet::from_iter(group.iter().map(|meta| digest(meta)));
     hash(named, digests.into_iter().fold(0, u64::wrapping_add))
 }
 
 /// The sources that the backfill records of `group` and the deletion requests name.
-fn named(group: &[&BlockMeta], requests: &[Arc<DeletionRequest>]) -> BTreeSet<Ulid> {
+fn named(group: &[&BlockInfo], requests: &[Arc<DeletionRequest>]) -> BTreeSet<Ulid> {
     let backfill = group.iter().flat_map(|meta| Backfill::of(meta));
     let mut named = BTreeSet::from_iter(backfill.flat_map(|record| record.sources));
     for meta in group.iter().filter(|_| !requests.is_empty()) {
@@ -79,7 +79,7 @@ fn named(group: &[&BlockMeta], requests: &[Arc<DeletionRequest>]) -> BTreeSet<Ul
 }
 
 /// Abridges the long blocks of `group`, which must all be whole.
-fn abridge(group: &[&BlockMeta], mut kept: BTreeSet<Ulid>) -> Vec<BlockMeta> {
+fn abridge(group: &[&BlockInfo], mut kept: BTreeSet<Ulid>) -> Vec<BlockInfo> {
     let context = context(group, &kept);
     // Sources that occur in exactly the same blocks get the same sum.
     let (mut sums, mut lists) = (HashMap::<Ulid, u64>::new(), HashSet::new());
@@ -105,11 +105,11 @@ fn abridge(group: &[&BlockMeta], mut kept: BTreeSet<Ulid>) -> Vec<BlockMeta> {
         *smallest = id.min(*smallest);
     }
     kept.extend(representatives.into_values());
-    let shorten = |whole: &&BlockMeta| {
-        let mut meta = BlockMeta::clone(whole);
+    let shorten = |whole: &&BlockInfo| {
+        let mut meta = BlockInfo::clone(whole);
         meta.compaction.sources.retain(|id| kept.contains(id));
         meta.compaction.sources.shrink_to_fit();
-        (meta.compaction.unknown).insert(KEY.to_owned(), [digest(whole), context].into());
+        (meta.compaction.unknown).insert(ABRIDGED_KEY.to_owned(), [digest(whole), context].into());
         meta
     };
     group.iter().filter(|meta| is_long(meta)).map(shorten).collect()
@@ -117,10 +117,10 @@ fn abridge(group: &[&BlockMeta], mut kept: BTreeSet<Ulid>) -> Vec<BlockMeta> {
 
 /// Abridges a block that was just read as if it overlapped no other, so that the sources of a whole bucket are never in
 /// memory together. [`revise`] must follow.
-pub(crate) fn abridge_alone(meta: BlockMeta, now: Timestamp) -> BlockMeta {
+pub(crate) fn abridge_alone(meta: BlockMeta, now: Timestamp) -> BlockInfo {
     match is_old(&meta, now) && is_long(&meta) {
-        true => abridge(&[&meta], named(&[&meta], &[])).remove(0),
-        false => meta,
+        true => abridge(&[&*meta], named(&[&*meta], &[])).remove(0),
+        false => meta.into(),
     }
 }
 
@@ -128,11 +128,13 @@ pub(crate) fn abridge_alone(meta: BlockMeta, now: Timestamp) -> BlockMeta {
 /// one.
 pub(crate) async fn read_like_twin(
     store: &dyn ObjectStore,
-    meta: &BlockMeta,
+    meta: &BlockInfo,
 ) -> Result<Option<BlockMeta>, BucketError> {
     let shard = read_part(store, &shard_of(meta.tenant_label())).await?;
     for twin in shard.blocks.iter().filter(|twin| digest(&twin.meta) == digest(meta)) {
-        let sources = read_whole(store, &twin.meta).await?.map(|twin| twin.compaction.sources);
+        let sources = read_whole(store, &twin.meta)
+            .await?
+            .map(|twin| BlockInfo::from(twin).compaction.sources);
         if let Some(whole) = sources.and_then(|sources| with_sources(meta, sources)) {
             return Ok(Some(whole));
         }
@@ -141,7 +143,7 @@ pub(crate) async fn read_like_twin(
 }
 
 /// Divides `blocks` into the groups of one tenant that overlap in time.
-fn groups(blocks: Vec<(&BlockMeta, Need)>) -> Vec<Vec<(&BlockMeta, Need)>> {
+fn groups(blocks: Vec<(&BlockInfo, Need)>) -> Vec<Vec<(&BlockInfo, Need)>> {
     let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
     (blocks.into_iter()).for_each(|block| by_tenant.entry(block.0.tenant_label()).or_default().push(block));
     let mut groups = Vec::<Vec<_>>::new();
@@ -163,10 +165,10 @@ fn groups(blocks: Vec<(&BlockMeta, Need)>) -> Vec<Vec<(&BlockMeta, Need)>> {
 /// sources are lost stays as it is.
 pub(crate) async fn revise(
     store: &dyn ObjectStore,
-    blocks: Vec<(&BlockMeta, Need)>,
+    blocks: Vec<(&BlockInfo, Need)>,
     requests: &[Arc<DeletionRequest>],
     now: Timestamp,
-) -> Result<Vec<BlockMeta>, BucketError> {
+) -> Result<Vec<BlockInfo>, BucketError> {
     let mut work = Vec::new();
     for group in groups(blocks) {
         let is_settled = (group.iter()).all(|(meta, need)| *need == Need::Comparable && is_old(meta, now));
@@ -183,14 +185,14 @@ pub(crate) async fn revise(
 /// Abridges `group` but keeps the `named` sources, or restores the full source lists if `named` is `None`.
 async fn revise_group(
     store: &dyn ObjectStore,
-    group: Vec<&BlockMeta>,
+    group: Vec<&BlockInfo>,
     named: Option<BTreeSet<Ulid>>,
-) -> Result<Vec<BlockMeta>, BucketError> {
-    let (abridged, mut whole): (Vec<_>, Vec<_>) = group.into_iter().partition(|meta| is_abridged(meta));
+) -> Result<Vec<BlockInfo>, BucketError> {
+    let (abridged, mut whole): (Vec<_>, Vec<_>) = group.into_iter().partition(|meta| meta.is_abridged());
     let mut read = Vec::new();
     for meta in &abridged {
         match read_whole(store, meta).await? {
-            Some(meta) => read.push(meta),
+            Some(meta) => read.push(BlockInfo::from(meta)),
             None => tracing::warn!(block = %meta.ulid, "neither the block nor the bucket's index lists its sources"),
         }
     }
@@ -216,7 +218,7 @@ mod tests {
         ) {
             let id = |number: u64| Ulid::from_parts(number, 7);
             let block = |(number, spans): (usize, &Vec<(u64, u64)>)| {
-                let mut meta = BlockMeta::new(Ulid::from_parts(1000, number as u128), 0, 1);
+                let mut meta = BlockInfo::from(BlockMeta::new(Ulid::from_parts(1000, number as u128), 0, 1));
                 let sources = BTreeSet::from_iter(spans.iter().flat_map(|(first, count)| *first..first + count));
                 meta.compaction.sources = sources.into_iter().map(id).collect();
                 meta
@@ -231,7 +233,7 @@ mod tests {
                 short[number] = meta;
             }
             // The sets of blocks that have a source in common, the blocks of each named source, and each block's ends.
-            let relations = |blocks: &[BlockMeta]| {
+            let relations = |blocks: &[BlockInfo]| {
                 let holders = |id| Vec::from_iter(blocks.iter().map(|meta| meta.compaction.sources.contains(id)));
                 let all = blocks.iter().map(|meta| &meta.compaction.sources);
                 let ends = Vec::from_iter(all.clone().map(|sources| (sources[0], sources[sources.len() - 1])));

@@ -8,7 +8,7 @@
 //! ```
 
 use super::{BlockListing, BucketError, check_files, object};
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use model::time::Timestamp;
 use object_store::{ObjectMeta, ObjectStore, path::Path};
 use serde::{Deserialize, Serialize};
@@ -59,8 +59,8 @@ pub struct ManifestBlock {
     pub modified: Timestamp,
     /// Object sizes by path relative to the block.
     pub files: BTreeMap<String, u64>,
-    /// The block's `meta.json`.
-    pub meta: BlockMeta,
+    /// The block's `meta.json`, with sources that may be abridged.
+    pub meta: BlockInfo,
     /// The time the block was marked for deletion, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deletion_time: Option<i64>,
@@ -140,6 +140,7 @@ pub(super) fn tag_of(object: &ObjectMeta) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::block::BlockMeta;
     use futures::executor::block_on;
     use object_store::memory::InMemory;
     use ulid::Ulid;
@@ -154,7 +155,7 @@ mod tests {
             blocks: vec![Arc::new(ManifestBlock {
                 modified: 3,
                 files: BTreeMap::from([("index".to_owned(), 5)]),
-                meta: BlockMeta::new(Ulid::from_parts(1, 2), 0, 10),
+                meta: BlockMeta::new(Ulid::from_parts(1, 2), 0, 10).into(),
                 deletion_time: Some(4),
             })],
         };

@@ -1,6 +1,6 @@
 //! Selects blocks by relabelling rules over their external labels and `__block_id`, so that processes can shard a bucket.
 
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use model::{
     label::Labels,
     relabel::{Relabel, RuleConfig},
@@ -87,7 +87,7 @@ impl Selector {
     }
 
     /// Whether the rules keep the block.
-    pub fn selects(&self, meta: &BlockMeta) -> bool {
+    pub fn selects(&self, meta: &BlockInfo) -> bool {
         let external = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
         // A block with invalid labels is selected, so that its reader reports it.
         let Ok(labels) = Labels::new(external.filter(|(_, value)| !value.is_empty())) else {
@@ -100,6 +100,7 @@ impl Selector {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::block::BlockMeta;
     use std::collections::BTreeMap;
     use ulid::Ulid;
 

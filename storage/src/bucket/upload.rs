@@ -293,9 +293,6 @@ impl Uploaded {
 
     async fn send_meta(&mut self, store: &dyn ObjectStore) -> Result<(), UploadError> {
         let (path, bytes) = (block_object(self.meta.ulid, META_FILE), self.meta.to_json().into());
-        if super::sources::is_abridged(&self.meta) {
-            return Err(BucketError::invalid(&path, "the block's sources are abridged").into());
-        }
         self.send(store, &path, Content { bytes, file: None }).await
     }
 

@@ -4,10 +4,10 @@ use super::{
     BucketError, Manifest, ManifestBlock,
     manifest::Blocks,
     removed::{KEPT_MS, Removals},
-    sources::{is_abridged, read_whole},
+    sources::read_whole,
 };
 use crate::block::{
-    BlockMeta,
+    BlockInfo,
     revision::{is_revision, sources_of},
 };
 use model::time::Timestamp;
@@ -33,7 +33,7 @@ pub(crate) struct Vanished {
 
 impl ManifestBlock {
     /// The entry of a block that the bucket lacks.
-    pub(super) fn absent(meta: &BlockMeta) -> Arc<Self> {
+    pub(super) fn absent(meta: &BlockInfo) -> Arc<Self> {
         Arc::new(Self {
             modified: 0,
             files: BTreeMap::new(),
@@ -43,7 +43,7 @@ impl ManifestBlock {
     }
 
     /// The entry of a block that a restore is to bring.
-    pub(super) fn expected(meta: &BlockMeta) -> Arc<Self> {
+    pub(super) fn expected(meta: &BlockInfo) -> Arc<Self> {
         let mut block = Self::absent(meta);
         Arc::make_mut(&mut block).modified = NEVER;
         block
@@ -78,7 +78,7 @@ impl Vanished {
 
     /// Gives the missing blocks all their sources, which [`Self::review`] and a repair need.
     pub(crate) async fn make_whole(&mut self, store: &dyn ObjectStore) -> Result<(), BucketError> {
-        for block in self.blocks.values_mut().filter(|block| is_abridged(&block.meta)) {
+        for block in self.blocks.values_mut().filter(|block| block.meta.is_abridged()) {
             if let Some(whole) = read_whole(store, &block.meta).await? {
                 *block = ManifestBlock::absent(&whole);
             }
@@ -100,7 +100,7 @@ impl Vanished {
         &mut self,
         store: &dyn ObjectStore,
         has_index: bool,
-        present: &[(&BlockMeta, bool)],
+        present: &[(&BlockInfo, bool)],
     ) -> Result<(), BucketError> {
         if !has_index {
             // Without an index, either the bucket has been replaced or an operator has no way to accept the loss.
@@ -117,17 +117,17 @@ impl Vanished {
         Ok(())
     }
 
-    fn forget_explained(&mut self, present: &[(&BlockMeta, bool)]) {
+    fn forget_explained(&mut self, present: &[(&BlockInfo, bool)]) {
         if self.is_empty() {
             return;
         }
         let unmarked = present.iter().filter(|(_, is_marked)| !is_marked);
         let ids = HashSet::<_>::from_iter(unmarked.map(|(meta, _)| meta.ulid));
-        let is_settled = |meta: &BlockMeta| ids.contains(&meta.ulid) || self.removals.is_retired(meta.ulid);
+        let is_settled = |meta: &BlockInfo| ids.contains(&meta.ulid) || self.removals.is_retired(meta.ulid);
         self.blocks.retain(|_, block| {
             let (meta, mut lost) = (&block.meta, uploads(&block.meta));
             lost.retain(|id| !self.removals.sources.contains(&(meta.resolution(), *id)));
-            !is_settled(meta) && (is_abridged(meta) || !are_held(lost, meta, present.iter()))
+            !is_settled(meta) && (meta.is_abridged() || !are_held(lost, meta, present.iter()))
         });
         // A restore is often meant to undo a removal, so neither a removal record nor the block's own deletion mark
         // explains the absence of an expected block.
@@ -146,22 +146,22 @@ impl Vanished {
 }
 
 /// Whether `other` may hold samples of the block `lost`.
-pub(super) fn may_hold(other: &BlockMeta, lost: &BlockMeta) -> bool {
+pub(super) fn may_hold(other: &BlockInfo, lost: &BlockInfo) -> bool {
     let tenants = || other.tenant_label().zip(lost.tenant_label());
     other.range().overlaps(lost.range())
         && other.resolution() <= lost.resolution()
         && tenants().is_none_or(|(one, other)| one == other)
 }
 
-fn uploads(meta: &BlockMeta) -> Vec<Ulid> {
+fn uploads(meta: &BlockInfo) -> Vec<Ulid> {
     sources_of(meta).into_iter().filter(|id| !is_revision(id)).collect()
 }
 
 /// Whether `others` hold the `lost` uploads of the block `meta`.
 fn are_held<'a>(
     mut lost: Vec<Ulid>,
-    meta: &BlockMeta,
-    others: impl Iterator<Item = &'a (&'a BlockMeta, bool)>,
+    meta: &BlockInfo,
+    others: impl Iterator<Item = &'a (&'a BlockInfo, bool)>,
 ) -> bool {
     for (other, is_marked) in others {
         // A marked block counts only if it is not older than the missing one. An older one was replaced by the missing

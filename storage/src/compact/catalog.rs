@@ -6,15 +6,16 @@ use super::{
     provenance::Provenance,
     reason::{Cause, Reason},
     retention::{Periods, SeriesRule, has_expired, millis},
-    revision::{add_revision, is_revision},
+    revision::add_revision,
     settings::CompactorSettings,
     stream::Stream,
 };
 use crate::{
     block::{
-        BlockMeta, INDEX_FILE,
+        BlockInfo, BlockMeta, INDEX_FILE, KnownMeta,
         extras::{EXEMPLARS_FILE, listed_size},
         is_samples_file,
+        replacement::{Ancestry, Rule},
     },
     bucket::{
         BlockListing, BucketError, DeletionMark, DeletionRequest, ManifestBlock, NoCompactMark, ObjectStore, Vanished,
@@ -22,7 +23,6 @@ use crate::{
         index::Index,
         lineage::{Need, abridge_alone, revise},
         list_block, list_blocks, read_mark, read_meta,
-        sources::is_abridged,
     },
     gateway::owners,
 };
@@ -30,6 +30,7 @@ use futures::StreamExt as _;
 use model::{external::TENANT_LABEL, label::Labels, time::Timestamp};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -47,7 +48,7 @@ const READS_IN_FLIGHT: usize = 32;
 pub(super) struct Stored {
     pub(super) listing: BlockListing,
     /// The parsed `meta.json`, or the reason why it is invalid. `None` for a partial upload.
-    pub(super) meta: Option<Result<BlockMeta, String>>,
+    pub(super) meta: Option<Result<KnownMeta, String>>,
     pub(super) marked_at: Option<Timestamp>,
     /// Why the block is marked for deletion, if it is.
     pub(super) reason: Option<Reason>,
@@ -56,8 +57,16 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    pub(super) fn valid_meta(&self) -> Option<&BlockMeta> {
+    pub(super) fn valid_meta(&self) -> Option<&BlockInfo> {
+        self.known_meta().map(Deref::deref)
+    }
+
+    fn known_meta(&self) -> Option<&KnownMeta> {
         self.meta.as_ref()?.as_ref().ok()
+    }
+
+    pub(super) fn whole_meta(&self) -> Option<&BlockMeta> {
+        self.known_meta()?.whole()
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -115,7 +124,7 @@ impl Stored {
         let (ulid, mut stored) = (listing.ulid, Self::unread(listing));
         if stored.listing.is_complete() {
             stored.meta = match read_meta(store, ulid).await {
-                Ok(meta) => Some(Ok(meta)),
+                Ok(meta) => Some(Ok(KnownMeta::Whole(meta))),
                 Err(BucketError::Invalid { reason, .. }) => Some(Err(format!("meta.json: {reason}"))),
                 Err(error) => return Err(error),
             };
@@ -137,10 +146,11 @@ impl Stored {
     }
 }
 
-/// A complete block that is not marked for deletion.
+/// A complete block that is not marked for deletion. Plans use blocks with a [`KnownMeta`]; jobs and deletion marks need
+/// the whole metadata.
 #[derive(Clone)]
-pub(super) struct LiveBlock<'a> {
-    pub(super) meta: &'a BlockMeta,
+pub(super) struct LiveBlock<'a, M = BlockMeta> {
+    pub(super) meta: &'a M,
     pub(super) candidate: Candidate,
     pub(super) tenant: String,
     /// The external labels that queries see on the block's series.
@@ -149,7 +159,22 @@ pub(super) struct LiveBlock<'a> {
     keeps_copy_labels: bool,
 }
 
-impl LiveBlock<'_> {
+/// Keeps the blocks whose sources are not abridged.
+pub(super) fn only_whole<'a>(live: BTreeMap<Ulid, LiveBlock<'a, KnownMeta>>) -> BTreeMap<Ulid, LiveBlock<'a>> {
+    let whole = |(ulid, block): (Ulid, LiveBlock<'a, KnownMeta>)| {
+        let block = LiveBlock {
+            meta: block.meta.whole()?,
+            candidate: block.candidate,
+            tenant: block.tenant,
+            visible: block.visible,
+            keeps_copy_labels: block.keeps_copy_labels,
+        };
+        Some((ulid, block))
+    };
+    live.into_iter().filter_map(whole).collect()
+}
+
+impl<M: Deref<Target = BlockInfo>> LiveBlock<'_, M> {
     pub(super) fn stream(&self, replica_labels: &[String]) -> Stream {
         let stream = Stream::new(self.meta, &self.tenant, &self.visible, replica_labels);
         match self.keeps_copy_labels {
@@ -212,14 +237,14 @@ async fn indexed(store: &dyn ObjectStore, listed: &BTreeMap<Ulid, BlockListing>)
     let keep = |block: Arc<ManifestBlock>| {
         let listing = listed.get(&block.meta.ulid)?;
         let is_same = listing.files == block.files && listing.modified == block.modified;
-        (is_same && is_abridged(&block.meta) && listing.marks().is_empty()).then_some(block)
+        (is_same && block.meta.is_abridged() && listing.marks().is_empty()).then_some(block)
     };
     let recorded = Index::shards_only()
         .refresh(store, &mut Vanished::default(), &keep)
         .await;
     let stored = |(ulid, block): (Ulid, Arc<ManifestBlock>)| {
         let mut stored = Stored::unread(block.listing());
-        stored.meta = Some(Ok(Arc::unwrap_or_clone(block).meta));
+        stored.meta = Some(Ok(Arc::unwrap_or_clone(block).meta.into()));
         (ulid, Arc::new(stored))
     };
     recorded
@@ -262,8 +287,11 @@ impl Catalog {
         while let Some(read) = reads.next().await {
             match read {
                 Ok(Some(mut stored)) => {
-                    if abridges && stored.is_at_rest() {
-                        stored.meta = stored.meta.map(|meta| Ok(abridge_alone(meta?, now)));
+                    if abridges
+                        && stored.is_at_rest()
+                        && let Some(Ok(KnownMeta::Whole(meta))) = stored.meta
+                    {
+                        stored.meta = Some(Ok(abridge_alone(meta, now).into()));
                     }
                     self.blocks.insert(stored.listing.ulid, Arc::new(stored));
                 }
@@ -292,14 +320,10 @@ impl Catalog {
         let requests = self.deletions.iter().flatten().chain(self.held.undecided());
         for meta in revise(store, blocks, &Vec::from_iter(requests.cloned()), self.scanned_at).await? {
             if let Some(stored) = self.blocks.get_mut(&meta.ulid) {
-                Arc::make_mut(stored).meta = Some(Ok(meta));
+                Arc::make_mut(stored).meta = Some(Ok(meta.into()));
             }
         }
         Ok(())
-    }
-
-    pub(super) fn is_abridged(&self, ulid: &Ulid) -> bool {
-        (self.blocks.get(ulid).and_then(|stored| stored.valid_meta())).is_some_and(is_abridged)
     }
 
     /// Returns the time of the scan, corrected for a local clock that is ahead. Retention and deletion use this time.
@@ -325,21 +349,10 @@ impl Catalog {
             matches!(stored.cause(), None | Some(Cause::Expired))
                 && !has_expired(period, meta.max_time, self.scanned_at)
         });
-        let rank = |meta: &BlockMeta| (meta.compaction.sources.len(), meta.ulid);
         // Skip replaced blocks even if they are unmarked, as the inputs of a job are after a crash or on a full disk.
-        let is_replaced = |meta: &BlockMeta| {
-            let mut others = kept.iter().map(|(_, other, ..)| *other);
-            let first = meta
-                .compaction
-                .sources
-                .iter()
-                .find(|id| !is_revision(id))
-                .unwrap_or(&meta.ulid);
-            others.any(|other| {
-                (other.resolution() == meta.resolution() && other.range().overlaps(meta.range()))
-                    && rank(other) > rank(meta)
-                    && other.compaction.sources.contains(first)
-            })
+        let is_replaced = |meta: &BlockInfo| {
+            let (old, mut others) = (Ancestry::of(meta), kept.iter());
+            others.any(|(_, other, ..)| Rule::SizeRetention.replaces(Ancestry::of(other), old))
         };
         let blocks = kept.iter().filter(|(_, meta, ..)| !is_replaced(meta));
         let mut blocks = Vec::from_iter(blocks.map(|(stored, meta, ..)| (meta.max_time, stored.bytes())));
@@ -368,15 +381,15 @@ impl Catalog {
     }
 
     /// Returns the blocks that have a valid `meta.json`, including those marked for deletion.
-    pub(super) fn described(&self) -> impl Iterator<Item = (&Stored, &BlockMeta)> {
+    pub(super) fn described(&self) -> impl Iterator<Item = (&Stored, &BlockInfo)> {
         self.blocks
             .values()
             .filter_map(|stored| Some((&**stored, stored.valid_meta()?)))
     }
 
     /// Returns the blocks that this compactor works on, each with its tenant and the external labels that queries see.
-    pub(super) fn owned(&self, settings: &CompactorSettings) -> Vec<(&Stored, &BlockMeta, String, Labels)> {
-        let metas: Vec<&BlockMeta> = self.described().map(|(_, meta)| meta).collect();
+    pub(super) fn owned(&self, settings: &CompactorSettings) -> Vec<(&Stored, &BlockInfo, String, Labels)> {
+        let metas: Vec<&BlockInfo> = self.described().map(|(_, meta)| meta).collect();
         let blocks = self.described().zip(owners(&settings.default_tenant, &metas));
         let selected = blocks.filter(|((_, meta), _)| settings.selector.selects(meta));
         let owned = selected.filter_map(|((stored, meta), owner)| {
@@ -387,12 +400,17 @@ impl Catalog {
         owned.collect()
     }
 
-    pub(super) fn live_blocks(&self, settings: &CompactorSettings) -> BTreeMap<Ulid, LiveBlock<'_>> {
+    /// The live blocks that can be changed, which are all of them with [`Sources::Whole`].
+    pub(super) fn whole_blocks(&self, settings: &CompactorSettings) -> BTreeMap<Ulid, LiveBlock<'_>> {
+        only_whole(self.live_blocks(settings))
+    }
+
+    pub(super) fn live_blocks(&self, settings: &CompactorSettings) -> BTreeMap<Ulid, LiveBlock<'_, KnownMeta>> {
         let mut live = BTreeMap::new();
-        for (stored, meta, tenant, visible) in self.owned(settings) {
-            if stored.marked_at.is_some() {
+        for (stored, _, tenant, visible) in self.owned(settings) {
+            let (None, Some(meta)) = (stored.marked_at, stored.known_meta()) else {
                 continue;
-            }
+            };
             let mut block = LiveBlock {
                 meta,
                 candidate: self.candidate(stored, meta, settings),
@@ -411,7 +429,7 @@ impl Catalog {
         live
     }
 
-    fn candidate(&self, stored: &Stored, meta: &BlockMeta, settings: &CompactorSettings) -> Candidate {
+    fn candidate(&self, stored: &Stored, meta: &BlockInfo, settings: &CompactorSettings) -> Candidate {
         let listing = &stored.listing;
         let delay = millis(settings.consistency_delay);
         let provenance = Provenance::of(meta);
@@ -459,7 +477,7 @@ impl Catalog {
 
 /// Describes how a block's objects differ from its `meta.json`. Missing chunks are detected even if `meta.json` lists
 /// no files.
-pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
+pub fn file_problems(listing: &BlockListing, meta: &BlockInfo) -> Vec<String> {
     let mut problems = check_files(&listing.files, meta);
     let has_chunks = listing.files.keys().any(|name| is_samples_file(name));
     if problems.is_empty() && meta.stats.num_chunks > 0 && !has_chunks {
@@ -470,7 +488,7 @@ pub fn file_problems(listing: &BlockListing, meta: &BlockMeta) -> Vec<String> {
 
 /// Returns the tenant and labels of a block whose tenant ID is valid in Thanos but not in Narthex. Such a block keeps
 /// all of its external labels.
-fn unserved_owner(meta: &BlockMeta) -> Option<(String, Labels)> {
+fn unserved_owner(meta: &BlockInfo) -> Option<(String, Labels)> {
     let labels = &meta.thanos.as_ref()?.labels;
     Some((labels.get(TENANT_LABEL)?.clone(), Labels::new(labels).ok()?))
 }

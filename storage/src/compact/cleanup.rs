@@ -8,11 +8,13 @@ use super::{
     reason::Cause,
     recovery::{Holdings, Orphans, is_given_up},
     retention::millis,
-    revision::is_revision,
     settings::CompactorSettings,
 };
 use crate::{
-    block::{BlockMeta, META_FILE},
+    block::{
+        BlockInfo, META_FILE,
+        replacement::{Ancestry, Rule, Sources},
+    },
     bucket::{BucketError, ObjectStore, block_object, delete_block, list_block, record_removal, record_retirement},
     disk::{
         FREE_BYTES_MIN,
@@ -98,21 +100,15 @@ pub(super) fn is_due(stored: &Stored, settings: &CompactorSettings, now: Timesta
     is_due && stored.valid_meta().is_none_or(|meta| settings.selector.selects(meta))
 }
 
-/// Whether a replaced block may be deleted before the delete delay ends. That is safe if a live block has all its
-/// sources and no further revision, because the replaced block then has no samples that could be restored from it.
+/// Whether a replaced block may be deleted before the delete delay ends, because a live block has all its samples.
 fn is_redundant(catalog: &Catalog, stored: &Stored, settings: &CompactorSettings) -> bool {
     let (Some(delay), Some(at), Some(meta)) = (settings.redundant_delay, stored.marked_at, stored.valid_meta()) else {
         return false;
     };
     let own = own_sources(meta);
-    let has_all = |(other, successor): (&Stored, &BlockMeta)| {
-        let sources = &successor.compaction.sources;
-        other.marked_at.is_none()
-            && successor.resolution() == meta.resolution()
-            && successor.range().overlaps(meta.range())
-            && own.iter().all(|id| sources.contains(id))
-            && sources.iter().all(|id| !is_revision(id) || own.contains(id))
-            && !other.is_damaged()
+    let old = Ancestry::with_sources(meta, Sources::Listed(&own));
+    let has_all = |(other, successor): (&Stored, &BlockInfo)| {
+        other.marked_at.is_none() && Rule::EarlyDeletion.replaces(Ancestry::of(successor), old) && !other.is_damaged()
     };
     catalog.trusted_now().saturating_sub(at) >= millis(delay)
         && stored.cause() == Some(Cause::Replaced)
@@ -182,7 +178,7 @@ pub(super) fn find_garbage<'a>(catalog: &'a Catalog, settings: &CompactorSetting
 /// replaced needs no check, because the job that replaced it verified it.
 pub(super) struct Successor<'a> {
     stored: &'a Stored,
-    pub(super) meta: &'a BlockMeta,
+    pub(super) meta: &'a BlockInfo,
     pub(super) inputs: Vec<Ulid>,
 }
 

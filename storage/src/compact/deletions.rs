@@ -7,7 +7,7 @@
 
 use super::{retention::millis, settings::CompactorSettings};
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     bucket::{
         BucketError, CORRECTION_TIME_MS, Decision, DeletionRequest, DeletionState, ObjectStore, StoredDeletion,
         decide_deletion, list_deletion_states,
@@ -29,7 +29,7 @@ pub(super) async fn read_requests(store: &dyn ObjectStore) -> Result<(Due, Held)
 
 /// Whether a purge has yet to be applied to the block. It is then rewritten without the consistency delay, and deleted
 /// without the delete delay once it is marked.
-pub(super) fn awaits_purge(due: &Due, meta: &BlockMeta) -> bool {
+pub(super) fn awaits_purge(due: &Due, meta: &BlockInfo) -> bool {
     let mut requests = due.iter().flatten();
     requests.any(|request| request.is_purge() && request.is_pending_for(meta))
 }
@@ -83,7 +83,7 @@ impl Held {
     }
 
     /// Determines which cancellable or cancelled deletion requests overlap a block and so restrict its merges.
-    pub(super) fn coverage(&self, meta: &BlockMeta, settings: &CompactorSettings, now: Timestamp) -> Coverage {
+    pub(super) fn coverage(&self, meta: &BlockInfo, settings: &CompactorSettings, now: Timestamp) -> Coverage {
         let is_recent = |at: Timestamp| now.saturating_sub(at) < CORRECTION_TIME_MS && !settings.delete_delay.is_zero();
         let mut coverage = Coverage::default();
         for stored in &self.0 {
@@ -105,7 +105,7 @@ impl Held {
 
     /// Returns the ID of a cancellable deletion that is pending for the block, if any. Such a deletion would no longer
     /// apply if the block's labels or sources changed.
-    pub(super) fn pending_for(&self, meta: &BlockMeta) -> Option<Ulid> {
+    pub(super) fn pending_for(&self, meta: &BlockInfo) -> Option<Ulid> {
         let pending = self.undecided().find(|request| request.is_pending_for(meta));
         pending.map(|request| request.deletion_id())
     }

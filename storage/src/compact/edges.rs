@@ -6,7 +6,7 @@
 
 use super::{replicas::ReplicaHistory, series::Part};
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     chunk::{ChunkSamples, sample_count},
 };
 use model::{
@@ -29,8 +29,8 @@ pub(super) struct Edges(Vec<(Timestamp, Option<Vec<String>>)>);
 impl Edges {
     /// Finds the HA replica that the neighbouring blocks prefer at the start and at the end of a raw block. `others`
     /// are the other blocks of its compaction group.
-    pub(super) fn of(block: &BlockMeta, others: &[&BlockMeta]) -> Self {
-        let edge = |at: Timestamp, facing: fn(&BlockMeta) -> Timestamp| {
+    pub(super) fn of(block: &BlockInfo, others: &[&BlockInfo]) -> Self {
+        let edge = |at: Timestamp, facing: fn(&BlockInfo) -> Timestamp| {
             let neighbours = others.iter().filter(|other| facing(other).abs_diff(at) <= NEAR_MS);
             let preferred = neighbours.map(|other| ReplicaHistory::of(other).preferred);
             (at, preferred.filter(|values| !values.is_empty()).min())

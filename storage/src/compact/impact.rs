@@ -6,7 +6,7 @@ use super::{
     input::{Filter, Input, LocalBlock},
 };
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     bucket::remove_intervals,
     chunk::{ChunkError, aggregate::ENCODING_AGGREGATE, decode, sample_count},
 };
@@ -37,7 +37,7 @@ pub struct Impact {
 
 impl Impact {
     /// Returns the impact of removing the whole block.
-    pub(super) fn of_block(meta: &BlockMeta) -> Self {
+    pub(super) fn of_block(meta: &BlockInfo) -> Self {
         Self {
             series: meta.stats.num_series,
             samples: meta.stats.num_samples,

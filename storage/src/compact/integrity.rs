@@ -5,13 +5,13 @@ use super::{
     job::Scratch, series::check_chunk, settings::CompactorSettings,
 };
 use crate::{
-    block::{BlockFile, BlockFormat, BlockMeta, META_FILE},
+    block::{BlockFile, BlockFormat, BlockInfo, BlockMeta, META_FILE},
     bucket::{
         BlockListing, BucketError, ManifestBlock, ObjectStore, Vanished, block_object, download_block,
         index::Index,
         lineage::read_like_twin,
         object, object_checksum, read_meta_bytes,
-        sources::{read_whole, unmarked},
+        sources::{read_whole, require_whole},
     },
     chunk::sample_count,
 };
@@ -26,7 +26,7 @@ pub async fn find_damage(
     store: &dyn ObjectStore,
     dir: &Path,
     listing: &BlockListing,
-    meta: &BlockMeta,
+    meta: &BlockInfo,
     is_deep: bool,
 ) -> Result<Option<String>, CompactError> {
     if let Some(damage) = outward_damage(store, listing, meta).await? {
@@ -47,7 +47,11 @@ pub async fn find_damage(
     }
     let scratch = Scratch::new(env, &settings);
     Box::pin(download_block(store, env, listing, &scratch.dir)).await?;
-    let (fs, dir, meta) = (Arc::clone(&env.fs), scratch.dir.clone(), meta.clone());
+    let (fs, dir, meta) = (
+        Arc::clone(&env.fs),
+        scratch.dir.clone(),
+        require_whole(store, meta).await?,
+    );
     match in_background(env, move || verify_local(&*fs, &dir, meta)).await {
         Err(CompactError::Damaged { reason, .. }) => Ok(Some(reason)),
         verified => verified.map(|_| None),
@@ -58,7 +62,7 @@ pub async fn find_damage(
 pub(super) async fn outward_damage(
     store: &dyn ObjectStore,
     listing: &BlockListing,
-    meta: &BlockMeta,
+    meta: &BlockInfo,
 ) -> Result<Option<String>, BucketError> {
     let mut problems = file_problems(listing, meta);
     let has_checksum = meta.format() == BlockFormat::Columnar && listing.is_complete();
@@ -101,7 +105,7 @@ pub async fn recover_metas(store: &dyn ObjectStore, blocks: &[&BlockListing]) ->
         }
         let meta = whole.unwrap_or_else(|| {
             tracing::warn!(block = %ulid, "the bucket's index has only some sources of the block; its samples are whole");
-            unmarked(&known.meta)
+            known.meta.with_sources(known.meta.compaction.sources.clone())
         });
         object::write(store, &block_object(ulid, META_FILE), meta.to_json()).await?;
         tracing::warn!(block = %ulid, "{META_FILE} was missing or damaged, and is restored from the bucket's index");

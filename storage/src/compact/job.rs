@@ -24,7 +24,10 @@ use super::{
     sharing::{Portions, portion_count},
 };
 use crate::{
-    block::{BlockFormat, BlockMeta, BlockParent, META_FILE, Partition, extras::EXEMPLARS_FILE, is_index_file},
+    block::{
+        BlockFormat, BlockInfo, BlockMeta, BlockParent, KnownMeta, META_FILE, Partition, extras::EXEMPLARS_FILE,
+        is_index_file,
+    },
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, NO_DOWNSAMPLE_MARK_FILE,
         NO_QUERY_MARK_FILE, NoCompactMark, NoDownsampleMark, block_object, compare_with_file, delete_block,
@@ -42,6 +45,7 @@ use model::{
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Deref,
     path::PathBuf,
     sync::{
         Arc,
@@ -69,6 +73,7 @@ pub(super) struct JobRun<'a> {
     pub(super) leases: Option<&'a Leases>,
     pub(super) job: &'a Job,
     pub(super) catalog: &'a Catalog,
+    /// The live blocks with whole metadata, which include all that `job` names.
     pub(super) live: &'a BTreeMap<Ulid, LiveBlock<'a>>,
     pub(super) deletions: &'a [Arc<DeletionRequest>],
     pub(super) relabel: Option<Relabel>,
@@ -318,12 +323,13 @@ impl JobRun<'_> {
             return Edges::default();
         }
         let stream = self.inputs()[0].stream(labels);
-        let is_other = |block: &&LiveBlock<'_>| {
+        let live = self.catalog.live_blocks(self.settings);
+        let is_other = |block: &&LiveBlock<'_, KnownMeta>| {
             block.meta.resolution() == 0
                 && !self.job.inputs.contains(&block.meta.ulid)
                 && block.stream(labels) == stream
         };
-        let others = Vec::from_iter(self.live.values().filter(is_other).map(|block| block.meta));
+        let others = Vec::from_iter(live.values().filter(is_other).map(|block| &**block.meta));
         learn_bases(meta, &others);
         let adjacent = others
             .into_iter()
@@ -512,7 +518,7 @@ impl JobRun<'_> {
     /// marked for deletion. Readers and Thanos's compactor still see those blocks, and prefer the block with more
     /// sources, or the older one on a tie.
     fn outrank_discarded(&self, result: &mut Candidate) {
-        let is_rival = |(stored, meta): &(&Stored, &BlockMeta)| {
+        let is_rival = |(stored, meta): &(&Stored, &BlockInfo)| {
             let sources = &meta.compaction.sources;
             meta.resolution() == result.resolution
                 && sources.iter().all(|id| result.lists(id) || is_revision(id))
@@ -531,7 +537,7 @@ impl JobRun<'_> {
                 }
             }
         }
-        let is_equal = |meta: &&BlockMeta| meta.compaction.sources == result.sources;
+        let is_equal = |meta: &&BlockInfo| meta.compaction.sources == result.sources;
         if let Some(rival) = rivals.iter().map(|(_, meta)| *meta).rfind(is_equal) {
             add_revision(&mut result.sources, result.resolution, false, &[rival.ulid]);
         }
@@ -639,7 +645,7 @@ impl JobRun<'_> {
 
 /// Returns a filter for the data that deletion requests and series retention have yet to remove from a block.
 pub(super) fn pending_filter(
-    block: &LiveBlock<'_>,
+    block: &LiveBlock<'_, impl Deref<Target = BlockInfo>>,
     requests: &[Arc<DeletionRequest>],
     settings: &CompactorSettings,
     now: Timestamp,

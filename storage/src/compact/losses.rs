@@ -42,7 +42,7 @@ pub(super) fn add_loss(meta: &mut BlockMeta, block: Ulid, range: TimeRange, acce
 
 /// The losses of `inputs` that no other input makes up for.
 pub(super) fn inherited_losses<'a>(inputs: impl Iterator<Item = &'a BlockMeta> + Clone) -> Vec<Loss> {
-    let recorded = Vec::from_iter(inputs.clone().flat_map(BlockMeta::losses));
+    let recorded = Vec::from_iter(inputs.clone().flat_map(|meta| meta.losses()));
     let held = Vec::from_iter(inputs.clone().filter(|_| !recorded.is_empty()).map(losses_by_upload));
     let mut losses = Vec::new();
     for (meta, own) in inputs.zip(&held) {

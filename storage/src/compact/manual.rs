@@ -15,10 +15,10 @@ use super::{
     settings::CompactorSettings,
 };
 use crate::{
-    block::{BlockFormat, BlockMeta, META_FILE, is_index_file},
+    block::{BlockFormat, BlockInfo, META_FILE, is_index_file},
     bucket::{
         BlockDeletions, BlockListing, BucketError, DeletionRequest, NO_COMPACT_MARK_FILE, ObjectStore, block_object,
-        delete_object, download_block, mark_for_deletion, read_meta,
+        delete_object, download_block, mark_for_deletion, read_meta, sources::require_whole,
     },
 };
 use model::{env::Env, label::Labels, matcher::Matcher, tenant::Tenant, time::TimeRange};
@@ -106,11 +106,11 @@ impl BlockEditor {
             .values()
             .filter(|stored| stored.marked_at.is_none() && stored.meta.is_some());
         let others = complete.filter(|stored| stored.valid_meta().is_none_or(|meta| meta.format() != format));
-        let is_over = |meta: &BlockMeta| final_at(meta.max_time) <= self.catalog.scanned_at;
+        let is_over = |meta: &BlockInfo| final_at(meta.max_time) <= self.catalog.scanned_at;
         Ok(others
             .map(|stored| Conversion {
                 ulid: stored.listing.ulid,
-                resolution: stored.valid_meta().map_or(0, BlockMeta::resolution),
+                resolution: stored.valid_meta().map_or(0, BlockInfo::resolution),
                 bytes: stored.listing.files.values().sum(),
                 is_due: format == BlockFormat::Thanos || stored.valid_meta().is_none_or(is_over),
             })
@@ -120,7 +120,7 @@ impl BlockEditor {
     /// Replaces a block with one that has the same samples in `format`. Returns the size of the new block. A block that
     /// another already supersedes is only marked for deletion, because a new copy could bring back deleted samples.
     pub async fn convert(&self, ulid: Ulid, format: BlockFormat, dry_run: bool) -> Result<u64, CompactError> {
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let block = find(&live, ulid)?;
         if live
             .values()
@@ -150,7 +150,7 @@ impl BlockEditor {
 
     /// Reports the data that [`Self::rewrite`] would remove and relabel.
     pub async fn impact(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Impact, CompactError> {
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let (block, dir) = (find(&live, ulid)?, &self.settings.work_dir);
         let edit = self.edit(block, rewrite, rewrite.semantics, rewrite.semantics == Semantics::Query)?;
         measure(
@@ -171,7 +171,7 @@ impl BlockEditor {
         if !matchers.any(|matcher| matcher.matches_empty() || rewrite.relabel.is_some()) {
             return Ok(None);
         }
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let block = find(&live, ulid)?;
         let query = self.edit(block, rewrite, Semantics::Query, true)?;
         let thanos = self.edit(block, rewrite, Semantics::Thanos, true)?;
@@ -191,7 +191,7 @@ impl BlockEditor {
     /// Lists the downsampled blocks that contain samples of a block, each with whether the compactor will propagate a
     /// rewrite to it. `is_emptied` is whether the rewrite removes all samples.
     pub fn downsampled(&self, ulid: Ulid, is_emptied: bool) -> Vec<(Ulid, bool)> {
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let Some(block) = live.get(&ulid).map(|block| &block.candidate) else {
             return Vec::new();
         };
@@ -210,7 +210,7 @@ impl BlockEditor {
     /// Lists the other blocks of the compaction group that may contain this block's samples and that a rewrite does not
     /// change: overlapping copies and finer resolutions. Fails if the block cannot be rewritten.
     pub fn copies(&self, ulid: Ulid) -> Result<Vec<Ulid>, CompactError> {
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let block = find(&live, ulid)?;
         let stream = block.stream(&[]);
         let is_copy = |other: &&LiveBlock<'_>| {
@@ -232,7 +232,7 @@ impl BlockEditor {
         let (store, ulid) = (&*self.store, listing.ulid);
         let damage = match read_meta(store, ulid).await {
             Err(BucketError::Invalid { reason, .. }) => Some(reason),
-            meta => find_damage(&self.env, store, &self.settings.work_dir, listing, &meta?, true).await?,
+            meta => find_damage(&self.env, store, &self.settings.work_dir, listing, &*meta?, true).await?,
         };
         self.checked.lock().insert(ulid, damage.clone());
         damage.map_or(Ok(()), |reason| Err(CompactError::damaged(ulid, reason)))
@@ -314,7 +314,7 @@ impl BlockEditor {
     /// Replaces a block with a changed copy, and marks it for deletion.
     pub async fn rewrite(&self, ulid: Ulid, rewrite: &Rewrite) -> Result<Outcome, CompactError> {
         let invalid = |reason: &str| BucketError::invalid(&block_object(ulid, META_FILE), reason);
-        let live = self.catalog.live_blocks(&self.settings);
+        let live = self.catalog.whole_blocks(&self.settings);
         let (block, lineage) = (find(&live, ulid)?, lineage(&live));
         let deletions = self.catalog.deletions.clone();
         let mut deletions = deletions.ok_or_else(|| invalid("the bucket's deletion requests cannot be read"))?;
@@ -390,11 +390,11 @@ pub(super) async fn measure(
     store: &dyn ObjectStore,
     dir: &Path,
     listing: &BlockListing,
-    meta: &BlockMeta,
+    meta: &BlockInfo,
     edit: Edit,
 ) -> Result<Impact, CompactError> {
     let scratch = Scratch::new(env, &CompactorSettings::new(dir));
-    let mut block = LocalBlock::unfiltered(scratch.dir.clone(), meta.clone());
+    let mut block = LocalBlock::unfiltered(scratch.dir.clone(), require_whole(store, meta).await?);
     let (mut index, mut rest) = (listing.clone(), listing.clone());
     index.files.retain(|name, _| is_index_file(name));
     rest.files.retain(|name, _| !is_index_file(name));

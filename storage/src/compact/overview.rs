@@ -7,7 +7,7 @@ use super::{
     settings::CompactorSettings,
 };
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     bucket::{BucketError, DeletionRequest, ObjectStore},
 };
 use futures::lock::{Mutex, MutexGuard};
@@ -23,7 +23,7 @@ const REFRESH_MS: i64 = 5000;
 #[derive(Debug, Default)]
 pub struct Overview {
     /// The metadata of each block, sorted by ULID.
-    pub blocks: Vec<BlockMeta>,
+    pub blocks: Vec<BlockInfo>,
     /// The reason for each quarantined block.
     pub quarantined: BTreeMap<Ulid, String>,
     /// When the bucket was listed.

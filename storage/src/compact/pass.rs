@@ -1,7 +1,7 @@
 //! One pass over the bucket: scan, plan and execute in rounds until nothing more can be done.
 
 use super::{
-    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Sources},
+    catalog::{Catalog, LiveBlock, QUARANTINE_REASON, Sources, only_whole},
     cleanup::{Garbage, Successor, await_uploads, borrow_reserve, find_garbage, is_short_of_space, keep_reserve},
     clock,
     error::CompactError,
@@ -389,16 +389,22 @@ impl Pass<'_> {
             }
         }
         let live = catalog.live_blocks(self.settings);
+        let (streams, live) = (by_stream(&live, self.settings), only_whole(live));
         let free = self.env.fs.free_space(&self.settings.work_dir)?;
         let (mut jobs, mut pending) = (Vec::new(), 0);
         self.state.obstacles.clear();
-        for (stream, blocks) in by_stream(&live, self.settings) {
+        for (stream, blocks) in streams {
             let policy = policy(catalog, self.settings, &stream, free);
             let mut plan = plan(&blocks, &policy);
-            plan.superseded.retain(|ulid| self.are_whole(catalog, [ulid]));
-            plan.expired.retain(|ulid| self.are_whole(catalog, [ulid]));
-            (plan.jobs)
-                .retain(|job| self.are_whole(catalog, job.inputs.iter().chain(&job.replaces).chain(&job.checks)));
+            plan.superseded.retain(|ulid| self.are_whole(catalog, &live, [ulid]));
+            plan.expired.retain(|ulid| self.are_whole(catalog, &live, [ulid]));
+            (plan.jobs).retain(|job| {
+                self.are_whole(
+                    catalog,
+                    &live,
+                    job.inputs.iter().chain(&job.replaces).chain(&job.checks),
+                )
+            });
             self.mark(&live, &plan.superseded, SUPERSEDED).await;
             self.report.expired += self.mark(&live, &plan.expired, EXPIRED).await;
             self.state.obstacles.append(&mut plan.obstacles);
@@ -447,8 +453,13 @@ impl Pass<'_> {
 
     /// Whether `blocks` have their full source lists, which work on them requires. If not, the next scan reads those
     /// lists.
-    fn are_whole<'b>(&mut self, catalog: &Catalog, blocks: impl IntoIterator<Item = &'b Ulid>) -> bool {
-        let abridged = Vec::from_iter(blocks.into_iter().filter(|ulid| catalog.is_abridged(ulid)));
+    fn are_whole<'b>(
+        &mut self,
+        catalog: &Catalog,
+        whole: &BTreeMap<Ulid, LiveBlock<'_>>,
+        blocks: impl IntoIterator<Item = &'b Ulid>,
+    ) -> bool {
+        let abridged = Vec::from_iter(blocks.into_iter().filter(|ulid| !whole.contains_key(ulid)));
         let was_needed =
             |ulid: &&&Ulid| matches!(&catalog.sources, Sources::AbridgedExcept(read) if read.contains(ulid));
         if let Some(ulid) = abridged.iter().find(was_needed) {

@@ -10,12 +10,15 @@ use super::{
     settings::{CompactorSettings, Scope},
     stream::Stream,
 };
-use crate::{block::BlockFormat, bucket::DELETION_MARK_FILE};
+use crate::{
+    block::{BlockFormat, KnownMeta},
+    bucket::DELETION_MARK_FILE,
+};
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
 pub(super) fn by_stream(
-    live: &BTreeMap<Ulid, LiveBlock<'_>>,
+    live: &BTreeMap<Ulid, LiveBlock<'_, KnownMeta>>,
     settings: &CompactorSettings,
 ) -> BTreeMap<Stream, Vec<Candidate>> {
     let mut streams: BTreeMap<Stream, Vec<Candidate>> = BTreeMap::new();
@@ -114,7 +117,7 @@ impl Preview {
             };
             (stored.marked_at, stored.reason) = (None, None);
             stored.listing.files.remove(DELETION_MARK_FILE);
-            stored.meta = restoration.meta.map(Ok).or(stored.meta.take());
+            stored.meta = restoration.meta.map(KnownMeta::Whole).map(Ok).or(stored.meta.take());
         }
         if matches!(settings.scope, Scope::All | Scope::Cleanup) {
             let garbage = find_garbage(&catalog, settings, free).into_iter();

@@ -3,7 +3,7 @@
 
 use super::{plan::Section, revision::is_manual_revision};
 use crate::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     bucket::{BucketError, ObjectStore, list_blocks, read_meta},
 };
 use serde::{Deserialize, Serialize};
@@ -42,13 +42,13 @@ pub(super) struct Provenance {
 }
 
 impl Provenance {
-    pub(super) fn of(meta: &BlockMeta) -> Self {
+    pub(super) fn of(meta: &BlockInfo) -> Self {
         let section = meta.unknown.get(KEY).and_then(|value| Self::deserialize(value).ok());
         section.unwrap_or_default()
     }
 
     /// Whether version 0.1 made the block with `rewrite`, which added no revision to its sources.
-    pub(super) fn lacks_revision(meta: &BlockMeta) -> bool {
+    pub(super) fn lacks_revision(meta: &BlockInfo) -> bool {
         // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
         let is_revision = |id: &Ulid| is_manual_revision(id) || *id == meta.ulid;
         meta.thanos
@@ -61,7 +61,7 @@ impl Provenance {
 
     /// Whether an operator's rewrite, repair or restore made the block, so that its samples differ from those of its
     /// parents.
-    pub(super) fn is_edit(meta: &BlockMeta) -> bool {
+    pub(super) fn is_edit(meta: &BlockInfo) -> bool {
         meta.unknown.contains_key(KEY)
             && matches!(Self::of(meta), Self { compactor, converted: false, .. } if compactor.is_empty())
             && meta.compaction.sources.iter().any(is_manual_revision)
@@ -73,7 +73,7 @@ impl Provenance {
 }
 
 /// Whether the block was written by Thanos, or by a Narthex compactor that runs as a replacement for Thanos's.
-pub(super) fn is_of_thanos(meta: &BlockMeta) -> bool {
+pub(super) fn is_of_thanos(meta: &BlockInfo) -> bool {
     // Narthex writes a `version` in the `thanos` section; Thanos omits it.
     meta.thanos.as_ref().is_some_and(|thanos| thanos.version == 0) || Provenance::of(meta).as_thanos
 }

@@ -11,7 +11,10 @@ use super::{
     settings::{CompactorSettings, Scope},
 };
 use crate::{
-    block::BlockMeta,
+    block::{
+        BlockInfo, BlockMeta,
+        replacement::{Ancestry, Required, Sources},
+    },
     bucket::{
         BucketError, DELETION_MARK_FILE, ObjectStore, block_object, delete_object, forget_removal, publish_meta,
         retired_sources,
@@ -49,7 +52,7 @@ impl Holdings {
 
     /// Collects the sources that marked blocks share with the undamaged blocks that `counts` accepts. Only those
     /// sources are ever looked up, and the others make up most of an old bucket's metadata.
-    fn of(catalog: &Catalog, counts: impl Fn(&Stored, &BlockMeta) -> bool) -> Self {
+    fn of(catalog: &Catalog, counts: impl Fn(&Stored, &BlockInfo) -> bool) -> Self {
         let marked = catalog.described().filter(|(stored, _)| stored.marked_at.is_some());
         let (wanted, mut holdings) = (
             BTreeSet::from_iter(marked.flat_map(|(_, meta)| sources_of(meta))),
@@ -69,7 +72,7 @@ impl Holdings {
 
     /// Whether the block `meta` is still needed for downsampling: a coarser resolution is still within its retention,
     /// but this set lacks some of the block's sources at that resolution.
-    fn lack_windows_of(&self, meta: &BlockMeta, periods: Periods, now: Timestamp) -> bool {
+    fn lack_windows_of(&self, meta: &BlockInfo, periods: Periods, now: Timestamp) -> bool {
         let coarser = [RESOLUTION_5M, RESOLUTION_1H]
             .into_iter()
             .filter(|step| *step > meta.resolution());
@@ -86,25 +89,23 @@ impl Holdings {
         !sources_of(meta).iter().all(|id| nominal.contains(id) || is_held(id))
     }
 
-    fn add(&mut self, meta: &BlockMeta) {
+    fn add(&mut self, meta: &BlockInfo) {
         self.0
             .extend(sources_of(meta).into_iter().map(|id| (meta.resolution(), id)));
     }
 
-    pub(super) fn has(&self, meta: &BlockMeta, source: Ulid) -> bool {
+    pub(super) fn has(&self, meta: &BlockInfo, source: Ulid) -> bool {
         self.0.contains(&(meta.resolution(), source))
     }
 
     /// Whether this set includes all source IDs of the block, which makes the block redundant. For a damaged block, IDs
     /// that only record a rewrite (revisions) are ignored.
-    pub(super) fn cover(&self, stored: &Stored, meta: &BlockMeta) -> bool {
-        if !stored.is_damaged() {
-            return own_sources(meta).into_iter().all(|id| self.has(meta, id));
-        }
-        let sources = sources_of(meta);
-        // Thanos's `rewrite` records the change by adding the new block's own ID to its sources.
-        let is_upload = |id: &&Ulid| !is_revision(id) && (**id != meta.ulid || sources.len() == 1);
-        sources.iter().filter(is_upload).all(|id| self.has(meta, *id))
+    pub(super) fn cover(&self, stored: &Stored, meta: &BlockInfo) -> bool {
+        let (sources, required) = match stored.is_damaged() {
+            true => (sources_of(meta), Required::OriginalUploads),
+            false => (own_sources(meta), Required::All),
+        };
+        Ancestry::with_sources(meta, Sources::Listed(&sources)).is_held(required, |id| self.has(meta, *id))
     }
 }
 
@@ -133,7 +134,7 @@ impl Orphans {
             needed: Vec::new(),
             redundant: HashSet::new(),
         };
-        let is_replaced = |(stored, meta): &(&Stored, &BlockMeta)| {
+        let is_replaced = |(stored, meta): &(&Stored, &BlockInfo)| {
             // Thanos deletes empty input blocks without writing a replacement, so they need none.
             let is_empty = meta.stats.num_samples == 0 && meta.stats.num_series == 0;
             stored.cause() == Some(Cause::Replaced) && !is_empty
@@ -315,7 +316,7 @@ pub(super) fn restorations(catalog: &Catalog, settings: &CompactorSettings) -> V
 /// If the block that replaced it has the same level-1 sources, the restored block supersedes that one; otherwise the
 /// two are merged. Returns `None` if restoring is not safe, for example because it would undo an operator's change to
 /// the replacement.
-fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason) -> Option<BlockMeta> {
+fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockInfo, reason: &Reason) -> Option<BlockMeta> {
     if catalog.unread > 0 || stored.is_damaged() || reason.cause == Cause::Manual {
         return None;
     }
@@ -337,7 +338,7 @@ fn revised(catalog: &Catalog, stored: &Stored, meta: &BlockMeta, reason: &Reason
     sources.sort_unstable();
     sources.dedup();
     add_revision(&mut sources, meta.resolution(), false, &[meta.ulid]);
-    let mut meta = meta.clone();
+    let mut meta = stored.whole_meta()?.clone();
     meta.compaction.sources = sources;
     Some(meta)
 }

@@ -17,7 +17,7 @@ use super::{
     revision::is_manual_revision,
 };
 use crate::{
-    block::{BlockMeta, META_FILE},
+    block::{BlockInfo, BlockMeta, META_FILE},
     bucket::{
         block_object, delete_block, delete_object, mark_for_deletion, publish_meta, record_retirement, vanished_blocks,
     },
@@ -60,8 +60,8 @@ impl BlockEditor {
     /// Takes the samples that an earlier repair of the block has dropped from `backup`. Returns the new block, if any.
     pub async fn refill(&self, ulid: Ulid, backup: &Self) -> Result<Option<BlockMeta>, CompactError> {
         let (live, copies) = (
-            self.catalog.live_blocks(&self.settings),
-            backup.catalog.live_blocks(&self.settings),
+            self.catalog.whole_blocks(&self.settings),
+            backup.catalog.whole_blocks(&self.settings),
         );
         let block = find(&live, ulid)?;
         let mend = Mend {
@@ -88,16 +88,20 @@ impl BlockEditor {
 
     /// Lists the blocks that the bucket had or expects but does not have, unless a successor, retention or a deletion
     /// explains their absence.
-    pub async fn vanished(&self) -> Result<Vec<BlockMeta>, CompactError> {
+    pub async fn vanished(&self) -> Result<Vec<BlockInfo>, CompactError> {
         Ok(vanished_blocks(&*self.store, self.env.clock.now()).await?)
     }
 
     /// Replaces a block that has vanished with its samples from `backup`. Fails unless the backup has all of them.
-    pub async fn repair_vanished(&self, meta: &BlockMeta, backup: &Self) -> Result<Repair, CompactError> {
+    pub async fn repair_vanished(&self, meta: &BlockInfo, backup: &Self) -> Result<Repair, CompactError> {
         if meta.data_files().next().is_none() {
             let reason = format!("its {META_FILE} is lost too, so only `tools restore` can bring it back");
             return Err(CompactError::Refused(reason));
         }
+        let Some(meta) = &meta.clone().into_whole() else {
+            let reason = "its list of sources is lost too, so only `tools restore` can bring it back";
+            return Err(CompactError::Refused(reason.to_owned()));
+        };
         // Once its `meta.json` is back, the block can be repaired like any other damaged block.
         publish_meta(&*self.store, meta).await?;
         let repair = async {
@@ -114,7 +118,7 @@ impl BlockEditor {
     }
 
     /// Ends the warnings about a block that has vanished.
-    pub async fn accept_vanished(&self, meta: &BlockMeta) -> Result<(), CompactError> {
+    pub async fn accept_vanished(&self, meta: &BlockInfo) -> Result<(), CompactError> {
         // The record names no sources, so that pruning still keeps a backup that has the block's samples.
         Ok(record_retirement(&*self.store, meta.ulid, meta.resolution(), &[]).await?)
     }
@@ -126,7 +130,7 @@ impl BlockEditor {
         on_loss: OnLoss,
     ) -> Result<Repair, CompactError> {
         let (live, store, now) = (
-            self.catalog.live_blocks(&self.settings),
+            self.catalog.whole_blocks(&self.settings),
             &*self.store,
             self.env.clock.now(),
         );
@@ -155,7 +159,7 @@ impl BlockEditor {
             return Ok(Repair::Discarded);
         }
         let copies = backup
-            .map(|backup| backup.catalog.live_blocks(&self.settings))
+            .map(|backup| backup.catalog.whole_blocks(&self.settings))
             .unwrap_or_default();
         let fills = match backup {
             Some(backup) => self.fills(&live, block, backup, &copies).await?,
@@ -219,7 +223,7 @@ impl BlockEditor {
         let (lineage, block) = (lineage(live), &block.candidate);
         for finer in [0, RESOLUTION_5M] {
             let origins = Vec::from_iter(lineage.relatives(block).filter(|other| other.resolution == finer));
-            let metas = Vec::from_iter(origins.iter().map(|other| live[&other.ulid].meta));
+            let metas = Vec::from_iter(origins.iter().map(|other| &**live[&other.ulid].meta));
             let is_usable = origins.iter().all(|other| !other.no_downsample) && lineage.is_held_at(block, finer);
             if finer < block.resolution && is_usable && self.are_intact(&metas).await? {
                 return Ok(true);
@@ -229,7 +233,7 @@ impl BlockEditor {
     }
 
     /// Returns the blocks that `meta` replaced, if all of them are still in the bucket and intact.
-    async fn intact_parents(&self, meta: &BlockMeta) -> Result<Option<Vec<&BlockMeta>>, CompactError> {
+    async fn intact_parents(&self, meta: &BlockInfo) -> Result<Option<Vec<&BlockInfo>>, CompactError> {
         let stored = meta.compaction.parents.iter().map(|parent| {
             let parent = self.catalog.blocks.get(&parent.ulid)?.valid_meta();
             parent.filter(|parent| parent.resolution() == meta.resolution())
@@ -238,7 +242,7 @@ impl BlockEditor {
         Ok((!parents.is_empty() && self.are_intact(&parents).await?).then_some(parents))
     }
 
-    async fn are_intact(&self, blocks: &[&BlockMeta]) -> Result<bool, CompactError> {
+    async fn are_intact(&self, blocks: &[&BlockInfo]) -> Result<bool, CompactError> {
         for meta in blocks {
             if self.damage(meta.ulid).await?.is_some() {
                 return Ok(false);
@@ -258,7 +262,7 @@ impl BlockEditor {
         {
             return Vec::new();
         }
-        let labels = |meta: &BlockMeta| meta.thanos.as_ref().map(|thanos| thanos.labels.clone());
+        let labels = |meta: &BlockInfo| meta.thanos.as_ref().map(|thanos| thanos.labels.clone());
         let near = live
             .values()
             .filter(|other| other.meta.resolution() == 0 && other.candidate.meets(own));

@@ -1,7 +1,7 @@
 //! Determines which labels distinguish HA replicas in a merge, and records that in the merged block's `meta.json`.
 
 use crate::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     chunk::{
         aggregate::{self, Aggregate, ENCODING_AGGREGATE},
         decode,
@@ -35,7 +35,7 @@ pub(super) struct ReplicaHistory {
 }
 
 impl ReplicaHistory {
-    pub(super) fn of(meta: &BlockMeta) -> Self {
+    pub(super) fn of(meta: &BlockInfo) -> Self {
         let stored = meta.unknown.get(KEY).and_then(|value| Self::deserialize(value).ok());
         stored.unwrap_or_default()
     }
@@ -72,7 +72,7 @@ pub(super) fn keep_series_labels(meta: &mut BlockMeta, names: &[String]) {
 }
 
 /// Copies into `meta` the counters that `others` have recorded as differing by an offset between replicas.
-pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockMeta]) {
+pub(super) fn learn_bases(meta: &mut BlockMeta, others: &[&BlockInfo]) {
     let mut history = ReplicaHistory::of(meta);
     let known = others
         .iter()

@@ -10,10 +10,10 @@ use super::{
     manual::{BlockEditor, find, measure},
     mend::{Fill, Mend, OnLoss},
     provenance::Provenance,
-    revision::{is_manual_revision, is_revision},
+    revision::is_manual_revision,
 };
 use crate::{
-    block::{BlockMeta, differ_in_one_bit},
+    block::{BlockMeta, differ_in_one_bit, replacement::Required},
     bucket::{BlockDeletions, DeletionRequest, applied_ids, read_meta_bytes},
 };
 use model::{
@@ -110,8 +110,8 @@ impl BlockEditor {
             return Err(CompactError::Refused(error.to_string()));
         }
         let (live, copies) = (
-            self.catalog.live_blocks(&self.settings),
-            backup.catalog.live_blocks(&self.settings),
+            self.catalog.whole_blocks(&self.settings),
+            backup.catalog.whole_blocks(&self.settings),
         );
         let (mut plan, mut groups) = (RestorePlan::default(), Vec::<(BTreeSet<Ulid>, Vec<Ulid>)>::new());
         for &id in blocks {
@@ -137,7 +137,7 @@ impl BlockEditor {
             };
             let intact = Vec::from_iter(own.iter().filter(|block| !damaged.contains(&block.meta.ulid)));
             let is_listed = |source: &Ulid| intact.iter().any(|block| block.candidate.lists(source));
-            let is_held = copy.candidate.sources.iter().all(is_listed);
+            let is_held = copy.candidate.ancestry().is_held(Required::All, is_listed);
             let may_copy = wanted.selectors.is_empty()
                 && !completes_windows(&live, copy)
                 && (own.is_empty() || !copy.candidate.quarantined)
@@ -190,8 +190,8 @@ impl BlockEditor {
         earlier: &[BlockMeta],
     ) -> Result<MergedBack, CompactError> {
         let (live, copies) = (
-            self.catalog.live_blocks(&self.settings),
-            backup.catalog.live_blocks(&self.settings),
+            self.catalog.whole_blocks(&self.settings),
+            backup.catalog.whole_blocks(&self.settings),
         );
         let copies = blocks
             .iter()
@@ -209,9 +209,8 @@ impl BlockEditor {
             });
             let sources = BTreeSet::from_iter(finer.flat_map(|meta| &meta.compaction.sources));
             copy.candidate
-                .sources
-                .iter()
-                .all(|id| is_revision(id) || sources.contains(id))
+                .ancestry()
+                .is_held(Required::Uploads, |id| sources.contains(id))
         };
         if !is_damaged && copies.iter().all(is_rebuilt) {
             return Ok(merged);

@@ -15,7 +15,7 @@ use super::{
     settings::CompactorSettings,
 };
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     bucket::{BucketError, ObjectStore, object},
 };
 use model::{env::Env, time::Timestamp};
@@ -115,7 +115,7 @@ impl Scrub<'_> {
     /// The blocks to read: those that are known to be damaged, and then those that have waited longest. Old blocks that
     /// were never verified come in an order that is unrelated to their age, so that the budget is not spent on those
     /// about to expire.
-    fn due(&self, progress: &Progress) -> Vec<(&Stored, &BlockMeta)> {
+    fn due(&self, progress: &Progress) -> Vec<(&Stored, &BlockInfo)> {
         let (mut blocks, now) = (Vec::from_iter(self.catalog.described()), self.env.clock.now());
         blocks.retain(|(stored, meta)| {
             let is_recent = |at: &Timestamp| now.abs_diff(*at) < millis(self.settings.scrub_interval) as u64;
@@ -183,7 +183,7 @@ impl Scrub<'_> {
     async fn check(
         &self,
         stored: &Stored,
-        meta: &BlockMeta,
+        meta: &BlockInfo,
         progress: &mut Progress,
         end: Duration,
     ) -> Result<bool, CompactError> {

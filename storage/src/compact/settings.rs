@@ -2,7 +2,7 @@
 
 use super::retention::Retention;
 use crate::{
-    block::{BlockFormat, BlockMeta, Partition},
+    block::{BlockFormat, BlockInfo, Partition},
     columnar::SHARD_SERIES,
 };
 use model::{select::Samples, tenant::Tenant};
@@ -118,7 +118,7 @@ impl CompactorSettings {
     }
 
     /// The partition of a block, or that of all series if the partitions must not be compacted separately.
-    pub(super) fn usable_partition(&self, meta: &BlockMeta) -> Partition {
+    pub(super) fn usable_partition(&self, meta: &BlockInfo) -> Partition {
         let partition = Partition::of(meta);
         // For a series label other than the scraper labels, one job must see a whole metric to decide whether the label
         // distinguishes replicas.

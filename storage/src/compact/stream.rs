@@ -3,7 +3,7 @@
 //!
 //! A copy label is an external label that only distinguishes the ring's copies of the same data. Queries do not see it.
 
-use crate::block::BlockMeta;
+use crate::block::{BlockInfo, BlockMeta};
 use model::{
     external::{COPY_LABELS, TENANT_LABEL},
     label::Labels,
@@ -23,7 +23,7 @@ pub(super) struct Stream {
 impl Stream {
     /// Returns the compaction group of a block. It is identified by the tenant and the external labels `visible` that
     /// queries see, except `replica_labels`.
-    pub(super) fn new(meta: &BlockMeta, tenant: &str, visible: &Labels, replica_labels: &[String]) -> Self {
+    pub(super) fn new(meta: &BlockInfo, tenant: &str, visible: &Labels, replica_labels: &[String]) -> Self {
         let is_kept =
             |name: &String| name == TENANT_LABEL || (visible.get(name).is_some() && !replica_labels.contains(name));
         let all = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
@@ -42,7 +42,7 @@ impl Stream {
 
     /// Narrows this compaction group by adding the labels of `meta` that distinguish ring copies, except those in
     /// `replica_labels`.
-    pub(super) fn with_copy_labels(mut self, meta: &BlockMeta, replica_labels: &[String]) -> Self {
+    pub(super) fn with_copy_labels(mut self, meta: &BlockInfo, replica_labels: &[String]) -> Self {
         let before = self.labels.len();
         let stored = meta.thanos.iter().flat_map(|thanos| thanos.labels.clone());
         self.labels

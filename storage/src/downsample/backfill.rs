@@ -5,7 +5,7 @@
 //! to contain all the data of the windows in its time range.
 
 use crate::{
-    block::BlockMeta,
+    block::{BlockInfo, BlockMeta},
     chunk::{aggregate::RESOLUTION_1H, windows::whole_windows},
 };
 use model::time::{TimeRange, Timestamp};
@@ -27,7 +27,7 @@ pub(crate) struct Backfill {
 }
 
 impl Backfill {
-    pub(crate) fn of(meta: &BlockMeta) -> Vec<Self> {
+    pub(crate) fn of(meta: &BlockInfo) -> Vec<Self> {
         let stored = meta.unknown.get(KEY).and_then(|value| Vec::deserialize(value).ok());
         stored.unwrap_or_default()
     }

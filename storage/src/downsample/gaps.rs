@@ -4,7 +4,7 @@
 //! for it.
 
 use crate::{
-    block::{BlockMeta, add_interval, outside},
+    block::{BlockInfo, BlockMeta, add_interval, outside},
     chunk::{aggregate::RESOLUTION_5M, windows::whole_windows},
 };
 use model::time::{TimeRange, Timestamp};
@@ -15,7 +15,7 @@ const KEY: &str = "narthex_gaps";
 
 /// Returns the time ranges within a block for which none of its inputs had data, ascending and disjoint. If `meta.json`
 /// does not record them, they are derived from the time ranges of its parents.
-pub(crate) fn gaps_of(meta: &BlockMeta) -> Vec<TimeRange> {
+pub(crate) fn gaps_of(meta: &BlockInfo) -> Vec<TimeRange> {
     let stored = meta.unknown.get(KEY).map(Vec::<(Timestamp, Timestamp)>::deserialize);
     if let Some(Ok(stored)) = stored {
         let (spans, mut gaps) = (
@@ -49,7 +49,7 @@ pub(crate) fn record_gaps(inputs: &[&BlockMeta], result: &mut BlockMeta) {
 
 /// Returns the parts of a block's time range that none of the `spans` overlaps, after extending each span to whole 5m
 /// windows.
-fn uncovered(meta: &BlockMeta, spans: impl Iterator<Item = TimeRange>) -> Vec<TimeRange> {
+fn uncovered(meta: &BlockInfo, spans: impl Iterator<Item = TimeRange>) -> Vec<TimeRange> {
     let mut covered = Vec::new();
     for span in spans.filter(|span| !span.is_empty()) {
         add_interval(&mut covered, whole_windows(span, RESOLUTION_5M));

@@ -2,7 +2,7 @@
 //! label.
 
 use super::remote::RemoteBlock;
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use model::{external::TENANT_LABEL, label::Labels, matcher::Matcher, tenant::Tenant};
 use std::sync::Arc;
 
@@ -25,12 +25,12 @@ pub(super) enum StoredView {
 
 impl StoredView {
     /// Whether this block of `tenant` is hidden from all reads.
-    pub(super) fn excludes(&self, tenant: &Tenant, meta: &BlockMeta) -> bool {
+    pub(super) fn excludes(&self, tenant: &Tenant, meta: &BlockInfo) -> bool {
         matches!(self, Self::Own { labels, is_exclusive: true, .. } if labels(tenant, &stored(meta)).is_none())
     }
 }
 
-fn stored(meta: &BlockMeta) -> Labels {
+fn stored(meta: &BlockInfo) -> Labels {
     let pairs = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
     pairs.fold(Labels::empty(), |labels, (name, value)| labels.with(name, value))
 }

@@ -5,8 +5,7 @@ use super::{
     resolutions::{candidates, choose_resolutions},
 };
 use crate::{
-    block::revision::is_revision,
-    bucket::sources::is_comparable,
+    block::{replacement::Rule, revision::is_revision},
     chunk::{aggregate::RESOLUTION_1H, windows::with_neighbours},
 };
 use model::{select::Resolution, time::TimeRange};
@@ -36,16 +35,7 @@ pub(super) fn replaced(blocks: &[Arc<RemoteBlock>]) -> HashSet<Ulid> {
         is_marked(block) && uploads(block).next().is_some() && !uploads(block).any(|upload| unheld.contains(&upload))
     };
     let replaces = |new: &RemoteBlock, old: &RemoteBlock| {
-        let is_parent_of = |parent: &RemoteBlock, child: &RemoteBlock| {
-            let mut parents = child.meta().compaction.parents.iter();
-            parents.any(|listed| listed.ulid == parent.ulid())
-        };
-        let is_later = new.sources().len() > old.sources().len() || (is_parent_of(old, new) && !is_parent_of(new, old));
-        is_later
-            && new.meta().resolution() == old.meta().resolution()
-            && is_comparable(new.meta(), old.meta())
-            && (is_marked(old) || !is_marked(new))
-            && old.sources().iter().all(|source| new.has_source(source))
+        (is_marked(old) || !is_marked(new)) && Rule::Query.replaces(new.ancestry(), old.ancestry())
     };
     let mut replaced = HashSet::from_iter(blocks.iter().filter(is_given_up).map(|block| block.ulid()));
     for new in blocks {

@@ -12,7 +12,7 @@ use super::{
     sync::Inventory,
 };
 use crate::{
-    block::{BlockMeta, CHUNKS_DIR, is_segment_name, segment_name},
+    block::{BlockInfo, CHUNKS_DIR, is_segment_name, segment_name},
     bucket::{BlockDeletions, BlockListing, DeletionRequest, ManifestBlock, NO_QUERY_MARK_FILE},
 };
 use model::time::{TimeRange, Timestamp};
@@ -180,7 +180,7 @@ impl Shared {
     }
 
     /// Returns why the settings leave a block to other gateways, if they do.
-    fn exclusion(&self, meta: &BlockMeta, now: Timestamp) -> Option<Hidden> {
+    fn exclusion(&self, meta: &BlockInfo, now: Timestamp) -> Option<Hidden> {
         let settings = &self.settings;
         let min = settings.min_time.map_or(i64::MIN, |bound| bound.at(now));
         let max = settings.max_time.map_or(i64::MAX, |bound| bound.at(now));

@@ -11,7 +11,10 @@ use super::{
     root::Summary,
     state::{State, UnreadableBlock},
 };
-use crate::{block::BlockMeta, merge::external_labels::rewrite_matchers};
+use crate::{
+    block::{BlockInfo, replacement::Required},
+    merge::external_labels::rewrite_matchers,
+};
 use model::{
     error::Warning,
     external::COPY_LABEL,
@@ -52,8 +55,8 @@ pub struct LocalData {
 
 /// Maps each block that a receiver uploaded in the last three days to that receiver's copy label value; see
 /// [`State::writers`].
-pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockMeta>, now: Timestamp) -> HashMap<Ulid, String> {
-    let writer = |meta: &BlockMeta| {
+pub(super) fn recent_writers<'a>(blocks: impl Iterator<Item = &'a BlockInfo>, now: Timestamp) -> HashMap<Ulid, String> {
+    let writer = |meta: &BlockInfo| {
         let thanos = meta.thanos.as_ref().filter(|thanos| thanos.source == "receive")?;
         Some((meta.ulid, thanos.labels.get(COPY_LABEL)?.clone()))
     };
@@ -201,7 +204,10 @@ impl Shared {
         let is_own = |visible: &Labels| *visible == local.labels || local.label_sets.contains(visible);
         let is_held = |block: &RemoteBlock| {
             let is_same = is_own(&block.visible) && block.meta().resolution() == 0;
-            is_same && block.sources().iter().all(|source| local.blocks.contains(source))
+            is_same
+                && block
+                    .ancestry()
+                    .is_held(Required::All, |source| local.blocks.contains(source))
         };
         if !read.is_catalog {
             blocks.retain(|block| !is_held(block));

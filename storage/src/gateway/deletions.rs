@@ -3,7 +3,7 @@
 use super::{Gateway, GatewaySettings, Shared, streams::Streams, sync::Inventory};
 use crate::{
     block::{
-        BlockMeta,
+        BlockInfo,
         extras::{EXEMPLARS_FILE, content_span, listed_size},
     },
     bucket::{
@@ -75,7 +75,7 @@ impl Gateway {
         let (known, _) = shared.sync_for_deletion().await?;
         let parts = shared.parts_of(missed.tenant(), missed.deletion_id()).await?;
         let is_unknown = !parts.iter().any(|part| part.request.id() == missed.deletion_id());
-        let is_wanted = |meta: &BlockMeta| {
+        let is_wanted = |meta: &BlockInfo| {
             let first = meta.compaction.sources.iter().min().unwrap_or(&meta.ulid);
             let is_earlier = is_unknown && first.timestamp_ms() <= missed.id().timestamp_ms();
             (is_earlier || local.contains(&meta.ulid)) && !parts.iter().any(|part| part.request.covers(meta))
@@ -105,7 +105,7 @@ impl Gateway {
         let (known, _) = shared.sync_for_deletion().await?;
         let parts = shared.parts_of(tenant.as_str(), id).await?;
         for part in parts.iter().filter(|part| part.state == DeletionState::Undecided) {
-            let is_applied = |meta: &&BlockMeta| part.request.covers(meta) && !part.request.is_pending_for(meta);
+            let is_applied = |meta: &&BlockInfo| part.request.covers(meta) && !part.request.is_pending_for(meta);
             if let Some(meta) = known.iter().map(|block| &block.meta).find(is_applied) {
                 return Ok(Cancellation::Refused(format!(
                     "deletion {id} is final: a compactor of an earlier release has applied it to block {}",
@@ -263,8 +263,8 @@ impl Gateway {
 /// of the new ID.
 pub fn part_for_copies(
     parts: &[&DeletionRequest],
-    copies: &[&BlockMeta],
-    known: &[&BlockMeta],
+    copies: &[&BlockInfo],
+    known: &[&BlockInfo],
     settings: &GatewaySettings,
     random: u128,
 ) -> Result<Option<DeletionRequest>, String> {
@@ -331,7 +331,7 @@ impl Shared {
             && let Ok(mut purges) = list_deletions(&*self.bucket).await
         {
             purges.retain(|request| request.is_purge());
-            let is_purged = |meta: &BlockMeta| purges.iter().any(|purge| purge.covers(meta));
+            let is_purged = |meta: &BlockInfo| purges.iter().any(|purge| purge.covers(meta));
             inventory.known.retain(|_, block| !is_purged(&block.meta));
         }
     }
@@ -378,7 +378,7 @@ impl Shared {
         known: &[Arc<ManifestBlock>],
         mut request: DeletionRequest,
         range: TimeRange,
-        is_wanted: impl Fn(&BlockMeta) -> bool,
+        is_wanted: impl Fn(&BlockInfo) -> bool,
     ) -> Result<DeletionRequest, String> {
         let selectors = request.matchers().map_err(|error| error.to_string())?.to_vec();
         let ha_labels = self.ha_labels.read().clone();

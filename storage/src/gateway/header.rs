@@ -8,7 +8,7 @@
 //! ```
 
 use crate::{
-    block::BlockMeta,
+    block::BlockInfo,
     columnar::{Directory, Shard, Table},
     cursor::Cursor,
     index::Index,
@@ -46,7 +46,7 @@ impl From<Index> for Header {
 }
 
 /// The numbers of a block's headers.
-pub(super) fn shards_of(meta: &BlockMeta) -> std::ops::Range<usize> {
+pub(super) fn shards_of(meta: &BlockInfo) -> std::ops::Range<usize> {
     0..meta.shards().len().max(1)
 }
 

@@ -2,7 +2,7 @@
 //! decide whether local data can answer a query.
 
 use super::{Shared, cache_file::CacheFile, resolutions::hash_of, root::Root, state::State};
-use crate::block::BlockMeta;
+use crate::block::BlockInfo;
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, sync::Arc};
@@ -53,7 +53,7 @@ impl History {
 
 /// Returns a fingerprint of the bucket's contents: the smallest hashes of the blocks' source IDs. See
 /// [`BucketStatus::anchors`](model::select::BucketStatus::anchors).
-pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockMeta>) -> Vec<u64> {
+pub(super) fn anchors<'a>(blocks: impl Iterator<Item = &'a BlockInfo>) -> Vec<u64> {
     let (mut smallest, mut limit) = (BTreeSet::new(), u64::MAX);
     for meta in blocks {
         let sources = meta

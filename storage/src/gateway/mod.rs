@@ -60,7 +60,7 @@ pub use settings::{GatewaySettings, TimeBound};
 pub use state::{Hidden, UnreadableBlock};
 pub use sync::SyncReport;
 
-use crate::{block::BlockMeta, bucket::BucketError};
+use crate::{block::BlockInfo, bucket::BucketError};
 use admission::Admission;
 use all_tenants::StoredView;
 use cache::Cache;
@@ -276,13 +276,13 @@ impl Gateway {
     }
 
     /// Returns the metadata of the served blocks, sorted by start time. Old blocks may list only some of their sources.
-    pub fn blocks(&self) -> Vec<BlockMeta> {
+    pub fn blocks(&self) -> Vec<BlockInfo> {
         self.pick_blocks(|meta| Some(meta.clone()))
     }
 
     /// Like [`Self::blocks`], but returns only what `pick` takes from each block, since the whole metadata can be
     /// large.
-    pub fn pick_blocks<T>(&self, pick: impl Fn(&BlockMeta) -> Option<T>) -> Vec<T> {
+    pub fn pick_blocks<T>(&self, pick: impl Fn(&BlockInfo) -> Option<T>) -> Vec<T> {
         let state = self.shared.state();
         let mut metas = Vec::from_iter(state.blocks().map(|block| block.meta()));
         metas.sort_by_key(|meta| (meta.min_time, meta.ulid));
@@ -307,7 +307,7 @@ impl Gateway {
     }
 
     /// Returns the metadata of one tenant's blocks, sorted by start time.
-    pub fn blocks_of(&self, tenant: &Tenant) -> Vec<BlockMeta> {
+    pub fn blocks_of(&self, tenant: &Tenant) -> Vec<BlockInfo> {
         let blocks = self.shared.state().overlapping(tenant, TimeRange::ALL);
         blocks.iter().map(|block| block.meta().clone()).collect()
     }

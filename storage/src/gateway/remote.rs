@@ -8,7 +8,8 @@ use super::{
 };
 use crate::{
     block::{
-        BlockMeta, FrameError, INDEX_FILE, is_covered, read_frame,
+        BlockInfo, FrameError, INDEX_FILE, is_covered, read_frame,
+        replacement::{Ancestry, Sources},
         revision::{is_revision, own_sources},
         select_error,
     },
@@ -220,7 +221,7 @@ impl RemoteBlock {
         Arc::clone(relabelled.get_or_insert_with(create))
     }
 
-    pub(super) fn meta(&self) -> &BlockMeta {
+    pub(super) fn meta(&self) -> &BlockInfo {
         &self.known.meta
     }
 
@@ -238,6 +239,10 @@ impl RemoteBlock {
     /// The level-1 blocks whose samples this block holds, ascending; never empty.
     pub(super) fn sources(&self) -> &[Ulid] {
         self.sorted_sources.as_ref().unwrap_or(&self.meta().compaction.sources)
+    }
+
+    pub(super) fn ancestry(&self) -> Ancestry<'_> {
+        Ancestry::with_sources(self.meta(), Sources::Sorted(self.sources()))
     }
 
     pub(super) fn has_source(&self, source: &Ulid) -> bool {

@@ -2,6 +2,7 @@
 //! query results are validated) then never returns to an earlier value.
 
 use super::remote::RemoteBlock;
+use crate::block::replacement::Rule;
 use crate::chunk::windows::with_neighbours;
 use model::{tenant::Tenant, time::TimeRange};
 use std::{
@@ -51,11 +52,7 @@ impl Reversals {
             let by_id: HashMap<Ulid, &RemoteBlock> = new_blocks.iter().map(|new| (new.ulid(), &**new)).collect();
             for old in old_blocks {
                 let (id, deletions) = (old.ulid(), old.deletions.selectors());
-                let succeeds = |new: &Arc<RemoteBlock>| {
-                    new.meta().resolution() == old.meta().resolution()
-                        && new.sources().len() > old.sources().len()
-                        && old.sources().iter().all(|source| new.has_source(source))
-                };
+                let succeeds = |new: &Arc<RemoteBlock>| Rule::DataVersion.replaces(new.ancestry(), old.ancestry());
                 let is_forward = match by_id.get(&id) {
                     Some(new) => {
                         (is_replaced.contains(&id) || !was_replaced.contains(&id))

@@ -2,7 +2,7 @@
 //! that queries see.
 
 use super::{GatewaySettings, failure::Failure};
-use crate::block::{BlockMeta, META_FILE, ThanosMeta};
+use crate::block::{BlockInfo, META_FILE, ThanosMeta};
 use model::{label::Labels, tenant::Tenant};
 use std::collections::{BTreeMap, HashSet};
 
@@ -19,7 +19,7 @@ impl<'a> Streams<'a> {
     pub(super) fn new(
         settings: &'a GatewaySettings,
         ha_labels: &'a [String],
-        blocks: impl Iterator<Item = &'a BlockMeta>,
+        blocks: impl Iterator<Item = &'a BlockInfo>,
     ) -> Self {
         let described = blocks.filter_map(|meta| meta.thanos.as_ref());
         let scraped = described.filter(|thanos| matches!(&*thanos.source, "sidecar" | "ruler"));
@@ -32,7 +32,7 @@ impl<'a> Streams<'a> {
     }
 
     /// The tenant of a block and its visible external labels.
-    pub(super) fn owner(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
+    pub(super) fn owner(&self, meta: &BlockInfo) -> Result<(Tenant, Labels), Failure> {
         let invalid = |error: &dyn std::fmt::Display| Failure::permanent("labels", format!("{META_FILE}: {error}"));
         let Some(thanos) = &meta.thanos else {
             return Ok((self.settings.default_tenant.clone(), Labels::empty()));
@@ -47,7 +47,7 @@ impl<'a> Streams<'a> {
     }
 
     /// Like [`Self::owner`], but assigns a block whose tenant ID is invalid in Narthex to [`Tenant::all`].
-    pub(super) fn owner_or_all(&self, meta: &BlockMeta) -> Result<(Tenant, Labels), Failure> {
+    pub(super) fn owner_or_all(&self, meta: &BlockInfo) -> Result<(Tenant, Labels), Failure> {
         self.owner(meta).or_else(|failure| {
             let stored = meta.thanos.iter().flat_map(|thanos| &thanos.labels);
             Ok((Tenant::all(), Labels::new(stored).map_err(|_| failure)?))
@@ -55,7 +55,7 @@ impl<'a> Streams<'a> {
     }
 
     /// Whether the block belongs to a tenant whose id Thanos allows and Narthex does not, such as `team:a`.
-    pub(super) fn is_foreign(&self, meta: &BlockMeta) -> bool {
+    pub(super) fn is_foreign(&self, meta: &BlockInfo) -> bool {
         let id = meta
             .thanos
             .as_ref()
@@ -80,6 +80,7 @@ impl<'a> Streams<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::block::BlockMeta;
 
     #[test]
     fn replica_label_is_hidden_only_in_blocks_from_receivers_or_with_the_default_import_label() {
@@ -94,10 +95,12 @@ mod tests {
             ("import", "replica=import,tenant_id=t", "t {}"),
             ("import", "replica=c,tenant_id=t", "t {replica=\"c\"}"),
         ];
-        let blocks = cases.map(|(source, labels, _)| {
+        let blocks: [BlockInfo; _] = cases.map(|(source, labels, _)| {
             let pairs = labels.split(',').filter_map(|pair| pair.split_once('='));
             let labels = pairs.map(|(name, value)| (name.into(), value.into())).collect();
-            BlockMeta::new(ulid::Ulid::nil(), 0, 1).with_thanos(labels, source)
+            BlockMeta::new(ulid::Ulid::nil(), 0, 1)
+                .with_thanos(labels, source)
+                .into()
         });
         let mut settings = GatewaySettings::new("cache");
         settings.default_tenant = Tenant::new("main").unwrap();

@@ -20,7 +20,6 @@ use crate::{
         index::{Index, shard_of},
         lineage::{Need, abridge_alone, revise},
         list_blocks, list_deletion_ids, read_deletion, read_mark, read_meta,
-        sources::is_abridged,
     },
 };
 use futures::StreamExt as _;
@@ -435,7 +434,7 @@ impl Shared {
                 ..**block
             };
             let before = std::mem::replace(block, Arc::new(revised));
-            whole.extend((!is_abridged(&before.meta)).then_some((before.meta.ulid, before)));
+            whole.extend((!before.meta.is_abridged()).then_some((before.meta.ulid, before)));
         }
         Ok(whole)
     }

@@ -14,7 +14,7 @@ mod stripes;
 
 use super::*;
 use crate::{
-    block::{Block, BlockWriter, META_FILE},
+    block::{Block, BlockMeta, BlockWriter, META_FILE},
     bucket::{block_object, chunks_object, mark_for_deletion, upload_block},
     chunk::encode_floats,
     disk::Disk,

@@ -3,7 +3,7 @@
 
 use super::{DeletionRequest, object_of};
 use crate::{
-    block::{BlockMeta, add_interval, outside},
+    block::{BlockInfo, add_interval, outside},
     bucket::BucketError,
     chunk::{
         ChunkError,
@@ -29,7 +29,7 @@ pub struct BlockDeletions {
 impl BlockDeletions {
     /// Collects the requests that are pending for the block. In a downsampled block, a deletion extends to the whole
     /// of every window that it touches.
-    pub fn new(requests: &[Arc<DeletionRequest>], meta: &BlockMeta) -> Result<Self, BucketError> {
+    pub fn new(requests: &[Arc<DeletionRequest>], meta: &BlockInfo) -> Result<Self, BucketError> {
         let mut selectors = Vec::new();
         for request in requests.iter().filter(|request| request.is_pending_for(meta)) {
             let Some(group) = request.group_of(meta) else { continue };

@@ -2,7 +2,7 @@
 //! request is made, and be copied back later.
 
 use super::{BlockGroup, DeletionRequest, first_source};
-use crate::block::BlockMeta;
+use crate::block::{BlockInfo, BlockMeta};
 use model::{external::COPY_LABELS, time::Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -27,7 +27,7 @@ pub(super) struct Inputs {
 
 impl Inputs {
     /// Returns `None` for a block with one source, which the request names.
-    pub(super) fn of(meta: &BlockMeta, group: &BlockGroup) -> Option<Self> {
+    pub(super) fn of(meta: &BlockInfo, group: &BlockGroup) -> Option<Self> {
         let sources = (
             *meta.compaction.sources.iter().min()?,
             *meta.compaction.sources.iter().max()?,
@@ -42,7 +42,7 @@ impl Inputs {
         })
     }
 
-    fn include(&self, meta: &BlockMeta, request: &DeletionRequest) -> bool {
+    fn include(&self, meta: &BlockInfo, request: &DeletionRequest) -> bool {
         let Some(thanos) = &meta.thanos else { return false };
         // Ignore a copy label, unless the block is not a receiver's and a selector uses the label: queries may see the
         // label on such a block, so the selector could exclude the block.
@@ -60,7 +60,7 @@ impl Inputs {
 }
 
 /// When a block first reached a bucket. A copy of its objects keeps this time.
-fn uploaded_at(meta: &BlockMeta) -> Timestamp {
+fn uploaded_at(meta: &BlockInfo) -> Timestamp {
     let recorded = meta.thanos.as_ref().and_then(|thanos| thanos.upload_time.as_ref());
     let recorded = recorded.and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let created = meta.ulid.timestamp_ms() as Timestamp;
@@ -70,12 +70,12 @@ fn uploaded_at(meta: &BlockMeta) -> Timestamp {
 impl DeletionRequest {
     /// Whether the block is in the requested time range, and was first uploaded no later than when the request was
     /// made.
-    pub(crate) fn follows(&self, meta: &BlockMeta) -> bool {
+    pub(crate) fn follows(&self, meta: &BlockInfo) -> bool {
         self.requested_range().overlaps(meta.range()) && uploaded_at(meta) <= self.created()
     }
 
     /// The position of the group that applies to a block which the request does not name.
-    pub(super) fn group_of_input(&self, meta: &BlockMeta) -> Option<usize> {
+    pub(super) fn group_of_input(&self, meta: &BlockInfo) -> Option<usize> {
         if meta.tenant_label().is_some_and(|tenant| tenant != self.tenant) {
             return None;
         }

@@ -1,12 +1,14 @@
 //! The planner's view of a block.
 
 use crate::{
-    block::{BlockFormat, Partition},
+    block::{
+        BlockFormat, Partition,
+        replacement::{Ancestry, Rule, Sources},
+    },
     compact::{deletions::Coverage, revision::is_revision},
 };
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::cmp::Reverse;
 use ulid::Ulid;
 
 /// A block that is not marked for deletion.
@@ -158,17 +160,25 @@ impl Candidate {
         }
     }
 
-    /// Whether this block holds everything that `other` does, which makes `other` redundant. The order is strict, so
-    /// two blocks never supersede each other. Of two equal blocks the older stays, as in Thanos.
+    pub(in crate::compact) fn ancestry(&self) -> Ancestry<'_> {
+        Ancestry {
+            ulid: self.ulid,
+            resolution: self.resolution,
+            min_time: self.min_time,
+            max_time: self.max_time,
+            level: self.level,
+            sources: Sources::Sorted(&self.sources),
+            // No rule of the planner reads these two.
+            parents: &[],
+            is_abridged: false,
+        }
+    }
+
+    /// Whether this block holds everything that `other` does and is no less readable, which makes `other` redundant.
     pub(in crate::compact) fn supersedes(&self, other: &Self) -> bool {
-        let rank = |block: &Self| (block.sources.len(), block.level, Reverse(block.ulid));
-        self.resolution == other.resolution
-            && rank(self) > rank(other)
-            && !self.quarantined
+        !self.quarantined
             && !self.incomplete
             && (!self.no_query || other.no_query)
-            && self.min_time <= other.min_time
-            && self.max_time >= other.max_time
-            && other.sources.iter().all(|id| self.lists(id))
+            && Rule::Compaction.replaces(self.ancestry(), other.ancestry())
     }
 }

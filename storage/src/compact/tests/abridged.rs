@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     block::META_FILE,
-    bucket::{block_object, delete_block, read_meta, sources::is_abridged, vanished_blocks},
+    bucket::{block_object, delete_block, read_meta, vanished_blocks},
     gateway::{Gateway, GatewaySettings},
 };
 use futures::TryStreamExt as _;
@@ -31,7 +31,7 @@ fn indexed(world: &World) -> Gateway {
 
 fn assert_whole(world: &World) {
     for meta in world.blocks() {
-        assert!(!is_abridged(&meta) && meta.compaction.sources.len() >= 72, "{meta:?}");
+        assert!(!meta.is_abridged() && meta.compaction.sources.len() >= 72, "{meta:?}");
     }
 }
 
@@ -64,7 +64,7 @@ fn an_input_that_returns_is_still_replaced_by_its_abridged_successor() {
         }
     }
     block_on(gateway.sync()).unwrap();
-    let successor = gateway.blocks().into_iter().find(is_abridged).unwrap();
+    let successor = gateway.blocks().into_iter().find(|meta| meta.is_abridged()).unwrap();
     assert!((inputs[30..40].iter()).all(|meta| successor.compaction.sources.contains(&meta.ulid)));
     assert_eq!((world.compact().compacted, world.query("t")), (0, expected));
     assert_whole(&world);
@@ -88,6 +88,9 @@ fn the_index_restores_the_whole_metadata_of_an_abridged_block() {
     }
 
     block_on(delete_block(&*world.bucket, meta.ulid)).unwrap();
-    assert_eq!(block_on(vanished_blocks(&*world.bucket, 400 * DAY)).unwrap(), [meta]);
+    assert_eq!(
+        block_on(vanished_blocks(&*world.bucket, 400 * DAY)).unwrap(),
+        [meta.into()]
+    );
     assert_eq!(indexed(&world).unreadable_blocks().len(), 1);
 }

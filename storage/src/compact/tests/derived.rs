@@ -299,7 +299,13 @@ fn damaged_downsampled_block_is_rebuilt_instead_of_salvaged() {
     world.settings.delete_delay = days(2);
     world.upload_minutes(0);
     world.compact();
-    let sources = |ulid| block_on(read_meta(&*world.bucket, ulid)).unwrap().compaction.sources;
+    let sources = |ulid| {
+        block_on(read_meta(&*world.bucket, ulid))
+            .unwrap()
+            .compaction
+            .sources
+            .clone()
+    };
     for _ in 0..2 {
         let coarse = world.ids(RESOLUTION_5M)[0];
         world.damage(coarse);

@@ -90,7 +90,7 @@ fn the_losses_in_an_old_manifest_move_to_the_index_and_the_manifest_stays() {
             } else {
                 listed[id].files.clone()
             },
-            meta: block_on(read_meta(&*world.bucket, *id)).unwrap(),
+            meta: block_on(read_meta(&*world.bucket, *id)).unwrap().into(),
             deletion_time: is_known_loss.then_some(0),
         })
     };
