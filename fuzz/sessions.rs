@@ -145,12 +145,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         range: request.range,
     });
     let view = BucketView { id: 1, is_all: true };
-    let page = Page {
-        entries: vec![1; packed::Entry::BYTES].into(),
-        is_last: true,
-        blocks: vec!["block".into()],
-        warnings: vec!["warning".into()],
-    };
+    let page = Page::new(
+        vec![1; packed::Entry::BYTES].into(),
+        true,
+        vec!["block".into()],
+        vec!["warning".into()],
+    );
     let short = packed::write_page(
         decode(encode(&page)).unwrap(),
         packed::accepting_short_entries(Bytes::new()),

@@ -1,7 +1,7 @@
 //! Keeps a process from starting beside ring members that are too old.
 
 use super::capnproto;
-use crate::{server::grpc_tls, settings::ServerSettings};
+use crate::{server::grpc_tls, settings::Settings};
 use config::{Role, reload::SettingsFiles};
 use membership::ToRingSettings as _;
 use model::env::Env;
@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Call it before the data directory is opened, and before listening: this process may be among the addresses, and
 /// would wait for itself.
-pub(crate) async fn check_releases(role: Role, settings: &ServerSettings, env: &Env) -> anyhow::Result<()> {
+pub(crate) async fn check_releases(role: Role, settings: &Settings, env: &Env) -> anyhow::Result<()> {
     if !role.ingests() && settings.cluster_join.is_empty() && settings.ring_file.is_none() {
         return Ok(());
     }

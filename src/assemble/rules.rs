@@ -26,7 +26,7 @@ use rules::{
     remote_query::RemoteQuery,
     remote_write::{self, RemoteWrite, Tenancy},
     ruler::{Ruler, RulerOptions, RulerParts},
-    sharding::{Peers, REQUEST_PREFIX},
+    sharding::Peers,
     store::RuleStore,
 };
 use std::{path::PathBuf, sync::Arc, time::Duration};
@@ -309,7 +309,6 @@ impl Peers for RingPeers {
     }
 
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        let tenant = request.slice(REQUEST_PREFIX.len()..);
-        Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, tenant).await.ok() })
+        Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, request).await.ok() })
     }
 }

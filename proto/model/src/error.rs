@@ -44,8 +44,6 @@ error_kinds! {
     MemoryShortage = "memory_shortage",
     /// The process lacks the memory, and waiting for other requests would not help.
     MemoryLimit = "memory_limit",
-    /// A push-down cannot hold its series in memory, so they must be streamed.
-    TooLargeToHold = "too_large_to_hold",
     /// A read that requires raw samples found only downsampled ones.
     OnlyDownsampled = "only_downsampled",
     /// The time range exceeds the tenant's limit.

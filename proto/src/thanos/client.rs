@@ -235,7 +235,7 @@ impl StoreClient {
         if !response.metadata().contains_key(SERVER_KEY) {
             // Up to 0.2, Narthex sent none of its headers.
             if response.get_ref().narthex.is_some() {
-                return Err(SelectError::Unavailable(TooOld.to_string()));
+                return Err(SelectError::unavailable(TooOld.to_string()));
             }
             *self.program.lock() = Program::Thanos;
         }

@@ -1,5 +1,6 @@
 //! Finds and loads rule files.
 
+use crate::spec::Problem;
 use crate::spec::{self, GroupSpec};
 use anyhow::{Context as _, bail, ensure};
 use model::{env::Fs, glob::Glob, tenant::Tenant};
@@ -33,9 +34,9 @@ pub(crate) struct Loaded {
     groups: BTreeMap<Option<Tenant>, Groups>,
     pub(crate) valid: ValidTexts,
     /// For each source whose current files were rejected, the first error.
-    pub(crate) problems: BTreeMap<Option<Tenant>, String>,
+    pub(crate) problems: BTreeMap<Option<Tenant>, Problem>,
     /// The invalid files that have no valid version to run instead: the tenant, and a description of the omitted rules.
-    pub(crate) incomplete: Vec<(Tenant, String)>,
+    pub(crate) incomplete: Vec<(Tenant, Problem)>,
 }
 
 impl Loaded {
@@ -77,13 +78,18 @@ impl Loaded {
                         valid.insert(path.clone(), text.clone().unwrap_or_default());
                     }
                     Err(error) => {
-                        problem = problem.or(Some(format!("{error:#}")));
+                        let about = |text| Problem {
+                            subject: path.display().to_string(),
+                            text,
+                        };
+                        problem = problem.or(Some(about(format!("{error:#}"))));
                         if old.is_none() {
                             let (text, parsed, missing) =
                                 self.substitute(path, text.as_deref().unwrap_or_default(), options);
                             valid.insert(path.clone(), text);
                             groups.extend(parsed);
-                            self.incomplete.extend(missing.map(|missing| (tenant.clone(), missing)));
+                            self.incomplete
+                                .extend(missing.map(|missing| (tenant.clone(), about(missing))));
                         }
                     }
                 }

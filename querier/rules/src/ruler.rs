@@ -10,6 +10,7 @@ mod tests;
 
 pub(crate) use schedule::next_time;
 
+use crate::spec::Problem;
 use crate::{
     alerts::is_watchdog,
     client,
@@ -130,9 +131,9 @@ struct State {
     from_files: Groups,
     /// For each tenant directory whose current files were rejected, the error. The key `None` stands for the files
     /// matched by patterns.
-    file_problems: BTreeMap<Option<Tenant>, String>,
+    file_problems: BTreeMap<Option<Tenant>, Problem>,
     /// See [`Loaded::incomplete`].
-    incomplete_files: Vec<(Tenant, String)>,
+    incomplete_files: Vec<(Tenant, Problem)>,
     bucket: Known,
     /// Whether the bucket is unreadable and another member has a newer copy of the stored groups.
     is_outdated: bool,

@@ -14,10 +14,6 @@ use std::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The prefix of every request to a member. Alone, it asks which groups the member has loaded. Followed by a tenant, it
-/// asks for the state of that tenant's groups that the member evaluates.
-pub const REQUEST_PREFIX: &[u8] = b"rule-groups-1:";
-
 /// Sent in place of a tenant ID in a poll by a member that has just started or whose groups have changed. The recipient
 /// then polls all members. It is not a valid tenant ID, so releases up to 0.3.0 treat the request as a plain poll.
 pub(crate) const CHANGED: &str = "/";
@@ -106,7 +102,7 @@ pub(crate) async fn broadcast(
 }
 
 async fn send(peers: &dyn Peers, address: String, tenant: &str, clock: &dyn Clock) -> Option<Bytes> {
-    let request = Bytes::from([REQUEST_PREFIX, tenant.as_bytes()].concat());
+    let request = Bytes::copy_from_slice(tenant.as_bytes());
     model::env::within(clock, POLL_TIMEOUT, peers.send(address, request)).await?
 }
 

@@ -48,6 +48,16 @@ const LOADED_RULE_BYTES: usize = 2048;
 const LOADED_LABEL_BYTES: usize = 128;
 const LOADED_MATCHER_BYTES: usize = 384;
 
+/// What is wrong with a rule file or a stored group.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct Problem {
+    /// Names the file or the group.
+    pub(crate) subject: String,
+    /// The whole message.
+    pub(crate) text: String,
+}
+
 /// A validated rule group.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GroupSpec {

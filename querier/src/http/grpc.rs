@@ -89,7 +89,7 @@ async fn charged_tenants(querier: &Querier, call: &QueryCall) -> ApiResult<Tenan
     let selectors = parse
         .await
         .ok_or_else(|| ApiError::new(ErrorType::Internal, "the query could not be parsed"))?;
-    let selectors = selectors.map_err(|error| ApiError::bad_data(error.to_string()))?;
+    let selectors = selectors.map_err(ApiError::bad_data)?;
     let (mut tenants, mut known) = (BTreeSet::new(), None);
     for matchers in &selectors {
         let on_tenant = Vec::from_iter(matchers.iter().filter(|one| *one.name == *TENANT_LABEL));

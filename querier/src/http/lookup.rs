@@ -334,7 +334,7 @@ pub(super) async fn exemplars(State(querier): State<Arc<Querier>>, request: ApiR
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
     let parsed = parsed(&querier, &request).await?;
-    let expr = parsed.map_err(|error| ApiError::bad_data(error.to_string()))?;
+    let expr = parsed.map_err(ApiError::bad_data)?;
     let selectors = expr.selectors();
     request.record_read(&querier, &selectors);
     let Listed { items, mut warnings } = if selectors.is_empty() {

@@ -258,7 +258,7 @@ async fn samples(
 fn no_room(error: QueryError) -> ApiError {
     match error {
         QueryError::Select(error) => error.into(),
-        _ => ApiError::new(ErrorType::Unavailable, error.to_string()),
+        _ => ApiError::new(ErrorType::Unavailable, error),
     }
 }
 

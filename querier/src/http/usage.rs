@@ -158,7 +158,7 @@ async fn options(request: &ApiRequest, is_cluster_wide: bool) -> ApiResult<Optio
     Ok(Options {
         names: names
             .transpose()
-            .map_err(|error| ApiError::parameter("metric", error))?,
+            .map_err(|error| ApiError::invalid("metric", error.into()))?,
         cost_label: given("by"),
         window_ms: period("window", 1000, WINDOW_MS_MAX)?.unwrap_or(WINDOW_MS),
         min_observed_ms: period("min_observed", 0, i64::MAX)?

@@ -3,6 +3,7 @@
 use crate::common::{Held, Memory, collect, env, ready};
 use model::{
     env::testing::{Sleep, TestClock},
+    error::Fault,
     histogram::{Histogram, ResetHint},
     label::Labels,
     matcher::Matcher,
@@ -340,7 +341,7 @@ async fn failing_source_fails_a_strict_query() {
         ]
     };
     let error = run_query(&Fanout::new(sources())).await.unwrap_err();
-    assert_eq!(error, SelectError::unavailable("source bad failed: connection refused"));
+    assert_eq!(error, of_source("bad", SelectError::unavailable("connection refused")));
     let names = select(&Fanout::new(sources()))
         .label_names(vec![], TimeRange::ALL, 0)
         .await;
@@ -377,7 +378,7 @@ async fn failure_of_the_only_source_is_an_error_under_every_policy() {
     for policy in [Policy::Strict, Policy::Partial] {
         for memory in [refusing(), breaking()] {
             let fanout = Fanout::new(vec![("far:10901".into(), memory.shared())]).with_policy(policy);
-            let expected = SelectError::unavailable("source far:10901 failed: connection refused");
+            let expected = of_source("far:10901", SelectError::unavailable("connection refused"));
             assert_eq!(run_query(&fanout).await.unwrap_err(), expected);
         }
         let fanout = Fanout::new(vec![("far:10901".into(), refusing().shared())]).with_policy(policy);
@@ -416,7 +417,7 @@ async fn limit_error_fails_even_a_partial_query() {
     let greedy = Memory::failing(SelectError::limit("more than 5 series"));
     let fanout = Fanout::new(vec![("a".into(), source("a").shared()), ("b".into(), greedy.shared())]);
     let error = run_query(&fanout.with_policy(Policy::Partial)).await.unwrap_err();
-    assert_eq!(error, SelectError::limit("source b failed: more than 5 series"));
+    assert_eq!(error, of_source("b", SelectError::limit("more than 5 series")));
 }
 
 #[tokio::test]
@@ -541,7 +542,7 @@ async fn replica_failures_within_the_quorum_are_tolerated() {
     let error = run_query(&replicas(2)).await.unwrap_err();
     assert_eq!(
         error,
-        SelectError::unavailable("source node-1 failed: connection refused")
+        of_source("node-1", SelectError::unavailable("connection refused"))
     );
     let (series, warnings) = run_query(&replicas(2).with_policy(Policy::Partial)).await.unwrap();
     assert_eq!((series, warnings.len()), (20, 2));
@@ -658,7 +659,7 @@ async fn every_lookup_reports_source_failures_and_warnings() {
     }
     let strict = Fanout::new(sources(Memory::failing(refused())));
     for refusal in lookup_warnings(select(&strict)).await {
-        assert_eq!(refusal, Err(SelectError::unavailable(failed.into())));
+        assert_eq!(refusal, Err(of_source("a", refused())));
     }
     let answering = Fanout::new(sources(source("a")));
     for warnings in lookup_warnings(select(&answering)).await {
@@ -675,4 +676,14 @@ fn tenants_of_all_sources_are_listed_once() {
     let two = crate::common::Tenants::default().with(tenant("b"), Memory::new());
     let fanout = Fanout::new(vec![("1".into(), Arc::new(one)), ("2".into(), Arc::new(two))]);
     assert_eq!(fanout.tenants(), [tenant("a"), tenant("b")]);
+}
+
+/// The error of a read whose source `name` has failed with `error`.
+fn of_source(name: &str, error: SelectError) -> SelectError {
+    let text = format!("source {name} failed: {error}");
+    error.map(|fault| Fault {
+        text,
+        source: Some(name.into()),
+        ..fault
+    })
 }

@@ -60,13 +60,6 @@ fn in_ruler(ruler: &Ruler, alert: &str) -> BTreeMap<Tenant, String> {
         "NarthexRuleGroupInvalid" => ruler.invalid_stored_groups(),
         _ => BTreeMap::new(),
     };
-    // An error begins with its file or group. The Rules page has the rest.
-    for error in found.values_mut() {
-        error.truncate(error.find(": ").unwrap_or(error.len()));
-    }
-    // Leave out the files whose rules are missing, because no previous version of them is running.
-    let missing = ruler.rules_not_loaded();
-    found.retain(|_, file| !missing.iter().any(|(_, rules)| rules.ends_with(&**file)));
     if matches!(alert, "NarthexAlertsNotDelivered" | "NarthexAlertsDropped") {
         for tenant in ruler.tenants() {
             let failed = ruler

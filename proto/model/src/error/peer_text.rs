@@ -9,10 +9,9 @@ use super::{ErrorKind, Warning, WarningKind};
 /// words for an unknown function.
 pub(super) fn narthex_error(message: &str) -> ErrorKind {
     use ErrorKind::*;
-    const PHRASES: [(ErrorKind, &str); 12] = [
+    const PHRASES: [(ErrorKind, &str); 11] = [
         (Overload, "try again later"),
         (MemoryLimit, "memory limit reached"),
-        (TooLargeToHold, "the series are too large to hold"),
         (OnlyDownsampled, "only downsampled data is left"),
         (RangeLimit, "query_range_max_ms"),
         (BlockVanished, "is not in the bucket any more"),

@@ -34,7 +34,7 @@ impl RuleMemory {
         let held = self.lease.as_ref().map_or(Ok(()), |lease| lease.hold(bytes));
         held.map_err(|refusal| match refusal.is_temporary() {
             true => Failure::Temporary(refusal.to_string()),
-            false => Failure::permanent(refusal.to_string()),
+            false => Failure::permanent(refusal),
         })?;
         self.bytes += bytes;
         Ok(())

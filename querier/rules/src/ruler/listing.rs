@@ -2,6 +2,7 @@
 //! warning.
 
 use super::{Ruler, State};
+use crate::spec::Problem;
 use crate::{
     group::Group,
     sharding::{self, Members, SYNCED},
@@ -22,7 +23,7 @@ use std::{
 };
 
 impl Ruler {
-    /// Responds to another member. `request` is what follows [`sharding::REQUEST_PREFIX`].
+    /// Responds to another member. `request` is a tenant, whose groups are wanted, or else a poll.
     pub fn respond(&self, request: &[u8]) -> Bytes {
         if let Some(tenant) = str::from_utf8(request).ok().and_then(|id| Tenant::new(id).ok()) {
             return status::encode(self.own_groups(&tenant)).into();
@@ -52,18 +53,25 @@ impl Ruler {
         self.state.lock().loaded().map(|(_, owner, _)| owner.clone()).collect()
     }
 
-    /// The tenants whose rule files could not be reloaded, each with an error.
+    /// The tenants with an invalid rule file of which an earlier version still runs, each with such a file.
     pub fn invalid_files(&self) -> BTreeMap<Tenant, String> {
         let state = self.state.lock();
-        BTreeMap::from_iter(
-            self.file_problems(&state)
-                .map(|(tenant, problem)| (tenant.clone(), problem.clone())),
-        )
+        let is_missing = |file: &str| state.incomplete_files.iter().any(|(_, rules)| rules.subject == file);
+        let running = self
+            .file_problems(&state)
+            .filter(|(_, problem)| !is_missing(&problem.subject));
+        running
+            .map(|(tenant, problem)| (tenant.clone(), problem.subject.clone()))
+            .collect()
     }
 
     /// The rules that do not run because their file is invalid, each with its tenant.
     pub fn rules_not_loaded(&self) -> Vec<(Tenant, String)> {
-        self.state.lock().incomplete_files.clone()
+        let state = self.state.lock();
+        let missing = state.incomplete_files.iter();
+        missing
+            .map(|(tenant, rules)| (tenant.clone(), rules.text.clone()))
+            .collect()
     }
 
     /// The groups of `tenant` that are defined in files.
@@ -73,12 +81,16 @@ impl Ruler {
         own.map(|(_, group)| group.clone()).collect()
     }
 
-    /// The tenants that have an invalid group in the bucket, each with an error.
+    /// The tenants that have an invalid group in the bucket, each with such a group.
     pub fn invalid_stored_groups(&self) -> BTreeMap<Tenant, String> {
-        BTreeMap::from_iter(self.state.lock().bucket.problems.iter().cloned())
+        let state = self.state.lock();
+        let problems = state.bucket.problems.iter();
+        problems
+            .map(|(tenant, problem)| (tenant.clone(), problem.subject.clone()))
+            .collect()
     }
 
-    fn file_problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Tenant, &'a String)> {
+    fn file_problems<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Tenant, &'a Problem)> {
         let problems = state.file_problems.iter();
         problems.map(|(tenant, problem)| (tenant.as_ref().unwrap_or(&self.files.default_tenant), problem))
     }

@@ -499,7 +499,7 @@ impl Peers for Pair {
 
     fn send(&self, _: String, request: bytes::Bytes) -> futures::future::BoxFuture<'_, Option<bytes::Bytes>> {
         let other = self.1.lock()[1 - self.0].upgrade();
-        Box::pin(async move { Some(other?.respond(request.strip_prefix(crate::sharding::REQUEST_PREFIX)?)) })
+        Box::pin(async move { Some(other?.respond(&request)) })
     }
 }
 

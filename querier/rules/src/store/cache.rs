@@ -3,6 +3,7 @@
 //! The cache neither accesses the bucket nor parses groups, so its lock is never held for long.
 
 use super::{LocalCopy, TENANT_GROUPS_MAX, Usage, Version, names};
+use crate::spec::Problem;
 use crate::{files::Groups, spec::GroupSpec};
 use model::{
     env::{Clock, Env},
@@ -48,7 +49,7 @@ struct Entry {
     group: Option<Arc<GroupSpec>>,
     /// A hash of the group's path and text.
     digest: u64,
-    problem: Option<String>,
+    problem: Option<Problem>,
     revision: u64,
     /// Whether the group existed when the process started and has not been read yet.
     is_awaited: bool,
@@ -82,7 +83,7 @@ pub(crate) type Parsed = (String, Result<GroupSpec, String>);
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) groups: Groups,
-    pub(crate) problems: Vec<(Tenant, String)>,
+    pub(crate) problems: Vec<(Tenant, Problem)>,
     /// The tenants whose rule groups have vanished from the bucket without being deleted, as when a volume is
     /// unmounted.
     pub(crate) lost: HashSet<Tenant>,
@@ -204,7 +205,11 @@ impl Cache {
             // Allow twice the API's limit on groups per tenant, because concurrent API requests can exceed that limit a
             // little.
             if entry.group.is_none() && *count > 2 * TENANT_GROUPS_MAX {
-                let problem = format!("the tenant exceeds the limit of {TENANT_GROUPS_MAX} rule groups");
+                let text = format!("the tenant exceeds the limit of {TENANT_GROUPS_MAX} rule groups");
+                let problem = Problem {
+                    subject: text.clone(),
+                    text,
+                };
                 (entry.problem, entry.is_awaited) = (Some(problem), false);
             } else if self.is_needed(&object.location, Some(&object)) {
                 self.queue(tenant, object.location.clone(), Some(object), &mut idle);
@@ -298,9 +303,15 @@ impl Cache {
             fits.inspect_err(|_| entry.wanted_bytes = Some(group.bytes))?;
             Ok(group)
         });
-        let problem = (parsed.as_ref().err()).map(|error| format!("namespace {namespace:?}, group {name:?}: {error}"));
+        let problem = parsed.as_ref().err().map(|error| {
+            let subject = format!("namespace {namespace:?}, group {name:?}");
+            Problem {
+                text: format!("{subject}: {error}"),
+                subject,
+            }
+        });
         if let Some(problem) = problem.as_ref().filter(|_| problem != entry.problem) {
-            tracing::error!(tenant = %entry.tenant, ?problem, "invalid rule group in the bucket");
+            tracing::error!(tenant = %entry.tenant, problem = problem.text, "invalid rule group in the bucket");
         }
         entry.problem = problem;
         let Ok(group) = parsed else { return };

@@ -93,7 +93,7 @@ pub(crate) struct Expansion<'a> {
 fn refused(refusal: Refusal) -> Failure {
     match refusal.is_temporary() {
         true => Failure::Temporary(refusal.to_string()),
-        false => Failure::permanent(refusal.to_string()),
+        false => Failure::permanent(refusal),
     }
 }
 

@@ -390,7 +390,7 @@ impl Backend for Remote<'_> {
             Some(read) if !is_foreign => read,
             _ if before.iter().any(|version| version.starts_with(CONFIRMING)) => Read::new(),
             Some(read) if read.is_empty() => read,
-            // The response has no data versions (it is from another kind of server, or an earlier release), so request
+            // The response has no data versions (it is from another kind of server), so request
             // them separately. If the versions route is unknown even right after a successful query, remember that the
             // downstream lacks it.
             _ => {

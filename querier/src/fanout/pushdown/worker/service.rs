@@ -340,5 +340,5 @@ async fn evaluate(aggregation: &PartialAggregation, series: Vec<Series>, env: &E
         Box::pin(async move { quota::offload(&*spawn, "partial aggregation", work).await.unwrap_or(()) })
     });
     let result = aggregation.evaluate_on(series, &runner).await;
-    result.map_err(|error| SelectError::unavailable(error.to_string()))
+    result.map_err(SelectError::unavailable)
 }
