@@ -103,8 +103,10 @@ impl Target<'_> {
         let owner = parts.iter().find(covers).map(|part| part.tenant());
         settings.default_tenant = Tenant::new(owner.unwrap_or(self.default_tenant))?;
         let random = u128::from(self.env.rng.next_u64()) << 64 | u128::from(self.env.rng.next_u64());
+        let known = Vec::from_iter(known.iter().map(|meta| &***meta));
         let plan = |blocks: &[&BlockMeta]| {
-            part_for_copies(parts, blocks, &known, &settings, random).map_err(|reason| anyhow!(reason))
+            let blocks = Vec::from_iter(blocks.iter().map(|meta| &***meta));
+            part_for_copies(parts, &blocks, &known, &settings, random).map_err(|reason| anyhow!(reason))
         };
         let Some(all) = plan(blocks)? else {
             return Ok(Extension::default());

@@ -44,7 +44,7 @@ async fn holdings<'a>(
     batch: &[BlockMeta],
     among: impl IntoIterator<Item = (&'a Ulid, &'a Entry)>,
 ) -> Result<Vec<Holding>> {
-    let uploads = Vec::from_iter(batch.iter().map(losses_by_upload));
+    let uploads = Vec::from_iter(batch.iter().map(|meta| losses_by_upload(meta)));
     let mut holdings = Vec::from_iter(uploads.iter().map(|own| Holding {
         lacking: own.keys().copied().collect(),
         lacking_windows: own.keys().copied().collect(),

@@ -92,7 +92,7 @@ impl Survey {
 
     /// For each of `batch`, an intact block without a deletion mark that replaces it at the same resolution.
     async fn holders(&self, store: &dyn ObjectStore, batch: &[BlockMeta]) -> Result<Vec<Option<Ulid>>> {
-        let resolutions = BTreeSet::from_iter(batch.iter().map(BlockMeta::resolution));
+        let resolutions = BTreeSet::from_iter(batch.iter().map(|meta| meta.resolution()));
         let among = self.live.iter().filter(|(_, block)| block.is_holder());
         let among = among.filter_map(|(id, block)| Some((id, block.entry.as_ref()?)));
         let among = among.filter(|(_, entry)| resolutions.contains(&entry.resolution));

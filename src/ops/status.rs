@@ -10,7 +10,6 @@ use model::{admin::Administer, env::Env, rules::RuleSource, select::SelectError,
 use proto::thanos::inventory::RulesAndTargets;
 use querier::status::{HeadStats, OtherCall, StatusProvider};
 use std::sync::Arc;
-use storage::block::BlockMeta;
 
 /// The status of this process: its flags, start time and head.
 pub struct Status {

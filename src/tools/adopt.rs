@@ -132,7 +132,7 @@ pub(super) async fn is_used(env: &Env, store: &dyn ObjectStore, data_dir: Option
         let thanos = storage::bucket::read_meta(store, id)
             .await
             .ok()
-            .and_then(|meta| meta.thanos);
+            .and_then(|meta| meta.thanos.clone());
         if thanos.is_some_and(|thanos| !["import", "bucket.upload"].contains(&&*thanos.source)) {
             return Ok(true);
         }
@@ -259,7 +259,7 @@ impl<'a> Adopter<'a> {
         let is_hidden = self.repeat.again || self.inventory.metas().any(|other| hides(other, &meta));
         meta.ulid = id;
         if description.lineage == Lineage::Own || (is_hidden && meta.resolution() == 0) {
-            meta.compaction = BlockMeta::new(id, 0, 0).compaction;
+            meta.compaction = BlockMeta::new(id, 0, 0).compaction.clone();
             meta.thanos.get_or_insert_default().unknown.remove("rewrites");
         }
         if !self.repeat.again {

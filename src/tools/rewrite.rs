@@ -83,7 +83,9 @@ impl Rewrite {
             if !done.insert(*id) {
                 continue;
             }
-            let (before, context) = (read_meta(&*store, *id).await?.stats, || format!("rewrite block {id}"));
+            let (before, context) = (read_meta(&*store, *id).await?.stats.clone(), || {
+                format!("rewrite block {id}")
+            });
             if rewrite.dry_run {
                 let impact = editor.impact(*id, &rewrite).await.with_context(context)?;
                 say(format_args!(

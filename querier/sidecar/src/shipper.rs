@@ -208,7 +208,8 @@ impl Shipper {
     /// Returns the oldest uploaded block if its tenant label in the bucket differs from the one in `labels`.
     async fn of_other_tenant(&self, uploaded: &BTreeSet<Ulid>, labels: &BTreeMap<String, String>) -> Option<Ulid> {
         let (oldest, tenant) = (*uploaded.first()?, labels.get(TENANT_LABEL)?);
-        let stored = read_meta(&*self.bucket, oldest).await.ok()?.thanos?.labels;
+        let meta = read_meta(&*self.bucket, oldest).await.ok()?;
+        let stored = &meta.thanos.as_ref()?.labels;
         (stored.get(TENANT_LABEL) != Some(tenant)).then_some(oldest)
     }
 
@@ -248,7 +249,7 @@ impl Shipper {
                 own.get(TENANT_LABEL) == labels.get(TENANT_LABEL)
                     && own.iter().all(|(name, value)| labels.get(name) == Some(value))
             };
-            if meta.thanos.is_some_and(|thanos| is_own(&thanos.labels)) {
+            if meta.thanos.as_ref().is_some_and(|thanos| is_own(&thanos.labels)) {
                 meta.compaction
                     .sources
                     .iter()

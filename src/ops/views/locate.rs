@@ -118,7 +118,7 @@ async fn search(
         ingester
             .blocks(&tenant)
             .into_iter()
-            .map(|meta| (Labelled(ingester.clone()).tenant(&tenant), meta))
+            .map(|meta| (Labelled(ingester.clone()).tenant(&tenant), meta.into()))
             .collect()
     });
     if let Some(gateway) = &gateway {
@@ -133,7 +133,7 @@ async fn search(
             .collect()
     });
     for (place, blocks) in [("local block", local), ("bucket", in_bucket)] {
-        let blocks: Vec<(Arc<dyn Select>, storage::block::BlockMeta)> = blocks.unwrap_or_default();
+        let blocks: Vec<(Arc<dyn Select>, storage::block::BlockInfo)> = blocks.unwrap_or_default();
         if blocks.len() > BLOCKS_MAX {
             warnings.push(format!("only the newest {BLOCKS_MAX} blocks were searched ({place})"));
         }

@@ -8,7 +8,7 @@ use model::env::Env;
 use serde_json::json;
 use std::{path::PathBuf, process::ExitCode};
 use storage::{
-    block::BlockMeta,
+    block::BlockInfo,
     bucket::{list_block, mark_for_deletion},
     compact::{BlockEditor, CompactError, Outcome, Repair, file_problems, missing_successors, recover_metas},
 };
@@ -101,7 +101,7 @@ impl Verify {
         }
         blocks.retain(is_chosen);
         // Repair finer blocks first, because coarser ones can be made from them.
-        blocks.sort_by_key(|block| block.meta.as_ref().map_or(0, BlockMeta::resolution));
+        blocks.sort_by_key(|block| block.meta.as_ref().map_or(0, |meta| meta.resolution()));
         let orphans = missing_successors(&*store).await?;
         let copy = match open_given(env, &self.copy, &self.copy_file)? {
             Some(copy) => Some(open(copy).await?),
@@ -169,7 +169,7 @@ impl Verify {
         let losses = block
             .meta
             .as_ref()
-            .map(BlockMeta::open_losses)
+            .map(|meta| meta.open_losses())
             .unwrap_or_default()
             .join("; ");
         if losses.is_empty() || block.listing.is_marked_for_deletion() {
@@ -198,7 +198,7 @@ impl Verify {
 
     async fn vanished(
         &self,
-        meta: &BlockMeta,
+        meta: &BlockInfo,
         editor: &BlockEditor,
         copy: Option<&BlockEditor>,
     ) -> anyhow::Result<Finding> {

@@ -22,7 +22,7 @@ use node::settings::bucket::open_document;
 use object_store::ObjectStoreExt as _;
 use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
 use storage::{
-    block::{BlockMeta, BlockWriter},
+    block::{BlockInfo, BlockMeta, BlockWriter},
     chunk::encode_samples,
     disk::Disk,
 };
@@ -102,7 +102,7 @@ fn delete(site: &Site, past: &Past, deletion: &Deletion) -> Result<()> {
 /// samples from 30 days ago.
 fn check_blocks(site: &Site, past: &Past) -> Result<()> {
     let blocks = site.live_blocks()?.into_iter();
-    let blocks = blocks.map(|(_, meta)| serde_json::from_value::<BlockMeta>(meta));
+    let blocks = blocks.map(|(_, meta)| serde_json::from_value::<BlockInfo>(meta));
     let blocks = blocks.collect::<Result<Vec<_>, _>>()?;
     let uploads = (FORTNIGHT / WINDOW) as usize * past.age.members;
     for tenant in &past.tenants {
