@@ -599,7 +599,7 @@ mod tests {
             "--query.concurrency=7",
         ];
         let arguments = arguments.iter().map(OsString::from).collect();
-        let arguments = settings::with_config_file(&CommandLine::command(), arguments).unwrap();
+        let arguments = settings::merge(&CommandLine::command(), arguments, &mut Vec::new()).unwrap();
         let matches = CommandLine::command()
             .args_override_self(true)
             .get_matches_from(arguments);

@@ -26,7 +26,6 @@ pub mod ring;
 pub use compact::CompactSettings;
 pub(crate) use compact::is_compactor_flag;
 pub(crate) use file::merge;
-pub use file::with_config_file;
 pub use frontend::FrontendFlags;
 pub use listeners::ListenerSettings;
 pub use otlp::OtlpSettings;

@@ -86,8 +86,6 @@ pub mod wire {
     pub const BYTES: u8 = 2;
     /// Start of a group, a deprecated form of nesting.
     pub const GROUP_START: u8 = 3;
-    /// End of a group.
-    pub const GROUP_END: u8 = 4;
     /// Four bytes: float, fixed32.
     pub const FIXED32: u8 = 5;
 }

@@ -32,15 +32,6 @@ pub const CREDENTIAL_HEADER: &str = "x-narthex-credential";
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WithoutRulesApi;
 
-/// Returns a view of `source` with only the series that match `selector`.
-pub fn restrict(source: Arc<dyn Select>, selector: &Selector) -> Arc<dyn Select> {
-    Arc::new(Restricted {
-        source,
-        selector: selector.clone(),
-        has_exact_lookups: false,
-    })
-}
-
 pub(crate) struct Restricted {
     pub(crate) source: Arc<dyn Select>,
     pub(crate) selector: Selector,

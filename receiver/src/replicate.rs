@@ -141,12 +141,7 @@ impl Replicator {
         remote.collect()
     }
 
-    /// Whether a write may have reached fewer nodes than the replication factor since the last call.
-    pub fn take_missed_copies(&self) -> bool {
-        !self.take_missed_writes().tenants.is_empty()
-    }
-
-    /// Like [`Self::take_missed_copies`], but describes those writes.
+    /// Describes the writes since the last call that may have reached fewer nodes than the replication factor.
     pub fn take_missed_writes(&self) -> MissedWrites {
         std::mem::take(&mut self.shared.missed.lock())
     }

@@ -20,7 +20,6 @@ mod guard;
 
 pub use crate::server::tls::certificate::Field;
 pub use config::{Access, Web};
-pub use cross_site::refuse_other_sites;
 pub use guard::Guard;
 pub use routes::{Permission, ROUTES};
 pub use tenant::Tenancy;

@@ -10,12 +10,7 @@ use std::{collections::BTreeMap, ffi::OsString, path::PathBuf};
 const VALUES_MAX: usize = 10_000;
 
 /// Inserts the settings of `--config.file` into `arguments`, leaving out those that a variable overrides and those that
-/// the subcommand does not have.
-pub fn with_config_file(command: &Command, arguments: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
-    merge(command, arguments, &mut Vec::new())
-}
-
-/// [`with_config_file`], with warnings about values that have no effect.
+/// the subcommand does not have. Adds warnings about values that have no effect.
 pub(crate) fn merge(
     mut command: &Command,
     mut arguments: Vec<OsString>,

@@ -17,7 +17,7 @@ mod tests;
 
 pub use identified::select_identified;
 pub(crate) use overlap::Run;
-pub use samples::{Conflict, MergedSamples, distinct, merge_samples, read_joined, read_merged};
+pub use samples::{Conflict, MergedSamples, distinct, merge_samples, read_merged};
 pub use series::SeriesMerge;
 pub use set::{FailAlways, MergedSet, OnFailure};
 pub use vote::{elect, histogram_order};

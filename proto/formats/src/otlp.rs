@@ -10,13 +10,11 @@ mod source;
 mod point;
 mod index;
 mod histogram;
-mod delta;
 mod labels;
 mod walk;
 pub mod json;
 pub mod response;
 
-pub use delta::Accumulator;
 pub use index::is_export;
 pub use opentelemetry_proto::{tonic as messages, transform};
 pub use options::{Delta, Options, Promoted};

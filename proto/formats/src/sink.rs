@@ -72,13 +72,6 @@ pub trait Sink {
 
     /// Reports an Influx string field, which has no numeric value to store.
     fn skip_string(&mut self);
-
-    /// Counts the bytes of labels that the decoder built internally towards the request's limit on label bytes. Fails
-    /// once that limit is reached.
-    fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
-        let _ = bytes;
-        Ok(())
-    }
 }
 
 /// Formats user input for an error message: quoted, escaped and shortened.

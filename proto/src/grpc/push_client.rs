@@ -288,17 +288,6 @@ impl PushClient {
         matches!(&*self.shared.state.borrow(), State::Down(reason) if Foreign::Absent.is_in(reason))
     }
 
-    /// Returns why the peer is down, or `None` if it is up.
-    pub fn down_reason(&self) -> Option<String> {
-        if self.shared.silent.load(Ordering::Relaxed) {
-            return Some("it does not respond".to_owned());
-        }
-        match &*self.shared.state.borrow() {
-            State::Down(reason) => Some(reason.to_string()),
-            State::Connecting | State::Open(_) => None,
-        }
-    }
-
     /// Returns the epoch of the open session, or 0 if there is none.
     pub fn epoch(&self) -> u32 {
         match &*self.shared.state.borrow() {

@@ -147,19 +147,6 @@ impl GroupSpec {
         }))
     }
 
-    /// The expression of each rule.
-    pub fn expressions(&self) -> impl Iterator<Item = &str> {
-        self.rules.iter().map(|rule| &*rule.expr)
-    }
-
-    /// The metrics that the recording rules write.
-    pub fn recorded_names(&self) -> impl Iterator<Item = &str> {
-        self.rules
-            .iter()
-            .filter(|rule| rule.alerting.is_none())
-            .map(|rule| &*rule.name)
-    }
-
     /// The templates in the labels and annotations of the alerting rules.
     pub fn templates(&self) -> impl Iterator<Item = &str> {
         let alerts = self

@@ -1,9 +1,6 @@
 //! Fills slices from the protocols other than remote write, whose decoders are in the crate `formats`.
 
-use super::{
-    KNOWN_WEIGHT, METADATA_BYTES_MAX, MalformedRequest, Mark, Origin, Request, SLICE_LABEL_BYTES, SLICE_WEIGHT, Slice,
-    v2,
-};
+use super::{KNOWN_WEIGHT, METADATA_BYTES_MAX, MalformedRequest, Mark, Origin, Request, Slice, v2};
 use crate::{
     rejections::Rejections,
     series::{
@@ -123,15 +120,6 @@ impl Sink for SliceSink<'_> {
     fn skip_string(&mut self) {
         self.slice.counts.skipped_strings += 1;
         self.slice.weight += 1;
-    }
-
-    fn count_labels(&mut self, bytes: usize) -> Result<(), String> {
-        self.slice.weight += bytes * SLICE_WEIGHT / SLICE_LABEL_BYTES;
-        self.request.work.add(bytes);
-        match self.request.work.room() {
-            0 => Err(self.request.work.refusal()),
-            _ => Ok(()),
-        }
     }
 }
 

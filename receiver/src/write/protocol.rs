@@ -99,7 +99,7 @@ impl Protocol<'_> {
     ) -> Result<(Option<Document<'a>>, usize), Fault> {
         let now = context.received;
         let otlp = |body, more: usize| {
-            let document = otlp::Document::with_deltas(body, context.options, now)?;
+            let document = otlp::Document::new(body, context.options, now)?;
             let bytes = document.bytes() + more;
             Ok((Some(Document::Otlp(Box::new(document))), bytes))
         };

@@ -5,20 +5,7 @@ use super::{
     denial::{Denial, Reason},
     routes::Permission,
 };
-use axum::{
-    extract::Request,
-    http::header,
-    middleware::Next,
-    response::{IntoResponse, Response},
-};
-
-/// A router layer that refuses cross-site browser requests that change state.
-pub async fn refuse_other_sites(request: Request, next: Next) -> Response {
-    match check(&request, Permission::of(&request)) {
-        Ok(()) => next.run(request).await,
-        Err(denial) => denial.into_response(),
-    }
-}
+use axum::{extract::Request, http::header};
 
 pub(super) fn check(request: &Request, permission: Option<Permission>) -> Result<(), Denial> {
     let may_change_state = !request.method().is_safe() && permission != Some(Permission::Read);

@@ -126,18 +126,8 @@ pub async fn upload_open_block(
     upload(store, fs, dir, Source::of(block)?, is_new, now).await
 }
 
-/// Like [`upload_block`], but the block gets these external labels in the bucket. The local block is not changed.
-pub async fn upload_block_with_labels(
-    store: &dyn ObjectStore,
-    fs: &dyn Fs,
-    dir: &Path,
-    labels: BTreeMap<String, String>,
-    now: Timestamp,
-) -> Result<Uploaded, UploadError> {
-    upload_block_as(store, fs, dir, labels, "bucket.upload", now).await
-}
-
-/// Like [`upload_block_with_labels`], and records `source` as the component that made the block.
+/// Like [`upload_block`], but in the bucket the block has these external labels, and `source` as the component that made
+/// it. The local block is not changed.
 pub async fn upload_block_as(
     store: &dyn ObjectStore,
     fs: &dyn Fs,

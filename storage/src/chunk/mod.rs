@@ -24,7 +24,7 @@ pub(crate) mod note;
 mod column_samples;
 pub mod digest;
 
-pub use crate::merge::{distinct, elect, histogram_order, merge_samples, read_joined};
+pub use crate::merge::{distinct, elect, histogram_order, merge_samples};
 pub(crate) use bits::{put_uvarint, put_varint};
 pub use column_samples::stored_chunks;
 pub(crate) use column_samples::stored_samples;

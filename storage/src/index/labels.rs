@@ -12,12 +12,6 @@ const POSTINGS_SCAN_RATIO: usize = 64;
 const STEP_SERIES: usize = 4096;
 
 impl Index {
-    /// Names of the labels of the series that match, ascending.
-    pub fn names_matching(&self, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
-        let names = Pace::at_once(async |pace| self.names_except(matchers, &[], pace).await)?;
-        Ok(names.into_iter().map(str::to_owned).collect())
-    }
-
     /// Returns the IDs of the series that match, except those in the sorted list `deleted`.
     pub(crate) async fn matching_except(
         &self,
@@ -30,7 +24,7 @@ impl Index {
         Ok(ids)
     }
 
-    /// Like [`Self::names_matching`], but ignores the series in the sorted list `deleted`.
+    /// Names of the labels of the series that match, ascending. Ignores the series in the sorted list `deleted`.
     pub(crate) async fn names_except(
         &self,
         matchers: &[Matcher],
@@ -82,13 +76,7 @@ impl Index {
         Ok(names)
     }
 
-    /// Values of label `name` among the series that match, ascending.
-    pub fn values_matching(&self, name: &str, matchers: &[Matcher]) -> Result<Vec<String>, IndexError> {
-        let values = Pace::at_once(async |pace| self.values_except(name, matchers, &[], pace).await)?;
-        Ok(values.into_iter().map(str::to_owned).collect())
-    }
-
-    /// Like [`Self::values_matching`], but ignores the series in the sorted list `deleted`.
+    /// Values of label `name` among the series that match, ascending. Ignores the series in the sorted list `deleted`.
     pub(crate) async fn values_except(
         &self,
         name: &str,

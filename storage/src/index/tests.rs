@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use model::{
     env::{Fs as _, Mapped},
     label::Labels,
-    matcher::{MatchOp, Matcher},
+    matcher::{MatchOp, Matcher, Pace},
     time::TimeRange,
 };
 use proptest::prelude::*;
@@ -62,9 +62,9 @@ fn exercise(bytes: Vec<u8>) {
             assert!(matching.ids.len() <= size);
         }
         let _ = index.matching_exactly(matchers);
-        let _ = index.names_matching(matchers);
-        let _ = index.values_matching("zone", matchers);
-        let _ = index.values_matching("job", matchers);
+        let _ = Pace::at_once(async |pace| index.names_except(matchers, &[], pace).await);
+        let _ = Pace::at_once(async |pace| index.values_except("zone", matchers, &[], pace).await);
+        let _ = Pace::at_once(async |pace| index.values_except("job", matchers, &[], pace).await);
     }
     if let Ok(mut scan) = Scan::new(&index, &[], TimeRange::ALL, false) {
         while scan.next_batch(&index, 10).is_ok_and(|found| !found.is_empty()) {}

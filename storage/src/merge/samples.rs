@@ -41,11 +41,6 @@ pub fn read_merged<P, E>(
     Ok(())
 }
 
-/// [`read_merged`] with [`Conflict::First`].
-pub fn read_joined(parts: &[Box<dyn Samples>], range: TimeRange, out: &mut SampleBuffer) -> Result<(), SelectError> {
-    read_merged(parts.iter(), |part, out| part.read(range, out), Conflict::First, out)
-}
-
 /// Merges `part` with all samples already in `out`, using [`Conflict::First`].
 pub fn merge_samples(part: &SampleBuffer, out: &mut SampleBuffer) {
     Run::merge_into(part, out);

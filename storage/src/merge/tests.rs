@@ -38,7 +38,8 @@ proptest! {
         let parts = chunks.iter().map(|chunk| Box::new(ChunkSamples::new(vec![chunk.clone()], "test".into())) as Box<dyn Samples>);
         let mut joined = SampleBuffer::default();
         joined.push_float(1000, 1.0);
-        read_joined(&parts.collect::<Vec<_>>(), range, &mut joined).unwrap();
+        let parts = Vec::from_iter(parts);
+        read_merged(parts.iter(), |part, out| part.read(range, out), Conflict::First, &mut joined).unwrap();
         prop_assert_eq!((&joined.timestamps, &joined.values), (&out.timestamps, &out.values));
         let read: BTreeMap<i64, f64> = out.timestamps.iter().copied().zip(out.values.iter().copied()).skip(1).collect();
         prop_assert_eq!(out.timestamps.len(), read.len() + 1);

@@ -87,11 +87,6 @@ impl Import<'_> {
         Ok(self.run_selected(&mut |_| Ok(true), new_ulid, decompress)?.0)
     }
 
-    /// Like [`Self::run`], but writes only the samples of the head that no existing block has.
-    pub fn run_head(&self, new_ulid: &NewUlid<'_>, decompress: &mut Decompress<'_>) -> Result<Imported, ImportError> {
-        Ok(self.run_selected(&mut |_| Ok(false), new_ulid, decompress)?.0)
-    }
-
     /// Like [`Self::run`], with a summary. For each block that Prometheus would load, `select` says whether to write a
     /// copy (the caller may upload the original instead), or gives the reason to skip it.
     pub fn run_selected(

@@ -1,9 +1,7 @@
 //! Walks the data points of a request and turns each into samples.
 
 use super::{
-    attributes,
-    delta::Accumulator,
-    histogram,
+    attributes, histogram,
     index::{self, CUMULATIVE, DELTA, Metric, Span},
     labels::{self, COUNT, FIRST_BOUND, HOST_NAME, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
     options::{Delta, Options},
@@ -14,7 +12,6 @@ use crate::sink::{Key, Locator, Series, Sink, quoted};
 use model::{
     histogram::{Histogram, ResetHint},
     sample::{FloatSample, HistogramSample, STALE_NAN},
-    tenant::Tenant,
     time::Timestamp,
 };
 use opentelemetry_proto::tonic::metrics::v1::{Exemplar, exemplar};
@@ -53,9 +50,6 @@ const EXEMPLAR_CHARS_MAX: usize = 128;
 pub struct Document<'a> {
     body: &'a [u8],
     options: &'a Options,
-    /// The accumulator that converts deltas to running totals, and the request's tenant. If `None`, the caller sums the
-    /// deltas itself.
-    accumulator: Option<(&'a Accumulator, Tenant)>,
     has_deltas: bool,
     points_read: AtomicU64,
     now: Timestamp,
@@ -84,25 +78,9 @@ pub(crate) struct Cursor {
 type Decoded = (attributes::Attributes, f64, Timestamp);
 
 impl<'a> Document<'a> {
-    /// Creates a decoder for a request body that `tenant` sent at `now`. `accumulator` holds the running totals of
-    /// delta metrics.
-    pub fn new(
-        body: &'a [u8],
-        options: &'a Options,
-        accumulator: &'a Accumulator,
-        tenant: Tenant,
-        now: Timestamp,
-    ) -> Result<Self, String> {
-        Ok(Self {
-            accumulator: Some((accumulator, tenant)),
-            has_deltas: false,
-            ..Self::with_deltas(body, options, now)?
-        })
-    }
-
-    /// Like [`Self::new`], but without an accumulator: with [`Delta::Cumulative`], the caller must convert deltas to
-    /// running totals itself. See [`Self::fingerprints`].
-    pub fn with_deltas(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
+    /// Creates a decoder for a request body that arrived at `now`. With [`Delta::Cumulative`], the caller must convert
+    /// deltas to running totals; see [`Self::fingerprints`].
+    pub fn new(body: &'a [u8], options: &'a Options, now: Timestamp) -> Result<Self, String> {
         let metrics = index::metrics(body)
             .map_err(|error| format!("{error}; expected OTLP metrics, not logs, traces or remote write"))?;
         if metrics.is_empty() && index::is_other_message(body) {
@@ -113,7 +91,6 @@ impl<'a> Document<'a> {
             metrics,
             labeller: Mutex::default(),
             points_read: AtomicU64::new(0),
-            accumulator: None,
             body,
             options,
             now,
@@ -282,7 +259,7 @@ impl<'a> Document<'a> {
         match (metric.temporality, self.options.delta) {
             (CUMULATIVE, _) => {}
             (DELTA, Delta::Native) => hint = ResetHint::Gauge,
-            (DELTA, Delta::Cumulative) => self.accumulate(metric, message, point, sink)?,
+            (DELTA, Delta::Cumulative) => self.check_delta(point)?,
             (DELTA, Delta::Reject) => return Err(DELTA_REJECTED.to_owned()),
             _ => return Err("the aggregation temporality is unspecified".to_owned()),
         }
@@ -333,16 +310,9 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// Validates a delta point. If the document has an accumulator, also replaces the point with the running total of
-    /// its series.
+    /// Validates a point that is to be added to a running total.
     #[inline]
-    fn accumulate(
-        &self,
-        metric: &Metric,
-        message: &[u8],
-        point: &mut Point,
-        sink: &mut impl Sink,
-    ) -> Result<(), String> {
+    fn check_delta(&self, point: &Point) -> Result<(), String> {
         if point.is_stale {
             return Ok(());
         }
@@ -352,26 +322,7 @@ impl<'a> Document<'a> {
         if point.value.is_some_and(|value| !value.is_finite()) {
             return Err("the delta is not a finite number".to_owned());
         }
-        let Some((accumulator, tenant)) = &self.accumulator else {
-            return Ok(());
-        };
-        self.native(metric.kind, point)?;
-        sink.count_labels(0)?;
-        // Key the running total by the translated labels, so that the order of the attributes does not matter.
-        let tenant = sink.hash(tenant.as_str().as_bytes());
-        let first = sink.combine(tenant, metric.kind as Key);
-        let stream = |series: Series<'_>| {
-            let texts = series.labels.iter().flat_map(|(name, value)| [name, value]);
-            let key = texts.fold(first, |key, text| sink.combine(key, sink.hash(text)));
-            (key, series.label_bytes())
-        };
-        let series = (Span::of(message, self.body), PLAIN);
-        let (stream, bytes) = self
-            .labeller
-            .lock()
-            .series((self.body, self.options), metric, series, stream)?;
-        sink.count_labels(bytes)?;
-        accumulator.add((tenant as u64, stream), metric.kind, point, self.now)
+        Ok(())
     }
 
     /// Emits `target_info` samples that cover the timestamps collected so far for the current resource, and clears

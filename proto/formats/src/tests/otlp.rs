@@ -1,8 +1,7 @@
 use super::*;
 use crate::otlp::{
-    self, Accumulator, Delta, Message, Options, Promoted, messages::collector::metrics::v1::ExportMetricsServiceRequest,
+    self, Delta, Message, Options, Promoted, messages::collector::metrics::v1::ExportMetricsServiceRequest,
 };
-use model::tenant::Tenant;
 use serde_json::{Value, json};
 
 const NOW_NANOS: u64 = NOW as u64 * 1_000_000;
@@ -33,13 +32,8 @@ fn transcode(json: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|fault| fault.text)
 }
 
-fn read_with(body: &[u8], options: &Options, deltas: &Accumulator) -> Result<Vec<String>, String> {
-    let document = otlp::Document::new(body, options, deltas, Tenant::default(), NOW)?;
-    decode(&Document::Otlp(Box::new(document)))
-}
-
 fn read(body: &[u8], options: &Options) -> Result<Vec<String>, String> {
-    read_with(body, options, &Accumulator::default())
+    decode(&Document::Otlp(Box::new(otlp::Document::new(body, options, NOW)?)))
 }
 
 fn every_kind() -> Vec<Value> {
@@ -196,40 +190,17 @@ fn invalid_point_is_rejected_with_its_cause_and_other_points_are_kept() {
 }
 
 #[test]
-fn a_delta_is_added_once_however_often_it_is_sent() {
-    let (options, deltas) = (
-        Options {
-            delta: Delta::Cumulative,
-            ..Options::default()
-        },
-        Accumulator::default(),
-    );
-    let send = |second: u64, kind: &str, mut point: Value| {
-        point["timeUnixNano"] = (NOW_NANOS + second * 1_000_000_000).into();
-        // `read_with` decodes the body twice, which simulates a retry.
-        read_with(&encode(&[], &[metric("m", kind, 1, point)]), &options, &deltas).unwrap()
+fn a_delta_from_the_future_is_rejected() {
+    let options = Options {
+        delta: Delta::Cumulative,
+        ..Options::default()
     };
-    let (ab, ba) = (
-        attributes(&[("a", "1"), ("b", "2")]),
-        attributes(&[("b", "2"), ("a", "1")]),
-    );
-    send(1, "sum", json!({"asInt": 5, "attributes": ab}));
-    assert!(send(2, "sum", json!({"asInt": 2, "attributes": ba}))[0].contains("} 7 @"));
-    assert!(send(1, "sum", json!({"asInt": 5, "attributes": ab}))[0].contains("older than"));
-    assert!(send(9_999, "sum", json!({"asInt": 5, "attributes": ab}))[0].contains("future"));
-    assert!(send(3, "sum", json!({"asInt": 1, "attributes": ab}))[0].contains("} 8 @"));
-
-    let explicit = json!({"count": 3, "sum": 2, "explicitBounds": [1], "bucketCounts": [1, 2]});
-    send(1, "histogram", explicit.clone());
-    let totals = send(2, "histogram", explicit);
-    let values: Vec<_> = totals.iter().map(|line| line.split(' ').nth(1).unwrap()).collect();
-    assert_eq!(values, ["4", "6", "2", "6"]);
-
-    let exponential =
-        |scale, offset| json!({"count": 2, "scale": scale, "positive": {"offset": offset, "bucketCounts": [1, 1]}});
-    send(1, "exponentialHistogram", exponential(1, 2));
-    let total = &send(2, "exponentialHistogram", exponential(0, 1))[0];
-    assert!(total.contains("{count:4, sum:0, (2,4]:3, (4,8]:1}"), "{total}");
+    let send = |second: u64| {
+        let point = json!({"asInt": 5, "timeUnixNano": NOW_NANOS + second * 1_000_000_000});
+        read(&encode(&[], &[metric("m", "sum", 1, point)]), &options).unwrap()
+    };
+    assert!(send(1)[0].contains("} 5 @"));
+    assert!(send(9_999)[0].contains("future"));
 }
 
 #[test]
@@ -308,27 +279,4 @@ fn target_info_samples_fill_short_gaps_between_points_but_not_long_ones() {
     let time = |line: &String| line.split_once('@').map(|(_, rest)| rest[..13].parse::<i64>().unwrap());
     let ms_ago: Vec<i64> = infos.map(|line| NOW - time(line).unwrap_or(NOW)).collect();
     assert_eq!(ms_ago, [year as i64, 200_000, 50_000, 0]);
-}
-
-#[test]
-fn delta_totals_are_limited_by_the_memory_budget_and_leave_room_for_other_tenants() {
-    let budget = model::memory::Budget::new(100_000);
-    let deltas = Accumulator::within(&budget);
-    let options = Options {
-        delta: Delta::Cumulative,
-        ..Options::default()
-    };
-    let metrics: Vec<_> = (0..100)
-        .map(|number| metric(&format!("m{number}"), "sum", 1, json!({"asDouble": 1})))
-        .collect();
-    let lines = read_with(&encode(&[], &metrics), &options, &deltas).unwrap();
-    assert!(
-        !lines[0].contains("error") && lines[99].contains("--memory.limit"),
-        "{lines:?}"
-    );
-    assert!((20_000..=22_000).contains(&budget.used()), "{budget:?}");
-    let body = encode(&[], &metrics[..2]);
-    let quiet = otlp::Document::new(&body, &options, &deltas, Tenant::new("quiet").unwrap(), NOW).unwrap();
-    let lines = decode(&Document::Otlp(Box::new(quiet))).unwrap();
-    assert!(lines.iter().all(|line| !line.contains("error")), "{lines:?}");
 }

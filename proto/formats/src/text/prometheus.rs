@@ -110,14 +110,6 @@ impl<'a> Document<'a> {
         self.lacks_eof
     }
 
-    /// Fails if the body has no sample line. Use it for requests whose only purpose is to store samples.
-    pub fn require_samples(self) -> Result<Self, String> {
-        match first_entry(self.body) {
-            [] => Err("nothing was stored: the body has no samples".to_owned()),
-            _ => Ok(self),
-        }
-    }
-
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
         let body = self.body;
         let request_key = self.extra.key("prometheus", sink);

@@ -60,16 +60,6 @@ impl Date {
         }
     }
 
-    /// Days from 1970-01-01 to a date, or `None` if there is no such date.
-    pub fn days_since_epoch(year: i64, month: i64, day: i64) -> Option<i64> {
-        // Count years from March here, so that the leap day is the last day of the year.
-        let shifted = year - i64::from(month <= 2);
-        let leap_days = shifted.div_euclid(4) - shifted.div_euclid(100) + shifted.div_euclid(400);
-        let days = shifted * 365 + leap_days + (153 * ((month + 9) % 12) + 2) / 5 + day - 719_469;
-        let date = Self::of(days * DAY_SECONDS);
-        ((date.year, date.month.into(), date.day.into()) == (year, month, day)).then_some(days)
-    }
-
     /// Number of days of the month.
     pub fn days_in_month(&self) -> u8 {
         match self.month {
@@ -107,12 +97,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unix_seconds_convert_to_calendar_dates_and_back() {
+    fn unix_seconds_convert_to_calendar_dates() {
         let check = |seconds: i64, text: &str, day_of_year: u16, weekday: u8, days_in_month: u8| {
             let date = Date::of(seconds);
             assert_eq!(Moment(seconds * 1000).to_string(), text);
-            let days = Date::days_since_epoch(date.year, date.month.into(), date.day.into());
-            assert_eq!(days, Some(seconds.div_euclid(DAY_SECONDS)));
             assert_eq!(
                 (date.day_of_year, date.weekday, date.days_in_month()),
                 (day_of_year, weekday, days_in_month)

@@ -34,15 +34,9 @@ impl Remnant {
 }
 
 impl Group {
-    /// Marks all series of the group as stale, since it was removed.
-    pub async fn retire(mut self, at: Timestamp) {
-        self.orphans.extend(self.rules.drain(..).flat_map(|rule| rule.previous));
-        self.mark_orphans(at).await;
-    }
-
-    /// Like [`Self::retire`], but first gives a renamed group two intervals to continue the series, on any node. Only
-    /// the series stay in memory meanwhile. In case of doubt no stale marker is written: a series without one still
-    /// ends after the lookback, whereas a wrong marker leaves a gap.
+    /// Marks the series of a removed group as stale, but first gives a renamed group two intervals to continue them, on
+    /// any node. Only the series stay in memory meanwhile. In case of doubt no stale marker is written: a series
+    /// without one still ends after the lookback, whereas a wrong marker leaves a gap.
     pub(crate) async fn retire_unless_continued(mut self, at: Timestamp) {
         self.mark_orphans(at).await;
         let last = seconds(self.inputs.data_time(self.scheduled.unwrap_or(at)));

@@ -145,12 +145,8 @@ impl Membership {
         lost_zone(&self.gossip.disks.read().records, changed)
     }
 
-    /// Returns the replica label values of the other members' blocks.
-    pub fn peer_replicas(&self) -> Vec<String> {
-        self.replicas_except(&[])
-    }
-
-    /// Like [`Self::peer_replicas`], but without the members that a read of `tenant` may leave out.
+    /// Returns the replica label values of the other members' blocks, without the members that a read of `tenant` may
+    /// leave out.
     pub fn shard_replicas(&self, tenant: &Tenant) -> Vec<String> {
         let placement = self
             .replicator
