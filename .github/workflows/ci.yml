@@ -37,7 +37,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The checks of the Rust API and of the upgrade build earlier releases.
+          # The check of the upgrade builds the previous release.
           fetch-depth: 0
       - uses: actions/setup-node@v4
         with:

@@ -3,7 +3,6 @@
 use super::capnproto;
 use crate::{server::grpc_tls, settings::Settings};
 use config::{Role, reload::SettingsFiles};
-use membership::ToRingSettings as _;
 use model::env::Env;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
@@ -19,5 +18,5 @@ pub(crate) async fn check_releases(role: Role, settings: &Settings, env: &Env) -
     let files = SettingsFiles::new(env.clone(), stop, &mut Registry::default());
     let (security, _) = grpc_tls::open(role, settings, &files)?;
     let security = capnproto::adapt_dialling(security, &settings.capnproto, settings.grpc_address.port());
-    membership::member::check_releases(&settings.to_ring_settings(), &security, env).await
+    membership::member::check_releases(&settings.ring(), &security, env).await
 }

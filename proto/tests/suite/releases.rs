@@ -96,7 +96,11 @@ async fn no_push_session_opens_with_a_member_that_is_too_old() {
         let client = crate::push_session::client(&mock.address);
         let pushed = client.push(&WriteBatch::default(), 0).await;
         assert_eq!(pushed.is_err(), is_refused, "{version}: {pushed:?}");
-        assert_eq!(client.down_reason(), is_refused.then(|| TooOld.to_string()));
+        assert!(
+            pushed
+                .err()
+                .is_none_or(|error| error.to_string().ends_with(&TooOld.to_string()))
+        );
     }
 }
 

@@ -95,7 +95,10 @@ async fn look_in(
             .map(|series| pairs(&series.labels))
             .collect(),
     };
-    Ok((location, set.warnings()))
+    Ok((
+        location,
+        set.warnings().into_iter().map(|warning| warning.text).collect(),
+    ))
 }
 
 async fn search(

@@ -106,6 +106,6 @@ pub(super) fn log_denial(request: &Request, grants: &[Grant], denial: &Denial) {
     } = Action::new(request, grants);
     // Only the route is logged, because the URL may hold a password.
     let route = request.extensions().get().map(MatchedPath::as_str);
-    let cause = excerpt(denial.text.as_bytes());
+    let cause = excerpt(denial.fault.text.as_bytes());
     tracing::info!(target: "audit", caller, address, tenant, route, cause, "audit: request denied");
 }

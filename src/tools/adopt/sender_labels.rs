@@ -99,7 +99,8 @@ fn rewrite(env: &Env, block: &Block, moved: &Labels, folder: &Path) -> Result<()
             writer.add_series(&series.labels, &chunks)?;
         }
     }
-    ensure!(set.warnings().is_empty(), "{}", set.warnings().join("; "));
+    let warnings = Vec::from_iter(set.warnings().into_iter().map(|warning| warning.text));
+    ensure!(warnings.is_empty(), "{}", warnings.join("; "));
     ensure!(writer.finish()?.is_some(), "all its samples are deleted");
     Ok(())
 }

@@ -47,7 +47,11 @@ pub(super) async fn copy(
     loop {
         let batch = set.next().await.transpose()?;
         let warnings = set.warnings();
-        ensure!(warnings.is_empty(), "the read is incomplete: {}", warnings.join("; "));
+        ensure!(
+            warnings.is_empty(),
+            "the read is incomplete: {}",
+            Vec::from_iter(warnings.iter().map(|warning| &*warning.text)).join("; ")
+        );
         let Some(batch) = batch else { return Ok(counts) };
         for series in batch {
             let before = counts.samples;
