@@ -130,7 +130,7 @@ pub(crate) async fn count_series(gateway: &Gateway) -> Result<usize, SelectError
         }
     }
     if let Some(warning) = set.warnings().into_iter().next() {
-        return Err(SelectError::unavailable(warning));
+        return Err(SelectError::Unavailable(warning.into_fault()));
     }
     Ok(count)
 }
