@@ -82,9 +82,11 @@ fn write(bytes: &[u8]) {
         return;
     };
     let (protocol, content_type) = PROTOCOLS[usize::from(first % 8)];
-    let mut options = Options::default();
-    options.escape_names = first & 8 == 0;
-    options.add_suffixes = first & 16 == 0;
+    let mut options = Options {
+        escape_names: first & 8 == 0,
+        add_suffixes: first & 16 == 0,
+        ..Default::default()
+    };
     (options.histograms_to_nhcb, options.promote_scope) = (first & 32 != 0, first & 32 != 0);
     options.delta = if first & 64 == 0 {
         Delta::Cumulative

@@ -340,9 +340,11 @@ impl Select for TenantSelect {
             // skip the bucket's copy, which still has them.
             blocks.retain(|local| range.min <= request.range.min.max(local.block.meta().min_time));
             blocks.retain(|local| !local.block.is_damaged());
-            let mut catalog = Catalog::default();
-            catalog.has_local = true;
-            catalog.local_blocks = blocks.iter().map(|local| local.bucket_id().to_string()).collect();
+            let catalog = Catalog {
+                has_local: true,
+                local_blocks: blocks.iter().map(|local| local.bucket_id().to_string()).collect(),
+                ..Default::default()
+            };
             Ok(Some(catalog))
         })
     }

@@ -143,12 +143,14 @@ fn ingester_parts(
     gateway: &Arc<Gateway>,
     env: &Env,
 ) -> anyhow::Result<IngesterParts> {
-    let mut parts = IngesterParts::default();
-    parts.tenant_labels = membership::member::tenant_labels(&settings.ring(), env);
-    parts.thanos = settings.is_thanos().then(|| match settings.is_thanos_ruler() {
-        true => ThanosRole::Ruler(default.clone()),
-        false => ThanosRole::Receiver,
-    });
+    let mut parts = IngesterParts {
+        tenant_labels: membership::member::tenant_labels(&settings.ring(), env),
+        thanos: settings.is_thanos().then(|| match settings.is_thanos_ruler() {
+            true => ThanosRole::Ruler(default.clone()),
+            false => ThanosRole::Receiver,
+        }),
+        ..Default::default()
+    };
     let names_ring = settings.ring_file.is_some() || !settings.cluster_join.is_empty();
     parts.is_replica = match &parts.thanos {
         Some(thanos) => *thanos == ThanosRole::Receiver,

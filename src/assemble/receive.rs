@@ -183,8 +183,10 @@ impl Build<'_> {
     pub(super) fn receiver(&mut self, local: &Local, membership: &Arc<Membership>) -> anyhow::Result<Arc<Receiver>> {
         let sink = membership.relay.clone();
         let settings = translate::receiver(self.settings, &self.env);
-        let mut parts = ReceiverParts::default();
-        parts.otlp = self.settings.otlp.options(&self.settings.enable_feature)?;
+        let mut parts = ReceiverParts {
+            otlp: self.settings.otlp.options(&self.settings.enable_feature)?,
+            ..Default::default()
+        };
         parts.otlp.lookback = self.settings.query_lookback_delta;
         parts.created = translate::created_series(self.settings);
         parts.limits = Some(self.book.clone());

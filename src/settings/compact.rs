@@ -279,11 +279,13 @@ impl CompactSettings {
 
     /// The retention policy of the flags and the rules.
     pub(crate) fn retention(&self, env: &Env) -> anyhow::Result<Retention> {
-        let mut retention = Retention::default();
-        retention.default = Periods {
-            raw: self.retention_raw.unwrap_or(self.retention),
-            five_minutes: self.retention_5m.unwrap_or(self.retention),
-            one_hour: self.retention_1h.unwrap_or(self.retention),
+        let mut retention = Retention {
+            default: Periods {
+                raw: self.retention_raw.unwrap_or(self.retention),
+                five_minutes: self.retention_5m.unwrap_or(self.retention),
+                one_hour: self.retention_1h.unwrap_or(self.retention),
+            },
+            ..Default::default()
         };
         (retention.exemplars, retention.bytes_max) = (self.retention_exemplars, self.retention_size);
         let (text, flag) = match (&self.retention_config, &self.retention_config_file) {

@@ -18,10 +18,13 @@ impl Settings {
     /// The endpoints that flags name.
     pub(crate) fn targets(&self) -> Targets {
         let name = |path: &Option<PathBuf>| path.as_ref().map(|path| path.to_string_lossy().into_owned());
-        let mut tls = EndpointTls::default();
-        tls.enabled = Some(self.endpoint_tls);
-        tls.ca_file = name(&self.endpoint_tls_ca);
-        (tls.cert_file, tls.key_file) = (name(&self.endpoint_tls_cert), name(&self.endpoint_tls_key));
+        let tls = EndpointTls {
+            enabled: Some(self.endpoint_tls),
+            ca_file: name(&self.endpoint_tls_ca),
+            cert_file: name(&self.endpoint_tls_cert),
+            key_file: name(&self.endpoint_tls_key),
+            ..Default::default()
+        };
         Targets {
             endpoints: self.endpoints.clone(),
             files: self.endpoint_files.clone(),

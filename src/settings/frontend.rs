@@ -137,10 +137,13 @@ pub struct FrontendFlags {
 impl FrontendFlags {
     /// The settings of the frontend inside a querier.
     pub(crate) fn embedded(&self, env: &Env) -> FrontendSettings {
-        let mut settings = FrontendSettings::default();
-        settings.split_interval = self.split_interval;
-        (settings.parallelism, settings.parts_max) = (self.query_parallelism, self.query_parallelism);
-        settings.align_with_step = self.align_range_with_step;
+        let mut settings = FrontendSettings {
+            split_interval: self.split_interval,
+            parallelism: self.query_parallelism,
+            parts_max: self.query_parallelism,
+            align_with_step: self.align_range_with_step,
+            ..Default::default()
+        };
         let automatic = || (env.memory().share(Consumer::Caches) / 4).min(256 << 20);
         settings.cache_bytes = self.result_cache_bytes.map_or_else(automatic, |bytes| bytes as usize);
         settings.redis.clone_from(&self.redis_url);

@@ -97,24 +97,26 @@ impl OtlpSettings {
             .chain(ignored)
             .map(|name| name.trim().to_owned())
             .collect();
-        let mut options = Options::default();
-        options.escape_names = self.otlp_translation_strategy.starts_with("Underscore");
-        options.add_suffixes = self.otlp_translation_strategy.ends_with("WithSuffixes");
-        options.promoted = if promotes_all {
-            Promoted::AllExcept(names)
-        } else {
-            Promoted::Only(names)
-        };
-        options.keep_identifying_attributes = self.otlp_keep_identifying_resource_attributes;
-        options.histograms_to_nhcb = self.otlp_convert_histograms_to_nhcb;
-        options.host_as_instance = self.otlp_host_name_as_instance;
-        options.promote_scope = self.otlp_promote_scope_metadata;
-        options.prefix_underscore_labels = self.otlp_label_name_underscore_sanitization;
-        options.preserve_underscores = self.otlp_label_name_preserve_multiple_underscores;
-        options.delta = match (converts, is_native) {
-            (true, _) => Delta::Cumulative,
-            (_, true) => Delta::Native,
-            _ => Delta::Reject,
+        let options = Options {
+            escape_names: self.otlp_translation_strategy.starts_with("Underscore"),
+            add_suffixes: self.otlp_translation_strategy.ends_with("WithSuffixes"),
+            promoted: if promotes_all {
+                Promoted::AllExcept(names)
+            } else {
+                Promoted::Only(names)
+            },
+            keep_identifying_attributes: self.otlp_keep_identifying_resource_attributes,
+            histograms_to_nhcb: self.otlp_convert_histograms_to_nhcb,
+            host_as_instance: self.otlp_host_name_as_instance,
+            promote_scope: self.otlp_promote_scope_metadata,
+            prefix_underscore_labels: self.otlp_label_name_underscore_sanitization,
+            preserve_underscores: self.otlp_label_name_preserve_multiple_underscores,
+            delta: match (converts, is_native) {
+                (true, _) => Delta::Cumulative,
+                (_, true) => Delta::Native,
+                _ => Delta::Reject,
+            },
+            ..Default::default()
         };
         Ok(options)
     }

@@ -36,12 +36,13 @@ pub struct PushgatewaySettings {
 
 impl PushgatewaySettings {
     pub(crate) fn with_data_dir(&self, data_dir: &Path) -> receiver::pushgateway::Settings {
-        let mut settings = receiver::pushgateway::Settings::default();
-        settings.dir = data_dir.join("pushgateway");
-        settings.interval = self.pushgateway_interval;
-        settings.expiry = self.pushgateway_expiry;
-        settings.tenant_groups_max = self.pushgateway_tenant_groups_max;
-        settings.tenant_bytes_max = self.pushgateway_tenant_bytes_max;
-        settings
+        receiver::pushgateway::Settings {
+            dir: data_dir.join("pushgateway"),
+            interval: self.pushgateway_interval,
+            expiry: self.pushgateway_expiry,
+            tenant_groups_max: self.pushgateway_tenant_groups_max,
+            tenant_bytes_max: self.pushgateway_tenant_bytes_max,
+            ..Default::default()
+        }
     }
 }

@@ -151,9 +151,11 @@ impl Rewrite {
             };
             text.map(|text| read_as(self.semantics, text)).transpose()
         };
-        let mut rewrite = compact::Rewrite::default();
-        rewrite.dry_run = !self.no_dry_run;
-        rewrite.semantics = if is_thanos { Semantics::Thanos } else { Semantics::Query };
+        let mut rewrite = compact::Rewrite {
+            dry_run: !self.no_dry_run,
+            semantics: if is_thanos { Semantics::Thanos } else { Semantics::Query },
+            ..Default::default()
+        };
         if let Some(text) = read(&self.delete, &self.delete_file)? {
             rewrite.deletions = deletions(&text).context("--rewrite.to-delete-config")?;
         }

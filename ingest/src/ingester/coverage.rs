@@ -30,8 +30,10 @@ impl Ingester {
             return Some(all);
         }
         let dropped = core.blocks.dropped_until().map(|until| until.saturating_add(1));
-        let mut local = LocalData::default();
-        local.labels = self.visible_labels(tenant);
+        let mut local = LocalData {
+            labels: self.visible_labels(tenant),
+            ..Default::default()
+        };
         let (kept_since, retained_since) = (
             dropped.unwrap_or(Timestamp::MIN),
             core.retained(tenant, TimeRange::ALL).min,

@@ -72,9 +72,11 @@ struct Front {
 }
 
 fn frontend(env: &Env, split_seconds: u64, registry: &mut Registry) -> Frontend {
-    let mut settings = FrontendSettings::default();
-    settings.split_interval = Duration::from_secs(split_seconds);
-    settings.foreign_ttl = Duration::from_secs(300);
+    let settings = FrontendSettings {
+        split_interval: Duration::from_secs(split_seconds),
+        foreign_ttl: Duration::from_secs(300),
+        ..Default::default()
+    };
     Frontend::new(env.clone(), settings, registry)
 }
 

@@ -54,8 +54,10 @@ impl Process {
         let (budget, book, mut registry) = (Budget::new(64 * MIB + 100), Arc::<Book>::default(), Registry::default());
         let quota = Quota::new(&budget, Consumer::Reads, 0);
         let limits = ReadLimits::new(quota.clone(), book.clone(), &mut registry);
-        let mut settings = FrontendSettings::default();
-        settings.split_interval = Duration::from_secs(60);
+        let settings = FrontendSettings {
+            split_interval: Duration::from_secs(60),
+            ..Default::default()
+        };
         let router = routes(limits, Frontend::new(env(), settings, &mut registry), &mut registry);
         Self {
             api: Api { router },

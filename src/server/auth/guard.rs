@@ -224,7 +224,7 @@ impl Guard {
             request.extensions_mut().insert(tenant::NamedTenants(named));
             request.extensions_mut().insert(Caller(grants.clone()));
             if !may(Permission::AdminTenant) || selector_of(grants).is_some() {
-                request.extensions_mut().insert(WithoutRulesApi::default());
+                request.extensions_mut().insert(WithoutRulesApi);
             }
         }
         match permission.is_none_or(Permission::concerns_one_tenant) {
