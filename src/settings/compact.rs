@@ -386,11 +386,13 @@ mod tests {
     }
 
     fn parse(text: &str) -> Result<Retention, String> {
-        let mut retention = Retention::default();
-        retention.default = Periods {
-            raw: days(30),
-            five_minutes: days(90),
-            one_hour: days(90),
+        let mut retention = Retention {
+            default: Periods {
+                raw: days(30),
+                five_minutes: days(90),
+                one_hour: days(90),
+            },
+            ..Default::default()
         };
         add_rules(&mut retention, text).map_err(|error| error.to_string())?;
         Ok(retention)

@@ -42,7 +42,6 @@ impl PushgatewaySettings {
             expiry: self.pushgateway_expiry,
             tenant_groups_max: self.pushgateway_tenant_groups_max,
             tenant_bytes_max: self.pushgateway_tenant_bytes_max,
-            ..Default::default()
         }
     }
 }

@@ -125,14 +125,14 @@ pub enum Command {
     /// Replaces the default limits.
     SetLimits {
         /// The new limits.
-        limits: Limits,
+        limits: Box<Limits>,
     },
     /// Replaces one tenant's limit overrides. Empty limits remove the overrides.
     SetTenant {
         /// The tenant id.
         tenant: String,
         /// The new overrides.
-        limits: Limits,
+        limits: Box<Limits>,
     },
 }
 
@@ -320,8 +320,8 @@ impl Document {
                 replication_factor,
                 at_ms,
             } => next.set_replication_factor(*replication_factor, *at_ms)?,
-            Command::SetLimits { limits } => next.limits = limits.clone(),
-            Command::SetTenant { tenant, limits } => next.set_tenant(tenant, limits.clone())?,
+            Command::SetLimits { limits } => next.limits = Limits::clone(limits),
+            Command::SetTenant { tenant, limits } => next.set_tenant(tenant, Limits::clone(limits))?,
         }
         debug_assert_eq!(next.check(), Ok(()), "{command:?} made the ring document invalid");
         if (Document {

@@ -224,7 +224,7 @@ async fn fetch_document(network: &Network, member: Destination, known: &Document
         }
         Reply::Document(Some(document)) if document.epoch > known.epoch => {
             document.check().map_err(|error| error.to_string())?;
-            Ok(Some(document))
+            Ok(Some(*document))
         }
         Reply::Document(None) if is_seed && known.epoch > 0 => Err("it belongs to no ring".to_owned()),
         Reply::Document(_) => Ok(None),
@@ -261,7 +261,10 @@ mod tests {
                 let Request::Document { newer_than } = decode::<Envelope>(&request).unwrap().request else {
                     return Err(Error::Refused("another question".into()));
                 };
-                Ok(encode(&Reply::Document((document.epoch > newer_than).then_some(document))).unwrap())
+                Ok(encode(&Reply::Document(
+                    (document.epoch > newer_than).then(|| Box::new(document)),
+                ))
+                .unwrap())
             })
         }
     }

@@ -571,7 +571,7 @@ impl Inner {
             },
             Request::Document { newer_than } => {
                 let document = Arc::clone(&self.document.borrow());
-                Reply::Document((document.epoch > newer_than).then(|| (*document).clone()))
+                Reply::Document((document.epoch > newer_than).then(|| Box::new((*document).clone())))
             }
         })
     }

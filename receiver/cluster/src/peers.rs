@@ -112,7 +112,7 @@ pub(crate) enum Reply {
     /// The proposal was not committed, because Raft has stopped, failed or timed out.
     NotAgreed(String),
     /// The document, or `None` if it is not newer than the requester's.
-    Document(Option<Document>),
+    Document(Option<Box<Document>>),
 }
 
 /// Encodes a message as JSON, enforcing the size limit.

@@ -207,7 +207,7 @@ mod tests {
         let set = |tenant: &str| {
             Some(Command::SetTenant {
                 tenant: tenant.into(),
-                limits: crate::limits::Limits::clone(&limits),
+                limits: Box::clone(&limits),
             })
         };
         for (command, is_valid) in [(None, true), (set("a"), true), (set(""), false)] {

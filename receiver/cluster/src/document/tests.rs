@@ -85,12 +85,10 @@ fn no_op_command_keeps_the_epoch() {
             replication_factor: 2,
             at_ms: 0,
         },
-        Command::SetLimits {
-            limits: Limits::default(),
-        },
+        Command::SetLimits { limits: Box::default() },
         Command::SetTenant {
             tenant: "a".into(),
-            limits: Limits::default(),
+            limits: Box::default(),
         },
     ] {
         assert_eq!(document.apply(&command).unwrap(), document, "{command:?}");
@@ -233,7 +231,7 @@ fn invalid_commands_are_rejected_with_a_reason() {
             &three,
             Command::SetTenant {
                 tenant: "a/b".into(),
-                limits: Limits::default(),
+                limits: Box::default(),
             },
             "characters other than",
         ),
@@ -314,11 +312,15 @@ fn tenant_overrides_take_precedence_over_default_limits() {
         active_series_max: Some(5),
         ..Limits::default()
     };
-    let mut document = ring(1, 1).apply(&Command::SetLimits { limits: all.clone() }).unwrap();
+    let mut document = ring(1, 1)
+        .apply(&Command::SetLimits {
+            limits: Box::new(all.clone()),
+        })
+        .unwrap();
     document = document
         .apply(&Command::SetTenant {
             tenant: "a".into(),
-            limits: own.clone(),
+            limits: Box::new(own.clone()),
         })
         .unwrap();
     let limits = |document: &Document, tenant| document.limits_of(&Tenant::new(tenant).unwrap());
@@ -333,7 +335,7 @@ fn tenant_overrides_take_precedence_over_default_limits() {
     document = document
         .apply(&Command::SetTenant {
             tenant: "a".into(),
-            limits: Limits::default(),
+            limits: Box::default(),
         })
         .unwrap();
     assert!(document.tenants.is_empty());
@@ -418,10 +420,10 @@ pub(super) fn any_command() -> impl Strategy<Value = Command> {
         },
         _ => Command::SetTenant {
             tenant: format!("t{number}"),
-            limits: Limits {
+            limits: Box::new(Limits {
                 shard_size: force.then_some(value),
                 ..Limits::default()
-            },
+            }),
         },
     })
 }

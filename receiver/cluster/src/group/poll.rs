@@ -53,7 +53,7 @@ impl Group {
                 if document.may_be_ring_of(known.founder) && document.check().is_ok() =>
             {
                 match document.epoch > known.epoch {
-                    true => Polled::Newer(Box::new(document)),
+                    true => Polled::Newer(document),
                     false => Polled::Current,
                 }
             }

@@ -407,7 +407,7 @@ async fn new_member_catches_up_by_snapshot_after_log_purge() {
     };
     let changes = (0..40).map(|number| Command::SetTenant {
         tenant: format!("{number}{}", "x".repeat(100)),
-        limits: limits.clone(),
+        limits: Box::new(limits.clone()),
     });
     let results = futures::future::join_all(changes.map(|change| groups[0].propose(change))).await;
     assert!(results.iter().all(Result::is_ok));
@@ -503,7 +503,7 @@ async fn non_member_can_fetch_the_document_and_send_proposals() {
     let Reply::Document(Some(document)) = call(Request::Document { newer_than: 0 }).await else {
         panic!("no document")
     };
-    assert_eq!(document, *groups[0].document());
+    assert_eq!(*document, *groups[0].document());
     assert!(matches!(
         call(Request::Document {
             newer_than: document.epoch
@@ -613,10 +613,10 @@ async fn consensus_resumes_by_itself_after_it_stopped_on_a_majority() {
     }
     let change = Command::SetTenant {
         tenant: "team".into(),
-        limits: Limits {
+        limits: Box::new(Limits {
             active_series_max: Some(7),
             ..Limits::default()
-        },
+        }),
     };
     let epoch = groups[1].propose(change).await.unwrap();
     watched.wait_for(|document| document.epoch >= epoch).await.unwrap();

@@ -107,7 +107,7 @@ async fn large_document_is_stored_in_chunks() {
         };
         let command = Command::SetTenant {
             tenant: format!("{index}{}", "x".repeat(140)),
-            limits,
+            limits: Box::new(limits),
         };
         entries.push(Entry {
             log_id: log_id(index),

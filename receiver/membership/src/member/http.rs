@@ -493,7 +493,10 @@ fn command(change: &str, params: ChangeRequest, document: &Document, now_ms: Tim
             replication_factor: params.replication_factor.ok_or("replication_factor is required")?,
             at_ms: now_ms,
         },
-        "limits" => match (params.tenant, params.limits.as_ref().map(Limits::for_document)) {
+        "limits" => match (
+            params.tenant,
+            params.limits.as_ref().map(Limits::for_document).map(Box::new),
+        ) {
             (Some(tenant), limits) => Command::SetTenant {
                 tenant,
                 limits: limits.unwrap_or_default(),

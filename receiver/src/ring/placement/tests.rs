@@ -132,7 +132,7 @@ fn owners_match_the_golden_vectors() {
             shard_size: Some(shard_size),
             ..Limits::default()
         };
-        Ring::new(document.apply(&Command::SetLimits { limits }).unwrap())
+        Ring::new(document.apply(&Command::SetLimits { limits: limits.into() }).unwrap())
     });
     let up = |job| Labels::new([("__name__", "up"), ("job", job)]).unwrap();
     for (tenant, labels, three, five, sharded) in [
@@ -165,7 +165,7 @@ fn limited(replication_factor: u32, count: u64, size: u32) -> Document {
         ..Limits::default()
     };
     document(replication_factor, &members(1, count, &["a", "b", "c"]))
-        .apply(&Command::SetLimits { limits })
+        .apply(&Command::SetLimits { limits: limits.into() })
         .unwrap()
 }
 
@@ -352,7 +352,7 @@ fn per_tenant_shard_size_overrides_the_default_and_is_clamped() {
         document = document
             .apply(&Command::SetTenant {
                 tenant: tenant.into(),
-                limits,
+                limits: limits.into(),
             })
             .unwrap();
     }
@@ -407,7 +407,7 @@ proptest! {
     #[test]
     fn copies_are_spread_over_distinct_members_and_zones(members in any_members(), factor in 1..6_u32, shard in 0..12_u32) {
         let limits = Limits { shard_size: Some(shard), ..Limits::default() };
-        let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits }).unwrap());
+        let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits: limits.into() }).unwrap());
         let view = everyone(&ring);
         let mut sizes = BTreeMap::new();
         for node in view.nodes() {
@@ -433,7 +433,7 @@ proptest! {
     #[test]
     fn dead_owners_are_replaced_while_live_owners_keep_their_positions(members in any_members(), factor in 1..5_u32, dead in prop::collection::vec(any::<bool>(), 40), shard in 0..6_u32) {
         let limits = Limits { shard_size: Some(shard), ..Limits::default() };
-        let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits }).unwrap());
+        let ring = Ring::new(document(factor, &members).apply(&Command::SetLimits { limits: limits.into() }).unwrap());
         let usable = |node: NodeIndex| !dead[node as usize];
         let alive = (0..members.len()).filter(|&node| !dead[node]).count();
         for hash in hashes().take(200) {
