@@ -192,8 +192,8 @@ fn run_tool(tool: Tool, arguments: &Arguments, typed: Vec<OsString>, runtime: &R
     }
 }
 
-/// Starts exporting traces. On a Thanos command line, an unusable tracing configuration only causes a warning, so that
-/// command lines accepted by earlier releases still start.
+/// Starts exporting traces. On a Thanos command line, an unusable tracing configuration only causes a warning, because
+/// Thanos accepts tracers that Narthex lacks.
 fn start_tracing(settings: &mut Settings, warnings: &mut Vec<String>) -> anyhow::Result<Option<traces::Export>> {
     let is_optional = settings.is_thanos() && !settings.tracing.is_on();
     let started = settings.tracing.load().and_then(|notes| {

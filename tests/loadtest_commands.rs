@@ -117,7 +117,7 @@ fn compare() {
         "3",
         "--snappy",
         "patched",
-        "--questions",
+        "--queries",
         "1",
         "--mixed",
         "200ms",

@@ -143,6 +143,17 @@ impl Fault {
     }
 }
 
+impl Warning {
+    /// Creates the warning that a source has sent. `id` names its kind, or is empty if the source sent only text.
+    pub fn received(text: String, id: &str) -> Self {
+        let kind = match id {
+            "" => peer_text::narthex_warning(&text),
+            id => WarningKind::from_id(id),
+        };
+        kind.because(text)
+    }
+}
+
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)

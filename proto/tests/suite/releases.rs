@@ -91,7 +91,8 @@ async fn only_releases_before_the_previous_one_are_refused() {
 async fn no_push_session_opens_with_a_member_that_is_too_old() {
     for (version, is_refused) in [("0.4.0-dev", true), ("0.5.0-dev", false)] {
         let push = Routes::new(PushService::new(Arc::new(MemorySink::default()), 1)).into_axum_router();
-        let routes = member(version, Arc::default()).route_service("/narthex.v1.Push/Session", push);
+        let routes =
+            member(version, Arc::default()).route("/narthex.v1.Push/Session", axum::routing::any_service(push));
         let mock = serve("127.0.0.1:0", routes).await;
         let client = crate::push_session::client(&mock.address);
         let pushed = client.push(&WriteBatch::default(), 0).await;

@@ -94,10 +94,12 @@ impl Downsampling {
 
     /// Encodes the use of downsampled data recorded so far, for [`Estimates::add`] in the querier.
     pub(crate) fn encountered(&self) -> Bytes {
-        let mut message = Downsampled::default();
-        message.fallback_ms = self.fallback_ms.load(Ordering::Relaxed);
-        message.is_rough = self.is_rough.load(Ordering::Relaxed);
-        message.flaws = self.flaws.lock().iter().map(|flaw| flaw.name().to_owned()).collect();
+        let message = Downsampled {
+            fallback_ms: self.fallback_ms.load(Ordering::Relaxed),
+            is_rough: self.is_rough.load(Ordering::Relaxed),
+            flaws: self.flaws.lock().iter().map(|flaw| flaw.name().to_owned()).collect(),
+            ..Downsampled::default()
+        };
         encode(&message)
     }
 

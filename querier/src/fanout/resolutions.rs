@@ -73,9 +73,11 @@ mod tests {
         };
         let mut windows = Lineage::new(block("windows"), HOUR, vec![1, local]);
         windows.backfill = vec![(TimeRange::new(HOUR, 2 * HOUR - 1), vec![1])];
-        let mut catalog = Catalog::default();
-        catalog.local_blocks = vec![ID.to_owned()];
-        catalog.lineage = vec![Lineage::new(block("raw"), 0, vec![local]), windows];
+        let mut catalog = Catalog {
+            local_blocks: vec![ID.to_owned()],
+            lineage: vec![Lineage::new(block("raw"), 0, vec![local]), windows],
+            ..Catalog::default()
+        };
         let skipped = choose(&mut [&mut catalog], range, Resolution::RAW.with_fallback(HOUR)).unwrap();
         assert_eq!((skipped["raw"].len(), skipped[LOCAL].len()), (1, 1));
     }

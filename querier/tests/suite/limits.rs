@@ -8,6 +8,7 @@ use crate::common::{
 use axum::body::Body;
 use http::Method;
 use model::{
+    error::ErrorKind,
     limits::{BlockedQuery, QueryLimitSource, QueryLimits},
     memory::{Budget, Consumer},
     quota::Quota,
@@ -399,11 +400,11 @@ async fn under_memory_pressure_large_reads_fail_small_ones_succeed_and_all_memor
 #[tokio::test]
 async fn overloaded_source_fails_the_read_unless_replicas_have_its_data() {
     let (busy, small) = (
-        "memory limit reached; try again later",
-        "memory limit reached: select less data",
+        ErrorKind::MemoryShortage.because("memory limit reached; try again later"),
+        ErrorKind::MemoryLimit.because("memory limit reached: select less data"),
     );
-    for (text, spare, status) in [(busy, 1, 200), (busy, 0, 503), (small, 1, 200), (small, 0, 422)] {
-        let overloaded = Memory::failing(SelectError::limit(text));
+    for (fault, spare, status) in [(&busy, 1, 200), (&busy, 0, 503), (&small, 1, 200), (&small, 0, 422)] {
+        let overloaded = Memory::failing(SelectError::limit(fault.clone()));
         let fanout = Fanout::new(Vec::new()).with_policy(Policy::Partial);
         let sources =
             [("a", ten_minutes()), ("b", overloaded)].map(|(name, memory)| Source::replica(name, memory.shared()));

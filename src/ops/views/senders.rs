@@ -140,10 +140,9 @@ mod tests {
 
     #[test]
     fn senders_without_a_tenant_do_not_displace_the_others_from_the_list() {
-        let of = |tenant: &str| {
-            let mut sender = Sender::default();
-            sender.tenant = tenant.to_owned();
-            sender
+        let of = |tenant: &str| Sender {
+            tenant: tenant.to_owned(),
+            ..Sender::default()
         };
         let mut senders = [vec![of(""); 3000], vec![of("acme"); 2000]].concat();
         assert!(keep_first(&mut senders, |sender| sender, 0));

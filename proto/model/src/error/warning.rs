@@ -1,6 +1,6 @@
 //! The warnings and infos of a result.
 
-use super::{ErrorKind, Fault, peer_text};
+use super::{ErrorKind, Fault};
 use std::{fmt, sync::Arc};
 
 /// What a [`Warning`] says about its result.
@@ -52,6 +52,12 @@ impl WarningKind {
         }
     }
 
+    /// Returns the kind with this ID. One that a later release has added is a gap.
+    pub(super) fn from_id(id: &str) -> Self {
+        let known = IDS.into_iter().find(|(_, known)| *known == id);
+        known.map_or_else(|| Self::gap(ErrorKind::from_id(id.as_bytes())), |(kind, _)| kind)
+    }
+
     /// Creates a warning of this kind.
     pub fn because(self, text: impl Into<String>) -> Warning {
         Warning {
@@ -93,16 +99,6 @@ impl Warning {
         WarningKind::Substituted.because(format!(
             "source {source} did not respond, so the result lacks any samples that its HA replica has missed"
         ))
-    }
-
-    /// Creates the warning that a source has sent. `id` names its kind, or is empty if the source sent only text.
-    pub fn received(text: String, id: &str) -> Self {
-        let kind = match IDS.into_iter().find(|(_, known)| *known == id) {
-            Some((kind, _)) => kind,
-            None if id.is_empty() => peer_text::narthex_warning(&text),
-            None => WarningKind::gap(ErrorKind::from_id(id.as_bytes())),
-        };
-        kind.because(text)
     }
 
     /// Puts `context` and a colon before the message.

@@ -185,9 +185,12 @@ impl PushDownSet {
     ) -> Result<(), SelectError> {
         let (mut supplements, mut sending) = (Vec::new(), Hold::current());
         for ((copies, offer), holder) in copies.iter().zip(&mut *offers).zip(&mut self.holders) {
-            let mut supplement = Supplement::default();
-            supplement.layout = copies.places.iter().map(|place| place.encode()).collect();
-            (supplement.series, supplement.bucket_votes) = (write_series(&copies.received)?, self.bucket_votes as u32);
+            let supplement = Supplement {
+                layout: copies.places.iter().map(|place| place.encode()).collect(),
+                series: write_series(&copies.received)?,
+                bucket_votes: self.bucket_votes as u32,
+                ..Supplement::default()
+            };
             sending.grow(3 * supplement.series.len())?;
             supplements.push(supplement);
             holder.wanted.aggregate = take(&mut offer.supplemented);

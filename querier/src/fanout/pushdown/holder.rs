@@ -356,8 +356,9 @@ impl Holder {
                     aggregated > 0 && (1..SMALL_SIDES_BYTES.max(self.offered_bytes)).contains(&sides.len());
                 let mut sending = Hold::current();
                 if is_worthwhile && !self.has_sides && sending.grow(2 * sides.len()).is_ok() {
-                    let mut appended = JoinSides::default();
-                    appended.encoded = Bytes::copy_from_slice(sides);
+                    let appended = JoinSides {
+                        encoded: Bytes::copy_from_slice(sides),
+                    };
                     (request, self.has_sides) = ([request, encode(&appended)].concat().into(), true);
                 }
                 let response = self.probe.run(session.exchange(request)).await?;

@@ -65,8 +65,10 @@ const MEMBER: Range<usize> = 16..24;
 
 /// Extends a request for a page, whose response must then be read with [`read_page`].
 pub(in crate::fanout) fn accepting_short_entries(request: Bytes) -> Bytes {
-    let mut short = ShortEntries::default();
-    short.is_accepted = true;
+    let short = ShortEntries {
+        is_accepted: true,
+        member: None,
+    };
     [request, encode(&short)].concat().into()
 }
 
