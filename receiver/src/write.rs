@@ -508,7 +508,7 @@ impl Receiver {
                     format!("tenant {tenant} exceeded its limit of samples per second"),
                     wait,
                 ),
-                RateLimited::Process(wait) => (format!("this node exceeded its limit of samples per second"), wait),
+                RateLimited::Process(wait) => ("this node exceeded its limit of samples per second".to_owned(), wait),
             };
             self.metrics.count_limited("samples_per_second");
             Stop::Unavailable(ErrorKind::SampleRate.because(text + "; retry later"), wait)
