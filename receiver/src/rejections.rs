@@ -70,6 +70,7 @@ impl Rejections {
             none => {
                 let kind = match at {
                     Some(at) if reason == Reason::TooOld && SECONDS.contains(&at) => ErrorKind::InSeconds,
+                    _ if reason == Reason::DuplicateTimestamp => ErrorKind::Conflict,
                     _ => ErrorKind::Other,
                 };
                 let at = at.map_or_else(String::new, |at| format!("at timestamp {at}"));
@@ -123,11 +124,13 @@ impl Rejections {
         self.by_reason[reason as usize].is_some()
     }
 
+    /// The cause of the rejections, if all have one reason.
     #[cold]
     pub(crate) fn kind(&self) -> ErrorKind {
-        match self.counts().all(|(id, _)| id == Reason::DuplicateTimestamp.id()) {
-            true => ErrorKind::Conflict,
-            false => ErrorKind::Other,
+        let mut kinds = self.examples().map(|(_, example)| example.kind);
+        match (kinds.next(), kinds.next()) {
+            (Some(kind), None) => kind,
+            _ => ErrorKind::Other,
         }
     }
 

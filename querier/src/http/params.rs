@@ -20,7 +20,7 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use model::{
-    error::Warning,
+    error::{ErrorKind, Warning},
     matcher::{Matcher, compiles_quickly},
     quota,
     select::{Listed, Resolution, Select, SelectTenants},
@@ -219,11 +219,12 @@ impl ApiRequest {
 pub(super) fn tenants_of(headers: &HeaderMap) -> ApiResult<TenantSet> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("\u{fffd}"));
     let [thanos, org] = TENANT_HEADERS.map(header);
+    let invalid = |text: String| ApiError::bad_data(ErrorKind::InvalidTenant.because(text));
     if !thanos.into_iter().chain(org).any(|ids| ids.contains('|')) {
-        let tenant = tenant_of(header).map_err(|error| ApiError::bad_data(error.to_string()))?;
+        let tenant = tenant_of(header).map_err(|error| invalid(error.to_string()))?;
         return Ok(tenant.into());
     }
-    let parse = |ids| TenantSet::parse(ids).map_err(|error| ApiError::bad_data(error.to_string()));
+    let parse = |ids| TenantSet::parse(ids).map_err(|error| invalid(error.to_string()));
     let tenants = parse(thanos.or(org).unwrap_or_default())?;
     match org.filter(|ids| *ids != PLACEHOLDER_ORG_ID).map(parse).transpose()? {
         Some(others) if others != tenants => Err(ApiError::bad_data(format!(

@@ -6,6 +6,7 @@ use crate::thanos::{
     message::{LabelSet, PartialResponse},
 };
 use model::{
+    error::peer_text::prometheus_annotation,
     label::Labels,
     rules::{self, AlertState, AlertingStatus, GroupStatus, RuleStatus},
     time::Timestamp,
@@ -326,7 +327,11 @@ impl Rule {
         };
         let (failure, caveat) = match common.health.as_str() {
             "err" => (Some(common.last_error), None),
-            _ => (None, Some(common.last_error).filter(|text| !text.is_empty())),
+            // Other text may name series, and a caveat is shown to every credential.
+            _ => (
+                None,
+                Some(common.last_error).filter(|text| prometheus_annotation(text.clone()).is_caveat()),
+            ),
         };
         Ok(RuleStatus {
             name: common.name,

@@ -28,9 +28,8 @@ fn is_native(metadata: &MetadataMap) -> bool {
 
 impl Caller {
     pub(super) fn of(metadata: &MetadataMap, default: &Tenant) -> Result<Self, Status> {
-        // 0.1 names its tenant without the key, and 0.2 sends another value.
-        let is_current = metadata.get(NATIVE_KEY).is_some_and(|value| value != "1");
-        if is_native(metadata) && metadata.contains_key(TENANT_KEY) && !is_current {
+        // Only 0.2 sends this value. 0.1 sends no key, and so looks like any other client that is written in Rust.
+        if metadata.get(NATIVE_KEY).is_some_and(|value| value == "1") {
             return Err(Status::failed_precondition(TooOld.to_string()));
         }
         // A value that is not text must be rejected, not read as the default tenant.
@@ -96,13 +95,15 @@ mod tests {
     }
 
     #[test]
-    fn queriers_of_the_first_releases_are_refused() {
-        for (name, value) in [("user-agent", "tonic/0.14"), (NATIVE_KEY, "1")] {
+    fn querier_of_0_2_is_refused_but_not_another_rust_client() {
+        let refusal = |name, value: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert(TENANT_KEY, "acme".parse().unwrap());
             metadata.insert(name, value.parse().unwrap());
-            let refusal = Caller::of(&metadata, &Tenant::default()).err().unwrap();
-            assert_eq!(refusal.message(), TooOld.to_string());
-        }
+            let refusal = Caller::of(&metadata, &Tenant::default()).err();
+            refusal.map(|status| status.message().to_owned())
+        };
+        assert_eq!(refusal(NATIVE_KEY, "1"), Some(TooOld.to_string()));
+        assert_eq!(refusal("user-agent", "tonic/0.14"), None);
     }
 }
