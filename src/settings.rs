@@ -667,7 +667,7 @@ impl Settings {
     }
 
     /// Returns the flag names and values for the status routes, without secrets. The values listed here are in a normal
-    /// form; the others are as [recorded](Self::record_values).
+    /// form; the others are as recorded at start-up.
     pub fn shown(&self) -> Vec<(String, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
         let labels: Vec<String> = self
