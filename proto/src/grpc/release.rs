@@ -1,6 +1,6 @@
 //! Refuses processes of Narthex 0.4 and earlier.
 //!
-//! This release marks every gRPC response with [`MARK`]. 0.5 sends the same headers as 0.4, so a Narthex process
+//! This release marks every gRPC response with a header. 0.5 sends the same headers as 0.4, so a Narthex process
 //! without the mark is asked for its version, once per connection.
 
 use super::{raw::Raw, security::Security};
