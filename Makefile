@@ -154,7 +154,7 @@ release: ## this system's binaries in target/binaries; on Linux also packages of
 	CARGO=$(CARGO) ./deploy/release/build $(TARGET)/binaries $(RELEASE_TARGETS)
 	$(if $(IS_MACOS),,CARGO=$(CARGO) ./deploy/release/pack $(TARGET)/binaries $(TARGET)/artefacts)
 
-chart: peers control-plane ## only the test of the Helm chart on a real control plane (root; three minutes)
+chart: peers control-plane ## only the test of the Helm chart on a real control plane (root; eight minutes)
 	$(CARGO) test --locked --test suite kubernetes::the_chart -- --include-ignored
 
 ui: peers debug-binary ## the unit and browser tests of the web UI (needs npm and Chromium)
