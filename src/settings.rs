@@ -370,9 +370,10 @@ pub struct Settings {
     )]
     pub enable_feature: Vec<String>,
 
-    /// Return a partial response with a warning when a source fails; the `partial_response` parameter overrides it
-    #[arg(long = "query.partial-response", env = "NARTHEX_QUERY_PARTIAL_RESPONSE", num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
-    pub query_partial_response: bool,
+    /// Return an incomplete result with a warning instead of failing; the `partial_response` parameter overrides it. By
+    /// default only lists of rules, alerts and targets and lookups without a start do, and everything on a Thanos command line
+    #[arg(long = "query.partial-response", env = "NARTHEX_QUERY_PARTIAL_RESPONSE", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, help_heading = "Querying")]
+    pub query_partial_response: Option<bool>,
 
     /// StoreAPI endpoint to query: HOST:PORT, dns+HOST:PORT (all its addresses) or dnssrv+NAME (repeatable)
     #[arg(
@@ -619,6 +620,11 @@ impl Settings {
         self.thanos.is_thanos
     }
 
+    /// `--query.partial-response`, with Thanos's default on a Thanos command line.
+    pub(crate) fn partial_response(&self) -> Option<bool> {
+        self.query_partial_response.or(self.is_thanos().then_some(true))
+    }
+
     /// Whether the process replaces a Thanos ruler.
     pub(crate) fn is_thanos_ruler(&self) -> bool {
         self.is_thanos() && self.rules.is_separate_role
@@ -734,7 +740,10 @@ impl Settings {
                 "query.max-samples-together",
                 self.query_max_samples_together.to_string(),
             ),
-            ("query.partial-response", self.query_partial_response.to_string()),
+            (
+                "query.partial-response",
+                self.partial_response().unwrap_or(false).to_string(),
+            ),
             (
                 "query.remote-read-concurrency",
                 self.query_remote_read_concurrency.to_string(),

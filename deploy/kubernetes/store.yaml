@@ -34,7 +34,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
 ---
-# A store that is not ready keeps its name, so that queries warn about it instead of leaving out its data.
+# A store that is not ready keeps its name, so that queries report it instead of leaving out its data.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,12 +1,14 @@
 //! Applies a request's read options to a source: HA deduplication, and whether a partial response is an error.
 
 mod flaw;
+mod strict;
 mod penalty;
 pub mod gap_fill;
 mod projecting;
 pub(crate) mod rules;
 
 pub(crate) use projecting::Downsampling;
+pub(crate) use strict::incomplete;
 
 use crate::{
     groups::{Group, Groups},
@@ -26,6 +28,7 @@ use model::{
     time::TimeRange,
 };
 use std::sync::Arc;
+use strict::Strict;
 
 /// The read options of a request: partial response and HA deduplication.
 pub struct ReadOptions {
@@ -86,10 +89,10 @@ impl Read {
     }
 
     /// Makes the warnings of `set` an error, unless a partial response is allowed.
-    fn whole(&self, set: Box<dyn SeriesSet>) -> Box<dyn SeriesSet> {
+    fn whole(&self, set: Box<dyn SeriesSet>, hints: &Hints) -> SelectResult<Box<dyn SeriesSet>> {
         match self.is_strict {
-            true => Strict.around(set),
-            false => set,
+            true => Strict::of(set, hints),
+            false => Ok(set),
         }
     }
 
@@ -142,12 +145,12 @@ impl Read {
         Ok(change.joining(move |parts| join(parts)).apply(set, &request))
     }
 
-    /// Turns the first warning of a list into an error, unless a partial response is allowed.
+    /// Fails if the list may be incomplete, unless a partial response is allowed.
     fn checked<T>(&self, list: Listed<T>) -> SelectResult<Listed<T>> {
-        match list.warnings.iter().find(|warning| !warning.is_substitution()) {
-            Some(warning) if self.is_strict => Err(SelectError::Unavailable(warning.clone().into_fault())),
-            _ => Ok(list),
+        if self.is_strict {
+            Strict::default().check(&list.warnings)?;
         }
+        Ok(list)
     }
 }
 
@@ -161,9 +164,9 @@ impl Layer for Read {
     async fn on_select(&self, request: SelectRequest) -> SelectResult<Box<dyn SeriesSet>> {
         let set = match self.replica_labels.is_empty() {
             true => self.projected(self.inner.select(request.clone()).await?, &request),
-            false => self.deduplicated(request).await?,
+            false => self.deduplicated(request.clone()).await?,
         };
-        Ok(self.whole(set))
+        self.whole(set, &request.hints)
     }
 
     async fn on_push_down(&self, request: &SelectRequest, work: &PushDown) -> SelectResult<Option<Box<dyn SeriesSet>>> {
@@ -174,7 +177,9 @@ impl Layer for Read {
         work.estimates = self.downsampling.clone().map(|downsampling| downsampling as _);
         if self.replica_labels.is_empty() {
             let set = self.inner.select_distributed(request, &work).await?;
-            return Ok(set.map(|set| self.whole(self.projected(set, request))));
+            return set
+                .map(|set| self.whole(self.projected(set, request), &request.hints))
+                .transpose();
         }
         let mut replicas = self.replicas_of(request);
         if let Some(names) = &mut replicas.hints.labels {
@@ -188,7 +193,7 @@ impl Layer for Read {
         let set = self
             .of_any_replica(self.inner.select_distributed(&replicas, &work))
             .await?;
-        Ok(set.map(|set| self.whole(set)))
+        set.map(|set| self.whole(set, &request.hints)).transpose()
     }
 
     async fn on_labels(&self, query: LabelQuery) -> SelectResult<LabelList> {
@@ -253,25 +258,6 @@ impl SetLayer for Projected {
         let batch = inner.next().await?;
         let project = |series| self.0.project(series, (&self.1, self.2));
         Some(batch.map(|batch| batch.into_iter().map(project).collect()))
-    }
-}
-
-/// Ends a series set with an error if it warns of missing samples.
-struct Strict;
-
-impl SetLayer for Strict {
-    const PERMITS_DEFERRING: bool = true;
-
-    async fn on_next(&mut self, inner: &mut Box<dyn SeriesSet>) -> Option<SelectResult<Vec<Series>>> {
-        if let Some(batch) = inner.next().await {
-            return Some(batch);
-        }
-        let warning = inner.warnings().into_iter().find(Warning::is_gap);
-        warning.map(|warning| Err(SelectError::Unavailable(warning.into_fault())))
-    }
-
-    fn on_warnings(&self, inner: Vec<Warning>) -> Vec<Warning> {
-        inner.into_iter().filter(|warning| !warning.is_gap()).collect()
     }
 }
 

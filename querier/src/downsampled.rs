@@ -8,7 +8,7 @@ mod point;
 mod estimate;
 mod narrow;
 
-pub(crate) use estimate::tolerates_averages;
+pub(crate) use estimate::{needs_raw, needs_spread, tolerates_averages};
 
 use estimate::Method;
 use model::{

@@ -64,8 +64,9 @@ pub struct QuerierSettings {
     pub remote_read_samples_max: usize,
     /// The size in bytes at which a frame of a streamed remote read ends; it may be exceeded by one chunk.
     pub remote_read_frame_bytes_max: usize,
-    /// Whether a failing source gives a partial result with a warning. The `partial_response` parameter overrides it.
-    pub partial_response: bool,
+    /// Whether an incomplete result is returned with a warning, unless the `partial_response` parameter decides. If
+    /// unset, only lists are: those of rules, alerts and targets, and lookups without a start.
+    pub partial_response: Option<bool>,
     /// The labels that distinguish HA replicas; they are dropped and the replicas merged into one series. The `dedup`
     /// and `replicaLabels[]` parameters override it.
     pub replica_labels: Vec<String>,
@@ -110,7 +111,7 @@ impl Default for QuerierSettings {
             remote_reads_max: 10,
             remote_read_samples_max: 50_000_000,
             remote_read_frame_bytes_max: 1 << 20,
-            partial_response: true,
+            partial_response: None,
             replica_labels: Vec::new(),
             dedup: Dedup::Gaps,
             experimental_functions: false,

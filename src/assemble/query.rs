@@ -32,7 +32,6 @@ use tokio::sync::watch;
 
 /// The components of the read path.
 pub(super) struct ReadPath {
-    pub(super) policy: Policy,
     pub(super) fanout: Arc<Fanout>,
     /// The labels of `--compat.selector-label`.
     pub(super) selector: Labels,
@@ -63,15 +62,12 @@ impl Build<'_> {
     }
 
     pub(super) fn open_read_path(&mut self, local: &Local) -> anyhow::Result<ReadPath> {
-        let policy = match self.settings.query_partial_response {
-            true => Policy::Partial,
-            false => Policy::Strict,
-        };
         // Scans are only an optimisation, so limit the samples they hold to half of the limit for all queries together.
         let samples_max = translate::samples_together_max(self.settings, &self.env) / 2;
         let scans = Scans::new(self.env.clone(), samples_max, &mut self.registry);
+        // Each request decides whether the gaps that a fan-out reports are errors.
         let mut fanout = Fanout::new(Vec::new())
-            .with_policy(policy)
+            .with_policy(Policy::Partial)
             .with_grace_period(self.env.clock.clone())
             .with_metrics(&mut self.registry);
         if self.settings.query_distributed {
@@ -107,7 +103,6 @@ impl Build<'_> {
             selected: with_selector_labels(fanout.clone(), selector.clone()),
             usage: self.open_usage(&selector)?,
             selector,
-            policy,
             cluster: Cluster::new(self.env.clone(), self.shown_address(), sets),
             endpoints,
             members,

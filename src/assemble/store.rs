@@ -10,6 +10,7 @@ use proto::{
     grpc::{Routes, thanos_write::WriteableStore},
     thanos::{Description, StoreService},
 };
+use querier::Policy;
 use querier::{EndpointSet, Fanout, Querier};
 use std::{
     collections::BTreeSet,
@@ -33,7 +34,7 @@ impl Build<'_> {
         let shared: Arc<dyn SelectTenants> = match self.role {
             Role::Query => reading.selected.clone(),
             _ => {
-                let own = Fanout::new(Vec::new()).with_policy(reading.policy);
+                let own = Fanout::new(Vec::new()).with_policy(Policy::Partial);
                 own.set_sources(local.sources(), 0);
                 readers::served(own, membership)
             }
@@ -63,7 +64,7 @@ impl Build<'_> {
         let mut for_thanos = shared.clone();
         if let Some(gateway) = local.gateway.as_ref().filter(|_| self.role == Role::Store) {
             let bucket: Arc<dyn SelectTenants> = Arc::new(gateway.beside_receivers());
-            for_thanos = Arc::new(Fanout::new(vec![("bucket".to_owned(), bucket)]).with_policy(reading.policy));
+            for_thanos = Arc::new(Fanout::new(vec![("bucket".to_owned(), bucket)]).with_policy(Policy::Partial));
         }
         let view = self.thanos_view(for_thanos, reading);
         let (shows_tenant, members) = (view.show_tenant, view.members.clone());

@@ -44,6 +44,8 @@ error_kinds! {
     MemoryShortage = "memory_shortage",
     /// The process lacks the memory, and waiting for other requests would not help.
     MemoryLimit = "memory_limit",
+    /// The result would lack data, and the request allows no partial response.
+    Incomplete = "incomplete",
     /// A read that requires raw samples found only downsampled ones.
     OnlyDownsampled = "only_downsampled",
     /// The time range exceeds the tenant's limit.

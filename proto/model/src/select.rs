@@ -133,6 +133,8 @@ pub struct Hints {
     pub grouping: Vec<String>,
     /// Whether `grouping` is `by` (else `without`).
     pub by: bool,
+    /// Whether the series are buckets for a quantile or a fraction, which is wrong if one of them is missing.
+    pub needs_all_buckets: bool,
     /// Whether only the newest sample of each series is needed. A source whose choice of a sample depends on
     /// neighbouring samples, such as deduplication, must not pass this hint on to its own sources.
     pub newest_only: bool,

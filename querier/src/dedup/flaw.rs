@@ -1,6 +1,7 @@
 //! The reasons why deduplication or downsampled data may have made a query's result wrong.
 
-use model::error::{Warning, WarningKind};
+use crate::downsampled::needs_spread;
+use model::error::{ErrorKind, Fault, Warning, WarningKind};
 use std::collections::BTreeSet;
 use tracing_mutex::parkinglot::Mutex;
 
@@ -54,7 +55,20 @@ impl Flaw {
         known.unwrap_or(Self::NoSamples(name))
     }
 
-    /// Returns the warning. It is an annotation, because no source is missing: a strict query and a rule still succeed.
+    /// Returns the error of a query that accepts no guesses, if downsampled data cannot answer it.
+    pub(super) fn refusal(&self) -> Option<Fault> {
+        let reason = match self {
+            Self::NoSamples(function) if needs_spread(function) => &format!("{function} needs single samples"),
+            Self::Subquery => "its averages would hide the peaks and changes that the subquery is to show",
+            _ => return None,
+        };
+        Some(ErrorKind::OnlyDownsampled.because(format!(
+            "only downsampled data is left of part of this time range, and {reason}; choose a range within the \
+             retention of raw samples, or pass partial_response=true for an estimate"
+        )))
+    }
+
+    /// Returns the warning, in the form of a PromQL annotation.
     pub(super) fn warning(&self) -> Warning {
         let text = match self {
             Self::Overlap => {

@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use model::{
-    error::{Warning, WarningKind},
+    error::{Fault, Warning, WarningKind},
     sample::SampleBuffer,
     select::{Chunk, Estimates, Hints, Resolution, Samples, SelectError, Series},
     time::TimeRange,
@@ -80,8 +80,13 @@ impl Downsampling {
         })
     }
 
-    /// Returns the warnings for the result. `parse` returns the query's syntax tree.
-    pub(crate) fn warnings(&self, parse: impl Fn() -> Option<Expr>) -> Vec<Warning> {
+    /// Returns the warnings for the result. `parse` returns the query's syntax tree. Unless the caller `accepts_guesses`,
+    /// it fails if the result depends on what downsampling has discarded.
+    pub(crate) fn warnings(
+        &self,
+        accepts_guesses: bool,
+        parse: impl Fn() -> Option<Expr>,
+    ) -> Result<Vec<Warning>, Fault> {
         let mut flaws = std::mem::take(&mut *self.flaws.lock());
         if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
             flaws.remove(&Flaw::Subquery);
@@ -89,7 +94,10 @@ impl Downsampling {
         if flaws.contains(&Flaw::ReplicaInSubquery) && parse().is_some_and(|expr| !has_counter_subquery(&expr)) {
             flaws.remove(&Flaw::ReplicaInSubquery);
         }
-        flaws.iter().map(Flaw::warning).collect()
+        match flaws.iter().find_map(Flaw::refusal) {
+            Some(refusal) if !accepts_guesses => Err(refusal),
+            _ => Ok(flaws.iter().map(Flaw::warning).collect()),
+        }
     }
 
     /// Encodes the use of downsampled data recorded so far, for [`Estimates::add`] in the querier.

@@ -54,6 +54,27 @@ impl Method {
     }
 }
 
+/// Whether a range function depends on how the single samples vary, which no aggregate keeps. The result of any other
+/// is at worst smoothed over a window.
+pub(crate) fn needs_spread(function: &str) -> bool {
+    matches!(Method::of(function), Method::Weighted | Method::Unsupported)
+        || matches!(function, "idelta" | "ts_of_last_over_time")
+}
+
+/// Whether only raw samples can answer `expr`, however wide its step is. A range selector needs no rule for subqueries,
+/// because it prefers data whose windows fit into its range.
+pub(crate) fn needs_raw(expr: &Expr) -> bool {
+    let (mut has_spread, mut has_instant_in_subquery) = (false, false);
+    expr.walk(&mut |node| match node {
+        Expr::Call(call) => has_spread |= needs_spread(call.function.as_str()),
+        Expr::Subquery(subquery) => {
+            (subquery.expr).walk(&mut |inner| has_instant_in_subquery |= matches!(inner, Expr::Vector(_)));
+        }
+        _ => {}
+    });
+    has_spread || (has_instant_in_subquery && !tolerates_averages(expr))
+}
+
 /// Returns whether the subqueries of `expr` only add up values, so that a window's average can stand in for each of its
 /// samples.
 pub(crate) fn tolerates_averages(expr: &Expr) -> bool {

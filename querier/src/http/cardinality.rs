@@ -27,7 +27,8 @@ pub(super) async fn breakdown(State(querier): State<Arc<Querier>>, request: ApiR
     let limit = Some(request.limit()?).filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let ((range, narrowed), label) = (request.range()?, request.first("label").to_owned());
     let sets = selectors(&querier, &request).await?;
-    let (select, account) = (request.select(&querier)?, querier.evaluator.account(&request.tenant));
+    let select = request.select_with(&request.tenants, &request.list_options(&querier.settings)?, &querier)?;
+    let account = querier.evaluator.account(&request.tenant);
     let count = async move {
         let read = |matchers| SelectRequest {
             labels_only: true,

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     cluster::{Members, Outcome, sites::SiteCheck, topics::DataVersions},
     dedup::{Downsampling, ReadOptions},
+    downsampled::needs_raw,
     frontend::{Backend, CONFIRMING, Cut, Cutter, RangeQuery, Reach, Read, Versions},
     service::{
         Querier,
@@ -23,7 +24,10 @@ use model::{
     select::{Account, Resolution},
     time::{TimeRange, Timestamp},
 };
-use promql::engine::{Query, Times};
+use promql::{
+    ast::Expr,
+    engine::{Query, QueryError, Times},
+};
 use std::{
     collections::BTreeSet,
     sync::{
@@ -85,9 +89,14 @@ impl<'a> Evaluation<'a> {
             Times::Range { step_ms, .. } => step_ms,
             Times::Instant(_) => 0,
         };
-        // A query that needs start timestamps prefers raw data whatever its step, because downsampled data has none.
         let needs_starts = settings.use_start_timestamps && Downsampling::may_need_starts(api_request.first("query"));
-        let auto_step_ms = if needs_starts { 0 } else { step_ms };
+        let mut resolution = api_request.resolution(step_ms, querier.auto_downsampling)?;
+        // Downsampled data has neither start timestamps nor the spread of the samples, whatever the step.
+        let is_chosen_by_step = resolution.preferred_ms() >= RESOLUTION_5M && !api_request.names_resolution();
+        let syntax = || parse(querier, api_request.first("query"));
+        if is_chosen_by_step && (needs_starts || syntax().is_none_or(|expr| needs_raw(&expr))) {
+            resolution = api_request.resolution(0, querier.auto_downsampling)?;
+        }
         Ok(Self {
             needs_starts,
             query: Query {
@@ -97,7 +106,7 @@ impl<'a> Evaluation<'a> {
                 samples_max: None,
                 stats_by_step: by_step && settings.stats_by_step,
             },
-            resolution: api_request.resolution(auto_step_ms, querier.auto_downsampling)?,
+            resolution,
             lookback_ms: lookback_ms.unwrap_or(settings.lookback.as_millis() as i64),
             started: querier.env.clock.monotonic(),
             observer: api_request.observer(querier),
@@ -200,11 +209,9 @@ impl<'a> Evaluation<'a> {
         let result = &mut evaluated.result;
         demote_substitutions(&mut result.warnings, &mut result.infos);
         result.infos.extend(downsampling.notice());
-        let parse = || {
-            let text = Some(&self.query.text).filter(|text| compiles_quickly(text))?;
-            promql::parse::parse(text, querier.parser).ok()
-        };
-        result.warnings.extend(downsampling.warnings(parse));
+        let accepts_guesses = self.read_options.partial || self.api_request.names_resolution();
+        let flaws = downsampling.warnings(accepts_guesses, || parse(querier, &self.query.text));
+        result.warnings.extend(flaws.map_err(QueryError::Execution)?);
         result.warnings.extend(
             sites
                 .iter()
@@ -296,6 +303,12 @@ impl<'a> Evaluation<'a> {
         };
         Some((query, local))
     }
+}
+
+/// Returns the syntax tree of a valid query, unless compiling its regular expressions would block this thread.
+fn parse(querier: &Querier, text: &str) -> Option<Expr> {
+    let _syntax = hold_syntax(text).ok().filter(|_| compiles_quickly(text))?;
+    promql::parse::parse(text, querier.parser).ok()
 }
 
 /// Returns the error, or the causes of the warnings.

@@ -360,9 +360,12 @@ impl ApiRequest {
             .into_iter()
             .flat_map(|range| [("start", range.min), ("end", range.max)]);
         let missing = bounds.filter(|(name, _)| self.first(name).is_empty());
-        missing
-            .map(|(name, at)| format!("{name}={}", at as f64 / 1000.0))
-            .collect()
+        let mut pairs = Vec::from_iter(missing.map(|(name, at)| format!("{name}={}", at as f64 / 1000.0)));
+        // The added start must not make the lookup strict.
+        if !pairs.is_empty() && self.first("start").is_empty() && self.all("partial_response").next().is_none() {
+            pairs.push("partial_response=true".to_owned());
+        }
+        pairs
     }
 
     /// Returns `step` in nanoseconds.
@@ -416,6 +419,11 @@ impl ApiRequest {
         Ok(Resolution::at_most(preferred).with_fallback(i64::MAX))
     }
 
+    /// Whether `max_source_resolution` is a duration, by which the caller accepts what that resolution gives.
+    pub(crate) fn names_resolution(&self) -> bool {
+        !matches!(self.first("max_source_resolution"), "" | "auto")
+    }
+
     /// Returns `limit`; 0 means no limit.
     pub(crate) fn limit(&self) -> ApiResult<usize> {
         let text = self.first("limit");
@@ -429,10 +437,23 @@ impl ApiRequest {
     /// Returns the read options from `partial_response`, `dedup` and `replicaLabels[]`, as in Thanos. `dedup` also
     /// accepts the name of an algorithm.
     pub(crate) fn read_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
-        self.read_options_or(settings, settings.partial_response)
+        self.read_options_or(settings, settings.partial_response.unwrap_or(false))
     }
 
-    /// Like [`Self::read_options`] for responses that cannot carry warnings: partial responses are off by default.
+    /// Like [`Self::read_options`], for a list that people browse, which is most needed during an outage.
+    pub(crate) fn list_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
+        self.read_options_or(settings, settings.partial_response.unwrap_or(true))
+    }
+
+    /// Like [`Self::read_options`], for a lookup. One without a start covers all history, so any fault would fail it.
+    pub(crate) fn lookup_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
+        match self.first("start") {
+            "" => self.list_options(settings),
+            _ => self.read_options(settings),
+        }
+    }
+
+    /// Like [`Self::read_options`] for responses that cannot carry warnings: only the parameter allows a gap.
     pub(crate) fn strict_read_options(&self, settings: &QuerierSettings) -> ApiResult<ReadOptions> {
         self.read_options_or(settings, false)
     }
@@ -512,10 +533,17 @@ impl ApiRequest {
     /// Like [`Self::select`], but for `tenants`, which is one of the tenant sets that [`Self::list`] passes to its
     /// callback.
     pub(crate) fn select_of(&self, tenants: &TenantSet, querier: &Querier) -> ApiResult<Arc<dyn Select>> {
-        let (sources, read_options) = (
-            querier.sources(&self.store_selectors()?),
-            self.read_options(&querier.settings)?,
-        );
+        self.select_with(tenants, &self.lookup_options(&querier.settings)?, querier)
+    }
+
+    /// Like [`Self::select_of`], with other read options than those of a lookup.
+    pub(crate) fn select_with(
+        &self,
+        tenants: &TenantSet,
+        read_options: &ReadOptions,
+        querier: &Querier,
+    ) -> ApiResult<Arc<dyn Select>> {
+        let sources = querier.sources(&self.store_selectors()?);
         let is_exact = tenants.selector().is_some() && querier.has_exact_lookups.as_ref().is_some_and(|has| has());
         let source = tenants.select_trusting(&*sources, Resolution::RAW, is_exact);
         Ok(self.limits.source(source, |source| read_options.of(source)))

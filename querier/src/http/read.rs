@@ -67,7 +67,10 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
     let (parts, body) = request.into_parts();
     let api_request = ApiRequest::new(parts, &[])?;
     let read_options = api_request.strict_read_options(&querier.settings)?;
-    let requires_raw = api_request.flag(raw_only::PARAMETER, false)?;
+    let asks_for_omissions = api_request.headers.contains_key(raw_only::OMITTED_HEADER);
+    let accepts_omissions = asks_for_omissions || api_request.read_options(&querier.settings)?.partial;
+    let requires_raw = api_request.flag(raw_only::PARAMETER, !accepts_omissions)?;
+    let needs_every_replica = api_request.flag(raw_only::PARAMETER, false)?;
     let timeout = querier.settings.timeout;
     // Read the body first, so that a slow client does not hold a permit.
     let body = querier
@@ -98,11 +101,11 @@ async fn respond(querier: &Arc<Querier>, request: Request) -> ApiResult<Response
     api_request.record_read(querier, requests.iter().map(|request| &request.matchers));
     let limits = api_request.limits.counting_repeats();
     let select = match requires_raw {
-        true => querier.select_requiring_raw(&api_request.tenants, &read_options, &limits),
+        true => querier.select_requiring_raw(&api_request.tenants, &read_options, &limits, needs_every_replica),
         false => querier.select_reporting_omissions("remote read", &api_request.tenants, &read_options, &limits),
     };
     let mut omitted = Vec::new();
-    if api_request.headers.contains_key(raw_only::OMITTED_HEADER) {
+    if asks_for_omissions {
         // This read has no replica labels, so no HA replica substitutes for another, and an export that would lack one
         // fails.
         let mut as_stored = ReadOptions::as_stored(read_options.dedup);

@@ -8,7 +8,7 @@ use super::{
     time::format_rfc3339,
 };
 use crate::{
-    dedup::{ReadOptions, rules::merge_groups},
+    dedup::{ReadOptions, incomplete, rules::merge_groups},
     service::Querier,
     tenants::TenantSet,
 };
@@ -28,7 +28,7 @@ async fn groups(querier: &Querier, request: &ApiRequest) -> ApiResult<Listed<Gro
 }
 
 async fn groups_of(querier: &Querier, request: &ApiRequest, tenants: &TenantSet) -> ApiResult<Listed<GroupStatus>> {
-    let read_options = request.read_options(&querier.settings)?;
+    let read_options = request.list_options(&querier.settings)?;
     let mut all = match querier.status.rules() {
         Some(source) => source.groups(&request.tenant).await?,
         None => Listed::default(),
@@ -79,7 +79,7 @@ fn keep_permitted(groups: &mut Vec<GroupStatus>, tenants: &TenantSet, external: 
 /// Fails if the list is incomplete and the request wants no partial response.
 pub(super) fn allowed<T>(list: Listed<T>, read_options: &ReadOptions) -> ApiResult<Listed<T>> {
     match list.warnings.first() {
-        Some(warning) if !read_options.partial => Err(SelectError::Unavailable(warning.clone().into_fault()).into()),
+        Some(warning) if !read_options.partial => Err(SelectError::Unavailable(incomplete(warning.clone())).into()),
         _ => Ok(list),
     }
 }

@@ -27,7 +27,7 @@ async fn fetch_of(
     tenants: &TenantSet,
     state: TargetState,
 ) -> ApiResult<Listed<Target>> {
-    let read_options = request.read_options(&querier.settings)?;
+    let read_options = request.list_options(&querier.settings)?;
     let Some(inventory) = querier.status.inventory() else {
         return Ok(Listed::default());
     };

@@ -48,8 +48,12 @@ impl Querier {
         tenants: &TenantSet,
         read_options: &ReadOptions,
         limits: &Limits,
+        needs_every_replica: bool,
     ) -> Arc<dyn Select> {
-        let source = require_raw(|resolution| tenants.select(&*self.select, resolution));
+        let source = require_raw(
+            |resolution| tenants.select(&*self.select, resolution),
+            needs_every_replica,
+        );
         limits.source(source, |source| read_options.of(source))
     }
 }

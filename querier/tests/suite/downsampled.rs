@@ -103,10 +103,13 @@ fn api(series: &[(&'static str, Points)], resolution: i64, raw_from: i64) -> Api
     Api::with(Arc::new(tenants), settings)
 }
 
-/// Returns the value of `query`, and whether it warns of downsampled data.
+fn path(query: &str) -> String {
+    format!("/api/v1/query?time={}&query={}", END / 1000, encoded(query))
+}
+
+/// Returns the value of `query` with partial responses allowed, and whether it warns of downsampled data.
 async fn ask(api: &Api, query: &str) -> (Option<f64>, bool) {
-    let path = format!("/api/v1/query?time={}&query={}", END / 1000, encoded(query));
-    let body = api.get(&path).await.json();
+    let body = api.get(&format!("{}&partial_response=true", path(query))).await.json();
     assert_eq!(body["status"], "success", "{query}: {body}");
     let value = body["data"]["result"][0]["value"][1].as_str();
     let warns = body["warnings"].to_string().contains("downsampled");
@@ -216,6 +219,7 @@ async fn subquery_warns_if_it_depends_on_peaks_that_windows_hide() {
     ] {
         let (expected, found) = (ask(&raw, query).await, ask(&stored, query).await);
         assert_eq!((expected.1, found.1), (false, warns), "{query}");
+        assert_eq!(stored.get(&path(query)).await.status == 422, warns, "{query}");
         assert!(
             warns || (found.0.unwrap() / expected.0.unwrap() - 1.0).abs() < 0.01,
             "{query}: {found:?}"
@@ -271,10 +275,41 @@ async fn estimate_from_few_windows_is_marked_for_rules() {
         ("sum_over_time(gauge[96h:5m])", false),
         ("increase(counter[96h]) / rate(counter[5m])", false),
     ] {
-        let path = format!("/api/v1/query?time={}&query={}", END / 1000, encoded(query));
-        let body = stored.get(&path).await.json();
+        let body = stored.get(&path(query)).await.json();
         let mut infos = body["infos"].as_array().unwrap().iter();
         let is_shown = infos.any(|info| crate::common::is_caveat(info.as_str().unwrap()));
         assert_eq!(is_shown, is_rough, "{query}: {body}");
+    }
+}
+
+#[tokio::test]
+async fn functions_of_the_spread_are_refused_unless_the_caller_accepts_an_estimate() {
+    let stored = api(&pod(0, END, MINUTE, 1), HOUR, 70 * HOUR);
+    for query in UNSUPPORTED {
+        for (parameter, status) in [("", 422), ("auto", 422), ("1h", 200)] {
+            let reply = stored
+                .get(&format!("{}&max_source_resolution={parameter}", path(query)))
+                .await;
+            assert_eq!(reply.status, status, "{query} {parameter}");
+            assert!(reply.text().contains("downsampled"), "{}", reply.text());
+        }
+        assert_eq!(
+            stored.get(&path(&query.replace("96h", "20h"))).await.status,
+            200,
+            "{query}"
+        );
+    }
+    let on_dashboards = [
+        "gauge offset 2d",
+        "irate(counter[5m] offset 2d)",
+        "last_over_time(gauge[5m] offset 2d)",
+    ];
+    for query in ESTIMATED
+        .map(|(query, ..)| query)
+        .into_iter()
+        .chain(NEWEST)
+        .chain(on_dashboards)
+    {
+        assert_eq!(stored.get(&path(query)).await.status, 200, "{query}");
     }
 }

@@ -317,6 +317,7 @@ async fn queries_that_use_start_timestamps_prefer_raw_data_and_warn_of_downsampl
         "{raw}"
     );
     assert_eq!(run("rate", "auto").await, raw);
+    assert_eq!(run("changes", "auto").await, run("changes", "0s").await);
     assert!(
         run("rate", "1h").await["warnings"]
             .to_string()

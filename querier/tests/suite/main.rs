@@ -20,4 +20,5 @@ mod remote_read;
 mod replicas;
 mod requests;
 mod search;
+mod strict;
 mod unordered;

@@ -313,13 +313,14 @@ async fn partial_result_warns_or_fails_as_requested() {
         assert_eq!(reply.headers["cache-control"], "no-store");
         let separator = if uri.contains('?') { '&' } else { '?' };
         let strict = api.get(&format!("{uri}{separator}partial_response=false")).await;
-        strict.fails(503, "unavailable", warning);
+        let error = format!("{warning}; to accept an incomplete result, pass partial_response=true");
+        strict.fails(503, "unavailable", &error);
         assert!(strict.headers.contains_key("retry-after"));
         let strict = half_broken(QuerierSettings {
-            partial_response: false,
+            partial_response: Some(false),
             ..QuerierSettings::default()
         });
-        strict.get(uri).await.fails(503, "unavailable", warning);
+        strict.get(uri).await.fails(503, "unavailable", &error);
         assert_eq!(
             strict
                 .get(&format!("{uri}{separator}partial_response=true"))

@@ -32,3 +32,15 @@ test("the preview of a deletion lists series", async ({ page }) => {
   await button(page, "Preview").click();
   await expect(page.getByRole("cell")).toHaveText(['m{id="c"}']);
 });
+
+test("an incomplete query fails, and one click shows the partial result", async ({ page }) => {
+  const source = await cluster.start("all");
+  const querier = await cluster.start("query", `--endpoint=${source.grpc}`);
+  source.process.kill("SIGKILL");
+  await page.goto(`${querier.url}/#/query?g0.expr=vector(42)%20or%20m&g0.tab=table`);
+  await expect(page.getByText("the result may be incomplete")).toBeVisible();
+  await expect(page.getByRole("cell", { name: "42" })).toBeHidden();
+  await button(page, "Show the partial result").click();
+  await expect(page.getByRole("cell", { name: "42" })).toBeVisible();
+  await expect(page.getByText("the result may be incomplete")).toBeVisible();
+});

@@ -38,10 +38,14 @@ export class ApiError extends Error {
   constructor(
     readonly status: number,
     message: string,
+    /** Whether the request would succeed with `partial_response=true`. */
+    readonly hasPartialResult = false,
   ) {
     super(message);
   }
 }
+
+const INCOMPLETE_KINDS = ["incomplete", "block_vanished", "unknown_members", "only_downsampled"];
 
 export const TOKEN_KEY = "narthex.token";
 export const HISTORY_KEY = "narthex.history";
@@ -87,7 +91,9 @@ async function call<T>(path: string, init: RequestInit = {}, tenant?: string): P
   const text = response.status === 204 ? "{}" : await response.text();
   const body = text.startsWith("{") ? JSON.parse(text) : undefined;
   if (!response.ok || !body) {
-    throw new ApiError(response.status, body?.error ?? (text.trim().slice(0, 500) || `Status ${response.status}`));
+    const message = body?.error ?? (text.trim().slice(0, 500) || `Status ${response.status}`);
+    const kind = response.headers.get("X-Narthex-Error-Kind") ?? "";
+    throw new ApiError(response.status, message, INCOMPLETE_KINDS.includes(kind));
   }
   return { data: body.data ?? body, warnings: body.warnings ?? [], infos: body.infos ?? [], clockAheadMs };
 }

@@ -77,7 +77,7 @@ pub(in crate::assemble) fn querier(settings: &Settings, env: &Env) -> QuerierSet
         lookback: settings.query_lookback_delta,
         subquery_step: settings.query_default_evaluation_interval,
         samples_max: settings.query_max_samples.min(samples_together_max(settings, env)),
-        partial_response: settings.query_partial_response,
+        partial_response: settings.partial_response(),
         replica_labels: settings.query_replica_labels.clone(),
         samples_together_max: match settings.query_max_samples_together {
             // Without the flag, set no combined sample limit: the memory quota already bounds queries and keeps room

@@ -69,7 +69,7 @@ pub(super) async fn select(
     drop(listed);
 
     let source = match selection.requires_raw {
-        true => require_raw(|resolution| gateway.tenant_at(&tenant, resolution)),
+        true => require_raw(|resolution| gateway.tenant_at(&tenant, resolution), true),
         false => {
             let (finest, mut spans) = (
                 gateway.tenant_at(&tenant, Resolution::RAW.with_fallback(i64::MAX)),

@@ -135,7 +135,11 @@ impl Download<'_> {
         let response = self.endpoint.post(READ_PATH, |request| {
             let request = protobuf(request, SAMPLES_MEDIA_TYPE, snappy(&message.encode()).into())
                 .header("x-prometheus-remote-read-version", "0.1.0")
-                .query(&[("partial_response", false), ("dedup", false)]);
+                .query(&[
+                    ("partial_response", false),
+                    ("dedup", false),
+                    (raw_only::PARAMETER, false),
+                ]);
             match self.extent {
                 Extent::All => request.header(raw_only::OMITTED_HEADER, "report"),
                 Extent::Nothing => request,

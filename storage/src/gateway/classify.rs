@@ -4,7 +4,7 @@ use super::{
     Shared,
     all_tenants::StoredView,
     coverage::recent_writers,
-    failure::Failure,
+    failure::{Extent, Failure},
     history::anchors,
     remote::RemoteBlock,
     state::{Hidden, State, UnreadableBlock},
@@ -15,12 +15,24 @@ use crate::{
     block::{BlockInfo, CHUNKS_DIR, is_segment_name, segment_name},
     bucket::{BlockDeletions, BlockListing, DeletionRequest, ManifestBlock, NO_QUERY_MARK_FILE},
 };
-use model::time::{TimeRange, Timestamp};
+use model::{
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 use std::{collections::BTreeMap, sync::Arc};
 use ulid::Ulid;
 
 /// The estimated memory of a block's metadata, without its sources.
 const BLOCK_BYTES: usize = 3 << 10;
+
+/// How far the samples of a block are assumed to be ahead of its upload at most, because of skewed clocks.
+const AHEAD_MS: i64 = 15 * 60_000;
+
+/// The time range of a block that no read needs.
+const NO_TIME: TimeRange = TimeRange {
+    min: Timestamp::MAX,
+    max: Timestamp::MIN,
+};
 
 /// Whether and why a block is served, hidden or unreadable.
 enum Verdict {
@@ -86,7 +98,18 @@ impl Shared {
                 files: BTreeMap::new(),
                 modified: 0,
             };
-            let unreadable = UnreadableBlock::new(failure.clone(), listing, None);
+            let mut unreadable = UnreadableBlock::new(failure.clone(), listing, None);
+            if let Some(Extent { tenant, range }) = &failure.extent {
+                unreadable.tenant = tenant.as_deref().and_then(|id| Tenant::new(id).ok());
+                unreadable.range = Some(TimeRange::new(range.0, range.1));
+            }
+            // The process that listed the bucket may have other settings.
+            if let Some(block) = inventory.known.get(ulid) {
+                unreadable.tenant = streams.owner(&block.meta).ok().map(|(tenant, _)| tenant);
+                unreadable.range = self
+                    .hidden_reason(block, now)
+                    .map_or(unreadable.range, |_| Some(NO_TIME));
+            }
             state.unreadable.insert(*ulid, unreadable);
         }
         state
@@ -131,6 +154,7 @@ impl Shared {
             Err(failure) => {
                 return Verdict::Unreadable(UnreadableBlock {
                     foreign: streams.is_foreign(&block.meta),
+                    range: Some(block.meta.range()),
                     ..UnreadableBlock::new(failure, listing, None)
                 });
             }
@@ -150,6 +174,22 @@ impl Shared {
                 let owner_and_range = (owner.0, block.meta.range());
                 Verdict::Unreadable(UnreadableBlock::new(failure, listing, Some(owner_and_range)))
             }
+        }
+    }
+
+    /// Returns what a block whose `meta.json` is unreadable may hold, from its `listing` and what was `recorded` of it.
+    pub(super) fn extent(&self, recorded: Option<&ManifestBlock>, listing: &BlockListing) -> Extent {
+        let ha_labels = self.ha_labels.read();
+        let streams = Streams::new(&self.settings, &ha_labels, std::iter::empty());
+        let owner = recorded.and_then(|block| streams.owner(&block.meta).ok());
+        let range = match recorded {
+            _ if listing.is_marked_for_deletion() || listing.files.contains_key(NO_QUERY_MARK_FILE) => NO_TIME,
+            Some(block) => block.meta.range(),
+            None => TimeRange::new(Timestamp::MIN, listing.modified.saturating_add(AHEAD_MS)),
+        };
+        Extent {
+            tenant: owner.map(|(tenant, _)| tenant.to_string()),
+            range: (range.min, range.max),
         }
     }
 

@@ -255,11 +255,12 @@ impl Shared {
         if !is_current {
             blocks.retain(|block| !is_covered(block));
         }
-        // Treat a block whose `meta.json` could not be fetched like one that was not listed.
+        // Treat a block whose `meta.json` has never been read like one that was not listed.
         let is_needless = |block: &UnreadableBlock| {
             let is_covered = |(visible, sources): &(Labels, Vec<Ulid>)| is_of_ring(visible, sources);
             is_unselected(block)
-                || (block.transient && (block.tenant.is_none() || block.content.as_ref().is_some_and(is_covered)))
+                || (block.tenant.is_none() && block.range.is_none_or(|held| held.min == Timestamp::MIN))
+                || (block.transient && block.content.as_ref().is_some_and(is_covered))
         };
         let mut warnings = state.block_warnings(tenant, range, is_needless);
         warnings.extend(

@@ -1,7 +1,8 @@
 //! Why a block cannot be served.
 
 use crate::bucket::BucketError;
-use model::error::ErrorKind;
+use model::{error::ErrorKind, time::Timestamp};
+use serde::{Deserialize, Serialize};
 use std::io;
 
 /// A failure to load a block.
@@ -14,6 +15,16 @@ pub(super) struct Failure {
     pub(super) transient: bool,
     /// The cause that a read reports.
     pub(super) cause: ErrorKind,
+    /// For an unreadable `meta.json`, the reads that may need its block.
+    pub(super) extent: Option<Extent>,
+}
+
+/// What is known about a block without its `meta.json`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) tenant: Option<String>,
+    /// The first and the last time that it may have samples of.
+    pub(super) range: (Timestamp, Timestamp),
 }
 
 impl Failure {
@@ -38,6 +49,7 @@ impl Failure {
             kind,
             transient: false,
             cause: ErrorKind::Other,
+            extent: None,
         }
     }
 
@@ -48,6 +60,7 @@ impl Failure {
             kind,
             transient: true,
             cause: ErrorKind::Other,
+            extent: None,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What the gateway that lists a large bucket publishes, so that the others need not list it.
 
-use super::failure::Failure;
+use super::failure::{Extent, Failure};
 use model::{
     label::Labels,
     time::{TimeRange, Timestamp},
@@ -76,6 +76,9 @@ pub(super) struct Root {
     pub(super) failures: Vec<(Ulid, String, bool)>,
     /// The number of incomplete uploads.
     pub(super) partial: usize,
+    /// What the blocks in `failures` may hold, for followers that have not loaded their shards.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) extents: BTreeMap<Ulid, Extent>,
 }
 
 /// What a gateway must know about a tenant's served blocks before it loads them.
@@ -109,6 +112,10 @@ impl Root {
             true => (*ulid, Failure::transient("unreadable", reason)),
             false => (*ulid, Failure::permanent("description", reason)),
         };
-        self.failures.iter().map(failure).collect()
+        let with_extent = |(ulid, failure): (Ulid, Failure)| {
+            let extent = self.extents.get(&ulid).cloned();
+            (ulid, Failure { extent, ..failure })
+        };
+        self.failures.iter().map(failure).map(with_extent).collect()
     }
 }

@@ -259,7 +259,7 @@ impl State {
                     .tenant
                     .as_ref()
                     .is_none_or(|owner| owner == tenant || tenant.is_all())
-                && block.range.is_none_or(|held| held.overlaps(range))
+                && block.range.is_none_or(|held| !held.is_empty() && held.overlaps(range))
         };
         // The reason could leak another tenant's data, so omit it if the block's owner is unknown.
         let format_warning = |(ulid, block): (&Ulid, &UnreadableBlock)| match block.tenant {
@@ -273,8 +273,12 @@ impl State {
             .map(format_warning)
             .map(Warning::from)
             .collect();
-        let unreadable = |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
-        warnings.extend(self.unreadable_deletions.iter().map(unreadable).map(Warning::from));
+        // Requests apply only to blocks.
+        if !self.unreadable_deletions.is_empty() && !self.overlapping(tenant, range).is_empty() {
+            let unreadable =
+                |id| format!("deletion request {id} is unreadable; the result may include deleted samples");
+            warnings.extend(self.unreadable_deletions.iter().map(unreadable).map(Warning::from));
+        }
         warnings
     }
 }

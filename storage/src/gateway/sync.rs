@@ -266,12 +266,16 @@ impl Shared {
         if self.settings.writes_manifest && !(is_shared && self.is_overtaken(started_at).await) {
             let write = async {
                 let Inventory { known, vanished, .. } = &ledger.inventory;
-                let failures = failures.into_iter();
+                let extents = failures
+                    .iter()
+                    .filter_map(|(ulid, failure)| Some((*ulid, failure.extent.clone()?)));
+                let (extents, failures) = (extents.collect(), failures.into_iter());
                 let root = Root {
                     listed: started_at,
                     shards: (ledger.index.write(&*self.bucket, known, &whole, vanished, started_at)).await?,
                     failures: Vec::from_iter(failures.map(|(ulid, failure)| (ulid, failure.reason, failure.transient))),
                     partial: report.partial,
+                    extents,
                     ..Root::default()
                 };
                 match is_shared {
@@ -453,6 +457,7 @@ impl Shared {
         listing: BlockListing,
     ) -> Result<Arc<ManifestBlock>, (Ulid, Failure)> {
         let size = |files: &BTreeMap<String, u64>| files.get(META_FILE).copied();
+        let recorded = known.clone();
         let known = known.filter(|known| size(&known.files) == size(&listing.files));
         let time = known.as_ref().and_then(|known| known.deletion_time);
         let meta = match known {
@@ -468,7 +473,10 @@ impl Shared {
                 .await
                 .map(|mark| mark.map(|mark| mark.deletion_time)),
         };
-        let meta = meta.map_err(|error| (listing.ulid, error.into()))?;
+        let meta = meta.map_err(|error| {
+            let extent = Some(self.extent(recorded.as_deref(), &listing));
+            (listing.ulid, Failure { extent, ..error.into() })
+        })?;
         let deletion_time = match mark {
             Ok(time) => time,
             // An invalid mark still shows the intent to delete. Treat its delay as expired.

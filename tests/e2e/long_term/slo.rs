@@ -218,8 +218,10 @@ fn rules_read_downsampled_days_and_show_what_those_cannot_answer() -> Result<()>
             &[Matcher::equal("__name__", "ratio")],
             TimeRange::new(now - days * DAY, now),
         );
-        let response =
-            Client::new(&node.launch.url, &[], TIMEOUT).post("/api/v1/read", "", &snappy(&request.encode()))?;
+        let read = |path| Client::new(&node.launch.url, &[], TIMEOUT).post(path, "", &snappy(&request.encode()));
+        let strict = read("/api/v1/read")?;
+        ensure!(strict.status == [200, 422][count], "{}", strict.text());
+        let response = read("/api/v1/read?partial_response=true")?;
         ensure!(
             response.status == 200 && !response.body.is_empty(),
             "{}",

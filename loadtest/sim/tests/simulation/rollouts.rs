@@ -127,7 +127,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Fails unless a strict `query` counts the `expected` samples.
+/// Fails unless a default `query` counts the `expected` samples.
 pub(crate) async fn expect_samples(cluster: &Cluster, tenant: &str, query: &str, expected: u64) -> Result<()> {
     let deadline = world::elapsed() + Duration::from_secs(45);
     let body = loop {
@@ -136,13 +136,12 @@ pub(crate) async fn expect_samples(cluster: &Cluster, tenant: &str, query: &str,
             ("start", seconds(world::now())),
             ("end", seconds(world::now())),
             ("step", "1".to_owned()),
-            ("partial_response", "false".to_owned()),
         ];
         let machine = world::pick(&cluster.members.borrow());
         let request = form_request(tenant, "/api/v1/query_range", &fields);
         match machine.call(request).await {
             Some((StatusCode::OK, body)) => break serde_json::from_str::<Value>(&body)?,
-            response => ensure!(world::elapsed() < deadline, "a strict query fails: {response:?}"),
+            response => ensure!(world::elapsed() < deadline, "a query fails: {response:?}"),
         }
         world::sleep_ms(500..501).await;
     };

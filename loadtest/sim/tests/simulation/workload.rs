@@ -179,14 +179,8 @@ impl<'a> Tenant<'a> {
     /// Runs a query and checks its result against the ledger. Fails if a guarantee is violated.
     pub(crate) async fn query(&self, machine: &Machine, kind: Query) -> Result<Outcome> {
         let (started, end) = (world::elapsed(), world::now() + 10 * MINUTE);
-        let instant = |query: String, partial: bool| {
-            let fields = [
-                ("query", query),
-                ("time", seconds(end)),
-                ("partial_response", partial.to_string()),
-            ];
-            form_request(self.name, "/api/v1/query", &fields)
-        };
+        let instant =
+            |query: String| form_request(self.name, "/api/v1/query", &[("query", query), ("time", seconds(end))]);
         let after = world::now() - RECENT;
         let request = match kind {
             Query::Counts => {
@@ -198,8 +192,8 @@ impl<'a> Tenant<'a> {
                     &[query, start, ("end", seconds(end)), step],
                 )
             }
-            Query::Samples => instant(r#"{__name__=~"m|recorded"}[1d]"#.to_owned(), true),
-            Query::Recent => instant(format!("m[{}ms]", end - after), false),
+            Query::Samples => instant(r#"{__name__=~"m|recorded"}[1d]"#.to_owned()),
+            Query::Recent => instant(format!("m[{}ms]", end - after)),
             Query::History => self.history.request(),
         };
         let body = match machine.call(request).await {
@@ -219,7 +213,8 @@ impl<'a> Tenant<'a> {
         }
         let matrix = body["data"]["result"].as_array().context("a response has no result")?;
         let (ledger, warnings) = (self.ledger.borrow(), body.get("warnings"));
-        let warns = warnings.is_some();
+        // A default query fails if it may lack samples, so no warning excuses a wrong result, except the one about ties.
+        let warns = warnings.is_some_and(|all| all.to_string().contains("may contain a rejected value"));
         let checked = match kind {
             Query::Counts => (ledger.check_counts(matrix, (COUNT_STEP, end), started, warns)).map(|()| 0),
             Query::Samples => ledger.check_samples(matrix, started, warns),

@@ -6,14 +6,14 @@ use std::{fmt, sync::Arc};
 /// What a [`Warning`] says about its result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningKind {
-    /// Stored samples may be missing. Only this kind fails a read of series that allows no partial response.
+    /// Stored samples may be missing. It fails a read that allows no partial response.
     Gap {
         /// Why they are missing.
         cause: ErrorKind,
         /// The source of this process's fan-out that failed, if any.
         source: Option<Arc<str>>,
     },
-    /// A series limit refused series of a classic histogram or summary.
+    /// A series limit refused series of a classic histogram or summary. It fails such a read of buckets for a quantile.
     PartialHistogram,
     /// The responding replicas cannot decide between two values.
     TiedValues,

@@ -88,11 +88,12 @@ struct Context {
 }
 
 impl Context {
-    /// Returns hints that contain only the timing fields (`step_ms` and `lead_ms`), which apply to all descendants.
-    fn times(&self) -> Hints {
+    /// Returns hints that contain only the fields that apply to all descendants.
+    fn inherited(&self) -> Hints {
         Hints {
             step_ms: self.hints.step_ms,
             lead_ms: self.hints.lead_ms,
+            needs_all_buckets: self.hints.needs_all_buckets,
             ..Hints::default()
         }
     }
@@ -285,7 +286,7 @@ impl Builder {
                 hints: Hints {
                     step_ms,
                     lead_ms: lead_before.saturating_add(own_lead),
-                    ..Hints::default()
+                    ..context.inherited()
                 },
                 stats: Stats::NeedBuckets,
                 one_metric: false,
@@ -311,11 +312,16 @@ impl Builder {
         if let Some(direct) = self.time_of_sample(call, context)? {
             return Ok(direct);
         }
+        let joins_buckets = matches!(
+            function,
+            Function::HistogramQuantile | Function::HistogramQuantiles | Function::HistogramFraction
+        );
         let inner = Context {
             span: context.span,
             hints: Hints {
                 function: function.as_str().to_owned(),
-                ..context.times()
+                needs_all_buckets: joins_buckets || context.hints.needs_all_buckets,
+                ..context.inherited()
             },
             stats: stats_below(function, context.stats),
             one_metric: false,
@@ -431,7 +437,7 @@ impl Builder {
             function: aggregate.op.as_str().to_owned(),
             grouping: aggregate.grouping.clone(),
             by: !aggregate.without,
-            ..context.times()
+            ..context.inherited()
         };
         let needed = needed::labels(aggregate, self.options.delayed_name_removal);
         inner_context.one_metric = needed.as_ref().is_some_and(|needed| needed.one_metric);
@@ -458,7 +464,7 @@ impl Builder {
 
     fn binary(&mut self, binary: &ast::Binary, context: &Context) -> Result<(Kind, bool), QueryError> {
         let mut context = context.clone();
-        context.hints = context.times();
+        context.hints = context.inherited();
         if binary.op.is_comparison() || matches!(binary.op, BinaryOp::TrimLower | BinaryOp::TrimUpper) {
             context.stats = Stats::NeedBuckets;
         } else if context.stats == Stats::CountAndSum {

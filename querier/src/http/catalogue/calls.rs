@@ -167,7 +167,8 @@ pub(in crate::http) const CALLS: &[Call] = &[
             &[parameter(
                 crate::raw_only::PARAMETER,
                 Kind::Flag,
-                "Whether to fail if selected samples exist only in downsampled form, instead of omitting them.",
+                "Whether to fail if selected samples exist only in downsampled form, instead of omitting them. It does by \
+                 default, unless partial responses are allowed.",
                 "true",
             )],
         ],

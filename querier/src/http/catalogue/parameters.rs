@@ -85,7 +85,7 @@ pub(super) const MATCH: Parameter = repeated(parameter(
 pub(super) const PARTIAL: Parameter = parameter(
     "partial_response",
     Kind::Flag,
-    "Whether a failing source gives a warning instead of an error.",
+    "Whether an incomplete result is returned with a warning, instead of an error.",
     "true",
 );
 pub(super) const HISTOGRAM_LAYOUT: Parameter = parameter(

@@ -92,7 +92,10 @@ export function Editor(props: Props) {
   useEffect(() => {
     // In a shadow root CodeMirror uses constructed style sheets, which the content security policy allows.
     const root = (host.current as HTMLElement).attachShadow({ mode: "open" });
-    const fetchFn = (address: RequestInfo, init?: RequestInit) => authorizedFetch(address, init, latest.current.tenant);
+    // Suggestions are most needed during an outage.
+    const partial = (address: string) => `${address}${address.includes("?") ? "&" : "?"}partial_response=true`;
+    const fetchFn = (address: RequestInfo, init?: RequestInit) =>
+      authorizedFetch(typeof address === "string" ? partial(address) : address, init, latest.current.tenant);
     const remote = { url: ".", fetchFn, lookbackInterval: 3 * 3_600_000 };
     const run = () => {
       latest.current.onRun();

@@ -13,7 +13,7 @@ const LOOKBACK_SECONDS = 12 * 3600;
 export function Explorer(props: { tenant: string; onChoose: (expr: string) => void; onClose: () => void }) {
   const { tenant } = props;
   const [start] = useState(Math.floor(Date.now() / 1000) - LOOKBACK_SECONDS);
-  const names = useApi<string[]>(`label/__name__/values?start=${start}`, 0, tenant);
+  const names = useApi<string[]>(`label/__name__/values?start=${start}&partial_response=true`, 0, tenant);
   const { data: metadata = {}, error } = useApi<Metadata>("metadata", 0, tenant);
   const [filter, matches] = useFilter("Search names and help texts");
   const about = (name: string) =>

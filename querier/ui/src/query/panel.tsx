@@ -183,7 +183,16 @@ export function Panel({ settings, onChange, onRemove }: Props & { onRemove?: () 
         <TimePicker settings={settings} onChange={change} />
       </div>
       <Options settings={settings} onChange={change} />
-      {error && <Notice tone="bad">{error}</Notice>}
+      {error && (
+        <Notice tone="bad">
+          {error}{" "}
+          {outcome.hasPartialResult && !formatError && (
+            <button type="button" onClick={() => change({ partial_response: "1" })}>
+              Show the partial result
+            </button>
+          )}
+        </Notice>
+      )}
       {!settings.expr && <Empty>Enter an expression. Ctrl+Space suggests metrics, labels and functions.</Empty>}
       {settings.expr && isLoading && !outcome.reply && <p class="empty loading">Running…</p>}
       <div class="result" aria-busy={isLoading}>

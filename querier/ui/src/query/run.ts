@@ -1,7 +1,7 @@
 // Runs the query of a panel, and repeats it for auto-refresh.
 
 import { useEffect, useState } from "preact/hooks";
-import { OVERDUE, OVERDUE_MS, post, type Reply } from "../api";
+import { type ApiError, OVERDUE, OVERDUE_MS, post, type Reply } from "../api";
 import { duration, parseDuration } from "../format";
 import { actualSteps, type Exemplar, type ExemplarsOfSeries, type Result, type Steps } from "./result";
 import { request, type Settings } from "./settings";
@@ -16,6 +16,8 @@ export interface Outcome {
   syntax?: Syntax;
   exemplars?: Exemplar[];
   error?: string;
+  /** Whether the query failed only because it allows no partial response. */
+  hasPartialResult?: boolean;
 }
 
 const CLOCK_SKEW_MAX_MS = 60_000;
@@ -35,7 +37,7 @@ async function run(settings: Settings, tenant: string, signal: AbortSignal): Pro
   }
   if (steps && tab === "graph" && settings.show_exemplars === "1") {
     try {
-      const range = { query, start: String(steps.start), end: String(steps.end) };
+      const range = { query, start: String(steps.start), end: String(steps.end), partial_response: "true" };
       const { data, warnings } = await post<ExemplarsOfSeries[]>("query_exemplars", range, tenant, signal);
       outcome.exemplars = data.flatMap(({ seriesLabels, exemplars }) =>
         exemplars.map((one) => ({ ...one, seriesLabels })),
@@ -62,7 +64,7 @@ export function useQuery(settings: Settings, tenant: string) {
     const load = async (isFirst: boolean) => {
       if (isFirst || !document.hidden) {
         if (!isFirst) timer = window.setTimeout(() => setOutcome((old) => ({ ...old, error: OVERDUE })), OVERDUE_MS);
-        const outcome = await run(settings, tenant, abort.signal).catch((error: Error) => ({ error: error.message }));
+        const outcome = await run(settings, tenant, abort.signal).catch(({ message, hasPartialResult }: ApiError) => ({ error: message, hasPartialResult }));
         if (abort.signal.aborted) return;
         clearTimeout(timer);
         setOutcome({ ...outcome, expr: settings.expr, tenant });

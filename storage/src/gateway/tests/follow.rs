@@ -260,6 +260,17 @@ fn a_follower_warns_of_what_the_lister_lacks_and_of_what_it_cannot_load() {
 }
 
 #[test]
+fn damaged_description_of_a_known_block_affects_only_its_tenant() {
+    let ring = Ring::new();
+    let (damaged, lister) = (ring.upload(3, "a"), ring.start("lister"));
+    block_on(ring.world.bucket.put(&block_object(damaged, META_FILE), "{".into())).unwrap();
+    ring.round([&lister]);
+    for member in [&ring.start("follower"), &lister] {
+        assert_eq!([member.read("b"), member.read("a")], [(1, 0), (1, 1)]);
+    }
+}
+
+#[test]
 fn only_one_read_waits_for_a_shard_that_does_not_come() {
     let mut ring = Ring::new();
     ring.clock = TestClock::with(ring.clock.now(), Sleep::Skip);

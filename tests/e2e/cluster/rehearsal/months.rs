@@ -73,7 +73,7 @@ impl<'a> Months<'a> {
     fn api(&self, tenant: usize) -> Api {
         let [token] = bearer(OPERATOR_TOKEN);
         let headers = [token, ("X-Scope-OrgID".to_owned(), self.past.tenants[tenant].clone())];
-        Api::new(&self.ring, &headers, TIMEOUT).with("partial_response", "false")
+        Api::new(&self.ring, &headers, TIMEOUT)
     }
 
     /// Draws each tenant's graphs, without and with `max_source_resolution=auto`, and reads the newest output of the

@@ -61,9 +61,9 @@ pub(super) fn bearer(token: &str) -> [(String, String); 1] {
     [("Authorization".to_owned(), format!("Bearer {token}"))]
 }
 
-/// A client of the tenant whose queries fail rather than return a partial result.
+/// A client of the tenant with default parameters, whose queries fail rather than return a partial result.
 pub(super) fn strict_api(url: &Url) -> Api {
-    Api::new(url, &bearer(READER_TOKEN), TIMEOUT).with("partial_response", "false")
+    Api::new(url, &bearer(READER_TOKEN), TIMEOUT)
 }
 
 /// Replaces a file in one step, since its readers reload it.

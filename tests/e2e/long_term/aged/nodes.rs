@@ -38,7 +38,7 @@ fn count_objects(dir: &Path) -> Result<usize> {
 
 fn api(node: &Node, tenant: &str) -> Api {
     let header = [("X-Scope-OrgID".to_owned(), tenant.to_owned())];
-    Api::new(&node.launch.url, &header, TIMEOUT).with("partial_response", "false")
+    Api::new(&node.launch.url, &header, TIMEOUT)
 }
 
 /// Fails unless the tenant sees the series of exactly these owners.

@@ -55,6 +55,9 @@ pub(crate) struct Disk {
     /// current value, the node has uploaded those under-replicated samples. Kept across restarts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) uploaded_thin: Option<UnderReplication>,
+    /// The value of `Document::thin` that this disk's node has last seen uploaded by all members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) closed_thin: Option<UnderReplication>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -247,10 +250,15 @@ pub(crate) type Versions = BTreeMap<String, Option<i64>>;
 /// remove it.
 pub(crate) fn is_under_replication_repaired(records: &Records, document: &Document) -> bool {
     let (live, missing): (Vec<_>, Vec<_>) = records.values().partition(|disk| disk.missing_since.is_none());
+    let was_closed = live.iter().any(|disk| disk.closed_thin == document.thin);
     let has_uploaded = |member: String| {
         let disks = live.iter().filter(|disk| disk.member == member);
         let newest = disks.max_by_key(|disk| disk.version);
-        newest.is_some_and(|disk| disk.uploaded_thin == document.thin)
+        // A member that joins later has nothing to upload, unless it brings samples.
+        match newest {
+            Some(disk) => disk.uploaded_thin == document.thin || (was_closed && disk.sole_until.is_none()),
+            None => was_closed,
+        }
     };
     document.thin.is_some()
         && missing.iter().all(|disk| disk.repaired || disk.accepted)
@@ -308,6 +316,7 @@ impl Disks {
             let raised = (disk.quorum > before.quorum).then_some(now);
             disk.sole_until = disk.sole_until.max(before.sole_until).max(raised);
             disk.uploaded_thin = disk.uploaded_thin.or(before.uploaded_thin);
+            disk.closed_thin = disk.closed_thin.or(before.closed_thin);
         }
         self.records.insert(id, disk);
         self.evaluate(now);
@@ -321,6 +330,7 @@ impl Disks {
                     version: before.version,
                     sole_until: disk.sole_until.max(before.sole_until),
                     uploaded_thin: disk.uploaded_thin.or(before.uploaded_thin),
+                    closed_thin: disk.closed_thin.or(before.closed_thin),
                     ..disk.clone()
                 }
         })
@@ -350,6 +360,7 @@ impl Disks {
                     known.accepted |= disk.accepted;
                     known.repaired |= disk.repaired;
                     // A copy of the record that an earlier release has stored lacks these fields.
+                    known.closed_thin = known.closed_thin.or(disk.closed_thin);
                     known.history = known.history.take().or(disk.history);
                     known.grouping = known.grouping.take().or(disk.grouping);
                     known.promise = known.promise.take().or(disk.promise);
@@ -595,9 +606,13 @@ mod tests {
         let with_older_samples = join(&document, 3, 400);
         assert_eq!(with_older_samples.thin, document.thin);
         assert!(!is_under_replication_repaired(&restarted, &with_older_samples));
+        let mut closed = restarted.clone();
+        closed.get_mut(&1).unwrap().closed_thin = document.thin;
+        assert!(is_under_replication_repaired(&closed, &with_older_samples));
         let mut later = document.clone();
         later.thin.as_mut().unwrap().until_ms += 1;
         assert!(!is_under_replication_repaired(&restarted, &later));
+        assert!(!is_under_replication_repaired(&closed, &later));
         assert!(
             !is_under_replication_repaired(&publish(3, 2, document.thin), &document),
             "a disk is missing"

@@ -341,10 +341,11 @@ impl Fetched {
         })
     }
 
-    /// Returns whether the records describe the document and show that its under-replicated samples are all in the
-    /// bucket; see [`is_under_replication_repaired`].
+    /// Returns whether the records show that the document's under-replicated samples are all in the bucket. Later
+    /// changes of the members do not alter that; see [`is_under_replication_repaired`].
     pub(crate) fn is_under_replication_repaired(&self, document: &Document) -> bool {
-        self.describes(document) && is_under_replication_repaired(&self.records, document)
+        self.ring.as_ref().is_some_and(|then| then.thin == document.thin)
+            && is_under_replication_repaired(&self.records, document)
     }
 
     /// Returns the zone that all missing disks share, if the records describe the document; see [`lost_zone`].

@@ -90,6 +90,10 @@ impl Membership {
                     sole_until: brought,
                     repair,
                     uploaded_thin,
+                    closed_thin: self
+                        .document()
+                        .filter(|document| self.is_under_replication_repaired(document))
+                        .and_then(|document| document.thin),
                     grouping: self.grouping_to_publish(),
                     promise: self.promise().filter(|_| has_bucket),
                     groups: self.groups_to_publish(),
