@@ -34,7 +34,7 @@ test("the preview of a deletion lists series", async ({ page }) => {
 });
 
 test("an incomplete query fails, and one click shows the partial result", async ({ page }) => {
-  const source = await cluster.start("all");
+  const source = await cluster.start("receive");
   const querier = await cluster.start("query", `--endpoint=${source.grpc}`);
   source.process.kill("SIGKILL");
   await page.goto(`${querier.url}/#/query?g0.expr=vector(42)%20or%20m&g0.tab=table`);

@@ -35,7 +35,9 @@ const describe = ({ series, samples, downsampledWindows: windows, start = 0, end
 
 /** Some of the series that a deletion matches. A credential without the role `read` gets none. */
 function Examples({ params: { purge, ...range } }: { params: Record<string, string> }) {
-  const { data, error } = useApi<Labels[]>(`series?${new URLSearchParams({ ...range, limit: "10", dedup: "false", partial_response: "true" })}`);
+  const { data, error } = useApi<Labels[]>(
+    `series?${new URLSearchParams({ ...range, limit: "10", dedup: "false", partial_response: "true" })}`,
+  );
   if (error) return <p class="muted">The series cannot be listed: {error.message}</p>;
   if (!data) return null;
   return (

@@ -64,7 +64,10 @@ export function useQuery(settings: Settings, tenant: string) {
     const load = async (isFirst: boolean) => {
       if (isFirst || !document.hidden) {
         if (!isFirst) timer = window.setTimeout(() => setOutcome((old) => ({ ...old, error: OVERDUE })), OVERDUE_MS);
-        const outcome = await run(settings, tenant, abort.signal).catch(({ message, hasPartialResult }: ApiError) => ({ error: message, hasPartialResult }));
+        const outcome = await run(settings, tenant, abort.signal).catch(({ message, hasPartialResult }: ApiError) => ({
+          error: message,
+          hasPartialResult,
+        }));
         if (abort.signal.aborted) return;
         clearTimeout(timer);
         setOutcome({ ...outcome, expr: settings.expr, tenant });
