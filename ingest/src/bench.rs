@@ -106,6 +106,56 @@ fn value(number: usize, step: u64) -> f64 {
     }
 }
 
+/// Returns the bytes that a log takes for `minutes` of scrapes of new series, with or without its bound on time.
+fn log_bytes(interval: i64, minutes: i64, is_bounded: bool) -> usize {
+    use crate::wal::{format::RecordKind, log::Log, payload::SeriesEncoder};
+    let (mut log, mut bases, mut bytes) = (Log::new(0, u64::MAX), vec![(0, 0); BATCH], 0);
+    let series = Vec::from_iter((0..BATCH).map(labels));
+    let write = |out: &mut Vec<u8>| {
+        let mut encoder = SeriesEncoder::new(out, &Default::default());
+        (0..)
+            .zip(&series)
+            .for_each(|(number, labels)| encoder.push(out, number, labels));
+    };
+    match is_bounded {
+        true => log.series(0, write),
+        false => log.record(RecordKind::Series, 0, write),
+    }
+    for step in 0..minutes * 60_000 / interval {
+        let at = BEGIN + step * interval;
+        if is_bounded {
+            log.advance(at, at - interval);
+        }
+        log.prepare();
+        let (epoch, begin) = (log.epoch(), log.begin());
+        let mut encoder = log.floats();
+        for (number, known) in bases.iter_mut().enumerate() {
+            let bits = value(number, step as u64).to_bits();
+            let (logged, base) = std::mem::replace(known, (epoch, bits));
+            encoder.push(number as u64, at, bits, if logged == epoch { base } else { 0 });
+        }
+        encoder.finish();
+        log.end(begin, RecordKind::Floats, 0);
+        bytes += log.take().iter().map(|part| part.bytes.len()).sum::<usize>();
+    }
+    bytes
+}
+
+#[test]
+fn short_segments_and_repeated_labels_add_at_most_a_tenth_to_the_log() {
+    for (interval, minutes) in [
+        (15_000, 60),
+        (15_000, 120),
+        (30_000, 120),
+        (60_000, 120),
+        (60_000, 1440),
+    ] {
+        let [with, without] = [true, false].map(|is_bounded| log_bytes(interval, minutes, is_bounded));
+        eprintln!("every {interval} ms for {minutes} min: {with} bytes instead of {without}");
+        assert!(interval > 15_000 || with * 10 <= without * 11);
+    }
+}
+
 /// Returns ten labels of about 230 bytes in total. Each host has 500 series.
 fn labels(number: usize) -> Labels {
     let host = number / 500;

@@ -84,10 +84,11 @@ pub(crate) fn commit(core: &Core, origin: Origin, batch: &WriteBatch, now: Times
         return committed;
     }
     let mut log = wal.log();
-    log.prepare();
     let tenant = core.ensure_tenant(&mut committer, &batch.tenant, now);
     let state = &mut committer.tenants[tenant as usize];
     let newest_before = state.newest;
+    log.advance(now, newest_before);
+    log.prepare();
     if !state.has_lag_estimate() && newest_before > i64::MIN {
         // This is the tenant's first write since the restart. Estimate how far its timestamps lag behind the clock from
         // its replayed samples.

@@ -45,7 +45,7 @@ use std::{
     sync::{Arc, OnceLock, atomic::Ordering},
     time::Duration,
 };
-use storage::{block::BlockMeta, bucket::ObjectStore};
+use storage::{block::BlockMeta, bucket::ObjectStore, gateway::Gateway};
 use tokio::sync::watch;
 
 mod versions;
@@ -55,8 +55,12 @@ mod series_limits;
 mod health;
 mod deletions;
 mod holes;
+mod losses;
+mod stored;
 #[cfg(test)]
 mod tests;
+
+pub use losses::ReplicatedLosses;
 
 /// The retry delay suggested to clients during startup, a full disk or overload.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -121,6 +125,8 @@ pub struct IngesterParts {
     /// Returns the largest number of partition bits among a tenant's blocks in the bucket that end after the given
     /// time.
     pub partition_bits: Option<Box<PartitionBits>>,
+    /// The reader of the bucket. With it, an old sample is rejected if the bucket has another value for its timestamp.
+    pub gateway: Option<Gateway>,
 }
 
 /// Accepts samples, keeps the newest in memory, and cuts them into blocks.
@@ -130,6 +136,7 @@ pub struct Ingester {
     /// The data directory's lock, held until shutdown.
     lock: Mutex<Option<Box<dyn Send + Sync>>>,
     tenants: AllTenants,
+    gateway: Option<Gateway>,
     /// `None` unless [`Self::sample_requests`] was called.
     requests: Mutex<Option<replica_labels::Requests>>,
 }
@@ -170,8 +177,7 @@ impl Ingester {
         })?;
         spill::clean(&*env.fs, &dir).map_err(io)?;
         let metrics = Arc::new(Metrics::new(registry));
-        let (unshipped, quarantined) = (metrics.blocks_unshipped.clone(), metrics.blocks_quarantined.clone());
-        let blocks = LocalBlocks::open(&env, dir.join("blocks"), unshipped, quarantined).map_err(io)?;
+        let blocks = LocalBlocks::open(&env, dir.join("blocks"), &metrics).map_err(io)?;
         env.fs.sync_dir(&dir).map_err(io)?;
         let replica = match &settings.replica {
             Some(name) => name.clone(),
@@ -222,6 +228,7 @@ impl Ingester {
             maintenance,
             lock: Mutex::new(Some(lock)),
             tenants,
+            gateway: parts.gateway,
             requests: Mutex::new(None),
         }))
     }
@@ -382,6 +389,7 @@ impl Ingester {
         self.maintenance.close();
         self.maintenance.closed().await;
         if let Some(wal) = self.core.wal() {
+            wal.seal();
             wal.close();
             wal.closed().await;
             series_limits::blocking(&self.core, series_limits::save).await;
@@ -408,6 +416,9 @@ impl Ingester {
         let received = received.max(self.core.env.clock.now());
         let prepared = self.core.starts.prepare_for(batch);
         prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
+        let conflicting = self.conflicts_with_bucket(batch).await;
+        let conflicting = conflicting.map_err(|reason| self.unavailable(&reason))?;
+        let batch = conflicting.as_ref().map_or(batch, |conflicting| &conflicting.batch);
         let commit = || commit(&self.core, origin, batch, received);
         let mut committed = self.maintenance.unless_frozen(&batch.tenant, commit).await;
         if let Some(reason) = committed.retry {
@@ -424,6 +435,9 @@ impl Ingester {
             return Err(self.unavailable(&format!(
                 "some samples that are old or out of order were not stored: {reason}; the other samples are stored"
             )));
+        }
+        if let Some(conflicting) = &conflicting {
+            conflicting.set_verdicts(&mut committed.outcome);
         }
         self.count(batch, &committed);
         // Sample only original requests: a merged batch, or a resent part of one, may have the series of both replicas
@@ -538,7 +552,7 @@ impl Ingester {
                 SampleKind::Exemplar => continue,
             };
             series.entry(exception.series).or_default().push(Probe {
-                exception: position as usize,
+                index: position as usize,
                 at,
                 sample,
             });
@@ -629,7 +643,8 @@ async fn start_up(core: Arc<Core>, maintenance: &Arc<Maintenance>, wal_dir: Path
     if let Some(tail) = replayed.tail {
         writer.begin_with(tail);
     }
-    let log = Log::new(replayed.sequence, core.settings.segment_bytes_max);
+    let mut log = Log::new(replayed.sequence, core.settings.segment_bytes_max);
+    log.inherit(replayed.repeats);
     let metrics = Arc::clone(&core.metrics);
     let wal = Wal::new(log, writer, replayed.segments, durable, policy, metrics);
     core.env
@@ -650,10 +665,10 @@ fn fail(core: &Core, reason: String) {
     *core.replay.failure.lock() = Some(reason);
 }
 
-/// A sample to look up in local blocks.
+/// A sample to look up in blocks.
 struct Probe {
-    /// The sample's index in `WriteOutcome::exceptions`.
-    exception: usize,
+    /// The number by which the caller knows the sample.
+    index: usize,
     at: Timestamp,
     sample: ProbeValue,
 }
@@ -673,7 +688,7 @@ fn look_up(blocks: &[Arc<LocalBlock>], probe: Vec<(Labels, Vec<Probe>)>) -> Vec<
         let range = TimeRange::new(times().min().unwrap_or(0), times().max().unwrap_or(0));
         // An unreadable block is treated as empty, which leaves the verdict unchanged.
         let known = block_on(read_series(blocks, &labels, range)).unwrap_or_default();
-        let verdict = |probe: &Probe| Some((probe.exception, verdict_of(&known, probe)?));
+        let verdict = |probe: &Probe| Some((probe.index, verdict_of(&known, probe)?));
         verdicts.extend(samples.iter().filter_map(verdict));
     }
     verdicts

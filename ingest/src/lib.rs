@@ -34,7 +34,7 @@ mod bench;
 
 pub use head::HeadMemory;
 pub use holes::{Conflicts, Replicas};
-pub use ingester::{Ingester, IngesterParts, OpenError, ReplayProgress};
+pub use ingester::{Ingester, IngesterParts, OpenError, ReplayProgress, ReplicatedLosses};
 pub use labelled::Labelled;
 pub use maintenance::CutError;
 pub use maintenance::cut::CutBlock;

@@ -15,6 +15,7 @@ mod local_retention;
 mod undo;
 mod deletions;
 mod holes;
+mod losses;
 pub(crate) mod recovery;
 
 use crate::{
@@ -449,6 +450,7 @@ impl Maintenance {
     async fn cut(&self, everything: bool, wal: &Wal) -> Vec<String> {
         let core = Arc::clone(&self.core);
         let due = self.background("cut", move || {
+            core.blocks.quarantine.try_save();
             let is_early = !everything && early_cut::is_due(&core);
             if is_early {
                 tracing::warn!("cutting the head early: its chunks do not fit into --memory.limit");
@@ -699,12 +701,21 @@ impl Maintenance {
                 let verified = local.verify().unwrap_or_else(|error| Err(error.to_string()));
                 verified.map_err(|reason| format!("block {}: {reason}", local.ulid))?;
             }
+            if safe.iter().any(|local| local.state().shipped().is_none())
+                && let Err(error) = core.blocks.save_shipped()
+            {
+                tracing::warn!(%error, "cannot record the tenants and times of the blocks that await their upload");
+            }
+            // Until a loss is recorded, only the damaged files show it.
+            let saved = core.blocks.quarantine.save();
+            saved.map_err(|error| format!("record lost samples: {error}"))?;
             core.save_ages();
             let bytes = checkpoint::write(&core, &dir, number, &safe).map_err(|error| error.to_string())?;
             core.metrics.checkpoints.inc();
             core.replay.needs_checkpoint.store(false, Ordering::Relaxed);
             safe.iter().for_each(|local| local.change(BlockState::set_absorbed));
             delete_segments(&core, &dir, &wal, number).map_err(|error| error.to_string())?;
+            core.blocks.quarantine.forget_log_damage();
             Ok::<u64, String>(bytes)
         });
         let bytes = written

@@ -73,6 +73,8 @@ model::metrics! {
         pub(crate) blocks_unshipped: Gauge as "blocks_unshipped",
         /// Damaged local blocks in the quarantine directory
         pub(crate) blocks_quarantined: Gauge as "blocks_quarantined",
+        /// Losses of samples to damage on this node's disk that are neither accepted nor covered by other copies
+        pub(crate) open_losses: Gauge as "open_losses",
         /// Head checkpoints written
         pub(crate) checkpoints: Counter as "images",
         /// Head checkpoints that could not be written

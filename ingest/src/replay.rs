@@ -2,7 +2,7 @@
 //!
 //! Two pipelined stages work one batch of records apart. The first reads, verifies and decodes; the second applies,
 //! floats shard by shard on all cores. The result is the head's previous state. Samples that depend on a lost record
-//! are dropped and counted, never guessed.
+//! are dropped, never guessed, and the loss is recorded.
 //!
 //! Records that the last run wrote but may not have synced are written again. They may exist only in the page cache,
 //! and a resent sample must not be acknowledged as a duplicate of something that is not durable.
@@ -12,6 +12,7 @@ mod series_table;
 mod decode;
 mod floats;
 mod checkpoint;
+mod losses;
 mod apply;
 mod files;
 
@@ -19,11 +20,12 @@ pub(crate) use selection::{HASHES, Selection};
 
 use crate::{
     settings::SyncPolicy,
-    state::{Core, spill::spill},
+    state::{Core, local_blocks::Break, spill::spill},
     wal::{
-        format::{FileKind, SEGMENT_HEADER_BYTES},
+        format::{FileKind, RecordKind, SEGMENT_HEADER_BYTES},
         log::Part,
         reader::{DamageStats, Record, Records, first_sequence},
+        repeats::Repeats,
         writer::SegmentInfo,
     },
 };
@@ -70,6 +72,8 @@ pub(crate) struct Replayed {
     pub(crate) samples_dropped: u64,
     /// Samples added to the head.
     pub(crate) samples: u64,
+    /// The series records that the segments have only once.
+    pub(crate) repeats: Repeats,
 }
 
 /// The files of a WAL, which may be replayed several times.
@@ -114,9 +118,42 @@ struct Replay<'a> {
     found: Replayed,
     /// The highest sequence number that a later record proves to have been synced.
     proven: u64,
+    chain: Chain,
     /// How many more bytes of records can be replayed before the head's memory must be measured again. Replaying that
     /// many bytes cannot push the head over the memory limit, whatever they contain.
     unmeasured: usize,
+}
+
+/// Follows the records through the segments.
+#[derive(Default)]
+struct Chain {
+    /// The sequence number of the next record, unless nothing shows it yet.
+    next: Option<u64>,
+    /// The last sequence number before the newest segment. No earlier record was in a torn write.
+    finished: u64,
+    /// The kind of an unreadable record that follows the last intact one.
+    lost_kind: Option<RecordKind>,
+    repeats: Repeats,
+}
+
+impl Chain {
+    /// Moves on to the record `next`, and returns a step for the missing records before it, if there are any.
+    fn skip_to(&mut self, next: u64) -> Option<Step> {
+        let first = self.next.filter(|expected| *expected < next);
+        self.next = self.next.max(Some(next));
+        let kind = self.lost_kind.take();
+        first.map(|first| Step::Break(Break::Records { first, next }, kind))
+    }
+
+    /// Like [`Self::skip_to`], and moves past the record.
+    fn pass(&mut self, record: &Record<'_>) -> Option<Step> {
+        let missing = self.skip_to(record.header.sequence);
+        self.next = self.next.max(Some(record.header.sequence.saturating_add(1)));
+        if record.header.kind == RecordKind::Series {
+            self.repeats.replay(record.payload(), record.header.may_be_repeat());
+        }
+        missing
+    }
 }
 
 /// A file that has been read to its end.
@@ -166,6 +203,7 @@ impl<'a> Replay<'a> {
                 ..Replayed::default()
             },
             proven: 0,
+            chain: Chain::default(),
             unmeasured: 0,
         }
     }
@@ -174,6 +212,9 @@ impl<'a> Replay<'a> {
         self.rebuild.begin(&sources.summary)?;
         if let Some(checkpoint) = &sources.checkpoint {
             self.file(checkpoint, End::Known(checkpoint.len))?;
+            if self.found.damage_stats.gap_bytes > 0 || self.found.sequence == 0 {
+                self.steps.push(Step::Break(Break::Checkpoint(checkpoint.number), None));
+            }
             self.core
                 .replay
                 .checkpoint_bytes
@@ -185,12 +226,14 @@ impl<'a> Replay<'a> {
             if sources.segments.is_empty() {
                 self.note_missing(sources.first);
             }
+        } else {
+            self.chain.next = Some(1);
         }
         self.segments(&sources.segments, sources.first)?;
-        // If no record follows the checkpoint, take the last sequence number from the segment's header, so that
-        // numbering continues where it left off.
-        if let (0, Some(last)) = (self.found.sequence, self.found.segments.last()) {
-            self.found.sequence = last.first_sequence.saturating_sub(1);
+        // If the last segment has no record, take the last sequence number from its header, so that numbering continues
+        // where it left off.
+        if let Some(last) = self.found.segments.last() {
+            self.found.sequence = self.found.sequence.max(last.first_sequence.saturating_sub(1));
         }
         self.found.next_segment = self.found.next_segment.max(sources.taken + 1);
         if self.core.is_closing() {
@@ -238,6 +281,9 @@ impl<'a> Replay<'a> {
     fn note_missing(&mut self, number: u64) {
         tracing::error!(missing = number, "segments of the write-ahead log are missing");
         self.found.damage_stats.gaps += 1;
+        if self.chain.next.is_none() {
+            self.steps.push(Step::Break(Break::Segment(number), None));
+        }
     }
 
     /// Replays one file. If it is the last segment, keeps the records that may not have been synced, so that they can
@@ -262,13 +308,16 @@ impl<'a> Replay<'a> {
                 (false, first.unwrap_or(self.found.sequence + 1))
             }
         };
+        if source.kind == FileKind::Segment {
+            self.begin_segment(source, &bytes[..len], first_sequence, end);
+        }
         if !continues {
             self.decoder.begin_epoch();
         }
         let mut records = Records::new(&bytes[..len], SEGMENT_HEADER_BYTES, first_sequence.saturating_sub(1));
         let keeps_unproven = end == End::Open && self.core.settings.sync != SyncPolicy::Never;
         let mut unproven = keeps_unproven.then(Vec::new);
-        while !self.replay_batches(&mut records, &mut unproven)? {
+        while !self.replay_batches(source.kind, &mut records, &mut unproven)? {
             let position = records.position();
             bytes = source.map(&*self.core.env.fs)?;
             records = Records::resume(&bytes[..len], position);
@@ -285,9 +334,27 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
+    /// Notes the records that are missing before a segment's first.
+    fn begin_segment(&mut self, source: &Source, bytes: &[u8], first_sequence: u64, end: End) {
+        if source.header.is_ok() {
+            self.chain.finished = self.chain.finished.max(first_sequence.saturating_sub(1));
+            return self.steps.extend(self.chain.skip_to(first_sequence));
+        }
+        // The header was durable before the segment got its name, so no write was torn here.
+        let first = Records::new(bytes, SEGMENT_HEADER_BYTES, first_sequence.saturating_sub(1)).next();
+        let has_lost_records = first.as_ref().map_or(bytes.len(), |first| first.offset) != SEGMENT_HEADER_BYTES;
+        let shows_in_sequence = self.chain.next.is_some() && (first.is_some() || end != End::Open);
+        let place = match has_lost_records && !shows_in_sequence {
+            true => Break::Segment(source.number),
+            false => Break::Header(source.number),
+        };
+        self.steps.push(Step::Break(place, None));
+    }
+
     /// Replays several batches of records. Returns true at the end of the file or on shutdown.
     fn replay_batches(
         &mut self,
+        kind: FileKind,
         records: &mut Records<'_>,
         unproven: &mut Option<Vec<Unproven>>,
     ) -> Result<bool, Stopped> {
@@ -304,9 +371,11 @@ impl<'a> Replay<'a> {
                 rebuild,
                 found,
                 proven,
+                chain,
                 ..
             } = self;
             let (sequence, kept) = (&mut found.sequence, unproven.as_mut());
+            let chain = (kind == FileKind::Segment).then_some(chain);
             // Decode the next batch while the previous one is applied.
             let (decoded, buffers) = rayon::join(
                 || {
@@ -314,7 +383,7 @@ impl<'a> Replay<'a> {
                     if number == BATCHES_PER_MAPPING {
                         spill(core);
                     }
-                    decode_batch(records, bytes, decoder, sequence, proven, kept)
+                    decode_batch(records, bytes, decoder, sequence, proven, chain, kept)
                 },
                 || rebuild.take(steps),
             );
@@ -389,8 +458,9 @@ impl<'a> Replay<'a> {
 
     fn finish(self, is_final: bool) -> Replayed {
         drop(self.decoder);
-        let rebuilt = self.rebuild.finish();
+        let rebuilt = self.rebuild.finish(self.proven.max(self.chain.finished));
         let mut found = self.found;
+        found.repeats = self.chain.repeats;
         found.samples = rebuilt.samples;
         found.samples_dropped = rebuilt.dropped;
         found.damage_stats.gaps += rebuilt.damaged;
@@ -420,18 +490,24 @@ fn decode_batch(
     decoder: &mut Decoder,
     sequence: &mut u64,
     proven: &mut u64,
+    mut chain: Option<&mut Chain>,
     mut unproven: Option<&mut Vec<Unproven>>,
 ) -> Vec<Step> {
     let end = records.offset() + bytes.max(1);
     let mut steps = Vec::new();
     while records.offset() < end {
-        let Some(record) = records.next() else { break };
+        let record = records.next();
+        if let Some((chain, kind)) = chain.as_mut().zip(records.take_lost_kind()) {
+            chain.lost_kind = Some(kind);
+        }
+        let Some(record) = record else { break };
         *proven = (*proven).max(record.header.proves_durable());
         // A record may appear in two segments after a partially failed write.
         if record.header.sequence <= *sequence {
             continue;
         }
         *sequence = record.header.sequence;
+        steps.extend(chain.as_mut().and_then(|chain| chain.pass(&record)));
         steps.push(decoder.decode(&record));
         if let Some(unproven) = &mut unproven {
             keep_unproven(unproven, &record, *proven);

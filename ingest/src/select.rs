@@ -115,6 +115,14 @@ impl TenantSelect {
             ));
         }
         blocks.retain(|local| request.includes_block(&local.bucket_id().to_string()));
+        // A replica that fails is replaced by the others, whereas a warning about a gap would reach the client.
+        let is_replaceable = |local: &&Arc<LocalBlock>| {
+            local.block.is_damaged() && self.core.blocks.quarantine.is_replicated(local.range().min)
+        };
+        if let Some(local) = blocks.iter().find(is_replaceable) {
+            let reason = format!("local block {} is damaged", local.ulid);
+            return Err(SelectError::unavailable(reason));
+        }
         Ok((blocks, pin))
     }
 

@@ -174,6 +174,8 @@ fn ingester_parts(
             .map_or(0, |bucket| bucket.partition_bits(tenant, since))
     };
     parts.partition_bits = Some(Box::new(bits));
+    // Thanos's receivers do not compare writes with the bucket.
+    parts.gateway = (!settings.is_thanos()).then(|| Gateway::clone(gateway));
     parts.adds_zeros = translate::adds_zeros(settings);
     Ok(parts)
 }

@@ -86,7 +86,7 @@ enum Verb {
         #[arg(long)]
         if_running: bool,
     },
-    /// Stop warning about samples that may have been lost with the disks that `show` lists as missing
+    /// Give up the samples lost with missing disks, a damaged WAL or a damaged local block, so that queries of their time work again. Also for a single node
     AcceptLoss,
     /// Change a member's relative share of the series; the default is 100
     Weight {

@@ -45,6 +45,7 @@ scenarios! {
         ThanosReceiveHighHashringFileRefreshFailures",
     writes::failing_uploads: "NarthexBlocksNotUploaded ThanosReceiveNoUpload",
     writes::damaged_local_block: "NarthexLocalBlocksQuarantined",
+    writes::damaged_wal: "NarthexLocalSamplesLost",
     writes::lost_pushgateway_series: "NarthexPushgatewayWritesFailing NarthexPushgatewayFilesDamaged",
     ring::lost_members: "NarthexPeerUnreachable NarthexUnderReplicated NarthexNoWriteQuorum NarthexRingHasNoLeader
         NarthexPushgatewayOutOfSync ThanosReceiveHighForwardRequestFailures",

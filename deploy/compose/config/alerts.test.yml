@@ -324,6 +324,18 @@ tests:
         exp_alerts:
           - exp_labels: {job: narthex, instance: bad, severity: warning}
             exp_annotations: {summary: "bad has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
+  - name: NarthexLocalSamplesLost
+    interval: 1m
+    input_series:
+      - {series: 'narthex_ingest_open_losses{job="narthex", instance="bad"}', values: 1x90}
+      - {series: 'narthex_ingest_open_losses{job="narthex", instance="good"}', values: 0x90}
+    alert_rule_test:
+      - {alertname: NarthexLocalSamplesLost, eval_time: 0m}
+      - alertname: NarthexLocalSamplesLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: narthex, instance: bad, severity: critical}
+            exp_annotations: {summary: "bad has lost samples to damage on its disk", runbook: "docs/runbook.md#narthexlocalsampleslost"}
   - name: NarthexPushgatewayOutOfSync
     interval: 1m
     input_series:

@@ -15,7 +15,7 @@ use crate::{
         Committer,
         ended_series::{End, Ends, identity},
     },
-    wal::{format::RecordKind, log::Log, payload::SymbolsEncoder},
+    wal::{log::Log, payload::SymbolsEncoder},
 };
 use model::{label::Labels, push::Origin, time::Timestamp};
 
@@ -277,7 +277,7 @@ impl<'s> Step<'s> {
             self.core.init_series(committer, self.tenant, number, slot);
         }
         let index = self.core.head.index.read();
-        log.record(RecordKind::Series, self.durable, |out| {
+        log.series(self.durable, |out| {
             // Encode from symbols, so that strings repeated from the previous series are never read.
             let mut encoder = SymbolsEncoder::new(out, &self.batch.tenant);
             for (number, pairs) in created.iter() {

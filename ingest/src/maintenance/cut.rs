@@ -523,7 +523,11 @@ fn fill_ranked(
     let span = if job.over && job.untouched {
         (job.window, job.end)
     } else {
-        (range.min, range.max + 1)
+        // The block reports the losses in its time range, so that includes the lost times of its windows.
+        let lost = (core.blocks.quarantine).lost_within(&job.tenant, TimeRange::new(job.window, job.end - 1));
+        (lost.iter()).fold((range.min, range.max + 1), |(min, end), (_, lost)| {
+            (min.min(lost.min), end.max(lost.max + 1))
+        })
     };
     let mut exemplars = core
         .extras

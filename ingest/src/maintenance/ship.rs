@@ -25,8 +25,8 @@ use std::{
     time::Duration,
 };
 use storage::{
-    block::BlockError,
-    bucket::{ObjectStore, UploadError, missing_blocks, upload_open_block, upload_open_block_as},
+    block::{BlockError, BlockMeta},
+    bucket::{ObjectStore, UploadError, missing_blocks, upload_open_block_as},
 };
 use tokio::sync::Notify;
 use ulid::Ulid;
@@ -194,21 +194,8 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
             state.upload = Upload::Started;
         }
     });
-    let (fs, now, thanos) = (&*core.env.fs, core.env.clock.now(), block.meta().thanos.as_ref());
-    let of_ruler = thanos.and_then(|thanos| core.ruler_labels(&local.tenant, &thanos.labels));
-    // Use the ruler's labels unless they are empty: a block in the bucket needs at least one external label.
-    let upload = match of_ruler.filter(|labels| !labels.is_empty()) {
-        Some(labels) => Either::Left(upload_open_block_as(
-            bucket,
-            fs,
-            &dir,
-            &block,
-            (labels, "ruler"),
-            is_new,
-            now,
-        )),
-        None => Either::Right(upload_open_block(bucket, fs, &dir, &block, is_new, now)),
-    };
+    let (meta, now) = (described(core, local, block.meta().clone()), core.env.clock.now());
+    let upload = upload_open_block_as(bucket, &*core.env.fs, &dir, &block, meta, is_new, now);
     let timeout = TIMEOUT + Duration::from_secs(block.size() / BYTES_PER_SECOND_MIN);
     let timeout = timeout.saturating_mul(1 << state.failures.min(4));
     match future::select(Box::pin(upload), core.env.clock.sleep(timeout)).await {
@@ -219,6 +206,21 @@ async fn upload(core: &Core, bucket: &dyn ObjectStore, local: &Arc<LocalBlock>) 
         Either::Left((Err(error), _)) => Err(Failure::Transient(error.to_string())),
         Either::Right(_) => Err(Failure::Transient(format!("the upload timed out after {timeout:?}"))),
     }
+}
+
+/// Turns the `meta` of a local block into that of its upload.
+fn described(core: &Core, local: &LocalBlock, mut meta: BlockMeta) -> BlockMeta {
+    // Use the ruler's labels unless they are empty: a block in the bucket needs at least one external label.
+    if let Some(thanos) = &mut meta.thanos
+        && let Some(labels) = core.ruler_labels(&local.tenant, &thanos.labels)
+        && !labels.is_empty()
+    {
+        (thanos.labels, thanos.source) = (labels, "ruler".to_owned());
+    }
+    for (id, lost) in core.blocks.quarantine.lost_within(&local.tenant, local.range()) {
+        meta.add_receiver_loss(id, lost);
+    }
+    meta
 }
 
 /// [`LocalBlock::verify`] on a background thread.

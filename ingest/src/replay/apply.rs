@@ -8,6 +8,7 @@ use super::{
     checkpoint::restore,
     decode::Step,
     floats::{Cut, Cuts, Floats, is_cut, note},
+    losses::{Losses, Order, Owner},
     selection::Selection,
     series_table::Slots,
 };
@@ -25,9 +26,9 @@ use crate::{
     state::{
         Committer, Core, TenantState,
         ended_series::identity,
-        local_blocks::{BlockState, Health, LocalBlock, is_absorbed},
+        local_blocks::{BlockState, Break, Health, LocalBlock, is_absorbed},
     },
-    wal::{floats::FloatRuns, histograms::HistogramEntry, out_of_order::OooEntry},
+    wal::{floats::FloatRuns, format::RecordKind, histograms::HistogramEntry, out_of_order::OooEntry},
 };
 use model::{
     label::Labels,
@@ -122,6 +123,7 @@ pub(crate) struct Rebuild<'a> {
     /// Buffers of applied records, for reuse by the decoder.
     free_buffers: Vec<FloatRuns>,
     rebuilt: Rebuilt,
+    losses: Losses,
     now: Timestamp,
 }
 
@@ -150,6 +152,7 @@ impl<'a> Rebuild<'a> {
             cuts: HashMap::new(),
             free_buffers: Vec::new(),
             rebuilt: Rebuilt::default(),
+            losses: Losses::default(),
             now: core.env.clock.now(),
         }
     }
@@ -299,7 +302,7 @@ impl<'a> Rebuild<'a> {
         // Subtract the decoder's memory, but keep at least a third of the limit: replaying fewer series would not make
         // the decoder smaller.
         let room = self.room.saturating_sub(decoder_bytes).max(self.room / 3);
-        let left = room.checked_sub(used + self.slots.memory() + self.side_bytes)?;
+        let left = room.checked_sub(used + self.slots.memory() + self.side_bytes + self.losses.memory())?;
         Some(left.min(self.room.checked_sub(charged)?))
     }
 
@@ -315,6 +318,8 @@ impl<'a> Rebuild<'a> {
         // them.
         let must_flush = match step {
             Step::Histograms(_) | Step::Started(_) | Step::OutOfOrder(_) | Step::Delete(_) => true,
+            // The extent of a loss depends on the newest sample of each series.
+            Step::Dropped(_) | Step::Break(..) | Step::Damaged(..) => true,
             Step::Floats(_) | Step::Exemplars(_) => !self.checkpoint_payloads.is_empty(),
             Step::CheckpointSeries(_) => !self.floats.is_empty(),
             _ => false,
@@ -322,8 +327,11 @@ impl<'a> Rebuild<'a> {
         if must_flush {
             self.flush_pending();
         }
+        if self.selection.is_final() {
+            self.follow_losses(&step);
+        }
         match step {
-            Step::Series(tenant, mut series) => {
+            Step::Series(tenant, mut series) | Step::RepeatedSeries(tenant, mut series) => {
                 self.select(&tenant, &mut series);
                 if !series.is_empty() {
                     self.read_blocks(&tenant)?;
@@ -361,11 +369,42 @@ impl<'a> Rebuild<'a> {
                 self.add_side_bytes(&tenant, size_of_val(&ends[..]));
                 self.tenant(&tenant).ends.restore(&ends);
             }
-            Step::Dropped(samples) => self.rebuilt.dropped += samples,
+            Step::Dropped(record) => self.rebuilt.dropped += record.bits.len() as u64,
             Step::Damaged(sequence, bytes, damage) => self.rebuilt.damaged(sequence, bytes, damage),
-            Step::Nothing => {}
+            Step::Break(..) | Step::Nothing => {}
         }
         Ok(())
+    }
+
+    /// Tells `losses` about a step that is not applied yet.
+    fn follow_losses(&mut self, step: &Step) {
+        let (losses, committer, slots) = (&mut self.losses, &self.committer, &self.slots);
+        let owner = |number| Owner::of(number, slots, committer);
+        match step {
+            Step::Break(place, kind) => {
+                losses.begin(*place, committer);
+                if *kind == Some(RecordKind::OutOfOrder) {
+                    losses.expect_late();
+                }
+            }
+            Step::Damaged(first, ..) => {
+                let (first, next) = (*first, first.saturating_add(1));
+                losses.begin(Break::Records { first, next }, committer);
+            }
+            Step::Series(_, series) => losses.created(series.iter().map(|(number, _)| *number)),
+            Step::Floats(record) => losses.samples(Order::InOrder, record.spans(), owner),
+            Step::Dropped(record) => losses.dropped(record.spans(), owner),
+            Step::Histograms(all) => {
+                let spans = all.iter().map(|one| (one.number, 1, TimeRange::new(one.at, one.at)));
+                losses.samples(Order::InOrder, spans, owner);
+            }
+            Step::Started(all) | Step::OutOfOrder(all) => {
+                let spans = all.iter().map(|one| (one.number, 1, TimeRange::new(one.at, one.at)));
+                let is_late = matches!(step, Step::OutOfOrder(_));
+                losses.samples(if is_late { Order::Late } else { Order::InOrder }, spans, owner);
+            }
+            _ => {}
+        }
     }
 
     /// Removes from `series` those that this replay does not load.
@@ -513,7 +552,7 @@ impl<'a> Rebuild<'a> {
 
     /// Applies the queued checkpoint payloads to the head.
     fn put_checkpoint_payloads(&mut self) {
-        let payloads = std::mem::take(&mut self.checkpoint_payloads);
+        let (payloads, mut has_damage) = (std::mem::take(&mut self.checkpoint_payloads), false);
         let Committer { shards, tenants, .. } = &mut self.committer;
         for mut restored in restore(&payloads, shards, &self.slots, &self.slot_cuts) {
             restored.update_tenants(tenants);
@@ -521,7 +560,11 @@ impl<'a> Rebuild<'a> {
             self.rebuilt.dropped += restored.dropped;
             if let Some((bytes, damage)) = restored.damage {
                 self.rebuilt.damaged(0, bytes, damage);
+                has_damage = true;
             }
+        }
+        if has_damage {
+            self.losses.begin(Break::Checkpoint(0), &self.committer);
         }
     }
 
@@ -584,14 +627,25 @@ impl<'a> Rebuild<'a> {
         *self.core.committer.lock() = self.committer;
     }
 
-    /// Finishes rebuilding the head, including its posting lists, and returns the committer to its mutex.
-    pub(crate) fn finish(mut self) -> Rebuilt {
+    /// Finishes rebuilding the head, including its posting lists, and returns the committer to its mutex. Records
+    /// what damage has cost; the records up to sequence number `durable` are known to have been on disk.
+    pub(crate) fn finish(mut self, durable: u64) -> Rebuilt {
         for local in std::mem::take(&mut self.unread_blocks).into_values().flatten() {
             // This block was never read, because the WAL has no series of its tenant.
             if self.selection.is_final() {
                 local.change(BlockState::set_absorbed);
             }
             self.note_block(&local);
+        }
+        if self.selection.is_final() {
+            // Blocks that were cut from the undamaged head have the samples.
+            let cut = |tenant: &Tenant| {
+                let mut blocks = self.core.blocks.of(tenant, TimeRange::ALL);
+                blocks.retain(|local| self.selection.has_tenant(tenant) && !local.state().is_absorbed());
+                Vec::from_iter(blocks.iter().map(|local| local.range()))
+            };
+            let owner = |number| Owner::of(number, &self.slots, &self.committer);
+            std::mem::take(&mut self.losses).record(self.core, &self.committer, durable, owner, cut);
         }
         self.cuts = HashMap::new();
         self.core.head.index.write().build_postings();

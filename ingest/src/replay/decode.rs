@@ -5,7 +5,10 @@
 
 use crate::{
     codec::Damage,
-    state::ended_series::{End, decode_ends},
+    state::{
+        ended_series::{End, decode_ends},
+        local_blocks::Break,
+    },
     wal::{
         floats::{self, Bases, FloatRuns},
         format::RecordKind,
@@ -24,6 +27,8 @@ use std::collections::HashMap;
 pub(crate) enum Step {
     /// New series of a tenant, with their numbers.
     Series(Tenant, Vec<(u64, Labels)>),
+    /// Like [`Self::Series`], but an earlier record may have had them.
+    RepeatedSeries(Tenant, Vec<(u64, Labels)>),
     /// In-order floats, by series number.
     Floats(FloatRuns),
     Histograms(Vec<HistogramEntry>),
@@ -39,8 +44,10 @@ pub(crate) enum Step {
     CheckpointSeries(Vec<u8>),
     /// A checkpoint record with the last samples of ended series.
     Ends(Tenant, Vec<End>),
-    /// The number of samples that cannot be decoded because an earlier record was lost.
-    Dropped(u64),
+    /// Floats whose values cannot be decoded because an earlier record was lost. Their series and times are right.
+    Dropped(FloatRuns),
+    /// The place of damage among the steps, and the kind of the first missing record if that is known.
+    Break(Break, Option<RecordKind>),
     /// An undecodable record: its sequence number, its size and the error.
     Damaged(u64, u64, Damage),
     /// A record that needs no action.
@@ -83,13 +90,16 @@ impl Decoder {
             RecordKind::Series => {
                 let mut series = Vec::new();
                 let tenant = payload::decode_series(payload, |_, number, labels| series.push((number, labels)))?;
-                Step::Series(tenant, series)
+                match record.header.may_be_repeat() {
+                    true => Step::RepeatedSeries(tenant, series),
+                    false => Step::Series(tenant, series),
+                }
             }
             RecordKind::Floats => {
                 let mut runs = self.free_buffers.pop().unwrap_or_default();
                 match floats::decode(payload, &mut self.values, &mut runs)? {
                     true => Step::Floats(runs),
-                    false => Step::Dropped(runs.bits.len() as u64),
+                    false => Step::Dropped(runs),
                 }
             }
             RecordKind::StartedFloats => {
@@ -97,7 +107,7 @@ impl Decoder {
                 let mut runs = FloatRuns::default();
                 match floats::decode(payload, &mut self.values, &mut runs)? {
                     true => Step::Started(starts::join(&runs, column)?),
-                    false => Step::Dropped(runs.bits.len() as u64),
+                    false => Step::Dropped(runs),
                 }
             }
             RecordKind::StartedHistograms => Step::Started(decode_ooo(payload)?),

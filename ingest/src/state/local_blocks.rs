@@ -5,15 +5,17 @@
 mod readers;
 mod block_state;
 mod lazy;
+mod loss;
 mod quarantine;
 
 pub(crate) use lazy::{LazyBlock, RESTORED_HINT, Summary, UPLOADED_AS_HINT};
+pub(crate) use loss::{Break, Extent, Span};
 pub(crate) use readers::Pin;
 
 pub(crate) use block_state::{BlockState, Copies, Health, Local, Remote, Upload};
 
 use super::changes::Changes;
-use crate::lock::Mutex;
+use crate::{lock::Mutex, metrics::Metrics};
 use block_state::{Listing, Reads};
 use lazy::OpenBlocks;
 use model::{
@@ -64,6 +66,9 @@ struct ShippedFile {
     /// The newest timestamp whose samples may be only in the bucket. See [`LocalBlocks::dropped_until`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     dropped_until: Option<Timestamp>,
+    /// The tenant and times of each block that is not uploaded, in case its `meta.json` is lost.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    waiting: BTreeMap<Ulid, Extent>,
 }
 
 /// A block on this node's disk.
@@ -160,6 +165,15 @@ impl LocalBlock {
         TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1))
     }
 
+    /// Returns what is lost with the whole block.
+    fn extent(&self) -> Extent {
+        let spans = vec![(self.range().min, self.range().max)];
+        Extent {
+            tenants: BTreeMap::from([(self.tenant.as_str().to_owned(), spans)]),
+            others: Vec::new(),
+        }
+    }
+
     fn key(&self) -> (Timestamp, Ulid) {
         (self.block.meta().min_time, self.ulid)
     }
@@ -250,7 +264,7 @@ pub(crate) struct LocalBlocks {
 impl LocalBlocks {
     /// Opens the blocks in `folder`, creating it if necessary. Removes incomplete blocks and quarantines unreadable
     /// ones.
-    pub(crate) fn open(env: &Env, folder: PathBuf, unshipped: Gauge, quarantined: Gauge) -> io::Result<Self> {
+    pub(crate) fn open(env: &Env, folder: PathBuf, metrics: &Metrics) -> io::Result<Self> {
         let fs = Arc::clone(&env.fs);
         fs.create_dir(&folder)?;
         for name in remove_leftovers(&*fs, &folder)? {
@@ -261,11 +275,11 @@ impl LocalBlocks {
         fs.sync_dir(&folder)?;
         let blocks = Self {
             open: OpenBlocks::new(Arc::clone(&fs), folder.clone(), Arc::clone(env.memory())),
-            quarantine: Quarantine::open(Arc::clone(&fs), &folder, quarantined)?,
+            quarantine: Quarantine::open(Arc::clone(&fs), &folder, metrics)?,
             fs,
             folder,
             blocks: RwLock::default(),
-            unshipped,
+            unshipped: metrics.blocks_unshipped.clone(),
             saving: Mutex::default(),
             added: AtomicU64::new(0),
             additions: Mutex::default(),
@@ -306,7 +320,7 @@ impl LocalBlocks {
                     // Report the samples of a block that was not uploaded as lost. Replay withdraws that report if the
                     // WAL has them.
                     if !shipped.blocks.contains_key(&ulid) {
-                        blocks.quarantine.mark_lost(ulid);
+                        blocks.quarantine.mark_lost(ulid, shipped.waiting.get(&ulid).cloned());
                     }
                     blocks.quarantine_block(ulid, &error.to_string());
                 }
@@ -461,12 +475,14 @@ impl LocalBlocks {
         let blocks = self.all();
         let superseded = blocks.iter().filter(|block| block.state().is_superseded());
         let stand_ins = blocks.iter().filter(|block| block.state().stands_in());
+        let waiting = blocks.iter().filter(|block| block.state().shipped().is_none());
         let file = ShippedFile {
             version: 1,
             blocks: blocks.iter().filter_map(shipped).collect(),
             superseded: superseded.map(|block| block.ulid).collect(),
             stand_ins: stand_ins.map(|block| block.ulid).collect(),
             dropped_until: self.dropped_until(),
+            waiting: waiting.map(|block| (block.ulid, block.extent())).collect(),
         };
         let bytes = serde_json::to_vec_pretty(&file).map_err(io::Error::other)?;
         file::replace(&*self.fs, &self.folder.join(SHIPPED_FILE), &bytes)
@@ -571,7 +587,7 @@ impl LocalBlocks {
             .cloned();
         if let Some(local) = listed {
             if local.state().is_only_copy() {
-                self.quarantine.mark_lost(ulid);
+                self.quarantine.mark_lost(ulid, Some(local.extent()));
             }
             self.announce_drop(local.state().shipped().map(|_| local.range().max));
             self.blocks.write().remove(&local);

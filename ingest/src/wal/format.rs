@@ -206,6 +206,19 @@ impl RecordHeader {
         }
     }
 
+    /// Creates the header of a series record that repeats an earlier one.
+    pub(crate) fn of_repeat(payload_len: usize, sequence: u64) -> Self {
+        Self {
+            lag: LAG_MAX as u32,
+            ..Self::new(payload_len, sequence, RecordKind::Series, 0)
+        }
+    }
+
+    /// Returns whether this series record may repeat an earlier one.
+    pub(crate) fn may_be_repeat(&self) -> bool {
+        u64::from(self.lag) == LAG_MAX
+    }
+
     /// Returns the highest sequence number that this record proves to be durable.
     pub(crate) fn proves_durable(&self) -> u64 {
         if u64::from(self.lag) == LAG_MAX {

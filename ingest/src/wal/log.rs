@@ -5,7 +5,16 @@
 use super::{
     floats::{FloatsEncoder, FloatsScratch},
     format::{RECORD_HEADER_BYTES, RecordHeader, RecordKind},
+    repeats::Repeats,
 };
+use model::time::Timestamp;
+
+/// The longest time that a segment spans. Values depend only on their own segment, so this bounds what damage costs.
+const SEGMENT_MS: u64 = 15 * 60_000;
+
+/// The age up to which samples count towards [`SEGMENT_MS`]. An import of history would start a segment with every
+/// request.
+const BACKLOG_MS: i64 = 3 * 3_600_000;
 
 /// Encoded records that belong to one segment.
 #[derive(Debug, Default)]
@@ -37,6 +46,12 @@ pub(crate) struct Log {
     /// An empty buffer that the WAL writer has finished with, kept for reuse.
     free_buffer: Vec<u8>,
     scratch: FloatsScratch,
+    repeats: Repeats,
+    /// The time of the newest sample, unless it was history.
+    newest: Option<Timestamp>,
+    /// The clock and `newest` at the first commit of the current segment.
+    began_at: Option<Timestamp>,
+    began_with: Option<Timestamp>,
 }
 
 /// Maximum capacity of a buffer that is kept for reuse.
@@ -54,9 +69,24 @@ impl Log {
             pending_bytes: 0,
             free_buffer: Vec::new(),
             scratch: FloatsScratch::default(),
+            repeats: Repeats::default(),
+            newest: None,
+            began_at: None,
+            began_with: None,
         };
         log.roll();
         log
+    }
+
+    /// Takes over the series records that earlier processes logged only once.
+    pub(crate) fn inherit(&mut self, repeats: Repeats) {
+        self.repeats = repeats;
+        self.repeats.release();
+    }
+
+    /// Returns whether the current segment has a record.
+    pub(crate) fn has_records(&self) -> bool {
+        self.segment_bytes > 0
     }
 
     /// Returns the sequence number of the last record.
@@ -78,7 +108,43 @@ impl Log {
     pub(crate) fn roll(&mut self) {
         self.epoch += 1;
         self.segment_bytes = 0;
+        (self.began_at, self.began_with) = (None, None);
+        self.repeats.release();
         self.push_part(true);
+    }
+
+    /// Starts a new segment if the current one spans [`SEGMENT_MS`], by the clock or by the samples of a sender that
+    /// catches up. `newest` is the time of the committing tenant's newest sample.
+    pub(crate) fn advance(&mut self, now: Timestamp, newest: Timestamp) {
+        if newest >= now.saturating_sub(BACKLOG_MS) {
+            self.newest = self.newest.max(Some(newest.min(now)));
+        }
+        let is_over = |began: Option<Timestamp>, at: Option<Timestamp>| {
+            began
+                .zip(at)
+                .is_some_and(|(began, at)| began.abs_diff(at) >= SEGMENT_MS)
+        };
+        if self.has_records() && (is_over(self.began_at, Some(now)) || is_over(self.began_with, self.newest)) {
+            self.roll();
+        }
+        if !self.has_records() {
+            (self.began_at, self.began_with) = (None, None);
+        }
+        (self.began_at, self.began_with) = (self.began_at.or(Some(now)), self.began_with.or(self.newest));
+    }
+
+    /// Logs the second copy of every series record that has none.
+    pub(crate) fn repeat_all(&mut self) {
+        self.repeats.release();
+        self.repeat_due();
+    }
+
+    fn repeat_due(&mut self) {
+        while let Some(payload) = self.repeats.take_due() {
+            let begin = self.begin();
+            self.extend(&payload);
+            self.complete(begin, RecordHeader::of_repeat);
+        }
     }
 
     fn push_part(&mut self, starts_segment: bool) {
@@ -98,6 +164,18 @@ impl Log {
         } else if self.parts.is_empty() {
             self.push_part(false);
         }
+        self.repeat_due();
+    }
+
+    /// Like [`Self::record`] for a series record, which is logged again later.
+    pub(crate) fn series(&mut self, durable: u64, write: impl FnOnce(&mut Vec<u8>)) {
+        let begin = self.begin();
+        if let Some(part) = self.parts.last_mut() {
+            write(&mut part.bytes);
+            self.repeats.add(&part.bytes[begin + RECORD_HEADER_BYTES..]);
+        }
+        self.end(begin, RecordKind::Series, durable);
+        self.repeat_due();
     }
 
     /// Adds a record whose payload `write` appends to the buffer. Call [`Self::prepare`] first.
@@ -140,10 +218,15 @@ impl Log {
 
     /// Completes the record at offset `begin`.
     pub(crate) fn end(&mut self, begin: usize, kind: RecordKind, durable: u64) {
+        self.complete(begin, |len, sequence| RecordHeader::new(len, sequence, kind, durable));
+    }
+
+    /// Writes the header of the record at `begin`, which `header` makes from its length and sequence number.
+    fn complete(&mut self, begin: usize, header: impl FnOnce(usize, u64) -> RecordHeader) {
         let Some(part) = self.parts.last_mut() else { return };
         let (front, payload) = part.bytes.split_at_mut(begin + RECORD_HEADER_BYTES);
         self.sequence += 1;
-        let header = RecordHeader::new(payload.len(), self.sequence, kind, durable);
+        let header = header(payload.len(), self.sequence);
         front[begin..].copy_from_slice(&header.encode(payload));
         part.last_sequence = self.sequence;
         let added = part.bytes.len() - begin;

@@ -9,6 +9,7 @@ pub(crate) mod format;
 pub(crate) mod histograms;
 pub(crate) mod out_of_order;
 pub(crate) mod starts;
+pub(crate) mod repeats;
 pub(crate) mod log;
 mod outbox;
 pub(crate) mod parity;
@@ -292,6 +293,8 @@ impl Wal {
     pub(crate) async fn roll(&self) -> Result<u64, Arc<str>> {
         let first_sequence = {
             let mut log = self.log.lock();
+            // A checkpoint deletes the earlier segments, and labels of series that it lacks must not outlast them.
+            log.repeat_all();
             log.roll();
             self.fill_outbox(&mut log);
             log.sequence() + 1
@@ -315,6 +318,16 @@ impl Wal {
                 return Err(failure);
             }
             status.changed().await.map_err(|_| "the ingester has stopped")?;
+        }
+    }
+
+    /// Ends the current segment if it has records. The next one's header then shows replay that damage to the last
+    /// records is not a torn write.
+    pub(crate) fn seal(&self) {
+        let mut log = self.log.lock();
+        if log.has_records() {
+            log.roll();
+            self.fill_outbox(&mut log);
         }
     }
 

@@ -242,8 +242,8 @@ async fn reads_warn_about_a_quarantined_block_with_no_other_copy_until_it_is_rem
             };
             assert_eq!(warns(Tenant::default(), TimeRange::ALL).await, is_only_copy);
             assert!(!warns(Tenant::default(), TimeRange::new(NOW + 180 * MINUTE, i64::MAX)).await);
-            let of_other = warns(Tenant::new("other").unwrap(), TimeRange::ALL).await;
-            assert_eq!(of_other, file == "meta.json");
+            assert!(!warns(Tenant::default(), TimeRange::new(i64::MIN, W0 - 1)).await);
+            assert!(!warns(Tenant::new("other").unwrap(), TimeRange::ALL).await);
             // Trigger a checkpoint, so that the next start finds one that lists the quarantined block.
             let _ = ingester.cut_now().await;
         }
@@ -252,6 +252,42 @@ async fn reads_warn_about_a_quarantined_block_with_no_other_copy_until_it_is_rem
         let _ = ingester.cut_now().await;
         assert_eq!(query(&ingester, false).await.unwrap().1, [""; 0]);
     }
+}
+
+#[tokio::test]
+async fn damage_to_the_only_copy_of_a_block_can_be_accepted_while_the_bucket_is_down() {
+    for is_readable in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let (world, ingester, block) = with_unshipped_block(dir.path(), true).await;
+        ingester.shutdown().await;
+        match is_readable {
+            true => corrupt_first_chunk(&block),
+            false => Disk.remove_file(&block.join("index")).unwrap(),
+        }
+        let mut ingester = world.open().await;
+        let (left, warnings) = query(&ingester, false).await.unwrap();
+        assert_eq!(warnings.len(), 1);
+        // The command may fail, because it also looks for the loss in the bucket.
+        let _ = ingester.accept_losses().await;
+        for _ in 0..2 {
+            assert_eq!(query(&ingester, false).await.unwrap(), (left.clone(), vec![]));
+            ingester.shutdown().await;
+            ingester = world.open().await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn replica_with_a_damaged_block_fails_the_reads_of_that_block_so_that_the_others_replace_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_world, ingester, block) = with_unshipped_block(dir.path(), true).await;
+    ingester.set_replicated(Some(TimeRange::ALL));
+    corrupt_first_chunk(&block);
+    let _ = query(&ingester, false).await;
+    let error = query(&ingester, false).await.unwrap_err();
+    assert!(matches!(error, SelectError::Unavailable(_)), "{error}");
+    content_in(&ingester, "default-tenant", TimeRange::new(NOW + MINUTE, i64::MAX)).await;
+    content(&ingester, "other").await;
 }
 
 #[tokio::test]

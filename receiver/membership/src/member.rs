@@ -273,6 +273,7 @@ impl Membership {
         if self.has_ring() {
             self.bucket.serve(handlers);
             self.serve_reach();
+            self.serve_losses();
             handlers.serve(self, async |node, caller| {
                 node.respond_to_heartbeat(&caller).map_err(|error| error.to_string())
             });
@@ -297,6 +298,7 @@ impl Membership {
             sharing::start(self, settings, stop.clone());
             repair::start(self, settings, stop.clone());
             custody::start(self, settings, stop.clone());
+            self.report_losses(stop.clone());
             readiness::start(self, stop.clone());
             lifecycle::start(self, settings, stop);
         }

@@ -287,8 +287,19 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "{{ $labels.instance }} has damaged blocks on its disk",
         runbook: "Check the disk. The blocks are in `blocks/quarantine` of the data directory, each with a `.reason` file.\n\
             Their samples are read from the bucket or the WAL, unless a block was damaged before its upload: a\n\
-            `.lost` file then says so, and only other ring members have those samples. Remove the\n\
-            directory to end the alert, and the warning that queries carry for a `.lost` block.",
+            `.lost` file then says so, and only other ring members have those samples. Remove a block's\n\
+            directory to end the alert.",
+    },
+    Condition {
+        name: "NarthexLocalSamplesLost",
+        expr: "narthex_ingest_open_losses > 0",
+        hold: "1m",
+        severity: Critical,
+        overview: AtOnce,
+        summary: "{{ $labels.instance }} has lost samples to damage on its disk",
+        runbook: "Its WAL or a block that was not uploaded is damaged, and no other member is sure to have the samples.\n\
+            Queries and rules that read those times fail, and name them. Check the disk, send the samples again if you\n\
+            can, and run `narthex tools ring accept-loss`; see [A receiver's disk](reference/damage.md#a-receivers-disk).",
     },
     Condition {
         name: "NarthexPushgatewayOutOfSync",

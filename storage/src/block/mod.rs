@@ -14,9 +14,9 @@
 
 mod checksum;
 mod meta;
-mod loss;
 mod partition;
 pub(crate) mod revision;
+mod loss;
 pub mod replacement;
 mod segment;
 mod format;
@@ -30,7 +30,8 @@ mod read_extras;
 pub(crate) use checksum::{differ_in_one_bit, file_checksum};
 pub use format::BlockFormat;
 pub(crate) use format::{is_index_file, is_samples_file};
-pub(crate) use loss::Loss;
+pub use loss::lost_times;
+pub(crate) use loss::{Cause, Loss};
 pub(crate) use meta::{ABRIDGED_KEY, KnownMeta};
 pub use meta::{
     BlockFile, BlockInfo, BlockMeta, BlockParent, BlockStats, Compaction, Downsample, FileHash, IndexSizes, ThanosMeta,

@@ -77,8 +77,8 @@ pub(crate) use removed::{forget_removal, prune_removals, record_removal, record_
 pub use removed::{forget_retirement, removed_among, removed_blocks};
 pub use selector::{Selector, SelectorAction, SelectorRule};
 pub use upload::{
-    UploadError, Uploaded, upload_block, upload_block_as, upload_block_described, upload_open_block,
-    upload_open_block_as,
+    UploadError, Uploaded, accept_receiver_losses, upload_block, upload_block_as, upload_block_described,
+    upload_open_block, upload_open_block_as,
 };
 pub(crate) use upload::{publish_meta, upload_data};
 pub(crate) use vanished::Vanished;

@@ -1,6 +1,7 @@
 //! Uploads local blocks. Each object is verified before the block becomes visible, and a retry skips objects that are
 //! already uploaded.
 
+use super::listing::list_blocks;
 use super::{BucketError, LargeUpload, LocalFile, StoredBytes, block_object, object};
 use crate::block::{
     Block, BlockError, BlockFile, BlockFormat, BlockMeta, META_FILE,
@@ -10,12 +11,14 @@ use crate::block::{
 use bytes::Bytes;
 use model::{env::Fs, time::Timestamp};
 use object_store::{Extensions, ObjectStore, PutOptions, PutResult, path::Path as ObjectPath};
+use std::collections::BTreeSet;
 use std::{
     collections::BTreeMap,
     io,
     ops::Range,
     path::{Path, PathBuf},
 };
+use ulid::Ulid;
 
 /// Maximum number of pieces of one object that are uploaded concurrently, which bounds memory.
 const PIECES_IN_FLIGHT: usize = 4;
@@ -159,18 +162,39 @@ pub async fn upload_block_described(
     upload(store, fs, dir, Source { meta, files }, false, now).await
 }
 
-/// Like [`upload_open_block`], but the uploaded `meta.json` gets the external `labels` and names `source` as the
-/// component that made the block.
+/// Like [`upload_open_block`], but the bucket gets `meta` as the block's description.
 pub async fn upload_open_block_as(
     store: &dyn ObjectStore,
     fs: &dyn Fs,
     dir: &Path,
     block: &Block,
-    (labels, source): (BTreeMap<String, String>, &str),
+    meta: BlockMeta,
     is_new: bool,
     now: Timestamp,
 ) -> Result<Uploaded, UploadError> {
-    upload(store, fs, dir, Source::of(block)?.labelled(labels, source), is_new, now).await
+    let files = Source::of(block)?.files;
+    upload(store, fs, dir, Source { meta, files }, is_new, now).await
+}
+
+/// Accepts a receiver's losses in all blocks that report them. `ids` are the IDs of its records.
+pub async fn accept_receiver_losses(store: &dyn ObjectStore, ids: &BTreeSet<Ulid>) -> Result<(), UploadError> {
+    /// How far the clock of a block's writer may be behind that of the receiver, or its cut before the damage.
+    const MARGIN_MS: u64 = 14 * 24 * 3_600_000;
+    let Some(first) = ids.first() else { return Ok(()) };
+    let since = Ulid::from_parts(first.timestamp_ms().saturating_sub(MARGIN_MS), 0);
+    let accept = async |ulid| match meta_in_bucket(store, ulid).await? {
+        Some(mut meta) => match meta.accept_losses(|id| ids.contains(&id)) {
+            true => publish_meta(store, &meta).await,
+            false => Ok(()),
+        },
+        None => Ok(()),
+    };
+    let blocks = Vec::from_iter(list_blocks(store).await?.split_off(&since).into_keys());
+    for some in blocks.chunks(16) {
+        let requests = Vec::from_iter(some.iter().copied().map(accept));
+        futures::future::try_join_all(requests).await?;
+    }
+    Ok(())
 }
 
 /// Uploads the chunks and index of a new block. It stays invisible until the result is passed to [`publish_meta`].
@@ -379,7 +403,7 @@ pub(super) async fn size_in_bucket(store: &dyn ObjectStore, path: &ObjectPath) -
 }
 
 /// Returns the block's `meta.json` from the bucket, or `None` if it is missing or invalid.
-async fn meta_in_bucket(store: &dyn ObjectStore, ulid: ulid::Ulid) -> Result<Option<BlockMeta>, BucketError> {
+async fn meta_in_bucket(store: &dyn ObjectStore, ulid: Ulid) -> Result<Option<BlockMeta>, BucketError> {
     match super::read_meta(store, ulid).await {
         Ok(meta) => Ok(Some(meta)),
         Err(error) if error.is_missing_or_invalid() => Ok(None),

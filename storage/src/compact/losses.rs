@@ -1,7 +1,7 @@
 //! Which uploads a block holds in full, and which losses the result of a job inherits.
 
 use super::{catalog::sources_of, revision::is_revision};
-use crate::block::{BlockInfo, BlockMeta, Loss};
+use crate::block::{BlockInfo, BlockMeta, Cause, Loss};
 use model::time::TimeRange;
 use std::collections::{BTreeMap, BTreeSet};
 use ulid::Ulid;
@@ -36,6 +36,7 @@ pub(super) fn add_loss(meta: &mut BlockMeta, block: Ulid, range: TimeRange, acce
         max_time: range.max,
         uploads: uploads(meta).collect(),
         accepted,
+        cause: Cause::Block,
     });
     meta.set_losses(&losses);
 }

@@ -80,9 +80,7 @@ impl BlockEditor {
     /// Ends the warnings about the samples that a block has lost.
     pub async fn accept_losses(&self, ulid: Ulid) -> Result<(), CompactError> {
         let mut meta = crate::bucket::read_meta(&*self.store, ulid).await?;
-        let mut losses = meta.losses();
-        losses.iter_mut().for_each(|loss| loss.accepted = true);
-        meta.set_losses(&losses);
+        meta.accept_losses(|_| true);
         Ok(publish_meta(&*self.store, &meta).await?)
     }
 

@@ -54,6 +54,11 @@ impl Freshness {
         self.has_failed.store(true, Ordering::Relaxed);
     }
 
+    /// Whether a sync has published a block list.
+    pub(super) fn has_state(&self) -> bool {
+        self.has_state.load(Ordering::Relaxed)
+    }
+
     pub(super) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }

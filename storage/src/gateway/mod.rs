@@ -50,6 +50,7 @@ mod catalog;
 mod deletions;
 mod metrics;
 mod versions;
+mod stored;
 
 pub use coverage::LocalData;
 pub use deletions::part_for_copies;

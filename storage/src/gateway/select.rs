@@ -231,7 +231,7 @@ impl TenantBlocks {
             for block in &blocks {
                 let losses = block.losses.iter().filter(|loss| loss.range().overlaps(range));
                 let losses = losses.filter(|_| rewrite_matchers(matchers, &block.visible).is_some());
-                warnings.extend(losses.map(|loss| loss.to_string().into()));
+                warnings.extend(losses.map(|loss| loss.warning()));
             }
             let opened = self.open(blocks.clone(), skipped, matchers, &mut warnings).await?;
             blocks.retain(|block| block.status.missing.load(Ordering::Relaxed));

@@ -111,6 +111,18 @@ pub(super) fn failing_uploads(rig: &Rig) -> Result<()> {
     })
 }
 
+pub(super) fn damaged_wal(rig: &Rig) -> Result<()> {
+    let launch = rig.launch("receive", &[])?;
+    let receiver = rig.watch(launch.start()?)?;
+    write(&launch.write_url(), "m", 0..10)?;
+    rig.fires("NarthexLocalSamplesLost", || {
+        receiver.kill()?;
+        erase(&launch.data.join("wal/00000001.wal"))?;
+        launch.start()
+    })
+    .map(drop)
+}
+
 pub(super) fn damaged_local_block(rig: &Rig) -> Result<()> {
     let launch = rig.launch("receive", &["--web.enable-admin-api"])?;
     let receiver = rig.watch(launch.start()?)?;

@@ -204,6 +204,38 @@ fn drained_member_does_not_rejoin_on_restart_but_serves_queries_from_the_current
     Ok(())
 }
 
+/// Restarts a member whose first WAL records, which hold the series `m`, are erased.
+fn damage_wal(cluster: &mut Cluster, number: usize) -> Result<()> {
+    cluster.nodes[number].kill()?;
+    let path = cluster.nodes[number].launch.data.join("wal/00000001.wal");
+    let mut bytes = std::fs::read(&path)?;
+    bytes[40..100].fill(0);
+    std::fs::write(&path, bytes)?;
+    cluster.nodes[number].start()
+}
+
+#[test]
+fn damaged_wal_is_a_loss_only_if_the_other_members_do_not_cover_it() -> Result<()> {
+    for (copies, damaged, phrase) in [(1, 1, "the write-ahead log was damaged"), (3, 2, LOST)] {
+        let mut cluster = Cluster::start(3, copies)?;
+        for name in ["m", "later", "last"] {
+            write(server(&cluster, 0), name)?;
+        }
+        wait_for_records(&cluster)?;
+        for number in 1..=damaged {
+            assert_eq!(count(server(&cluster, number), "m")?, SERIES);
+            damage_wal(&mut cluster, number)?;
+            if copies > 1 {
+                cluster.wait("the disk is missing", |ring| ring["missing_disks"][0].is_object())?;
+            }
+        }
+        eventually(|| warns(server(&cluster, 0), phrase))?;
+        cluster.nodes[0].tools_ring(&["accept-loss"])?;
+        count(server(&cluster, 0), "m")?;
+    }
+    Ok(())
+}
+
 /// Replaces two disks of a ring with three copies. Checks that the first causes no warning and that the second does.
 fn replace_two_disks(mut cluster: Cluster, by_consensus: bool) -> Result<()> {
     write(server(&cluster, 0), "m")?;

@@ -1,8 +1,11 @@
-//! The directory of local blocks that cannot be used.
+//! The directory of local blocks that cannot be used, and of the records of lost samples.
 //!
-//! A block that was the only copy of its samples gets the file `ULID.lost`. Reads of its time range carry a warning until
-//! the operator removes the block. If only some chunks are lost, the file lists their time ranges as JSON pairs.
+//! A block that was the only copy of its samples gets the file `ULID.lost`, and so does damage to the WAL, under a new
+//! ID. Reads of the lost times carry a warning, and so do the blocks that are uploaded for them, until the operator
+//! accepts the loss or removes the block. A loss that a ring's other copies cover is left to the ring.
 
+use super::loss::{Break, Extent, Loss, Origin, Span, State};
+use crate::{lock::Mutex, metrics::Metrics};
 use model::{
     env::Fs,
     error::Warning,
@@ -11,13 +14,13 @@ use model::{
 };
 use prometheus_client::metrics::gauge::Gauge;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 use storage::{
-    block::{BlockMeta, META_FILE},
+    block::{BlockMeta, META_FILE, lost_times},
     file,
     file::if_exists,
 };
@@ -26,28 +29,41 @@ use ulid::Ulid;
 
 const QUARANTINE_DIR: &str = "quarantine";
 
-/// The first and the last timestamp of lost samples.
-type Span = (Timestamp, Timestamp);
+const RECORD_SUFFIX: &str = ".lost";
 
-/// The tenant and time ranges of the samples that were lost with one quarantined block.
-struct Loss {
-    /// The block's tenant, or `None` if it is unknown.
-    tenant: Option<Tenant>,
-    ranges: Vec<TimeRange>,
+#[derive(Default)]
+struct Losses {
+    records: BTreeMap<Ulid, Loss>,
+    /// The records whose files are out of date, as on a full disk.
+    unsaved: BTreeSet<Ulid>,
+    /// The times for which other nodes have a copy of every acknowledged sample.
+    replicated: Option<TimeRange>,
 }
 
-impl Loss {
-    /// Describes the loss of `spans` of a block. If `spans` is empty, the whole block counts as lost.
-    fn new(ulid: Ulid, meta: Option<&BlockMeta>, spans: &[Span]) -> Self {
-        let written = Timestamp::try_from(ulid.timestamp_ms()).unwrap_or(Timestamp::MAX);
-        let range = meta.map(|meta| TimeRange::new(meta.min_time, meta.max_time.saturating_sub(1)));
-        Self {
-            tenant: meta.and_then(super::tenant_of),
-            ranges: match spans {
-                [] => vec![range.unwrap_or(TimeRange::new(Timestamp::MIN, written))],
-                spans => spans.iter().map(|(min, max)| TimeRange::new(*min, *max)).collect(),
-            },
+impl Losses {
+    fn is_replicated(&self, loss: &Loss) -> bool {
+        (self.replicated.zip(loss.extent.oldest())).is_some_and(|(times, oldest)| times.contains(oldest))
+    }
+
+    fn in_state(&self, state: State) -> impl Iterator<Item = (&Ulid, &Loss)> {
+        self.records.iter().filter(move |(_, loss)| loss.state == state)
+    }
+
+    /// The losses that reads report.
+    fn reported(&self) -> impl Iterator<Item = (&Ulid, &Loss)> {
+        self.in_state(State::Open).filter(|(_, loss)| !self.is_replicated(loss))
+    }
+
+    fn set_state(&mut self, ids: &BTreeSet<Ulid>, state: State) {
+        for (id, loss) in self.records.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            loss.state = state;
+            self.unsaved.insert(*id);
         }
+    }
+
+    fn insert(&mut self, id: Ulid, loss: Loss) {
+        self.records.insert(id, loss);
+        self.unsaved.insert(id);
     }
 }
 
@@ -57,40 +73,97 @@ pub(crate) struct Quarantine {
     parent: PathBuf,
     dir: PathBuf,
     count: Gauge,
-    lost: RwLock<BTreeMap<Ulid, Loss>>,
+    reported: Gauge,
+    lost: RwLock<Losses>,
+    /// Held while records are written.
+    saving: Mutex<()>,
 }
 
 impl Quarantine {
-    pub(super) fn open(fs: Arc<dyn Fs>, parent: &Path, count: Gauge) -> io::Result<Self> {
+    pub(super) fn open(fs: Arc<dyn Fs>, parent: &Path, metrics: &Metrics) -> io::Result<Self> {
         let this = Self {
             fs,
             parent: parent.to_owned(),
             dir: parent.join(QUARANTINE_DIR),
-            count,
+            count: metrics.blocks_quarantined.clone(),
+            reported: metrics.open_losses.clone(),
             lost: RwLock::default(),
+            saving: Mutex::default(),
         };
         let blocks = this.blocks()?;
         this.count.set(blocks.len() as i64);
-        for ulid in blocks {
-            this.load(ulid);
+        for entry in if_exists(this.fs.list(&this.dir))?.unwrap_or_default() {
+            let id = entry.name.strip_suffix(RECORD_SUFFIX);
+            let Some(id) = id.and_then(|id| Ulid::from_string(id).ok()) else {
+                continue;
+            };
+            // The record of a block ends with the block.
+            let loss = this.read(id, blocks.contains(&id));
+            if loss.origin != Origin::Block || blocks.contains(&id) {
+                this.change(|lost| lost.records.insert(id, loss));
+            }
         }
         Ok(this)
+    }
+
+    /// Reads a record. If it is unreadable, everything that it may have described counts as lost.
+    fn read(&self, id: Ulid, has_block: bool) -> Loss {
+        let text = self.fs.read(&self.marker(id)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_else(|_| {
+            // Earlier releases stored only a block's spans.
+            let spans = serde_json::from_slice::<Vec<Span>>(&text).ok();
+            let origin = match has_block || spans.is_some() {
+                true => Origin::Block,
+                false => Origin::Log(BTreeSet::new()),
+            };
+            let extent = Extent::of_block(id, self.meta(id).as_ref(), &spans.unwrap_or_default());
+            Loss::open(origin, extent)
+        })
     }
 
     /// Loads the loss that an earlier process recorded for a block, and returns whether there is one.
     pub(super) fn load(&self, ulid: Ulid) -> bool {
         let is_marked = self.fs.size(&self.marker(ulid)).is_ok();
         if is_marked {
-            let text = self.fs.read(&self.marker(ulid)).unwrap_or_default();
-            let spans: Vec<Span> = serde_json::from_slice(&text).unwrap_or_default();
-            let loss = Loss::new(ulid, self.meta(ulid).as_ref(), &spans);
-            self.lost.write().insert(ulid, loss);
+            let loss = self.read(ulid, true);
+            self.change(|lost| lost.records.insert(ulid, loss));
         }
         is_marked
     }
 
-    fn marker(&self, ulid: Ulid) -> PathBuf {
-        self.dir.join(format!("{ulid}.lost"))
+    fn marker(&self, id: Ulid) -> PathBuf {
+        self.dir.join(format!("{id}{RECORD_SUFFIX}"))
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Losses) -> T) -> T {
+        let mut lost = self.lost.write();
+        let changed = change(&mut lost);
+        self.reported.set(lost.reported().count() as i64);
+        changed
+    }
+
+    /// Writes the records that have changed, and removes the files of those that are gone.
+    pub(crate) fn save(&self) -> io::Result<()> {
+        let _saving = self.saving.lock();
+        loop {
+            let next = self.change(|lost| lost.unsaved.pop_first().map(|id| (id, lost.records.get(&id).cloned())));
+            let Some((id, loss)) = next else { return Ok(()) };
+            let saved = self.fs.create_dir(&self.dir).and_then(|()| {
+                self.fs.sync_dir(&self.parent)?;
+                match loss {
+                    Some(loss) => file::replace(&*self.fs, &self.marker(id), &serde_json::to_vec(&loss)?),
+                    None => if_exists(self.fs.remove_file(&self.marker(id))).and_then(|_| self.fs.sync_dir(&self.dir)),
+                }
+            });
+            saved.inspect_err(|_| _ = self.change(|lost| lost.unsaved.insert(id)))?;
+        }
+    }
+
+    /// Like [`Self::save`], for a caller that leaves a failure to the next maintenance round.
+    pub(crate) fn try_save(&self) {
+        if let Err(error) = self.save() {
+            tracing::error!(%error, "cannot write the records of lost samples; retrying");
+        }
     }
 
     /// Returns the metadata of a quarantined block, if it is readable.
@@ -107,28 +180,89 @@ impl Quarantine {
     }
 
     /// Records that no other copy has the samples of a block. Call it before [`Self::add`], so that no crash hides a loss.
-    pub(super) fn mark_lost(&self, ulid: Ulid) {
-        if let Err(error) = self.mark_spans_lost(ulid, &[]) {
-            tracing::error!(%ulid, %error, "cannot record that a quarantined block was not uploaded");
-        }
+    /// Without an `extent`, that comes from the block's metadata.
+    pub(super) fn mark_lost(&self, ulid: Ulid, extent: Option<Extent>) {
+        let extent = extent.unwrap_or_else(|| Extent::of_block(ulid, self.meta(ulid).as_ref(), &[]));
+        self.change(|lost| lost.insert(ulid, Loss::open(Origin::Block, extent)));
+        self.try_save();
     }
 
     /// Like [`Self::mark_lost`], but only for the given parts of the block's time range.
     pub(crate) fn mark_spans_lost(&self, ulid: Ulid, spans: &[Span]) -> io::Result<()> {
-        let loss = Loss::new(ulid, self.meta(ulid).as_ref(), spans);
-        self.lost.write().insert(ulid, loss);
-        self.fs.create_dir(&self.dir)?;
-        file::replace(&*self.fs, &self.marker(ulid), &serde_json::to_vec(spans)?)
+        let extent = Extent::of_block(ulid, self.meta(ulid).as_ref(), spans);
+        self.change(|lost| lost.insert(ulid, Loss::open(Origin::Block, extent)));
+        self.save()
     }
 
     /// Reverts [`Self::mark_lost`] for the blocks whose samples are in the WAL.
     pub(super) fn unmark(&self, is_in_wal: impl Fn(Ulid) -> bool) {
-        let mut lost = self.lost.write();
-        for (ulid, _) in lost.extract_if(.., |ulid, _| is_in_wal(*ulid)) {
-            if let Err(error) = (self.fs.remove_file(&self.marker(ulid))).and_then(|()| self.fs.sync_dir(&self.dir)) {
-                tracing::warn!(%ulid, %error, "cannot record that the WAL has the samples of a quarantined block");
-            }
+        self.change(|lost| {
+            let is_found = |id: &Ulid, loss: &mut Loss| loss.origin == Origin::Block && is_in_wal(*id);
+            lost.unsaved
+                .extend(lost.records.extract_if(.., is_found).map(|(id, _)| id));
+        });
+        self.try_save();
+    }
+
+    /// Returns the damage to the WAL that an earlier start has dealt with.
+    pub(crate) fn known_breaks(&self) -> BTreeSet<Break> {
+        let lost = self.lost.read();
+        let breaks = lost.records.values().filter_map(|loss| match &loss.origin {
+            Origin::Log(breaks) => Some(breaks),
+            Origin::Block => None,
+        });
+        breaks.flatten().copied().collect()
+    }
+
+    /// Records what new `breaks` in the WAL have cost, which may be nothing.
+    pub(crate) fn mark_log_damaged(&self, id: Ulid, breaks: BTreeSet<Break>, extent: Extent) {
+        if extent.oldest().is_some() {
+            tracing::error!(record = %self.marker(id).display(), "this node has lost samples to damage in the write-ahead log");
         }
+        self.change(|lost| lost.insert(id, Loss::open(Origin::Log(breaks), extent)));
+        self.try_save();
+    }
+
+    /// Drops the closed records of damage to the WAL. Call it once a checkpoint has replaced the damaged files.
+    pub(crate) fn forget_log_damage(&self) {
+        self.change(|lost| {
+            let is_over = |_: &Ulid, loss: &mut Loss| loss.origin != Origin::Block && loss.state == State::Closed;
+            lost.unsaved
+                .extend(lost.records.extract_if(.., is_over).map(|(id, _)| id));
+        });
+        self.try_save();
+    }
+
+    /// Accepts the losses that reads report. Returns all that are accepted but not [closed](Self::close).
+    pub(crate) fn accept(&self) -> io::Result<BTreeSet<Ulid>> {
+        let accepted = self.change(|lost| {
+            lost.set_state(&lost.reported().map(|(id, _)| *id).collect(), State::Accepted);
+            lost.in_state(State::Accepted).map(|(id, _)| *id).collect()
+        });
+        self.save().map(|()| accepted)
+    }
+
+    /// Records that nothing is left to do about these losses.
+    pub(crate) fn close(&self, ids: &BTreeSet<Ulid>) -> io::Result<()> {
+        self.change(|lost| lost.set_state(ids, State::Closed));
+        self.save()
+    }
+
+    /// Sets the times for which other nodes have a copy of every acknowledged sample.
+    pub(crate) fn set_replicated(&self, times: Option<TimeRange>) {
+        self.change(|lost| lost.replicated = times);
+    }
+
+    /// Returns whether other nodes have a copy of every acknowledged sample from `oldest` on.
+    pub(crate) fn is_replicated(&self, oldest: Timestamp) -> bool {
+        self.lost.read().replicated.is_some_and(|times| times.contains(oldest))
+    }
+
+    /// Returns the open losses that reads do not report, because other nodes have the samples.
+    pub(crate) fn replicated(&self) -> BTreeSet<Ulid> {
+        let lost = self.lost.read();
+        let replicated = lost.in_state(State::Open).filter(|(_, loss)| lost.is_replicated(loss));
+        replicated.map(|(id, _)| *id).collect()
     }
 
     /// Moves a block into quarantine and stores the reason with it.
@@ -152,12 +286,15 @@ impl Quarantine {
             return;
         }
         let Ok(mut blocks) = self.blocks() else { return };
-        let marked = Vec::from_iter(self.lost.read().keys().copied());
+        let of_block = |(id, loss): (&Ulid, &Loss)| (loss.origin == Origin::Block).then_some(*id);
+        let marked = Vec::from_iter(self.lost.read().records.iter().filter_map(of_block));
         for ulid in marked {
             // The move to quarantine may have failed, leaving the block in its original directory.
             if !blocks.contains(&ulid) {
                 match self.fs.list(&self.parent.join(ulid.to_string())) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => drop(self.lost.write().remove(&ulid)),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        drop(self.change(|lost| lost.records.remove(&ulid)))
+                    }
                     _ => blocks.push(ulid),
                 }
             }
@@ -165,22 +302,37 @@ impl Quarantine {
         self.count.set(blocks.len() as i64);
     }
 
-    /// The tenants that are known to have lost a block.
+    /// The tenants that are known to have lost samples.
     pub(crate) fn tenants(&self) -> Vec<Tenant> {
-        (self.lost.read().values())
-            .filter_map(|loss| loss.tenant.clone())
-            .collect()
+        let lost = self.lost.read();
+        let tenants = lost.reported().flat_map(|(_, loss)| &loss.extent.tenants);
+        let affected = tenants.filter(|(_, spans)| !spans.is_empty());
+        affected.filter_map(|(tenant, _)| Tenant::new(tenant).ok()).collect()
+    }
+
+    /// Returns the parts of `range` in which `tenant` may lack samples, each with the ID of its record.
+    pub(crate) fn lost_within(&self, tenant: &Tenant, range: TimeRange) -> Vec<(Ulid, TimeRange)> {
+        let (lost, mut parts) = (self.lost.read(), Vec::new());
+        for (id, loss) in lost.reported() {
+            parts.extend((loss.extent.within(tenant, range)).map(|times| (*id, times.intersect(range))));
+        }
+        parts
     }
 
     /// Returns warnings about the samples that a read of `tenant` over `range` may lack.
     pub(crate) fn warnings(&self, tenant: &Tenant, range: TimeRange) -> Vec<Warning> {
-        let lost = self.lost.read();
-        let is_read = |loss: &Loss| {
-            loss.tenant.as_ref().is_none_or(|own| own == tenant) && loss.ranges.iter().any(|lost| lost.overlaps(range))
+        let warning = |(id, loss): (&Ulid, &Loss)| {
+            let spans = loss.extent.within(tenant, range);
+            let times = spans.reduce(|all, next| TimeRange::new(all.min.min(next.min), all.max.max(next.max)))?;
+            let damaged = match loss.origin {
+                Origin::Block => format!("local block {id} was damaged before its upload"),
+                Origin::Log(_) => "the write-ahead log was damaged".to_owned(),
+            };
+            Some(Warning::from(format!(
+                "samples {} may be lost, because {damaged}; accept the loss with `narthex tools ring accept-loss`",
+                lost_times(times)
+            )))
         };
-        let warning = |ulid| format!("local block {ulid} was damaged before its upload; its samples may be missing");
-        (lost.iter().filter(|(_, loss)| is_read(loss)))
-            .map(|(ulid, _)| warning(ulid).into())
-            .collect()
+        self.lost.read().reported().filter_map(warning).collect()
     }
 }

@@ -4,7 +4,7 @@ use super::{
     CODE_SMALL, CODE_SMALL_ZERO, CODE_STEP, FLAG_COLUMN, FLAG_JUMP, FLAG_TIME, VALUE_BYTES_MAX, XOR_BASE, fold, mix,
 };
 use crate::codec::{Cursor, Damage};
-use model::time::Timestamp;
+use model::time::{TimeRange, Timestamp};
 
 /// The previous value of each series during decoding.
 pub(crate) trait Bases {
@@ -49,6 +49,18 @@ impl FloatRuns {
         self.runs.clear();
         self.bits.clear();
         self.times.clear();
+    }
+
+    /// Returns, for each run, its first series number, its number of series and its times.
+    pub(crate) fn spans(&self) -> impl Iterator<Item = (u64, u32, TimeRange)> + Clone {
+        self.runs.iter().map(|run| match run.times {
+            Some(from) => (
+                run.first,
+                1,
+                TimeRange::new(run.at, self.times[(from + run.count - 1) as usize]),
+            ),
+            None => (run.first, run.count, TimeRange::new(run.at, run.at)),
+        })
     }
 
     /// Returns the samples one by one.

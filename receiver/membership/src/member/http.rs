@@ -279,11 +279,7 @@ fn missing_disks(shown: &Value) -> String {
 }
 
 async fn accept_loss(membership: &Membership) -> Response {
-    // Fetch the latest disk records first, because accepting the loss of a disk applies only to the current version of
-    // its record. Ignore a failure to save them, because the second exchange below saves again.
-    let _ = membership.share_disks(usize::MAX).await;
-    membership.gossip.disks.write().accept_loss();
-    match membership.share_disks(usize::MAX).await {
+    match membership.accept_losses().await {
         Ok(()) => Json(json!({"status": "success", "data": shown(membership).await})).into_response(),
         Err(error) => refused(StatusCode::SERVICE_UNAVAILABLE, &format!("{error:#}")),
     }
@@ -318,7 +314,7 @@ async fn change(State(membership): State<Arc<Membership>>, Path(change): Path<St
         Ok(params) => params,
         Err(error) => return refused(StatusCode::UNPROCESSABLE_ENTITY, &error.to_string()),
     };
-    if change == "accept-loss" && membership.has_ring() {
+    if change == "accept-loss" {
         return accept_loss(&membership).await;
     }
     if change == "repair" && membership.has_ring() {

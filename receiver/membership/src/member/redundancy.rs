@@ -6,5 +6,6 @@ mod notices;
 mod settled;
 pub(super) mod custody;
 pub(super) mod holes;
+pub(super) mod losses;
 pub(super) mod repair;
 pub(super) mod status;

@@ -123,6 +123,35 @@ fn another_members_block_heals_only_the_series_that_it_has() {
 }
 
 #[test]
+fn a_malformed_record_counts_as_a_loss_through_merges_until_it_is_accepted() {
+    use serde_json::json;
+    for (record, is_loss) in [
+        (json!("text"), true),
+        (json!([{"block": 1}]), true),
+        (json!({}), true),
+        (json!([]), false),
+        (json!(null), false),
+    ] {
+        let world = World::new();
+        let id = world.upload_copy(0, 12);
+        let mut meta = world.blocks().remove(0);
+        meta.unknown.insert("narthex_lost".to_owned(), record);
+        world.put(id, "meta.json", meta.to_json());
+        world.upload_copy(2, 12);
+        for _ in 0..2 {
+            let warnings = world.query_with_warnings("t").1;
+            assert_eq!(warnings.len(), usize::from(is_loss), "{warnings:?}");
+            assert!(warnings.iter().all(|text| text.contains("--accept-loss")));
+            world.compact();
+        }
+        for meta in world.blocks() {
+            block_on(editor(&world).accept_losses(meta.ulid)).unwrap();
+        }
+        assert_eq!(world.query_with_warnings("t").1, [""; 0]);
+    }
+}
+
+#[test]
 fn a_lossy_repair_keeps_the_windows_and_warns_until_it_is_accepted_or_restored() {
     let world = compacted(Thanos);
     let (backup, raw, windows) = (world.fork(), world.ids(0)[0], world.ids(RESOLUTION_5M));

@@ -1,0 +1,173 @@
+//! Compares old samples with the bucket before they are committed, so that a timestamp keeps its first value after the
+//! local blocks are gone.
+
+use super::{Ingester, Probe, ProbeValue, verdict_of};
+use model::{
+    env::within,
+    label::Labels,
+    memory::{Consumer, Demand},
+    push::{SampleKind, WriteBatch, WriteOutcome},
+    sample::SampleBuffer,
+    select::{SelectError, Series},
+    time::{BLOCK_RANGE_MS, TimeRange, Timestamp, block_start},
+    verdict::{Reason, Verdict},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use storage::gateway::Gateway;
+
+/// Younger samples are compared only with this node's own data.
+const OLD_MS: i64 = 10 * 60_000;
+
+/// Samples within this time of each other are looked up together.
+const LOOKUP_MS: i64 = 168 * BLOCK_RANGE_MS;
+
+/// The longest time for a batch's lookups. It is below the timeouts of senders, so that they get the reason.
+const TIME_MAX: Duration = Duration::from_secs(20);
+
+/// The approximate memory per sample and per series of a comparison, including a copy of the batch.
+const SAMPLE_BYTES: usize = 128;
+const SERIES_BYTES: usize = 512;
+
+/// The timestamp that makes a commit reject a sample without storing or creating anything.
+const REJECTED_AT: Timestamp = Timestamp::MAX;
+
+/// A batch with samples for which the bucket has another value.
+pub(super) struct Conflicting {
+    /// The batch to commit, in which those samples keep their places but cannot be stored.
+    pub(super) batch: WriteBatch,
+    /// Their indexes, counting the floats and then the histograms.
+    samples: BTreeSet<usize>,
+}
+
+impl Conflicting {
+    fn new(batch: &WriteBatch, samples: BTreeSet<usize>) -> Self {
+        let mut batch = batch.clone();
+        for &index in &samples {
+            match index.checked_sub(batch.floats.len()) {
+                None => batch.floats[index].at = REJECTED_AT,
+                Some(index) => batch.histograms[index].at = REJECTED_AT,
+            }
+        }
+        Self { batch, samples }
+    }
+
+    /// Gives the conflicting samples their reason in the `outcome` of the commit.
+    pub(super) fn set_verdicts(&self, outcome: &mut WriteOutcome) {
+        for exception in &mut outcome.exceptions {
+            let first = match exception.kind {
+                SampleKind::Float => 0,
+                SampleKind::Histogram => self.batch.floats.len(),
+                SampleKind::Exemplar => continue,
+            };
+            if self.samples.contains(&(first + exception.sample as usize)) {
+                exception.verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
+            }
+        }
+    }
+}
+
+impl Ingester {
+    /// Finds the samples of `batch` that contradict the bucket. Fails if the sender must retry.
+    pub(super) async fn conflicts_with_bucket(&self, batch: &WriteBatch) -> Result<Option<Conflicting>, String> {
+        let Some(gateway) = &self.gateway else { return Ok(None) };
+        let now = self.core.env.clock.now();
+        let floats = batch.floats.iter().map(|sample| sample.at);
+        let oldest = floats.chain(batch.histograms.iter().map(|sample| sample.at)).min();
+        let old = TimeRange::new(oldest.unwrap_or(now), now.saturating_sub(OLD_MS));
+        let old = self.core.retained(&batch.tenant, old);
+        if old.is_empty() {
+            return Ok(None);
+        }
+        let mut samples = BTreeSet::new();
+        let compared = Box::pin(self.compare(gateway, batch, old, &mut samples));
+        let compared = within(&*self.core.env.clock, TIME_MAX, compared).await;
+        // A sender's backlog must not depend on the bucket while this node has its own blocks of that time.
+        let is_backlog =
+            old.min >= now.saturating_sub(BLOCK_RANGE_MS) && self.core.blocks.dropped_until() < Some(old.min);
+        match compared.unwrap_or_else(|| Err("it does not respond in time".to_owned())) {
+            Err(reason) if !is_backlog => Err(format!("cannot compare old samples with the bucket: {reason}")),
+            _ => Ok((!samples.is_empty()).then(|| Conflicting::new(batch, samples))),
+        }
+    }
+
+    /// Adds the samples in `old` for which the bucket has another value to `conflicts`.
+    async fn compare(
+        &self,
+        gateway: &Gateway,
+        batch: &WriteBatch,
+        old: TimeRange,
+        conflicts: &mut BTreeSet<usize>,
+    ) -> Result<(), String> {
+        let times = batch.floats.iter().map(|sample| sample.at);
+        let newest = times.chain(batch.histograms.iter().map(|sample| sample.at)).max();
+        let old = TimeRange::new(old.min, old.max.min(newest.unwrap_or(old.max)));
+        if !gateway.may_have_more(&batch.tenant, old).await {
+            return Ok(());
+        }
+        let charge = self.core.env.memory().charge(Consumer::Backfill);
+        let bytes = (batch.floats.len() + batch.histograms.len()) * SAMPLE_BYTES + batch.series.len() * SERIES_BYTES;
+        (charge.try_grow(Demand::Backfill, bytes)).map_err(|error| error.to_string())?;
+        for probes in self.probes(batch, old).into_values() {
+            let times = || probes.values().flatten().map(|probe| probe.at);
+            let range = TimeRange::new(times().min().unwrap_or(0), times().max().unwrap_or(0));
+            let mut stored = SampleBuffer::default();
+            let compare = |series: &Series| -> Result<(), SelectError> {
+                let own = probes.get(&series.labels).map_or(&[][..], Vec::as_slice);
+                // Decode one window at a time, so that two samples of a request cannot cost weeks of stored ones.
+                for window in own.chunk_by(|one, next| block_start(one.at) == block_start(next.at)) {
+                    stored.clear();
+                    (series.samples).read(TimeRange::new(window[0].at, window[window.len() - 1].at), &mut stored)?;
+                    let differs = |probe: &&Probe| matches!(verdict_of(&stored, probe), Some(Verdict::Rejected(_)));
+                    conflicts.extend(window.iter().filter(differs).map(|probe| probe.index));
+                }
+                Ok(())
+            };
+            let series = Vec::from_iter(probes.keys());
+            let read = gateway.read_stored(&batch.tenant, &series, range, compare).await;
+            read.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the samples in `old` in time order, grouped by lookup and by the labels that queries show.
+    fn probes(&self, batch: &WriteBatch, old: TimeRange) -> BTreeMap<i64, BTreeMap<Labels, Vec<Probe>>> {
+        let (visible, mut lookups) = (
+            self.visible_labels(&batch.tenant),
+            BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(),
+        );
+        for position in 0..batch.series.len() {
+            let [floats, histograms, _] = batch.columns(position);
+            let floats = floats.filter_map(|index| {
+                let sample = batch.floats.get(index)?;
+                Some((index, sample.at, ProbeValue::Float(sample.value.to_bits())))
+            });
+            let histograms = histograms.filter_map(|index| {
+                let sample = batch.histograms.get(index)?;
+                let value = ProbeValue::Histogram(Arc::clone(&sample.histogram));
+                Some((batch.floats.len() + index, sample.at, value))
+            });
+            let mut samples = floats
+                .chain(histograms)
+                .filter(|(_, at, _)| old.contains(*at))
+                .peekable();
+            let Some(labels) = samples.peek().and_then(|_| self.labels_of(batch, position as u32)) else {
+                continue;
+            };
+            let labels = (visible.iter()).fold(labels, |labels, (name, value)| labels.with(name, value));
+            for (index, at, sample) in samples {
+                let lookup = lookups.entry(at.div_euclid(LOOKUP_MS)).or_default();
+                lookup
+                    .entry(labels.clone())
+                    .or_default()
+                    .push(Probe { index, at, sample });
+            }
+        }
+        let all = lookups.values_mut().flat_map(BTreeMap::values_mut);
+        all.for_each(|probes| probes.sort_by_key(|probe| probe.at));
+        lookups
+    }
+}
