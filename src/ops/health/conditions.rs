@@ -341,7 +341,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot list the bucket",
-        runbook: "Queries miss new blocks and carry a warning. The log has the bucket's error; check credentials and\n\
+        runbook: "Queries of history fail, since they may miss new blocks. The log has the bucket's error; check credentials and\n\
             reachability.",
     },
     Condition {
@@ -386,7 +386,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot read some blocks in the bucket",
-        runbook: "Queries over their time range carry a warning. The log names the blocks, and the label `reason` of\n\
+        runbook: "Queries over their tenant and time fail. The log names the blocks, and the label `reason` of\n\
             `narthex_storage_gateway_blocks_aside` the damaged part. Run `narthex tools bucket verify`.",
     },
     Condition {
@@ -473,7 +473,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} has blocks that lost samples in a repair",
-        runbook: "Queries over those times warn, and the Blocks page names them. \
+        runbook: "Queries over those times fail, and the Blocks page names them. \
             [Restore](operate/backup.md#restore-a-part) a backup\n\
             from before the damage, or [accept the loss](reference/damage.md#lost-samples).",
     },
@@ -537,7 +537,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Warning,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot read from the endpoint {{ $labels.endpoint }}",
-        runbook: "Results carry a warning unless another source has the same data. `/api/v1/stores` has the error.\n\
+        runbook: "Queries fail unless another source has the same data. `/api/v1/stores` has the error.\n\
             Start that process, check the network and certificates, or remove it from the endpoints.",
     },
     Condition {
@@ -804,7 +804,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         severity: Critical,
         overview: AtOnce,
         summary: "{{ $labels.instance }} cannot use its Prometheus",
-        runbook: "Queries lack this server's recent samples and carry a warning. The sidecar's log says whether\n\
+        runbook: "Queries that need this server's recent samples fail. The sidecar's log says whether\n\
             Prometheus is unreachable or has an [unsafe set-up](reference/sidecar.md#requirements).",
     },
 ];
