@@ -25,7 +25,7 @@ pub struct Verify {
     /// Restore blocks without a successor, and replace damaged ones: from an intact copy, or else without the damaged chunks. Implies --deep
     #[arg(long)]
     repair: bool,
-    /// Give up the samples that have no intact copy, so that queries stop warning of them
+    /// Give up the samples that have no intact copy, so that queries of their time work again
     #[arg(long, requires = "repair")]
     accept_loss: bool,
     /// A backup or a replica to take intact samples from, in Thanos's objstore YAML
@@ -222,7 +222,7 @@ impl Verify {
     fn prospect(&self) -> &'static str {
         match self.accept_loss {
             true => "the loss is accepted",
-            false => "queries warn until `tools restore` or `verify --repair --accept-loss`",
+            false => "queries fail until `tools restore` or `verify --repair --accept-loss`",
         }
     }
 
