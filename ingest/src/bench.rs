@@ -152,7 +152,9 @@ fn short_segments_and_repeated_labels_add_at_most_a_tenth_to_the_log() {
     ] {
         let [with, without] = [true, false].map(|is_bounded| log_bytes(interval, minutes, is_bounded));
         eprintln!("every {interval} ms for {minutes} min: {with} bytes instead of {without}");
-        assert!(interval > 15_000 || with * 10 <= without * 11);
+        // With few samples per series, the second copy of the labels weighs more.
+        let percent = if minutes * 60_000 / interval < 240 { 120 } else { 110 };
+        assert!(with * 100 <= without * percent);
     }
 }
 

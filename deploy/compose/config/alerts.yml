@@ -138,6 +138,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} has damaged blocks on its disk", runbook: "docs/runbook.md#narthexlocalblocksquarantined"}
+      - alert: NarthexLocalSamplesLost
+        expr: narthex_ingest_open_losses > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has lost samples to damage on its disk", runbook: "docs/runbook.md#narthexlocalsampleslost"}
       - alert: NarthexPushgatewayOutOfSync
         expr: narthex_pushgateway_out_of_sync == 1
         for: 2m

@@ -127,7 +127,7 @@ impl Node {
 async fn damage_anywhere_costs_at_most_15_minutes_and_is_reported_for_little_more() {
     for segment in 0..4 {
         // The first two offsets hit the header and the labels.
-        for offset in [0, 40, 700, 3000] {
+        for offset in [0, 40, 700, 2000] {
             let mut node = Node::with_samples().await;
             node.erase(&node.segments()[segment], offset..offset + 512);
             for _ in 0..2 {

@@ -3,15 +3,15 @@
 use crate::{losses::gateway, support::*};
 use ingest::{Ingester, IngesterParts};
 use model::{
-    env::memory::MemoryFs,
+    env::{Fs as _, memory::MemoryFs},
     label::Labels,
     push::{PushError, WriteBatch},
     time::Timestamp,
     verdict::{Reason, Verdict},
 };
-use object_store::ObjectStoreExt as _;
-use std::sync::Arc;
-use storage::bucket::{block_object, list_blocks};
+use object_store::{ObjectStore, local::LocalFileSystem, memory::InMemory};
+use std::{sync::Arc, time::Duration};
+use storage::disk::Disk;
 
 const OLD: Timestamp = NOW - 7 * 24 * 3_600_000;
 const CONFLICT: Verdict = Verdict::Rejected(Reason::DuplicateTimestamp);
@@ -22,8 +22,9 @@ fn odd() -> Labels {
 }
 
 /// Returns a node on a new disk, whose bucket has two series at [`OLD`].
-async fn successor() -> (World, Arc<Ingester>) {
+async fn successor(bucket: impl ObjectStore) -> Arc<Ingester> {
     let mut world = World::in_memory(&MemoryFs::new());
+    world.bucket = Arc::new(bucket);
     world.settings.out_of_order = world.settings.out_of_order.clone().with_backfill();
     world.settings.external_labels = vec![("region".into(), "eu".into())];
     let writer = world.open().await;
@@ -39,8 +40,7 @@ async fn successor() -> (World, Arc<Ingester>) {
         gateway: Some(gateway(&world).await),
         ..IngesterParts::default()
     };
-    let ingester = world.open_with(parts).await;
-    (world, ingester)
+    world.open_with(parts).await
 }
 
 async fn rejected(ingester: &Ingester, batch: &WriteBatch) -> Vec<(u32, Verdict)> {
@@ -55,7 +55,7 @@ async fn rejected(ingester: &Ingester, batch: &WriteBatch) -> Vec<(u32, Verdict)
 async fn second_value_for_a_timestamp_in_the_bucket_is_rejected_and_its_neighbours_are_stored() {
     // A tenant's first samples are appended in order, and later old ones are backfill.
     for has_current_samples in [false, true] {
-        let (_world, ingester) = successor().await;
+        let ingester = successor(InMemory::new()).await;
         if has_current_samples {
             push(&ingester, &batch(&[(series(1), &[(NOW, 1.0)])])).await;
         }
@@ -78,7 +78,7 @@ async fn second_value_for_a_timestamp_in_the_bucket_is_rejected_and_its_neighbou
 
 #[tokio::test(start_paused = true)]
 async fn identical_repeat_and_other_series_and_tenants_are_accepted() {
-    let (_world, ingester) = successor().await;
+    let ingester = successor(InMemory::new()).await;
     for batch in [
         batch(&[(series(1), &[(OLD, 50.0)]), (odd(), &[(OLD, 500.0)])]),
         batch(&[(series(1).with("more", "x"), &[(OLD, 5.0)])]),
@@ -91,16 +91,20 @@ async fn identical_repeat_and_other_series_and_tenants_are_accepted() {
 
 #[tokio::test(start_paused = true)]
 async fn write_that_cannot_be_compared_is_retried_and_other_times_do_not_need_the_bucket() {
-    let (world, ingester) = successor().await;
-    let block = list_blocks(&*world.bucket).await.unwrap().into_keys().next().unwrap();
-    let chunks = block_object(block, "chunks/000001");
-    let bytes = world.bucket.get(&chunks).await.unwrap().bytes().await.unwrap();
-    world.bucket.delete(&chunks).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (bucket, away) = (dir.path().join("bucket"), dir.path().join("away"));
+    Disk.create_dir(&bucket).unwrap();
+    let ingester = successor(LocalFileSystem::new_with_prefix(&bucket).unwrap()).await;
+    // A file in place of the directory makes every request fail.
+    Disk.rename(&bucket, &away).unwrap();
+    drop(Disk.create(&bucket).unwrap());
     let second = batch(&[(series(1), &[(OLD, 5.0)])]);
     let refused = try_push(&ingester, &second).await;
     assert!(matches!(refused, Err(PushError::Unavailable { .. })), "{refused:?}");
     let others = batch(&[(series(1), &[(NOW - 5 * 3_600_000, 1.0), (NOW, 1.0)])]);
     assert_eq!(rejected(&ingester, &others).await, []);
-    world.bucket.put(&chunks, bytes.into()).await.unwrap();
+    Disk.remove_file(&bucket).unwrap();
+    Disk.rename(&away, &bucket).unwrap();
+    tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(rejected(&ingester, &second).await, [(0, CONFLICT)]);
 }

@@ -47,10 +47,10 @@ pub enum UploadError {
     Block(#[from] BlockError),
     /// The block has no external labels to identify its tenant and stream.
     #[error("block {0} has no external labels, which uploads require")]
-    NoLabels(ulid::Ulid),
+    NoLabels(Ulid),
     /// The block has tombstones. Buckets do not store them, so uploading it would restore the deleted samples.
     #[error("block {0} has tombstones, which a bucket cannot store; compact it first")]
-    Deletions(ulid::Ulid),
+    Deletions(Ulid),
     /// The bucket has a complete block with this ID but different files. That block is kept.
     #[error("the bucket already has a block {} with different content", .0.ulid)]
     Another(Box<BlockMeta>),
@@ -419,7 +419,6 @@ mod tests {
     use model::{env::memory::MemoryFs, label::Labels};
     use object_store::{ObjectStoreExt as _, memory::InMemory};
     use std::sync::Arc;
-    use ulid::Ulid;
 
     /// Writes a block with `samples` samples into a new directory.
     fn write(fs: &MemoryFs, folder: &str, ulid: Ulid, samples: i64) -> PathBuf {
