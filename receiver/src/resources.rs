@@ -1,5 +1,8 @@
 //! Detects distinct OTLP resources that write the same series at the same time.
 //!
+//! The derived `instance` keeps processes apart. Resources still meet if it is turned off, if they have the same
+//! `service.instance.id`, or if they differ only in other attributes.
+//!
 //! When a second resource starts to write a series, the first may just have restarted. The overlap is confirmed only
 //! when the first resource sends again.
 
@@ -51,8 +54,8 @@ impl State {
     }
 }
 
-pub(crate) const MERGED_WARNING: &str = "distinct resources write the same series, so their values are mixed; set \
-    service.instance.id, or use --otlp.host-name-as-instance or --otlp.promote-resource-attributes";
+pub(crate) const MERGED_WARNING: &str = "distinct resources write the same series, so their values are mixed; give \
+    each its own service.instance.id, or use --otlp.promote-resource-attributes";
 
 impl Resources {
     /// Records that the OTLP resource `resource` has begun to write the series with id `series`.

@@ -50,6 +50,11 @@ pub struct OtlpSettings {
     #[arg(long = "otlp.host-name-as-instance", env = "NARTHEX_OTLP_HOST_NAME_AS_INSTANCE", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = ArgAction::Set)]
     pub otlp_host_name_as_instance: bool,
 
+    /// Derive the label instance from the pod, container, host and process of a resource without service.instance.id.
+    /// With false, the default with --compat.thanos, such processes share their series, as in Prometheus
+    #[arg(long = "otlp.derive-instance", env = "NARTHEX_OTLP_DERIVE_INSTANCE", value_name = "BOOL", num_args = 0..=1, default_value_t = true, default_value_if("is_thanos", "true", "false"), default_missing_value = "true", action = ArgAction::Set)]
+    pub otlp_derive_instance: bool,
+
     /// Store explicit-bucket histograms as native histograms with custom buckets
     #[arg(long = "otlp.convert-histograms-to-nhcb", env = "NARTHEX_OTLP_CONVERT_HISTOGRAMS_TO_NHCB", value_name = "BOOL", num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = ArgAction::Set)]
     pub otlp_convert_histograms_to_nhcb: bool,
@@ -108,6 +113,7 @@ impl OtlpSettings {
             keep_identifying_attributes: self.otlp_keep_identifying_resource_attributes,
             histograms_to_nhcb: self.otlp_convert_histograms_to_nhcb,
             host_as_instance: self.otlp_host_name_as_instance,
+            derive_instance: self.otlp_derive_instance,
             promote_scope: self.otlp_promote_scope_metadata,
             prefix_underscore_labels: self.otlp_label_name_underscore_sanitization,
             preserve_underscores: self.otlp_label_name_preserve_multiple_underscores,

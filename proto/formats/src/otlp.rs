@@ -6,6 +6,7 @@
 mod options;
 mod names;
 mod attributes;
+mod instance;
 mod source;
 mod point;
 mod index;

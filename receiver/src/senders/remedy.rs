@@ -44,7 +44,7 @@ pub(super) fn remedy(reason: &str, example: Example<'_>) -> &'static str {
             "Check that the sender's body is complete, is escaped and has numeric samples. End OpenMetrics with # EOF."
         }
         MERGED_RESOURCES => {
-            "Give each resource a service.instance.id, or set --otlp.host-name-as-instance or \
+            "Give each resource its own service.instance.id, or name the attributes in which they differ in \
              --otlp.promote-resource-attributes. The samples are stored, but mixed."
         }
         "invalid_input" => "Correct the line or data point in the example.",

@@ -116,8 +116,9 @@ fn member(fixture: &Fixture) -> Arc<Receiver> {
     node
 }
 
-fn export(host: &str, metric: Value) -> String {
-    let resource = json!({"attributes": [{"key": "host.name", "value": {"stringValue": host}}]});
+/// An export whose resource gives no `instance`, so that all sources share their series.
+fn export(source: &str, metric: Value) -> String {
+    let resource = json!({"attributes": [{"key": "source", "value": {"stringValue": source}}]});
     json!({"resourceMetrics": [{"resource": resource, "scopeMetrics": [{"metrics": [metric]}]}]}).to_string()
 }
 
@@ -125,10 +126,10 @@ fn nanos(interval: i64) -> i64 {
     (NOW - 600_000 + interval * 10_000) * 1_000_000
 }
 
-fn delta(host: &str, interval: i64, value: u32) -> String {
+fn delta(source: &str, interval: i64, value: u32) -> String {
     let point = json!({"startTimeUnixNano": nanos(interval - 1), "timeUnixNano": nanos(interval), "asInt": value});
     let sum = json!({"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [point]});
-    export(host, json!({"name": "orders", "sum": sum}))
+    export(source, json!({"name": "orders", "sum": sum}))
 }
 
 fn send(node: &Receiver, body: String) -> u16 {
@@ -210,12 +211,12 @@ fn equal_deltas_of_several_sources_are_each_added_once() {
     let fixture = fixture();
     let node = member(&fixture);
     let added = [("a", 0), ("a", 1), ("a", 2), ("b", 4), ("c", 3), ("a", 5)];
-    for (host, interval) in added {
-        assert_eq!(send(&node, delta(host, interval, 10)), 204);
+    for (source, interval) in added {
+        assert_eq!(send(&node, delta(source, interval, 10)), 204);
     }
-    for (host, interval) in added.repeat(2) {
+    for (source, interval) in added.repeat(2) {
         assert_eq!(send(&node, delta("d", interval, 10)), 204, "{interval}");
-        assert_eq!(send(&node, delta(host, interval, 10)), 204, "{interval}");
+        assert_eq!(send(&node, delta(source, interval, 10)), 204, "{interval}");
     }
     assert_eq!(totals(&fixture).last(), Some(&120.0));
 }
@@ -354,9 +355,9 @@ fn exponential_deltas_add_up_across_scales_and_keep_their_zero_threshold() {
 }
 
 #[test]
-fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_them() {
+fn resources_sharing_a_series_cause_a_warning() {
     let fixture = fixture();
-    let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(host, at)| post_json(&fixture, delta(host, at, 1)));
+    let responses = [("a", 0), ("b", 1), ("a", 2)].map(|(source, at)| post_json(&fixture, delta(source, at, 1)));
     assert_eq!(responses[1], (200, "{}".to_owned()));
     assert!(responses[2].1.contains("distinct resources"), "{responses:?}");
     let mut reasons = Vec::new();
@@ -364,15 +365,25 @@ fn resources_sharing_a_series_cause_a_warning_and_host_as_instance_separates_the
         |sender: &receiver::senders::Sender| reasons.extend(sender.rejections.iter().map(|one| one.reason.clone()));
     fixture.receiver.senders().for_each(NOW, collect);
     assert_eq!(reasons, ["merged_resources"]);
+}
 
-    let mut parts = cumulative();
-    parts.otlp.host_as_instance = true;
-    let fixture = fixture_with(parts);
-    assert_eq!(post_json(&fixture, delta("c", 3, 7)), (200, "{}".to_owned()));
-    assert_eq!(
-        fixture.floats(&[("__name__", "orders_total"), ("instance", "c")])[4].1,
-        7.0
-    );
+#[test]
+fn deltas_of_different_hosts_have_their_own_totals() {
+    for host_as_instance in [false, true] {
+        let mut parts = cumulative();
+        parts.otlp.host_as_instance = host_as_instance;
+        let fixture = fixture_with(parts);
+        for (host, interval, value) in [("a", 0, 1), ("b", 0, 7), ("a", 1, 1), ("b", 1, 7)] {
+            let body = delta(host, interval, value).replace("\"source\"", "\"host.name\"");
+            assert_eq!(post_json(&fixture, body), (200, "{}".to_owned()));
+        }
+        let total = |host| {
+            fixture
+                .floats(&[("__name__", "orders_total"), ("instance", host)])
+                .pop()
+        };
+        assert_eq!(["a", "b"].map(|host| total(host).unwrap().1), [2.0, 14.0]);
+    }
 }
 
 #[test]

@@ -21,7 +21,10 @@ fn start(section: &Value, features: &str) -> Result<[Node; 2]> {
         &features,
     ];
     let prometheus = Node::prometheus(&json!({"otlp": section}).to_string())?.start(&flags)?;
-    Ok([narthex.start(&[&file, &features])?, prometheus])
+    Ok([
+        narthex.start(&[&file, &features, "--otlp.derive-instance=false"])?,
+        prometheus,
+    ])
 }
 
 fn compare(nodes: &[Node; 2], case: &str) -> Result<()> {

@@ -3,7 +3,7 @@
 use super::{
     attributes::{self, Attributes},
     index::{DELTA, Metric, Span},
-    names,
+    instance, names,
     options::{Delta, Options},
     point::{Kind, Point},
 };
@@ -25,6 +25,7 @@ pub(super) const FIRST_BOUND: u32 = 4;
 /// resource's metrics.
 pub(crate) const TARGET_INFO: u32 = u32::MAX;
 
+const INSTANCE: &str = "instance";
 const SERVICE_NAME: &str = "service.name";
 const SERVICE_NAMESPACE: &str = "service.namespace";
 const SERVICE_INSTANCE: &str = "service.instance.id";
@@ -56,8 +57,11 @@ impl<K: PartialEq, V> Memo<K, V> {
 struct Resource {
     /// The resource's `job` and `instance` labels, which replace attributes of the same name.
     identity: Attributes,
-    /// Promoted resource attributes. A data point's attribute of the same name takes precedence.
-    promoted: Attributes,
+    /// Promoted resource attributes and the derived `instance`. A data point's attribute of the same name takes
+    /// precedence.
+    defaults: Attributes,
+    /// The derived `instance`, if the series of the resource get it.
+    derived_instance: Option<String>,
 }
 
 #[derive(Default)]
@@ -96,7 +100,7 @@ impl Labeller {
                 .map_err(|fault| fault.to_string())?;
             let own = attributes::decode(message, metric.kind.attributes_field())?;
             let mut labels = translate(own, options)?;
-            for (name, value) in &resource.promoted {
+            for (name, value) in &resource.defaults {
                 labels.entry(name.clone()).or_insert_with(|| value.clone());
             }
             labels.extend(resource.identity.iter().chain(scope).cloned());
@@ -149,10 +153,11 @@ pub(super) fn target_info<R>(
 ) -> Result<R, String> {
     let within = |cause| format!("target_info: {cause}");
     let mut attributes = attributes::decode(message, 1).map_err(within)?;
-    let identity = resource(&attributes, options).map_err(within)?.identity;
+    let resource = resource(&attributes, options).map_err(within)?;
     attributes.retain(|(name, _)| options.keep_identifying_attributes || !IDENTIFYING.contains(&&**name));
     let mut labels = translate(attributes, options).map_err(within)?;
-    labels.extend(identity);
+    labels.extend(resource.identity);
+    labels.extend(resource.derived_instance.map(|value| (INSTANCE.to_owned(), value)));
     labels.insert(METRIC_NAME.to_owned(), "target_info".to_owned());
     let pairs = labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
     let metadata = Metadata {
@@ -200,15 +205,20 @@ fn resource(attributes: &Attributes, options: &Options) -> Result<Resource, Stri
     });
     let host = get(HOST_NAME).filter(|_| options.host_as_instance);
     let instance = get(SERVICE_INSTANCE).filter(|id| !id.is_empty()).or(host);
-    let identity = [("job", job), ("instance", instance.cloned())].into_iter();
+    let identity = [("job", job), (INSTANCE, instance.cloned())].into_iter();
     let identity = identity.filter_map(|(name, value)| Some((name.to_owned(), value.filter(|text| !text.is_empty())?)));
     let mut promoted = BTreeMap::new();
     for (name, value) in attributes.iter().filter(|(name, _)| options.promoted.contains(name)) {
         promoted.insert(names::label(name, options)?, value.clone());
     }
+    let has_instance = (instance.into_iter().chain(promoted.get(INSTANCE))).any(|value| !value.is_empty());
+    let derived_instance = (options.derive_instance && !has_instance).then(|| instance::derive(attributes));
+    let derived_instance = derived_instance.flatten();
+    promoted.extend(derived_instance.clone().map(|value| (INSTANCE.to_owned(), value)));
     Ok(Resource {
         identity: identity.collect(),
-        promoted: promoted.into_iter().collect(),
+        defaults: promoted.into_iter().collect(),
+        derived_instance,
     })
 }
 

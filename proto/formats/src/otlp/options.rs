@@ -1,4 +1,5 @@
-//! Options for translating OTLP metrics to series. The defaults match Prometheus.
+//! Options for translating OTLP metrics to series. The defaults match Prometheus, apart from
+//! [`Options::derive_instance`].
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,6 +26,8 @@ pub struct Options {
     pub delta: Delta,
     /// Use `host.name` as `instance` where `service.instance.id` is missing.
     pub host_as_instance: bool,
+    /// Derive `instance` from the resource's pod, container, host and process where nothing else gives one.
+    pub derive_instance: bool,
     /// The lookback delta of queries. `target_info` gets enough samples that every data point has one within this
     /// duration.
     pub lookback: Duration,
@@ -43,6 +46,7 @@ impl Default for Options {
             preserve_underscores: true,
             delta: Delta::Reject,
             host_as_instance: false,
+            derive_instance: true,
             lookback: Duration::from_secs(300),
         }
     }

@@ -3,6 +3,7 @@
 use super::{
     attributes, histogram,
     index::{self, CUMULATIVE, DELTA, Metric, Span},
+    instance,
     labels::{self, COUNT, FIRST_BOUND, HOST_NAME, IDENTIFYING, INFINITE_BUCKET, Labeller, PLAIN, SUM, TARGET_INFO},
     options::{Delta, Options},
     point::{BUCKETS_MAX, Kind, Point, bytes, milliseconds},
@@ -423,6 +424,7 @@ fn has_target_info(resource: &[u8], options: &Options) -> bool {
         attributes::for_each_field(attribute, 1, |name| {
             has_identity |= matches!(name, b"service.name" | b"service.instance.id" | b"job" | b"instance");
             has_identity |= options.host_as_instance && name == HOST_NAME.as_bytes();
+            has_identity |= options.derive_instance && instance::is_source(name);
             has_others |= IDENTIFYING.iter().all(|known| known.as_bytes() != name);
             Ok(())
         })

@@ -82,11 +82,78 @@ fn every_otlp_metric_type_is_translated_to_prometheus_series() {
         r#"pause{job="api",quantile="0.5"} 1.5 (summary)"#,
         r#"target_info{host_name="h",job="api"} 1 (gauge  Target metadata)"#,
     ];
-    assert_eq!(read(&body, &Options::default()).unwrap(), expected);
+    let options = Options {
+        derive_instance: false,
+        ..Options::default()
+    };
+    assert_eq!(read(&body, &options).unwrap(), expected);
     // Re-encode with the generated encoder, which packs repeated fields and orders fields differently. The result must
     // not change.
     let packed = ExportMetricsServiceRequest::decode(&body[..]).unwrap().encode_to_vec();
-    assert_eq!(read(&packed, &Options::default()).unwrap(), expected);
+    assert_eq!(read(&packed, &options).unwrap(), expected);
+}
+
+/// Returns the `instance` of a gauge with these resource and point attributes, and that of its `target_info`.
+fn instances(resource: &[(&str, &str)], own: &[(&str, &str)], options: &Options) -> Vec<String> {
+    let point = json!({"asDouble": 1, "attributes": attributes(own)});
+    let lines = read(&encode(resource, &[metric("level", "gauge", 0, point)]), options).unwrap();
+    let instance = |line: &String| {
+        let (_, rest) = line.split_once("{instance=\"").or(line.split_once(",instance=\""))?;
+        Some(rest.split_once('"')?.0.to_owned())
+    };
+    Vec::from_iter(lines.iter().map(|line| instance(line).unwrap_or_default()))
+}
+
+#[test]
+fn instance_is_derived_from_the_process_and_is_the_same_on_target_info() {
+    let (namespace, pod, host) = (
+        ("k8s.namespace.name", "shop"),
+        ("k8s.pod.name", "web-0"),
+        ("host.name", "web-0"),
+    );
+    let (service, pid, long) = (("service.name", "api"), ("process.pid", "7"), "é".repeat(2000));
+    let derived = |resource: &[(&str, &str)]| {
+        let found = instances(resource, &[], &Options::default());
+        assert_eq!(found, [&*found[0]; 2]);
+        found[0].clone()
+    };
+    for (resource, expected) in [
+        (&[service, namespace][..], ""),
+        (&[service, ("host.name", "")], ""),
+        (&[host], "web-0"),
+        (&[service, host, pid], "web-0/7"),
+        (&[pid, ("service.version", "2"), host], "web-0/7"),
+        (
+            &[pid, ("k8s.container.name", "app"), pod, host, namespace],
+            "shop/web-0/app/7",
+        ),
+        (&[host, ("service.instance.id", "")], "web-0"),
+        (&[host, ("service.instance.id", "own")], "own"),
+        (&[host, ("container.id", "a")], "web-0/6a9558755f9564c3"),
+    ] {
+        assert_eq!(derived(resource), expected);
+    }
+    let distinct = [
+        derived(&[("container.id", "a")]),
+        derived(&[("host.id", "a")]),
+        derived(&[pod, ("k8s.pod.uid", "a")]),
+        derived(&[pod, ("k8s.pod.uid", "b")]),
+        derived(&[("host.name", &long), pid]),
+        derived(&[("host.name", &long), ("process.pid", "8")]),
+    ];
+    assert!(distinct.iter().all(|value| (16..128).contains(&value.len())));
+    assert_eq!(std::collections::BTreeSet::from_iter(&distinct).len(), distinct.len());
+}
+
+#[test]
+fn derived_instance_yields_to_every_other_source_of_the_label() {
+    let resource = [("host.name", "h"), ("process.pid", "7"), ("instance", "given")];
+    let (own, mut options) = ([("instance", "own")], Options::default());
+    assert_eq!(instances(&resource, &own, &options), ["own", "h/7"]);
+    options.promoted = Promoted::AllExcept(Default::default());
+    assert_eq!(instances(&resource, &[], &options), ["given", "given"]);
+    options.host_as_instance = true;
+    assert_eq!(instances(&resource, &own, &options), ["h", "h"]);
 }
 
 #[test]
