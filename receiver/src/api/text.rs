@@ -12,7 +12,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use model::{access::Selector, error::ErrorKind};
+use model::access::Selector;
 use std::sync::Arc;
 
 /// The path that accepts Prometheus and OpenMetrics text.
@@ -87,11 +87,6 @@ async fn ingest(receiver: &Receiver, protocol: Protocol<'_>, request: Request) -
     match receive(receiver, peer, protocol, parts, body, &mut reservation).await {
         Ok(request) => {
             let mut ingested = receiver.ingest_from(peer, selector.as_ref(), protocol, &request).await;
-            // InfluxDB and VictoriaMetrics may hold several values per millisecond, and an error would end vmctl's run.
-            if ingested.answer.kind == ErrorKind::Conflict && matches!(protocol, Protocol::JsonLines { .. }) {
-                ingested.warning = ingested.answer.body.lines().next().map(str::to_owned);
-                ingested.answer = WriteResponse::stored();
-            }
             let warning = ingested
                 .warning
                 .and_then(|text| format!("299 narthex {text:?}").parse().ok());

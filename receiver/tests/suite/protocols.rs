@@ -1,14 +1,17 @@
 //! OTLP and the text formats get the same treatment as remote write.
 
 use crate::common::{Fixture, NOW, request};
+use axum::body::Body;
 use cluster::limits::Limits;
 use futures::executor::block_on;
 use model::{push::PushError, tenant::Tenant};
 use receiver::{
-    Ingested, Protocol, WriteRequest, limits::LimitSource, series::relabel::Relabel, series::rewrite::RewriteRules,
+    Ingested, Protocol, WriteRequest, api::text, limits::LimitSource, series::relabel::Relabel,
+    series::rewrite::RewriteRules,
 };
 use serde_json::{Value, json};
 use std::time::Duration;
+use tower::ServiceExt as _;
 
 const TEXT: Protocol<'_> = Protocol::Text { query: "" };
 const INFLUX: Protocol<'_> = Protocol::Influx { query: "precision=ms" };
@@ -281,5 +284,31 @@ fn doubtful_text_is_accepted_with_a_warning() {
             reasons.extend(sender.rejections.iter().map(|one| one.reason.clone()))
         });
         assert_eq!(reasons, ["doubtful_body"].repeat(warnings), "{body}");
+    }
+}
+
+#[test]
+fn influx_retention_policies_do_not_share_a_series() {
+    let fixture = Fixture::default();
+    for (query, value) in [("", 1), ("rp=year", 2), ("rp=autogen", 1)] {
+        let body = format!("job runs={value} {NOW}000000");
+        assert_eq!(send(&fixture, Protocol::Influx { query }, body).answer.status, 204);
+    }
+    assert_eq!(fixture.floats(&[("__name__", "job_runs")]), [(NOW, 1.0)]);
+    assert_eq!(
+        fixture.floats(&[("__name__", "job_runs"), ("rp", "year")]),
+        [(NOW, 2.0)]
+    );
+}
+
+#[tokio::test]
+async fn json_import_refuses_a_second_value_for_a_timestamp_but_not_a_repeated_one() {
+    let fixture = Fixture::default();
+    for (values, status) in [([1, 1, 3], 204), ([1, 2, 3], 400)] {
+        let line = json!({"metric": {"__name__": "m"}, "values": values, "timestamps": [NOW, NOW, NOW + 1]});
+        let request = http::Request::post(text::JSON_PATH).body(Body::from(line.to_string()));
+        let response = text::routes(fixture.receiver.clone()).oneshot(request.unwrap()).await;
+        assert_eq!(response.unwrap().status(), status);
+        assert_eq!(fixture.floats(&[("__name__", "m")]), [(NOW, 1.0), (NOW + 1, 3.0)]);
     }
 }

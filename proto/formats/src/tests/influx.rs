@@ -42,6 +42,20 @@ fn precision_parameter_scales_timestamps_and_bucket_parameter_adds_a_db_label() 
 }
 
 #[test]
+fn retention_policy_other_than_the_default_adds_an_rp_label() {
+    for (line, query, expected) in [
+        ("a b=1", "db=d&rp=", r#"a_b{db="d"} 1"#),
+        ("a b=1", "db=d&rp=autogen", r#"a_b{db="d"} 1"#),
+        ("a b=1", "db=d&rp=year", r#"a_b{db="d",rp="year"} 1"#),
+        ("a,rp=own b=1", "", r#"a_b{rp="own"} 1"#),
+        ("a,rp=year b=1", "rp=year", r#"a_b{rp="year"} 1"#),
+        ("a,rp=own b=1", "rp=year", r#"a_b{influx_rp="year",rp="own"} 1"#),
+    ] {
+        assert_eq!(read(line, query).unwrap(), [expected]);
+    }
+}
+
+#[test]
 fn unescaped_equals_signs_escaped_commas_and_trailing_nuls_are_accepted() {
     assert!(read("m,url=/?a=b f=1", "").unwrap()[0].contains("/?a=b"));
     assert!(read(r"m,dn=cn=a\,ou=b f=1", "").unwrap()[0].contains("cn=a,ou=b"));

@@ -15,6 +15,12 @@ use tracing_mutex::parkinglot::Mutex;
 /// Name of the label that stores the value of the `db` or `bucket` query parameter.
 const DATABASE_LABEL: &[u8] = b"db";
 
+/// Name of the label that stores the value of the `rp` query parameter.
+const POLICY_LABEL: &[u8] = b"rp";
+
+/// The name of the default retention policy, which gets no label.
+pub const DEFAULT_POLICY: &str = "autogen";
+
 /// Maximum length of a measurement with its tags, as in InfluxDB.
 const SERIES_BYTES_MAX: usize = 65_535;
 
@@ -35,6 +41,8 @@ pub struct Document<'a> {
     precision: Option<i64>,
     now: Timestamp,
     database: String,
+    /// The retention policy; empty for the default one.
+    policy: String,
     extra: ExtraLabels,
     /// The offset and error of the last line with invalid tags, cached because every field of that line reports the
     /// same error.
@@ -62,6 +70,7 @@ impl<'a> Document<'a> {
             precision: None,
             now,
             database: String::new(),
+            policy: String::new(),
             extra: ExtraLabels::default(),
             invalid: Mutex::default(),
             has_doubtful_tag: AtomicBool::new(false),
@@ -72,12 +81,14 @@ impl<'a> Document<'a> {
                 "extra_label" => document.extra.add(&value)?,
                 "precision" => document.precision = Some(precision(&value)?),
                 "db" | "bucket" => document.database = value.into_owned(),
+                "rp" if value == DEFAULT_POLICY => {}
+                "rp" => document.policy = value.into_owned(),
                 // Ignored: clients send these automatically, for InfluxDB features that have no counterpart here.
-                "org" | "orgID" | "rp" | "consistency" | "u" | "p" => {}
+                "org" | "orgID" | "consistency" | "u" | "p" => {}
                 _ => {
                     let shown = quoted(name.as_bytes());
                     return Err(format!(
-                        "unknown parameter {shown}; supported are precision, db, bucket and extra_label"
+                        "unknown parameter {shown}; supported are precision, db, rp, bucket and extra_label"
                     ));
                 }
             }
@@ -92,7 +103,8 @@ impl<'a> Document<'a> {
 
     pub(crate) fn fill(&self, cursor: &mut Cursor, sink: &mut impl Sink) -> bool {
         let body = self.body;
-        let request_key = sink.combine(self.extra.key("influx", sink), sink.hash(self.database.as_bytes()));
+        let add = |key, text: &String| sink.combine(key, sink.hash(text.as_bytes()));
+        let request_key = add(add(self.extra.key("influx", sink), &self.database), &self.policy);
         // Cache the last timestamp as text and parsed value, because most lines repeat the previous line's.
         let mut last_time = (&b""[..], self.now);
         while cursor.offset < body.len() {
@@ -248,18 +260,23 @@ impl<'a> Document<'a> {
             }
             tags.push((unescape(name, b" ,="), unescape(value, b" ,=")));
         }
-        // A tag keeps its name. If one has the database label's name and another value, prefix the database label until
+        // A tag keeps its name. If one has the name of a parameter's label and another value, prefix that label until
         // its name is free.
-        let (mut label, database) = (Cow::Borrowed(DATABASE_LABEL), self.database.as_bytes());
-        while tags.iter().any(|(name, value)| *name == label && **value != *database) {
-            label = [b"influx_", &*label].concat().into();
-        }
-        let mut pairs: Vec<Pair<'_>> = Vec::with_capacity(tags.len() + 2);
+        let label = |name: &'static [u8], wanted: &[u8]| {
+            let mut label = Cow::Borrowed(name);
+            while tags.iter().any(|(name, value)| *name == label && **value != *wanted) {
+                label = [b"influx_", &*label].concat().into();
+            }
+            tags.iter().all(|(name, _)| *name != label).then_some(label)
+        };
+        let parameters = [(DATABASE_LABEL, &self.database), (POLICY_LABEL, &self.policy)].map(|(name, value)| {
+            let value = Some(value.as_bytes()).filter(|value| !value.is_empty())?;
+            Some((label(name, value)?, value))
+        });
+        let mut pairs: Vec<Pair<'_>> = Vec::with_capacity(tags.len() + 3);
         pairs.push((METRIC_NAME.as_bytes(), &name));
         pairs.extend(tags.iter().map(|(name, value)| (&**name, &**value)));
-        if pairs.iter().all(|(name, _)| **name != *label) {
-            pairs.push((&label, database));
-        }
+        pairs.extend(parameters.iter().flatten().map(|(name, value)| (&**name, *value)));
         self.extra.apply(&mut pairs);
         Ok(read(Series {
             labels: &pairs,

@@ -6,6 +6,7 @@ use axum::{
     extract::Request,
     response::{IntoResponse, Response},
 };
+use formats::text::influx::DEFAULT_POLICY;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use serde_json::{Value, json};
 
@@ -94,7 +95,7 @@ fn results(statements: &str, database: Option<&str>) -> Result<Vec<Value>, &'sta
         results.push(match words[..] {
             ["CREATE", "DATABASE", _, ..] if !has_policy => json!({"statement_id": id}),
             ["CREATE", "DATABASE", _, ..] | ["CREATE" | "ALTER", "RETENTION", "POLICY", _] => {
-                let text = "retention policies have no effect; the server's --retention applies";
+                let text = "a retention policy is only the label rp; the server's --retention applies";
                 json!({"statement_id": id, "messages": [{"level": "warning", "text": text}]})
             }
             ["SHOW", "DATABASES"] => {
@@ -103,7 +104,7 @@ fn results(statements: &str, database: Option<&str>) -> Result<Vec<Value>, &'sta
             }
             ["SHOW", "RETENTION", "POLICIES", ..] => table(json!({
                 "columns": ["name", "duration", "shardGroupDuration", "replicaN", "default"],
-                "values": [["autogen", "0s", "168h0m0s", 1, true]],
+                "values": [[DEFAULT_POLICY, "0s", "168h0m0s", 1, true]],
             })),
             _ => {
                 return Err(
