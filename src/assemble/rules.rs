@@ -6,15 +6,16 @@ use crate::settings::{Settings, endpoints::SystemDns, relabel::relabel_rules};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use config::{Node, Secret, reload};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use http::{
     HeaderValue, StatusCode,
     header::{CONTENT_ENCODING, USER_AGENT},
 };
+use ingest::Ingester;
 use membership::Membership;
 use model::{env::Env, relabel::Relabel, tenant::Tenant};
 use promql::value::VectorSample;
-use proto::peer::Method;
+use proto::peer::{Error, Method, Topic};
 use querier::Querier;
 use receiver::{Receiver, WriteRequest};
 use rules::{
@@ -23,12 +24,14 @@ use rules::{
     files::RuleFiles,
     group::{Context, Options},
     notifier::{Notifier, NotifierSettings},
+    outage::{Ingestion, Outage, Ring},
     remote_query::RemoteQuery,
     remote_write::{self, RemoteWrite, Tenancy},
     ruler::{Ruler, RulerOptions, RulerParts},
     sharding::Peers,
     store::RuleStore,
 };
+use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
@@ -193,6 +196,13 @@ impl Build<'_> {
         if settings.is_thanos_ruler() {
             notifier.behave_as_thanos(&settings.thanos.alert_template);
         }
+        let ingestion = match local.ingester.clone().filter(|_| queriers.is_empty()) {
+            Some(ingester) => Ingestion::Local(Arc::new(OwnRing {
+                membership: membership.clone(),
+                ingester,
+            })),
+            None => Ingestion::Remote,
+        };
         let source: Arc<dyn Source> = match queriers.is_empty() {
             true => querier,
             false => RemoteQuery::start(queriers, tenant.clone(), env, stop.clone())
@@ -228,6 +238,7 @@ impl Build<'_> {
             store: store.map(|ingester| RuleStore(ingester.bucket())),
             parser: translate::querier(settings, env).engine_options().parser_options(),
             peers: flags.has_rules().then(|| Arc::new(peers) as _),
+            ingestion,
             notifier,
             concurrency: match flags.rule_concurrency {
                 0 => usize::MAX,
@@ -238,11 +249,13 @@ impl Build<'_> {
         let (mut options, ignored) = (RulerOptions::default(), flags.restore_ignored_labels.iter());
         options.groups_dir = Some(settings.data_dir.join("rule-groups"));
         options.files_copy = Some(settings.data_dir.join("rule-files.json"));
+        options.wait_file = Some(settings.data_dir.join("rule-wait.json"));
         // Stored alert series lack the label that names the tenant, because the receiver removes it. Ignore that label
         // when alert state is restored.
         options.restore_ignored_labels = ignored.chain(&settings.tenancy.series_label).cloned().collect();
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
         (membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
+        (membership.handlers).serve(&ruler, async |ruler, LastOutage| Ok(ruler.last_outage()));
         self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
         Ok(ruler)
     }
@@ -310,5 +323,48 @@ impl Peers for RingPeers {
 
     fn send(&self, address: String, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         Box::pin(async move { self.membership.client.send(&address, RULE_GROUPS, request).await.ok() })
+    }
+}
+
+/// Asks a member for the last time in which it could not store samples. The reply is `None` while it cannot.
+#[derive(Serialize, Deserialize)]
+struct LastOutage;
+
+impl Topic for LastOutage {
+    const NAME: &'static str = "last-outage";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2)).periodic();
+    type Reply = Option<Outage>;
+}
+
+struct OwnRing {
+    membership: Arc<Membership>,
+    ingester: Arc<Ingester>,
+}
+
+impl Ring for OwnRing {
+    fn is_writable(&self) -> bool {
+        let (membership, replicator) = (&self.membership, &self.membership.replicator);
+        // With one copy, a member that is down fails nearly every request, and senders then retry it as a whole.
+        let needs_all = replicator
+            .placement()
+            .is_some_and(|ring| ring.replication_factor() == 1);
+        self.ingester.is_ready()
+            && membership.unavailable_reason().is_none()
+            && membership.check_writes()
+            && (!needs_all || replicator.peers().iter().all(|(_, is_up)| *is_up))
+    }
+
+    fn outages(&self) -> BoxFuture<'_, Vec<Outage>> {
+        Box::pin(async {
+            let (client, peers) = (&self.membership.client, self.membership.replicator.peers());
+            let replies = join_all(peers.iter().map(|(address, _)| client.call(address, &LastOutage))).await;
+            let outage = |reply| match reply {
+                Ok(outage) => outage,
+                // A rolling upgrade from Thanos or an earlier release is no outage.
+                Err(Error::Unsupported) => Some(Outage::LONG_AGO),
+                Err(_) => None,
+            };
+            replies.into_iter().filter_map(outage).collect()
+        })
     }
 }

@@ -5,6 +5,9 @@ use clap::Args;
 use config::Secret;
 use std::{path::PathBuf, time::Duration};
 
+/// The default of `--rule-query-offset`. It is well above the 5 s for which Prometheus holds back a batch.
+pub(crate) const QUERY_OFFSET_DEFAULT: &str = "30s";
+
 /// Whether the flag `name` belongs to the ruler.
 pub(crate) fn is_rule_flag(name: &str) -> bool {
     let prefixes = [
@@ -45,8 +48,9 @@ pub struct RuleSettings {
     #[arg(long = "eval-interval", env = "NARTHEX_EVAL_INTERVAL", value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
     pub eval_interval: Duration,
 
-    /// Query offset of groups that state none; set it to the delay with which samples arrive
-    #[arg(long = "rule-query-offset", env = "NARTHEX_RULE_QUERY_OFFSET", value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    /// Query offset of groups that state none; keep it above the delay with which samples arrive. With 0s, the default
+    /// with --compat.thanos, rules also do not wait for senders after an outage
+    #[arg(long = "rule-query-offset", env = "NARTHEX_RULE_QUERY_OFFSET", value_name = "DURATION", default_value = QUERY_OFFSET_DEFAULT, default_value_if("is_thanos", "true", "0s"), value_parser = duration)]
     pub rule_query_offset: Duration,
 
     /// Repeat missed evaluations of recording rules up to this far back; 0s disables it

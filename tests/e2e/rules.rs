@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "tests run real processes in real time")]
 
 use anyhow::{Context, ensure};
-use loadtest::harness::wait::until;
+use loadtest::harness::wait::{eventually, eventually_within, until};
 use loadtest::{
     harness::{
         clock::now_ms,
@@ -174,6 +174,54 @@ fn alertmanager_gets_the_same_alerts_as_from_prometheus() -> anyhow::Result<()> 
         push(next.0, next.1);
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn recorded_values_equal_later_results_behind_a_default_prometheus_across_a_restart() -> anyhow::Result<()> {
+    // Both change with every sample that is missing.
+    const RULES: [(&str, &str); 2] = [("scrapes", "count_over_time(up[1m])"), ("newest", "timestamp(up)")];
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    let rules = RULES.map(|(record, expr)| json!({"record": record, "expr": expr}));
+    let groups = json!({"groups": [{"name": "g", "interval": "1s", "rules": rules}]});
+    let settings = json!({"rule-file": [file(dir, "rules.yml", &groups.to_string())]});
+    let settings = format!("--config.file={}", file(dir, "narthex.yml", &settings.to_string()));
+    let launch = Launch::narthex(&home(dir, "narthex"))?.with(&settings);
+    let (node, address) = (launch.start()?, &launch.url.authority);
+    // The target is down, so only a few series are sent, and each batch waits for its deadline.
+    let config = json!({
+        "scrape_configs": [{"job_name": "j", "scrape_interval": "1s", "static_configs": [{"targets": [address]}],
+            "metrics_path": "/api/v1/none"}],
+        "remote_write": [{"url": format!("http://{address}/api/v1/write")}],
+    });
+    let _prometheus = Launch::prometheus(&home(dir, "prometheus"), &config.to_string())?.start()?;
+    let records_until = |node: &Server, at: i64| {
+        eventually_within(Duration::from_secs(150), || {
+            let newest = node.api().instant("timestamp(newest)", now_ms())?.series.pop();
+            ensure!(newest.is_some_and(|series| series.samples[0].1 * 1000.0 > at as f64));
+            Ok(())
+        })
+    };
+    records_until(&node, 0)?;
+    node.kill()?;
+    std::thread::sleep(Duration::from_secs(35));
+    let (node, restarted) = (launch.start()?, now_ms());
+    // These evaluations read the time of the outage, and run while Prometheus may still hold its samples.
+    records_until(&node, restarted - 15_000)?;
+    eventually(|| {
+        for (record, expr) in RULES {
+            let recorded = node
+                .api()
+                .instant(&format!("{record}[10m]"), now_ms())?
+                .series
+                .remove(0);
+            let (first, last) = (recorded.samples[0].0, recorded.samples[recorded.samples.len() - 1].0);
+            let later = node.api().range(expr, first, last, 1000)?.series.remove(0);
+            ensure!(recorded.samples == later.samples, "{recorded:?} differs from {later:?}");
+        }
+        Ok(())
+    })
 }
 
 #[test]

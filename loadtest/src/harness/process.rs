@@ -354,8 +354,12 @@ impl Drop for Server {
 pub struct Process(Child);
 
 impl Process {
-    /// Starts `command`.
+    /// Starts `command`. If it has a flag for rules, they see fresh samples, unless `--rule-query-offset` says otherwise.
+    /// Rules from a settings file have the default offset.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        if (command.get_args()).any(|argument| argument.as_encoded_bytes().starts_with(b"--rule")) {
+            command.env("NARTHEX_RULE_QUERY_OFFSET", "0s");
+        }
         command.spawn().map(Self)
     }
 

@@ -10,7 +10,10 @@ use model::{
     time::Timestamp,
 };
 use promql::value::VectorSample;
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 pub(crate) const FOR_STATE: &str = "ALERTS_FOR_STATE";
 
@@ -20,6 +23,15 @@ const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 /// Minimum time until Alertmanager expires a firing alert that is not sent again. However short the group's interval,
 /// this must be long enough for another node to take over the group.
 const VALIDITY_MIN_MS: i64 = 60_000;
+
+/// A notification is not sent this shortly before it expires, because Alertmanager would take a firing alert for resolved
+/// if it arrived after that.
+const TRANSIT_MS: i64 = 10_000;
+
+/// Returns how long Alertmanager keeps a firing alert that is not sent again.
+pub(crate) fn validity_ms(resend_ms: i64, interval_ms: i64) -> i64 {
+    VALIDITY_MIN_MS.max(resend_ms.max(interval_ms).saturating_mul(4))
+}
 
 /// The names of the series that a rule writes.
 pub(crate) fn metric_names(rule: &RuleSpec) -> impl Iterator<Item = &str> {
@@ -42,7 +54,7 @@ pub(crate) fn is_watchdog(rule: &RuleSpec) -> bool {
 }
 
 /// An alert in the form that is sent to Alertmanager.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct Notification {
     /// The labels that identify the alert.
     pub labels: Labels,
@@ -54,6 +66,37 @@ pub struct Notification {
     pub ends_at: Timestamp,
     /// The path of the query page with the rule's expression.
     pub link: String,
+    pub(crate) validity: Validity,
+}
+
+/// Tells whether a notification that waits in a queue may still be sent.
+#[derive(Debug, Clone)]
+pub(crate) struct Validity {
+    /// Gone once another process may know better, as when the group has moved to it.
+    issuer: Weak<()>,
+    until: Timestamp,
+}
+
+impl Validity {
+    pub(crate) fn new(issuer: &Arc<()>, expires_at: Timestamp) -> Self {
+        Self {
+            issuer: Arc::downgrade(issuer),
+            until: expires_at - TRANSIT_MS,
+        }
+    }
+
+    pub(crate) fn is_overtaken(&self, now: Timestamp) -> bool {
+        now >= self.until || self.issuer.strong_count() == 0
+    }
+}
+
+/// The alerts to consider for sending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Due {
+    /// Firing and resolved alerts, right after an evaluation.
+    All,
+    /// Only firing alerts. Without an evaluation, one that was resolved may be firing again in another process.
+    Firing,
 }
 
 struct Tracked {
@@ -66,9 +109,26 @@ struct Tracked {
 #[derive(Default)]
 pub(crate) struct Alerts {
     tracked: BTreeMap<Labels, Tracked>,
+    /// The issuers of the notifications of firing and of resolved alerts. Dropping one withdraws those still queued.
+    firing_issuer: Arc<()>,
+    resolved_issuer: Arc<()>,
 }
 
 impl Alerts {
+    pub(crate) fn clear(&mut self) {
+        self.tracked.clear();
+    }
+
+    /// Withdraws the queued notifications of resolved alerts. The next evaluation sends those that are still resolved.
+    pub(crate) fn withdraw_resolved(&mut self) {
+        self.resolved_issuer = Arc::default();
+        let resolved = self
+            .tracked
+            .values_mut()
+            .filter(|tracked| tracked.resolved_at.is_some());
+        resolved.for_each(|tracked| tracked.sent_at = None);
+    }
+
     /// Updates the tracked alerts with `found`, the result of the evaluation at `at`. The `active_at` of an alert in
     /// `found` is used only if that alert is not already active.
     pub(crate) fn update(&mut self, spec: &AlertingSpec, mut found: BTreeMap<Labels, Alert>, at: Timestamp) {
@@ -157,10 +217,10 @@ impl Alerts {
         self.active().flat_map(both).collect()
     }
 
-    /// Returns notifications for the firing and resolved alerts that are due to be sent at `at`, and records them as
-    /// sent.
+    /// Returns notifications for the alerts that are due to be sent at `at`, and records them as sent.
     pub(crate) fn due(
         &mut self,
+        due: Due,
         at: Timestamp,
         resend_ms: i64,
         interval_ms: i64,
@@ -168,18 +228,25 @@ impl Alerts {
     ) -> Vec<Notification> {
         let is_due = |tracked: &&mut Tracked| {
             let is_stale = tracked.sent_at.is_none_or(|sent| sent + resend_ms < at);
-            tracked.alert.state != AlertState::Pending && is_stale
+            match tracked.alert.state {
+                AlertState::Firing => is_stale,
+                AlertState::Inactive => is_stale && due == Due::All,
+                AlertState::Pending => false,
+            }
         };
+        let expires_at = at.saturating_add(validity_ms(resend_ms, interval_ms));
         let send = |tracked: &mut Tracked| {
             tracked.sent_at = Some(at);
             Notification {
                 labels: tracked.alert.labels.clone(),
                 annotations: tracked.alert.annotations.clone(),
                 starts_at: tracked.fired_at,
-                ends_at: tracked
-                    .resolved_at
-                    .unwrap_or(at + VALIDITY_MIN_MS.max(4 * resend_ms.max(interval_ms))),
+                ends_at: tracked.resolved_at.unwrap_or(expires_at),
                 link: link(),
+                validity: match tracked.resolved_at {
+                    Some(_) => Validity::new(&self.resolved_issuer, expires_at),
+                    None => Validity::new(&self.firing_issuer, expires_at),
+                },
             }
         };
         self.tracked.values_mut().filter(is_due).map(send).collect()

@@ -2,6 +2,7 @@
 
 mod memory;
 mod stored;
+mod arrival;
 mod backlog;
 mod restore;
 mod rule;
@@ -13,7 +14,7 @@ mod tests;
 pub use crate::alerts::Notification;
 
 use crate::{
-    alerts::is_watchdog,
+    alerts::{Due, is_watchdog},
     backend::{self, Failure, Sink, Source, float},
     reads::Reads,
     spec::{GroupSpec, RuleSpec},
@@ -53,7 +54,7 @@ const SLOW: Duration = Duration::from_secs(10);
 pub struct Options {
     /// The evaluation interval for groups that do not set one.
     pub interval: Duration,
-    /// The query offset for groups that do not set one.
+    /// The query offset for groups that do not set one. It is zero by default, as in Prometheus.
     pub query_offset: Duration,
     /// The shortest time between two notifications for an unchanged alert.
     pub resend_delay: Duration,
@@ -81,6 +82,13 @@ impl Default for Options {
             external_labels: Labels::empty(),
             external_url: "".into(),
         }
+    }
+}
+
+impl Options {
+    /// The query offset of a group, in milliseconds.
+    pub(crate) fn offset_ms(&self, group: &GroupSpec) -> i64 {
+        group.query_offset_ms.unwrap_or(milliseconds(self.query_offset))
     }
 }
 
@@ -212,6 +220,11 @@ impl Group {
         self.inputs.interval_ms()
     }
 
+    /// Whether the group has a query offset. One without does not wait for late samples.
+    pub(crate) fn has_offset(&self) -> bool {
+        self.inputs.context.options.offset_ms(&self.inputs.spec) > 0
+    }
+
     /// Replaces the definition. A rule with the same name and labels as before keeps its state.
     pub fn redefine(&mut self, spec: Arc<GroupSpec>) {
         let mut old = std::mem::replace(&mut self.rules, spec.rules.iter().cloned().map(Rule::new).collect());
@@ -282,7 +295,18 @@ impl Group {
             }
             // Notify even after a failure, or Alertmanager would expire the alerts.
             let delay = Some(clock.monotonic().saturating_sub(begun)).filter(|delay| *delay > SLOW);
-            rule::notify(inputs, &rule.spec, &rule.alerts, at + delay.map_or(0, milliseconds));
+            let due = if rule.updated == Some(at) {
+                Due::All
+            } else {
+                Due::Firing
+            };
+            rule::notify(
+                inputs,
+                &rule.spec,
+                &rule.alerts,
+                due,
+                at + delay.map_or(0, milliseconds),
+            );
         }
         self.mark_orphans(at).await;
         self.evaluation_time = clock.monotonic().saturating_sub(begun);
@@ -297,7 +321,7 @@ impl Group {
     }
 
     /// Returns a future that periodically resends the firing alerts, except watchdogs, until it is dropped. This stops
-    /// Alertmanager from expiring them during a slow evaluation.
+    /// Alertmanager from expiring them during a slow evaluation, or while the group waits for its input.
     pub(crate) fn keep_alerts_alive(&self) -> impl Future<Output = ()> + Send + use<> {
         let (inputs, alerting) = (
             self.inputs.clone(),
@@ -310,15 +334,23 @@ impl Group {
             loop {
                 inputs.context.clock.sleep(SLOW).await;
                 let now = inputs.context.clock.now();
-                (rules.iter()).for_each(|(spec, alerts)| rule::notify(&inputs, spec, alerts, now));
+                (rules.iter()).for_each(|(spec, alerts)| rule::notify(&inputs, spec, alerts, Due::Firing, now));
             }
+        }
+    }
+
+    /// Resends the alerts that were firing when an earlier process last evaluated the group, and keeps them until the
+    /// first evaluation. Rules for which that fails temporarily are tried again at the next call.
+    pub(crate) async fn recall_firing(&mut self) {
+        for rule in self.rules.iter_mut().filter(|rule| !is_watchdog(&rule.spec)) {
+            rule.recall_firing(&self.inputs).await;
         }
     }
 
     /// Extracts the selectors from the rules' expressions, once per definition of the group. Parsing runs off the query
     /// threads, because regular expressions can take long to compile.
     async fn analyse(&mut self) {
-        if std::mem::replace(&mut self.is_analysed, true) {
+        if self.is_analysed {
             return;
         }
         let spec = self.inputs.spec.clone();
@@ -336,6 +368,7 @@ impl Group {
             rule.is_read = names.contains(&None) || names.contains(&Some(rule.spec.name.as_str().into()));
             rule.reads = Arc::new(reads);
         }
+        self.is_analysed = true;
     }
 
     async fn mark_orphans(&mut self, at: Timestamp) {
@@ -422,10 +455,7 @@ impl Inputs {
 
     /// Returns the timestamp that the evaluation at `at` uses for its queries and samples: `at` minus the query offset.
     fn data_time(&self, at: Timestamp) -> Timestamp {
-        at - self
-            .spec
-            .query_offset_ms
-            .unwrap_or(milliseconds(self.context.options.query_offset))
+        at - self.context.options.offset_ms(&self.spec)
     }
 
     /// Runs a rule's expression for the evaluation at `at`.

@@ -12,6 +12,7 @@ pub mod spec;
 mod alerts;
 mod reads;
 pub mod client;
+pub mod outage;
 pub mod group;
 pub mod notifier;
 pub mod remote_query;

@@ -1,10 +1,11 @@
 //! Sends alerts to every Alertmanager through API v2.
 //!
 //! Each Alertmanager has one bounded queue and one sender per tenant, so neither a slow Alertmanager nor a tenant whose
-//! requests fail or hang delays the others. A queue holds only the newest state of each alert.
+//! requests fail or hang delays the others. A queue holds only the newest state of each alert, and discards it once
+//! it is overtaken.
 
 use crate::{
-    alerts::Notification,
+    alerts::{Notification, Validity},
     client::{self, Client, DISCOVERY_INTERVAL, Endpoints},
 };
 use model::{
@@ -116,10 +117,15 @@ struct Target {
     stop: CancellationToken,
 }
 
+struct Queued {
+    body: Value,
+    validity: Validity,
+}
+
 #[derive(Default)]
 struct Queue {
     order: VecDeque<Labels>,
-    alerts: HashMap<Labels, Arc<Value>>,
+    alerts: HashMap<Labels, Arc<Queued>>,
     /// The lease that the memory of `alerts` is charged to. It is set before the first alert is added.
     lease: Option<Arc<Lease>>,
 }
@@ -136,8 +142,8 @@ fn bytes_of(value: &Value) -> usize {
 impl Queue {
     /// Queues an alert, and returns how many alerts were dropped, oldest first, to make room. If the new alert does not
     /// fit even in an empty queue, it is dropped too.
-    fn push(&mut self, key: Labels, alert: Arc<Value>) -> u64 {
-        let (bytes, mut dropped) = (bytes_of(&alert), 0);
+    fn push(&mut self, key: Labels, alert: Arc<Queued>) -> u64 {
+        let (bytes, mut dropped) = (bytes_of(&alert.body), 0);
         while self.lease.as_ref().is_some_and(|lease| lease.hold(bytes).is_err()) {
             dropped += 1;
             if !self.drop_oldest() {
@@ -162,19 +168,29 @@ impl Queue {
         }
     }
 
-    fn release(&self, alert: &Value) {
-        self.lease.iter().for_each(|lease| lease.release(bytes_of(alert)));
+    fn release(&self, alert: &Queued) {
+        self.lease.iter().for_each(|lease| lease.release(bytes_of(&alert.body)));
     }
 
-    /// Returns up to `BATCH_MAX` of the oldest alerts. They stay queued until they are passed to [`Self::confirm`].
-    fn batch(&self) -> Vec<(Labels, Arc<Value>)> {
-        let keys = self.order.iter().take(BATCH_MAX);
-        keys.map(|key| (key.clone(), self.alerts[key].clone())).collect()
+    /// Returns up to `BATCH_MAX` of the oldest alerts, and removes the overtaken ones among them. The others stay queued
+    /// until they are passed to [`Self::confirm`].
+    fn batch(&mut self, now: Timestamp) -> Vec<(Labels, Arc<Queued>)> {
+        let mut batch = Vec::new();
+        while batch.len() < BATCH_MAX
+            && let Some(key) = self.order.pop_front()
+        {
+            match self.alerts[&key].clone() {
+                alert if alert.validity.is_overtaken(now) => self.remove(&key),
+                alert => batch.push((key, alert)),
+            }
+        }
+        (batch.iter().rev()).for_each(|(key, _)| self.order.push_front(key.clone()));
+        batch
     }
 
     /// Removes the alerts of a `batch` that was sent. An alert that changed in the meantime moves to the back of the
     /// queue instead.
-    fn confirm(&mut self, batch: &[(Labels, Arc<Value>)]) {
+    fn confirm(&mut self, batch: &[(Labels, Arc<Queued>)]) {
         for (key, sent) in batch {
             let Some(key) = self.order.pop_front_if(|front| front == key) else {
                 continue;
@@ -328,13 +344,15 @@ impl Notifier {
             let Some(labels) = settings.relabel.apply(labels) else {
                 continue;
             };
-            let body = Arc::new(json!({
+            let body = json!({
                 "labels": object(&labels),
                 "annotations": object(&alert.annotations),
                 "startsAt": time(alert.starts_at),
                 "endsAt": time(alert.ends_at),
                 "generatorURL": format!("{}{link}", settings.external_url),
-            }));
+            });
+            let validity = alert.validity;
+            let queued = Arc::new(Queued { body, validity });
             for target in &targets {
                 let mut queues = target.queues.lock();
                 let queue = queues.entry(tenant.clone()).or_insert_with(|| {
@@ -344,7 +362,7 @@ impl Notifier {
                         ..Queue::default()
                     }
                 });
-                self.metrics.dropped.inc_by(queue.push(labels.clone(), body.clone()));
+                self.metrics.dropped.inc_by(queue.push(labels.clone(), queued.clone()));
             }
         }
         let Some(this) = self.this.upgrade() else { return };
@@ -366,7 +384,8 @@ impl Notifier {
             let slot = target.slots.enter(&tenant).await;
             let batch = {
                 let mut queues = target.queues.lock();
-                match queues.get(&tenant).map(Queue::batch).filter(|batch| !batch.is_empty()) {
+                let batch = queues.get_mut(&tenant).map(|queue| queue.batch(self.env.clock.now()));
+                match batch.filter(|batch| !batch.is_empty()) {
                     Some(batch) => batch,
                     None => return drop(queues.remove(&tenant)),
                 }
@@ -389,13 +408,13 @@ impl Notifier {
 
     /// Sends a batch of alerts to one Alertmanager. Returns `true` if the batch needs no retry, because it was accepted
     /// or rejected as invalid.
-    async fn post(&self, target: &Target, tenant: &Tenant, batch: &[(Labels, Arc<Value>)], log: bool) -> bool {
+    async fn post(&self, target: &Target, tenant: &Tenant, batch: &[(Labels, Arc<Queued>)], log: bool) -> bool {
         let (url, client) = (&*target.url, &target.client);
         let record = |error| {
             let attempt = (self.env.clock.now(), error);
             target.attempts.lock().insert(tenant.clone(), attempt);
         };
-        let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &**alert).collect();
+        let alerts: Vec<&Value> = batch.iter().map(|(_, alert)| &alert.body).collect();
         let named = Some(tenant).filter(|tenant| **tenant != self.settings.default_tenant);
         let (is_invalid, error) = match client.post(url, named, |request| request.json(&alerts)).await {
             Ok(response) if response.status().is_success() => {
@@ -429,6 +448,30 @@ mod tests {
         Labels::empty().with("n", &number.to_string())
     }
 
+    fn queued(text: &str, issuer: &Arc<()>) -> Arc<Queued> {
+        Arc::new(Queued {
+            body: text.into(),
+            validity: Validity::new(issuer, 60_000),
+        })
+    }
+
+    fn bodies(queue: &mut Queue, now: Timestamp) -> Vec<(Labels, Value)> {
+        let batch = queue.batch(now).into_iter();
+        batch.map(|(key, alert)| (key, alert.body.clone())).collect()
+    }
+
+    #[test]
+    fn alert_leaves_the_queue_when_its_issuer_is_gone_or_it_is_about_to_expire() {
+        let (mut queue, issuer) = (Queue::default(), Arc::default());
+        for number in 0..2 * BATCH_MAX {
+            queue.push(key(number), queued("moved", &Arc::default()));
+        }
+        queue.push(key(1000), queued("firing", &issuer));
+        assert_eq!(bodies(&mut queue, 49_000), [(key(1000), "firing".into())]);
+        assert_eq!(bodies(&mut queue, 50_000), []);
+        assert!(queue.alerts.is_empty() && queue.order.is_empty());
+    }
+
     #[test]
     fn conflicting_tenant_label_moves_to_exported_tenant_id() {
         let marked =
@@ -445,22 +488,22 @@ mod tests {
 
     #[test]
     fn alert_that_changes_while_being_sent_stays_queued() {
-        let mut queue = Queue::default();
-        queue.push(key(0), Arc::new("firing".into()));
-        queue.push(key(1), Arc::new("firing".into()));
-        let batch = queue.batch();
-        queue.push(key(0), Arc::new("resolved".into()));
+        let (mut queue, issuer) = (Queue::default(), Arc::default());
+        queue.push(key(0), queued("firing", &issuer));
+        queue.push(key(1), queued("firing", &issuer));
+        let batch = queue.batch(0);
+        queue.push(key(0), queued("resolved", &issuer));
         queue.confirm(&batch);
-        assert_eq!(queue.batch(), [(key(0), Arc::new("resolved".into()))]);
+        assert_eq!(bodies(&mut queue, 0), [(key(0), "resolved".into())]);
     }
 
     #[test]
     fn full_queue_drops_its_oldest_alerts() {
-        let mut queue = Queue::default();
-        queue.push(key(0), Arc::default());
-        let batch = queue.batch();
+        let (mut queue, issuer) = (Queue::default(), Arc::default());
+        queue.push(key(0), queued("", &issuer));
+        let batch = queue.batch(0);
         let dropped = (1..QUEUE_MAX + 3)
-            .filter(|number| queue.push(key(*number), Arc::default()) > 0)
+            .filter(|number| queue.push(key(*number), queued("", &issuer)) > 0)
             .count();
         queue.confirm(&batch);
         assert_eq!((dropped, queue.alerts.len(), &queue.order[0]), (3, QUEUE_MAX, &key(3)));
@@ -468,16 +511,17 @@ mod tests {
 
     #[test]
     fn queue_that_exceeds_its_memory_quota_drops_its_oldest_alerts() {
-        let budget = model::memory::Budget::new(1_000_000);
+        let (budget, issuer) = (model::memory::Budget::new(1_000_000), Arc::default());
         let mut queue = Queue {
             lease: Some(Quota::new(&budget, Consumer::Rules, 0).lease(&Tenant::default())),
             ..Queue::default()
         };
         let dropped: u64 = (0..20)
-            .map(|number| queue.push(key(number), Arc::new("a".repeat(10_000).into())))
+            .map(|number| queue.push(key(number), queued(&"a".repeat(10_000), &issuer)))
             .sum();
         assert_eq!((dropped, &queue.order[0]), (9, &key(9)));
-        queue.confirm(&queue.batch());
+        let batch = queue.batch(0);
+        queue.confirm(&batch);
         assert!(queue.alerts.is_empty() && budget.used() < 20_000);
     }
 }

@@ -1,6 +1,7 @@
 //! Loads rule groups from files and the bucket, and runs one task for each group that this process owns.
 
 mod metrics;
+mod wait;
 mod schedule;
 mod bucket;
 mod listing;
@@ -17,6 +18,7 @@ use crate::{
     files::{Groups, Loaded, RuleFiles, Sources},
     group::{Context, Group, Services},
     notifier::{Delivery, Notifier},
+    outage::{Ingestion, Outages},
     sharding::{Members, Peers, group_id},
     spec::GroupSpec,
     store::{Cache, Known, LocalCopy, RuleStore},
@@ -34,7 +36,7 @@ use model::{
 };
 use prometheus_client::registry::Registry;
 use promql::ast::ParserOptions;
-use schedule::{Pauses, Task};
+use schedule::Task;
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     path::PathBuf,
@@ -44,6 +46,7 @@ use std::{
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tracing_mutex::parkinglot::Mutex;
+use wait::Pauses;
 
 /// How often the rule files are checked for changes, and the ring members are polled for their groups.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -71,6 +74,8 @@ pub struct RulerParts {
     pub parser: ParserOptions,
     /// The ring members among which the groups are distributed. If `None`, this process evaluates all groups.
     pub peers: Option<Arc<dyn Peers>>,
+    /// Where the samples that rules read are written.
+    pub ingestion: Ingestion,
     /// The notifier, used to list the current Alertmanager URLs.
     pub notifier: Arc<Notifier>,
     /// The most groups that are evaluated at once; `usize::MAX` for no limit.
@@ -87,6 +92,8 @@ pub struct RulerOptions {
     pub groups_dir: Option<PathBuf>,
     /// File for the last valid version of the rule files, which runs if they are invalid at start-up.
     pub files_copy: Option<PathBuf>,
+    /// File that tells the next process when writes were last possible, and until when rules wait for senders.
+    pub wait_file: Option<PathBuf>,
     /// Labels that storage adds to output or removes from it. They are ignored when state is restored.
     pub restore_ignored_labels: Vec<String>,
     /// Evaluation slots in addition to [`RulerParts::concurrency`]. Only a tenant without a running evaluation may take
@@ -121,6 +128,10 @@ pub struct Ruler {
     state: Mutex<State>,
     metrics: Metrics,
     pauses: Mutex<Pauses>,
+    ingestion: Ingestion,
+    outages: Mutex<Outages>,
+    /// Held while the other members are asked for their outages.
+    comparing: tokio::sync::Mutex<()>,
     pub(crate) env: Env,
     services: Arc<Services>,
     stop: CancellationToken,
@@ -214,6 +225,7 @@ impl Ruler {
             store,
             parser,
             peers,
+            ingestion,
             notifier,
             concurrency,
             ready,
@@ -239,6 +251,7 @@ impl Ruler {
         };
         let local = options.groups_dir.map(|dir| LocalCopy { dir, env: env.clone() });
         let waiting = metrics.waiting.clone();
+        let saved = options.wait_file.as_ref().map(|path| wait::read(path, env));
         let ruler = Arc::new(Self {
             context: Arc::new(context),
             files,
@@ -264,6 +277,9 @@ impl Ruler {
             metrics,
             env: env.clone(),
             pauses: Mutex::default(),
+            ingestion,
+            outages: Mutex::new(Outages::after(saved.unwrap_or_default())),
+            comparing: Default::default(),
             services: Arc::new(services),
             stop: stop.clone(),
         });
@@ -275,7 +291,9 @@ impl Ruler {
                 this.follow_files(sources),
                 this.follow_bucket(),
                 this.follow_members(),
-                this.follow_pauses()
+                this.follow_pauses(),
+                this.follow_writes(),
+                this.save_outages(options.wait_file.as_deref())
             );
         });
         Ok(ruler)

@@ -79,6 +79,7 @@ export class Cluster {
   private async narthex(command: string[], flags: string[], address?: string): Promise<Node> {
     const [http, grpc] = [await freeAddress(), address ?? (await freeAddress())];
     const own = [`--http.address=${http}`, `--grpc.address=${grpc}`, `--data.dir=${this.dir}/${this.processes.length}`];
+    if (flags.some((flag) => flag.startsWith("--rule"))) own.push("--rule-query-offset=0s");
     return { url: `http://${http}`, grpc, process: this.run(NARTHEX, ...command, ...own, ...flags) };
   }
 

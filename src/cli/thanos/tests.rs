@@ -89,6 +89,27 @@ fn thanos_command_lines_translate_to_the_expected_native_flags() {
 }
 
 #[test]
+fn thanos_command_line_has_no_query_offset_and_derives_no_instance() {
+    for (line, expected) in [
+        ("rule --query=q:1", (30, true)),
+        ("rule --query=q:1 --compat.thanos=false", (30, true)),
+        ("rule --query=q:1 --compat.thanos", (0, false)),
+        ("rule --query=q:1 --http-address=:1", (0, false)),
+        ("rule --query=q:1 --http-address=:1 --rule-query-offset=5s", (5, false)),
+        ("receive --http-address=:1 --otlp.derive-instance", (0, true)),
+    ] {
+        let parsed = arguments::parse(CommandLine::command(), words(line)).unwrap();
+        let values = parsed.matches.subcommand().unwrap().1;
+        let offset = values.get_one::<Duration>("rule_query_offset").unwrap();
+        assert_eq!(
+            (offset.as_secs(), values.get_flag("otlp_derive_instance")),
+            expected,
+            "{line}"
+        );
+    }
+}
+
+#[test]
 fn native_command_lines_are_returned_unchanged() {
     for line in [
         "--data.dir receive",

@@ -3,7 +3,7 @@
 use super::Files;
 use crate::{
     ops::banner::say,
-    settings::{duration, positive_duration},
+    settings::{duration, positive_duration, rules::QUERY_OFFSET_DEFAULT},
     tools::{
         export::{stop_signal, time},
         server::{Credentials, server},
@@ -53,7 +53,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = positive_duration)]
     eval_interval: Duration,
     /// Query offset of groups that state none
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = QUERY_OFFSET_DEFAULT, value_parser = duration)]
     rule_query_offset: Duration,
     /// Queries that run at the same time
     #[arg(long, value_name = "COUNT", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=60))]

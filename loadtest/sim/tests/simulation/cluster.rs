@@ -39,8 +39,8 @@ const ALERTS: &str =
 const COMMON_FLAGS: &str = "--objstore.config=simulated --store.sync-interval=2s --store.ignore-deletion-marks-delay=20m \
     --consistency-delay=10m --delete-delay=45m --wait-interval=5s --query.timeout=15s";
 
-const RECEIVER_FLAGS: &str =
-    "--cluster.replication-factor=3 --web.enable-admin-api --rule.tenant-dir=/etc/rules --rule.catch-up=0s";
+const RECEIVER_FLAGS: &str = "--cluster.replication-factor=3 --web.enable-admin-api --rule.tenant-dir=/etc/rules --rule.catch-up=0s \
+    --rule-query-offset=0s";
 
 /// A change to a machine, queued because only the loop that steps the simulation can apply it.
 enum Switch {

@@ -48,7 +48,7 @@ impl Job {
         };
         let (mut jobs, now) = (Vec::new(), server.clock.now());
         for spec in groups {
-            let offset_ms = (spec.query_offset_ms).unwrap_or(context.options.query_offset.as_millis() as i64);
+            let offset_ms = context.options.offset_ms(spec);
             // Jobs use the times of samples, so they need no offset. History can wait for a complete result.
             let strict = GroupSpec {
                 query_offset_ms: Some(0),

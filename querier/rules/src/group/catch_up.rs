@@ -1,15 +1,15 @@
 //! Repeats the evaluations that recording rules have missed, concurrently with the scheduled evaluations.
 //!
-//! A missed evaluation is repeated only once its input samples have arrived. Remote write senders deliver each series
-//! in order, so a series is complete for a gap once it has a sample after the gap.
+//! A missed evaluation is repeated only once its input samples have arrived.
 
 use super::{
     Counts, Group, Inputs,
+    arrival::{continued, count_behind},
     backlog::Backlog,
     memory::{RuleMemory, series_bytes},
     milliseconds,
     rule::record,
-    stored::{LOOKBACK_MS, Stored, Written, seconds},
+    stored::{LOOKBACK_MS, Stored, Written},
 };
 use crate::{
     backend::Failure,
@@ -309,18 +309,9 @@ impl CatchUp {
         now: Timestamp,
     ) -> Result<bool, Failure> {
         let (before, end) = (self.inputs.data_time(success), self.inputs.data_time(end));
-        let (shortly_after, range) = (seconds(now.min(before + LOOKBACK_MS)), (now - end).max(1));
-        let continued = |selector: &Selector| format!("last_over_time({}[{range}ms])", selector.text);
         let (mut behind, mut silent) = (0.0, Vec::new());
         for &selector in &attempt.sent {
-            let text = &selector.text;
-            let marked_stale =
-                format!("last_over_time({text}[{LOOKBACK_MS}ms] @ {shortly_after}) unless {text} @ {shortly_after}");
-            let expr = format!(
-                "count({text} @ {} unless {} unless ({marked_stale}))",
-                seconds(before),
-                continued(selector)
-            );
+            let expr = count_behind(&selector.text, (before, end), now);
             if let Some(count) = self.number(&expr, now).await? {
                 behind += count;
                 silent.push(selector);
@@ -332,7 +323,7 @@ impl CatchUp {
         }
         for selector in silent {
             if self
-                .number(&format!("count({})", continued(selector)), now)
+                .number(&format!("count({})", continued(&selector.text, end, now)), now)
                 .await?
                 .is_none()
             {

@@ -2,7 +2,8 @@
 //!
 //! All state comes from the stored series, so nodes need not exchange any. It is read only once the rule has alerts,
 //! and for a bounded time, so a rule is evaluated even while its history is unreadable. A restored alert is never
-//! resolved unless this process saw it fire, because other rules and servers can write the same `ALERTS_FOR_STATE`.
+//! resolved unless this process saw its condition hold, because other rules and servers can write the same
+//! `ALERTS_FOR_STATE`.
 
 use super::{
     Inputs,
@@ -11,7 +12,7 @@ use super::{
     stored::{LOOKBACK_MS, Stored},
 };
 use crate::{
-    alerts::{Alerts, FOR_STATE, state_series},
+    alerts::{Alerts, FOR_STATE, state_series, validity_ms},
     backend::Failure,
     spec::{AlertingSpec, RuleSpec},
 };
@@ -73,6 +74,8 @@ pub(super) struct Restoration {
     is_pause: bool,
     /// Since when each evaluation has kept firing alerts from being resolved, after this pause or earlier ones.
     held_since: Option<Timestamp>,
+    /// Whether the alerts that fired before the interruption have been rebuilt, to be resent until the first evaluation.
+    pub(super) is_recalled: bool,
     /// The stored state; `None` until it has been read.
     state: Option<State>,
     timeouts: u32,
@@ -299,6 +302,18 @@ async fn present_at_both(
         samples.into_iter().map(|sample| sample.labels).collect::<HashSet<_>>()
     };
     &series(first).await & &series(last).await
+}
+
+/// Returns the start times of the alerts at the last stored evaluation, and the time of that evaluation, if one of them
+/// was firing and Alertmanager may not have expired it yet.
+pub(super) async fn last_firing(evaluation: Evaluation<'_>) -> Result<Option<(Stored, Timestamp)>, Failure> {
+    let Evaluation { inputs, spec, at, .. } = evaluation;
+    let options = &inputs.context.options;
+    let range = validity_ms(milliseconds(options.resend_delay), inputs.interval_ms()).max(RECENT_MS);
+    let state = read_state(evaluation, at, range.min(milliseconds(options.outage_tolerance).max(1))).await?;
+    let fired = |last: &Timestamp| state.active_at.times().any(|since| last - since >= spec.hold_ms);
+    let last = state.last.filter(fired);
+    Ok(last.map(|last| (state.active_at, last)))
 }
 
 /// Reads from `ALERTS_FOR_STATE` the alerts that were active at the last stored evaluation within `range_ms` before

@@ -5,11 +5,11 @@ use super::{
     backlog::Backlog,
     memory::{RuleMemory, alert_bytes, series_bytes},
     milliseconds,
-    restore::{Evaluation, Found, Restoration},
+    restore::{Evaluation, Found, Restoration, last_firing},
     stored::Written,
 };
 use crate::{
-    alerts::Alerts,
+    alerts::{Alerts, Due},
     backend::Failure,
     reads::Reads,
     spec::{RuleSpec, labels_of},
@@ -36,7 +36,7 @@ pub(super) struct Rule {
     is_template_failing: Arc<AtomicBool>,
     pub(super) alerts: Arc<Mutex<Alerts>>,
     /// The time of the last evaluation that updated `alerts`.
-    updated: Option<Timestamp>,
+    pub(super) updated: Option<Timestamp>,
     restoration: Option<Restoration>,
     memory: RuleMemory,
     /// The series that the last evaluation wrote. Those missing from the next output get stale markers.
@@ -107,9 +107,9 @@ pub(super) fn named(
 }
 
 /// Sends the alerts of a rule that are due at `at`.
-pub(super) fn notify(inputs: &Inputs, spec: &RuleSpec, alerts: &Mutex<Alerts>, at: Timestamp) {
+pub(super) fn notify(inputs: &Inputs, spec: &RuleSpec, alerts: &Mutex<Alerts>, due: Due, at: Timestamp) {
     let resend_ms = milliseconds(inputs.context.options.resend_delay);
-    let due = (alerts.lock()).due(at, resend_ms, inputs.interval_ms(), || {
+    let due = (alerts.lock()).due(due, at, resend_ms, inputs.interval_ms(), || {
         expression_link(&spec.formatted, 1)
     });
     if !due.is_empty() {
@@ -152,7 +152,10 @@ impl Rule {
     /// read back from storage.
     pub(super) fn interrupt(&mut self, is_pause: bool) {
         match self.spec.alerting {
-            Some(_) => Restoration::begin(&mut self.restoration, self.updated, is_pause),
+            Some(_) => {
+                self.alerts.lock().withdraw_resolved();
+                Restoration::begin(&mut self.restoration, self.updated, is_pause)
+            }
             None => self.is_previous_unknown = true,
         }
     }
@@ -173,6 +176,47 @@ impl Rule {
         }
     }
 
+    /// Rebuilds and sends the alerts that were firing at the last stored evaluation, if this process has not evaluated
+    /// the rule yet. Their annotations are not stored, so the expression is evaluated again for that time.
+    pub(super) async fn recall_firing(&mut self, inputs: &Inputs) {
+        let (rule, at) = (self.spec.clone(), inputs.context.clock.now());
+        let is_unknown = self.updated.is_none() && self.restoration.as_ref().is_some_and(|it| !it.is_recalled);
+        let Some(spec) = rule.alerting.as_ref().filter(|_| is_unknown) else {
+            return;
+        };
+        self.lease_memory(inputs);
+        let evaluation = Evaluation {
+            inputs,
+            rule: &rule,
+            spec,
+            at,
+        };
+        let outcome = self.rebuild_firing(evaluation).await;
+        self.settle_memory();
+        if let Some(restoration) = &mut self.restoration {
+            restoration.is_recalled = !matches!(outcome, Err(Failure::Temporary(_)));
+        }
+        notify(inputs, &rule, &self.alerts, Due::Firing, inputs.context.clock.now());
+    }
+
+    async fn rebuild_firing(&mut self, evaluation: Evaluation<'_>) -> Result<(), Failure> {
+        let Evaluation { inputs, rule, spec, .. } = evaluation;
+        let Some((stored, last)) = last_firing(evaluation).await? else {
+            return Ok(());
+        };
+        let (samples, _) = inputs.query_rule(rule, last).await?;
+        charge(&samples, rule, &mut self.memory)?;
+        let found = self.expand(inputs, &samples, last).await?.into_iter();
+        let firing = found.filter_map(|(labels, (alert, _))| {
+            let active_at = (stored.get(&labels, inputs)).filter(|since| last - since >= spec.hold_ms)?;
+            Some((labels, Alert { active_at, ..alert }))
+        });
+        let mut alerts = self.alerts.lock();
+        alerts.update(spec, firing.collect(), last);
+        (self.previous).extend(alerts.samples(last).into_iter().map(|sample| sample.labels));
+        Ok(())
+    }
+
     /// Evaluates the rule and writes its output. Returns what was written, or `None` if the sink has already delivered
     /// it to storage. `timeouts` counts the group's reads of stored alert state that timed out.
     pub(super) async fn evaluate(
@@ -181,16 +225,25 @@ impl Rule {
         at: Timestamp,
         timeouts: &mut u32,
     ) -> Result<Option<Written>, Failure> {
+        self.lease_memory(inputs);
+        let outcome = self.evaluate_and_write(inputs, at, timeouts).await;
+        self.settle_memory();
+        outcome
+    }
+
+    fn lease_memory(&mut self, inputs: &Inputs) {
         if self.memory.lease.is_none() {
             self.memory.lease = inputs.lease();
         }
-        let outcome = self.evaluate_and_write(inputs, at, timeouts).await;
+    }
+
+    /// Reduces the charge to the memory that the rule keeps between evaluations.
+    fn settle_memory(&mut self) {
         let alerts: usize = (self.alerts.lock().all())
             .map(|alert| alert_bytes(&alert.labels, &alert.annotations))
             .sum();
         let series: usize = self.previous.iter().map(series_bytes).sum();
         (self.memory).settle(alerts + series + self.restoration.as_ref().map_or(0, Restoration::bytes));
-        outcome
     }
 
     async fn evaluate_and_write(
@@ -260,7 +313,7 @@ impl Rule {
         self.updated = Some(at);
         (self.restoration).take_if(|restoration| restoration.is_finished(evaluation, &alerts));
         let count = alerts.active().count();
-        (inputs.check_limit(count, "alerts")).inspect_err(|_| *alerts = Alerts::default())?;
+        (inputs.check_limit(count, "alerts")).inspect_err(|_| alerts.clear())?;
         Ok(alerts.samples(inputs.data_time(at)))
     }
 

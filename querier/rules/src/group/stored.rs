@@ -154,6 +154,10 @@ impl Stored {
         self.0.values().flatten().map(|(labels, _)| labels)
     }
 
+    pub(super) fn times(&self) -> impl Iterator<Item = Timestamp> {
+        self.0.values().flatten().map(|(_, time)| *time)
+    }
+
     /// Returns the timestamp of the stored series that corresponds to the rule's `labels`. If several do, prefers the
     /// one that differs least from `labels`, then from this process's external labels, then the one with the fewest
     /// labels, then the earliest timestamp.

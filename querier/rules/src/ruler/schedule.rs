@@ -1,9 +1,9 @@
 //! The task of one group: evaluates it on schedule, and catches up in the background.
 
-use super::Ruler;
+use super::{Ruler, wait::Wait};
 use crate::{
     client,
-    group::{Counts, GAP_MIN_MS, Group},
+    group::{Counts, Group},
     spec::GroupSpec,
 };
 use model::{rules::GroupStatus, tenant::Tenant, time::Timestamp};
@@ -12,27 +12,11 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing_mutex::parkinglot::Mutex;
 
-const HEARTBEAT: Duration = Duration::from_secs(1);
-
 /// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
 /// `ALERTS_FOR_STATE` is exact.
 pub(crate) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
     let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
     after - (after - offset).rem_euclid(interval_ms) + interval_ms
-}
-
-/// Counts how often the process was paused or its clock jumped ahead.
-#[derive(Default)]
-pub(super) struct Pauses {
-    last_seen: Option<Timestamp>,
-    count: u64,
-}
-
-impl Pauses {
-    fn count(&mut self, now: Timestamp) -> u64 {
-        self.count += u64::from(self.last_seen.replace(now).is_some_and(|seen| now - seen > GAP_MIN_MS));
-        self.count
-    }
 }
 
 /// The identity of a group's task, and the channel and status through which it communicates with the ruler.
@@ -46,17 +30,6 @@ pub(super) struct Task {
 }
 
 impl Ruler {
-    fn pause_count(&self) -> u64 {
-        self.pauses.lock().count(self.env.clock.now())
-    }
-
-    pub(super) async fn follow_pauses(&self) {
-        loop {
-            self.pause_count();
-            self.env.clock.sleep(HEARTBEAT).await;
-        }
-    }
-
     fn count(&self, counts: Counts) {
         self.metrics.evaluations.inc_by(counts.evaluations);
         self.metrics.failures.inc_by(counts.failures);
@@ -67,11 +40,21 @@ impl Ruler {
         let clock = &self.env.clock;
         let (mut last, mut pauses) = (clock.now(), self.pause_count());
         let mut catching_up: Option<(CancellationToken, DropGuard)> = None;
+        let mut wait = Wait::default();
         loop {
             let interval = group.interval_ms();
-            let (due, now) = (next_time(task.id, interval, last), clock.now());
-            // Sleep in short steps, to notice a clock that is set forward.
-            let wait = Duration::from_millis((due - now).clamp(0, 10_000) as u64);
+            let due = next_time(task.id, interval, last);
+            let may_evaluate = async {
+                loop {
+                    // Sleep in short steps, to notice a clock that is set forward.
+                    let step = (due - clock.now()).clamp(0, 10_000);
+                    clock.sleep(Duration::from_millis(step as u64)).await;
+                    if clock.now() >= due {
+                        break;
+                    }
+                }
+                self.wait_for_backlog(&mut group, &task.tenant, &mut wait).await
+            };
             tokio::select! {
                 biased;
                 changed = task.changes.changed() => {
@@ -80,13 +63,13 @@ impl Ruler {
                     match (spec, changed) {
                         (None, _) => break,
                         (Some(spec), Ok(())) => group.redefine(spec),
-                        (Some(_), Err(_)) => return self.finish_catching_up(task.id, group).await,
+                        (Some(_), Err(_)) => {
+                            drop(wait);
+                            return self.finish_catching_up(task.id, group).await;
+                        }
                     }
                 }
-                () = clock.sleep(wait) => {
-                    if clock.now() < due {
-                        continue;
-                    }
+                () = may_evaluate => {
                     let keep_alive = group.keep_alerts_alive();
                     let evaluate = async {
                         let _slot = self.slots.enter(&task.tenant).await;
@@ -95,10 +78,14 @@ impl Ruler {
                             group.continue_after_pause();
                         }
                         last = next_time(task.id, interval, clock.now() - interval).max(due);
-                        self.metrics.late.inc_by(((last - due) / interval) as u64);
+                        if wait.waiting.is_none() {
+                            self.metrics.late.inc_by(((last - due) / interval) as u64);
+                        }
                         self.count(group.evaluate_present(last).await);
                     };
                     tokio::select! { biased; () = evaluate => {}, () = keep_alive => {} }
+                    wait.waiting = None;
+                    self.outages.lock().note_evaluation();
                     if catching_up.as_ref().is_none_or(|(ended, _)| ended.is_cancelled()) {
                         catching_up = self.start_catching_up(&group);
                     }
@@ -106,7 +93,7 @@ impl Ruler {
             }
             *task.status.lock() = group.status();
         }
-        drop((task, catching_up));
+        drop((task, catching_up, wait));
         group.retire_unless_continued(clock.now().max(last + 1)).await
     }
 

@@ -1,5 +1,7 @@
 //! Scheduling, tenants and the bucket, in simulated time.
 
+mod outages;
+
 use super::{schedule::next_time, *};
 use crate::{
     notifier::NotifierSettings,
@@ -37,8 +39,19 @@ async fn start_with(
     site: &Arc<Site>,
     fs: &MemoryFs,
     bucket: Option<Arc<dyn ObjectStore>>,
+    slots: (usize, usize),
+    peers: Option<Arc<dyn Peers>>,
+) -> (Arc<Ruler>, DropGuard) {
+    start_on(site, fs, bucket, slots, peers, Ingestion::Remote).await
+}
+
+async fn start_on(
+    site: &Arc<Site>,
+    fs: &MemoryFs,
+    bucket: Option<Arc<dyn ObjectStore>>,
     (concurrency, spare_slots): (usize, usize),
     peers: Option<Arc<dyn Peers>>,
+    ingestion: Ingestion,
 ) -> (Arc<Ruler>, DropGuard) {
     let (env, stop, registry) = (
         site.time.env(fs.clone()).with_memory(Budget::new(100 << 20)),
@@ -55,6 +68,7 @@ async fn start_with(
         store: bucket.map(RuleStore),
         parser: ParserOptions::default(),
         peers,
+        ingestion,
         notifier: Notifier::start(NotifierSettings::default(), Vec::new(), &env, registry, stop.clone()).await,
         concurrency,
         ready: watch::channel(true).1,
@@ -62,6 +76,7 @@ async fn start_with(
     let options = RulerOptions {
         groups_dir: Some("/rule-groups".into()),
         files_copy: Some("/rule-files.json".into()),
+        wait_file: Some("/rule-wait.json".into()),
         spare_slots,
         ..RulerOptions::default()
     };

@@ -1,0 +1,239 @@
+//! The wait for senders after an outage, and notifications that are overtaken.
+
+use super::*;
+use crate::{
+    backend::{Sink as _, float},
+    outage::{Outage, Ring},
+};
+use futures::future::BoxFuture;
+use model::label::Labels;
+
+const RATE: &str = "sum(rate(jobs[1m]))";
+
+#[derive(Default)]
+struct FakeRing {
+    is_failing: AtomicBool,
+    others: Mutex<Vec<Outage>>,
+}
+
+impl Ring for FakeRing {
+    fn is_writable(&self) -> bool {
+        !self.is_failing.load(Relaxed)
+    }
+
+    fn outages(&self) -> BoxFuture<'_, Vec<Outage>> {
+        Box::pin(async { self.others.lock().clone() })
+    }
+}
+
+/// A node with two senders, whose counters each rise by one a second.
+struct Node {
+    site: Arc<Site>,
+    fs: MemoryFs,
+    ring: Arc<FakeRing>,
+    ingestion: Ingestion,
+    running: Option<(Arc<Ruler>, DropGuard)>,
+    /// The second of each sender's last delivered sample.
+    delivered: [i64; 2],
+}
+
+impl Node {
+    /// Starts the node and runs it until the second 300.
+    async fn new(offset: &str, is_remote: bool) -> Self {
+        let (site, fs, ring) = (Site::new(), MemoryFs::new(), Arc::<FakeRing>::default());
+        let rules = format!(
+            "{{record: rate, expr: '{RATE}'}}, {{alert: Low, expr: '{RATE} < 1.9 and on() vector(time()) > 100'}}, \
+             {{alert: Busy, expr: 'jobs{{sender=\"0\"}}', for: 20s, annotations: {{who: '{{{{ $labels.sender }}}}'}}}}"
+        );
+        let group = format!("{{name: g, interval: 5s, query_offset: {offset}, rules: [{rules}]}}");
+        write(&fs, "a", &group);
+        let mut node = Self {
+            ingestion: match is_remote {
+                true => Ingestion::Remote,
+                false => Ingestion::Local(ring.clone()),
+            },
+            site,
+            fs,
+            ring,
+            running: None,
+            delivered: [0; 2],
+        };
+        node.start().await;
+        node.run(300, &[0, 1]).await;
+        node
+    }
+
+    async fn start(&mut self) {
+        let ingestion = self.ingestion.clone();
+        self.running = Some(start_on(&self.site, &self.fs, None, (8, 0), None, ingestion).await);
+    }
+
+    async fn restart_after(&mut self, seconds: u64) {
+        self.running = None;
+        pass(seconds).await;
+        self.start().await;
+    }
+
+    /// Lets time pass, in which `senders` deliver all of their samples.
+    async fn run(&mut self, seconds: u64, senders: &[usize]) {
+        self.run_at_speed(seconds, senders, 1_000_000).await;
+    }
+
+    /// Like [`Self::run`], with at most `speed` samples a second for each sender.
+    async fn run_at_speed(&mut self, seconds: u64, senders: &[usize], speed: i64) {
+        for _ in 0..seconds {
+            for &sender in senders {
+                let labels = Labels::new([("__name__", "jobs"), ("sender", &sender.to_string())]).unwrap();
+                let first = self.delivered[sender] + 1;
+                self.delivered[sender] = (self.site.time.now() / 1000).min(first - 1 + speed);
+                let samples = (first..=self.delivered[sender]).map(|at| float(labels.clone(), at * 1000, at as f64));
+                let samples = Vec::from_iter(samples);
+                self.site.storage.write(&tenant(), &samples).await.unwrap();
+            }
+            pass(1).await;
+        }
+    }
+
+    fn evaluations(&self) -> u64 {
+        self.running.as_ref().unwrap().0.metrics.evaluations.get()
+    }
+
+    /// Asserts that each evaluation since the second 100 has recorded the true rate, and that no false alert was sent.
+    async fn assert_right(&self) {
+        let end = self.site.time.now() - 40_000;
+        let range = (end - 100_000) / 5000 * 5000;
+        let over = async |function| self.site.value(&format!("{function}(rate[{range}ms])"), end).await;
+        assert_eq!(over("count_over_time").await, Some((range / 5000) as f64));
+        assert!(over("min_over_time").await.unwrap() > 1.999);
+        let sent = self.site.sent.lock();
+        assert!(sent.iter().all(|alert| alert.labels.get("alertname") == Some("Busy")));
+        assert_eq!(self.running.as_ref().unwrap().0.metrics.late.get(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_restart_rules_wait_for_the_last_sender_and_catch_up() {
+    for outage in [35, 1000] {
+        let mut node = Node::new("30s", false).await;
+        node.restart_after(outage).await;
+        node.run(5, &[]).await;
+        node.run(60, &[0]).await;
+        assert_eq!(node.evaluations(), 0);
+        node.run(4, &[0, 1]).await;
+        assert_ne!(node.evaluations(), 0);
+        node.run(60, &[0, 1]).await;
+        node.assert_right().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_wait_until_a_slow_sender_is_within_the_offset() {
+    let mut node = Node::new("30s", false).await;
+    node.restart_after(120).await;
+    node.run_at_speed(200, &[0, 1], 2).await;
+    node.assert_right().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_wait_after_writes_have_failed_or_the_process_was_paused() {
+    for is_pause in [false, true] {
+        let mut node = Node::new("30s", false).await;
+        if is_pause {
+            node.site.time.jumped_ms.store(35_000, Relaxed);
+        } else {
+            node.ring.is_failing.store(true, Relaxed);
+            pass(25).await;
+            node.ring.is_failing.store(false, Relaxed);
+        }
+        node.run(40, &[]).await;
+        node.run(60, &[0, 1]).await;
+        node.assert_right().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn separate_ruler_waits_after_its_queries_have_failed() {
+    let mut node = Node::new("30s", true).await;
+    node.site.disturb(|_, _| Some(Fault::Fail));
+    pass(35).await;
+    node.site.disturb(|_, _| None);
+    node.run(40, &[]).await;
+    node.run(60, &[0, 1]).await;
+    node.assert_right().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_a_sender_that_never_returns_ends_after_two_minutes_even_in_a_crash_loop() {
+    let mut node = Node::new("30s", false).await;
+    for _ in 0..4 {
+        node.restart_after(5).await;
+        node.run(25, &[0]).await;
+        assert_eq!(node.evaluations(), 0);
+    }
+    node.restart_after(5).await;
+    node.run(7, &[0]).await;
+    assert_ne!(node.evaluations(), 0);
+    node.restart_after(35).await;
+    node.run(119, &[]).await;
+    assert_eq!(node.evaluations(), 0, "rules have run, so the wait recurs");
+    node.run(2, &[]).await;
+    assert_ne!(node.evaluations(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rules_do_not_wait_without_an_offset_or_senders_or_if_another_member_could_write() {
+    for (offset, silence, others) in [("0s", 0, None), ("30s", 600, None), ("30s", 0, Some(Outage::LONG_AGO))] {
+        let mut node = Node::new(offset, false).await;
+        node.run(silence, &[]).await;
+        node.ring.others.lock().extend(others);
+        node.restart_after(35).await;
+        node.run(6, &[]).await;
+        assert_ne!(node.evaluations(), 0, "{offset} {silence} {others:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn alerts_that_fired_before_a_restart_are_resent_during_the_wait() {
+    let mut node = Node::new("30s", false).await;
+    let before = node.site.sent.lock().pop().unwrap();
+    node.restart_after(35).await;
+    node.site.sent.lock().clear();
+    node.run(100, &[]).await;
+    let sent = std::mem::take(&mut *node.site.sent.lock());
+    assert_eq!((sent.len(), node.evaluations()), (2, 0));
+    for alert in sent {
+        assert_eq!(
+            (&alert.labels, &alert.annotations),
+            (&before.labels, &before.annotations)
+        );
+        assert!(!alert.validity.is_overtaken(node.site.time.now()));
+    }
+    node.run(100, &[0, 1]).await;
+    assert!((node.site.sent.lock().iter()).all(|alert| alert.ends_at > node.site.time.now()));
+    node.assert_right().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn notifications_are_overtaken_once_another_process_may_evaluate_the_group() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    let rules = "{alert: Ended, expr: vector(time()) < 5}, {alert: Firing, expr: vector(1)}";
+    write(&fs, "a", &format!("{{name: g, interval: 1s, rules: [{rules}]}}"));
+    let (ruler, _running) = start(&site, &fs, None).await;
+    // Whether the notifications of `Firing` and of the resolved alert, and any later ones, may still be sent.
+    let valid = || {
+        let sent = site.sent.lock();
+        Vec::from_iter((sent[1..].iter()).map(|alert| !alert.validity.is_overtaken(site.time.now())))
+    };
+    pass(10).await;
+    assert_eq!(valid(), [true, true]);
+    site.disturb(|_, _| Some(Fault::Fail));
+    pass(10).await;
+    assert_eq!(valid(), [true, false], "only an evaluation resolves an alert");
+    site.disturb(|_, _| None);
+    pass(2).await;
+    assert_eq!(valid(), [true, false, true]);
+    // This is how a group moves to another member.
+    ruler.state.lock().running.clear();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(valid(), [false; 3]);
+}
