@@ -273,6 +273,11 @@ impl Ingester {
         self.core.serving_wal().is_some()
     }
 
+    /// Returns whether it is ready, and its disk takes writes.
+    pub fn is_writable(&self) -> bool {
+        self.core.serving_wal().is_some_and(|wal| wal.failure().is_none())
+    }
+
     /// Returns the newest timestamp that this data directory is known to have accepted, or `None` if it is empty or not
     /// yet replayed.
     pub fn newest(&self) -> Option<Timestamp> {

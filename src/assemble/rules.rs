@@ -348,7 +348,7 @@ impl Ring for OwnRing {
         let needs_all = replicator
             .placement()
             .is_some_and(|ring| ring.replication_factor() == 1);
-        self.ingester.is_ready()
+        self.ingester.is_writable()
             && membership.unavailable_reason().is_none()
             && membership.check_writes()
             && (!needs_all || replicator.peers().iter().all(|(_, is_up)| *is_up))
