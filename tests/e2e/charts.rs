@@ -36,7 +36,11 @@ fn push(server: &Server, name: &str) -> Result<u16> {
 
 /// The metric names that a query finds, and its warnings.
 fn names(launch: &Launch) -> Result<(String, String)> {
-    let response = get(launch, "/api/v1/query", &[("query", "{probe='loadtest'}")])?;
+    let response = get(
+        launch,
+        "/api/v1/query",
+        &[("query", "{probe='loadtest'}"), ("partial_response", "true")],
+    )?;
     Ok((
         column(&response["data"]["result"], "/metric/__name__"),
         response["warnings"].to_string(),

@@ -251,12 +251,10 @@ fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
     })?;
     let dead = us.0.grpc.clone();
     drop(us);
-    expect(history, &[], "/value/1", "10 20", true)?;
-    expect("up", &[], "/metric/site", "eu", true)?;
-    assert_eq!(
-        query(&global, history, &[("partial_response", "false")])?["status"],
-        "error"
-    );
+    let partial = [("partial_response", "true")];
+    expect(history, &partial, "/value/1", "10 20", true)?;
+    expect("up", &partial, "/metric/site", "eu", true)?;
+    assert_eq!(query(&global, history, &[])?["status"], "error");
     let alerts = get(&global.launch, "/api/v1/alerts", &[])?;
     assert_eq!(column(&alerts["data"]["alerts"], "/labels/site"), "eu");
     assert!(column(&alerts["warnings"], "").contains(&dead), "{alerts}");
@@ -268,7 +266,7 @@ fn global_querier_reads_two_sites_over_mutual_tls() -> Result<()> {
     // A sidecar whose Prometheus has died must cause a warning, instead of silently returning nothing.
     let (_sidecar, process, _) = eu.1.remove(0);
     process.kill()?;
-    let response = query(&eu.0, "up", &[])?;
+    let response = query(&eu.0, "up", &partial)?;
     assert_eq!(column(&response["data"]["result"], "/metric/replica"), "b");
     assert!(
         column(&response["warnings"], "").contains("Prometheus at"),

@@ -252,10 +252,14 @@ impl Scene {
             let range = api.range(query, end - (SCRAPES - 30) * STEP_MS, end, 2 * STEP_MS)?;
             anyhow::Ok([api.instant(query, end)?, range])
         };
+        let root_api = || match self.us {
+            Some(_) => api(root),
+            None => api(root).with("partial_response", "true"),
+        };
         let running = if self.us.is_some() { "" } else { "site='eu'" };
         for query in QUERIES {
             let expected = run(self.prometheus.api(), &query.replace('$', running))?;
-            for (found, expected) in run(api(root), &query.replace('$', ""))?.into_iter().zip(expected) {
+            for (found, expected) in run(root_api(), &query.replace('$', ""))?.into_iter().zip(expected) {
                 ensure!(
                     other_warnings(&found, self.standing_warnings).is_empty() == self.us.is_some(),
                     "{query}: {:?}",
@@ -306,7 +310,7 @@ fn two_sites_match_prometheus_with_an_ha_pair_a_late_sample_and_a_failed_site() 
     scene.check(&root)?;
     scene.us = None;
     scene.compare(&root)?;
-    ensure!(call(&[("partial_response", "false")]).is_err());
+    ensure!(call(&[]).is_err());
     Ok(())
 }
 

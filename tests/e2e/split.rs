@@ -243,15 +243,15 @@ impl Deployment {
         Ok(results)
     }
 
-    /// Checks that a partial response has a warning, and fails with `partial_response=false`.
+    /// Checks that a query fails, and that its partial response has a warning.
     fn assert_marked(&self, scenario: &str, at: i64) -> anyhow::Result<()> {
-        let result = self.instant("count(up)", at)?;
-        ensure!(!result.warnings.is_empty(), "{scenario}, and the answer is not marked");
-        let strict = self
+        let result = self
             .querier
             .api()
-            .with("partial_response", "false")
-            .instant("count(up)", at);
+            .with("partial_response", "true")
+            .instant("count(up)", at)?;
+        ensure!(!result.warnings.is_empty(), "{scenario}, and the answer is not marked");
+        let strict = self.instant("count(up)", at);
         ensure!(
             strict.is_err(),
             "{scenario}, and a strict question is answered: {strict:?}"

@@ -149,12 +149,12 @@ fn member_without_a_ring_warns_that_results_are_incomplete() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = free_address().to_string();
     let lost = start_until("503", &["receive"], dir.path(), &["--cluster.join", &nobody]);
-    let response = get_json(&lost, "/api/v1/query?query=up");
+    let response = get_json(&lost, "/api/v1/query?query=up&partial_response=true");
     assert!(
         response["warnings"].to_string().contains("not joined a ring"),
         "{response}"
     );
-    let strict = get_json(&lost, "/api/v1/query?query=up&partial_response=false");
+    let strict = get_json(&lost, "/api/v1/query?query=up");
     assert_eq!(strict["status"], "error", "{strict}");
 }
 
@@ -211,13 +211,13 @@ fn querier_returns_the_same_results_as_the_process_behind_it() {
     until("the file is loaded", || stores().contains(&all.grpc.to_string())).unwrap();
     assert_equal_results(&all, &historian, now);
 
-    // A dead endpoint gives a warning, and fails a query that forbids partial responses.
+    // A dead endpoint fails a query, or gives a warning if partial responses are allowed.
     drop(store);
     let api_path = format!("/api/v1/query?query=count(requests_total)&time={}", now / 1000);
-    let response = get_json(&historian, &api_path);
+    let response = get_json(&historian, &format!("{api_path}&partial_response=true"));
     assert_eq!(response["data"]["result"][0]["value"][1], "50", "{response}");
     assert!(response["warnings"].to_string().contains("failed"), "{response}");
-    let strict = get_json(&historian, &format!("{api_path}&partial_response=false"));
+    let strict = get_json(&historian, &api_path);
     assert_eq!(strict["status"], "error", "{strict}");
 }
 

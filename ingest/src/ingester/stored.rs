@@ -76,8 +76,8 @@ impl Ingester {
         let Some(gateway) = &self.gateway else { return Ok(None) };
         let now = self.core.env.clock.now();
         let floats = batch.floats.iter().map(|sample| sample.at);
-        let oldest = floats.chain(batch.histograms.iter().map(|sample| sample.at)).min();
-        let old = TimeRange::new(oldest.unwrap_or(now), now.saturating_sub(OLD_MS));
+        let times = floats.chain(batch.histograms.iter().map(|sample| sample.at));
+        let old = TimeRange::new(times.clone().min().unwrap_or(now), now.saturating_sub(OLD_MS));
         let old = self.core.retained(&batch.tenant, old);
         if old.is_empty() {
             return Ok(None);
@@ -85,11 +85,10 @@ impl Ingester {
         let mut samples = BTreeSet::new();
         let compared = Box::pin(self.compare(gateway, batch, old, &mut samples));
         let compared = within(&*self.core.env.clock, TIME_MAX, compared).await;
-        // A sender's backlog must not depend on the bucket while this node has its own blocks of that time.
-        let is_backlog =
-            old.min >= now.saturating_sub(BLOCK_RANGE_MS) && self.core.blocks.dropped_until() < Some(old.min);
+        // Only backfill waits for the bucket. A live sender would retry the request, and hold back all its later samples.
+        let is_live = times.max() >= Some(now.saturating_sub(BLOCK_RANGE_MS));
         match compared.unwrap_or_else(|| Err("it does not respond in time".to_owned())) {
-            Err(reason) if !is_backlog => Err(format!("cannot compare old samples with the bucket: {reason}")),
+            Err(reason) if !is_live => Err(format!("cannot compare old samples with the bucket: {reason}")),
             _ => Ok((!samples.is_empty()).then(|| Conflicting::new(batch, samples))),
         }
     }

@@ -128,6 +128,8 @@ struct Hit {
     after: BTreeMap<u32, TimeRange>,
     /// The times of late samples among the neighbours, and of those that were dropped.
     late: Times,
+    /// The tenants that have late samples among the neighbours before the damage, and among those after it.
+    late_sides: [BTreeSet<Option<u32>>; 2],
     /// Whether a missing record is known to have had late samples.
     lacks_late: bool,
     /// The times of in-order samples that were dropped.
@@ -238,9 +240,10 @@ impl Losses {
                 }
             }
         }
-        let mut late = Times::default();
+        let (mut late, mut late_before) = (Times::default(), BTreeSet::new());
         if let Some((_, tenant, times)) = self.last_late.filter(|(at, ..)| self.records - at < NEIGHBOURS) {
             late.add(tenant, times);
+            late_before.insert(tenant);
         }
         let in_head = committer.tenants.iter().map(|tenant| tenant.newest);
         self.hits.push(Hit {
@@ -253,6 +256,7 @@ impl Losses {
             following: None,
             after: BTreeMap::new(),
             late,
+            late_sides: [late_before, BTreeSet::new()],
             lacks_late: false,
             dropped: Times::default(),
             unnamed: BTreeMap::new(),
@@ -329,6 +333,7 @@ impl Losses {
             if order == Order::Late {
                 if is_neighbour {
                     hit.late.add(tenant, times);
+                    hit.late_sides[1].insert(tenant);
                 }
                 continue;
             }
@@ -362,12 +367,12 @@ impl Losses {
         let is_torn = |place: &Break| matches!(place, Break::Records { first, .. } if *first > durable);
         hits.retain(|hit| !hit.breaks.iter().all(is_torn));
         for hit in &mut hits {
-            if hit.lacks_late && hit.late.0.is_empty() {
-                // No neighbour shows how old the samples were.
-                let until = hit
-                    .following
-                    .map_or(now, |next| next.max.max(hit.newest.unwrap_or(next.max)));
-                hit.late.add(None, TimeRange::new(Timestamp::MIN, until));
+            // Only neighbours on both sides show how old the missing late samples were.
+            let mut unbounded = &hit.late_sides[0] ^ &hit.late_sides[1];
+            unbounded.extend((hit.lacks_late && hit.late.0.is_empty()).then_some(None));
+            let until = (hit.following).map_or(now, |next| next.max.max(hit.newest.unwrap_or(next.max)));
+            for tenant in unbounded {
+                hit.late.add(tenant, TimeRange::new(Timestamp::MIN, until));
             }
             for (number, times) in std::mem::take(&mut hit.unnamed) {
                 hit.dropped.add(owner(number).tenant(), times);

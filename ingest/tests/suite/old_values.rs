@@ -103,6 +103,8 @@ async fn write_that_cannot_be_compared_is_retried_and_other_times_do_not_need_th
     assert!(matches!(refused, Err(PushError::Unavailable { .. })), "{refused:?}");
     let others = batch(&[(series(1), &[(NOW - 5 * 3_600_000, 1.0), (NOW, 1.0)])]);
     assert_eq!(rejected(&ingester, &others).await, []);
+    let live = batch(&[(series(1), &[(NOW, 1.0)]), (series(9), &[(OLD, 1.0)])]);
+    assert_eq!(rejected(&ingester, &live).await, []);
     Disk.remove_file(&bucket).unwrap();
     Disk.rename(&away, &bucket).unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;

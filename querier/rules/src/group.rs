@@ -3,6 +3,7 @@
 mod memory;
 mod stored;
 mod arrival;
+mod holes;
 mod backlog;
 mod restore;
 mod rule;
@@ -154,6 +155,8 @@ pub struct Group {
     resumed: Arc<Mutex<Option<Timestamp>>>,
     /// Whether the rules' selectors have been extracted from their expressions.
     is_analysed: bool,
+    /// The group's own output that its rules must not read ranges of yet.
+    holes: holes::Holes,
     /// The scheduled time of the last evaluation, as opposed to when it actually ran.
     scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
@@ -190,6 +193,7 @@ impl Group {
             is_resuming: false,
             resumed: Arc::default(),
             is_analysed: false,
+            holes: holes::Holes::default(),
             scheduled: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
@@ -267,7 +271,11 @@ impl Group {
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let mut outcome = match outputs.await_inputs(&rule.reads, inputs, at).await {
+            let awaited = match self.holes.check(&rule.reads, inputs, at).await {
+                Ok(()) => outputs.await_inputs(&rule.reads, inputs, at).await,
+                hole => hole,
+            };
+            let mut outcome = match awaited {
                 Ok(()) => rule.evaluate(inputs, at, &mut timeouts).await,
                 Err(failure) => Err(failure),
             };

@@ -29,6 +29,11 @@ impl Outage {
     /// Stands for the last outage of a member that does not track them. It ended long ago.
     pub const LONG_AGO: Self = Self { began: None, ended: 0 };
 
+    /// A time before it began, as far as that is known.
+    pub(crate) fn earliest(self) -> Timestamp {
+        self.before() - SAVE_STEP_MS
+    }
+
     /// A time at which the series that the outage interrupted were still current.
     pub(crate) fn before(self) -> Timestamp {
         self.began.map_or(self.ended, |began| began.min(self.ended))

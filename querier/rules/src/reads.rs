@@ -5,7 +5,10 @@ use model::{
     label::{METRIC_NAME, is_legacy_name},
     matcher::{MatchOp, Matcher},
 };
-use promql::{ast::ParserOptions, format::quote};
+use promql::{
+    ast::{Expr, ParserOptions, Shift},
+    format::quote,
+};
 use std::{collections::BTreeSet, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,6 +25,8 @@ pub(crate) struct Selector {
     pub(crate) text: String,
     /// The metric name, if the selector names exactly one metric.
     pub(crate) name: Option<Arc<str>>,
+    /// Whether its expression reads earlier samples than the newest, with a range or an offset.
+    pub(crate) looks_back: bool,
     /// The selector's `=` and `!=` matchers. Regex matchers are not kept, because compiled regular expressions would
     /// hold memory that queries need.
     matchers: Vec<Matcher>,
@@ -48,6 +53,14 @@ impl Reads {
     }
 
     fn of(expr: &str, metrics: &BTreeSet<&str>) -> Self {
+        let (parsed, mut looks_back) = (promql::parse::parse(expr, ParserOptions::ALL).ok(), false);
+        if let Some(parsed) = &parsed {
+            parsed.walk(&mut |node| match node {
+                Expr::Matrix(_) | Expr::Subquery(_) => looks_back = true,
+                Expr::Vector(vector) => looks_back |= vector.shift != Shift::default(),
+                _ => {}
+            });
+        }
         let selector = |matchers: Vec<Matcher>| {
             let text = selector_text(&matchers);
             let (matchers, mut patterns): (Vec<_>, Vec<_>) =
@@ -62,11 +75,12 @@ impl Reads {
             Selector {
                 text,
                 name: name.map(|matcher| matcher.value.clone()),
+                looks_back,
                 matchers,
                 matched: matched.filter(|matched| matched.len() <= MATCHED_MAX),
             }
         };
-        let parsed = promql::parse::parse(expr, ParserOptions::ALL).map(|parsed| parsed.selectors());
+        let parsed = parsed.map(|parsed| parsed.selectors());
         let mut selectors: Vec<_> = parsed.unwrap_or_default().into_iter().map(selector).collect();
         selectors.sort_by(|a, b| a.text.cmp(&b.text));
         selectors.dedup_by(|a, b| a.text == b.text);

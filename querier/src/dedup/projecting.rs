@@ -6,7 +6,7 @@ use super::{
     penalty::{PenaltySamples, adjusts_counters},
 };
 use crate::{
-    downsampled::{OnUse, Replicas, Usage, project, tolerates_averages},
+    downsampled::{OnUse, Replicas, Usage, project, shows_peaks_of_newest, tolerates_averages},
     settings::Dedup,
 };
 use bytes::Bytes;
@@ -90,6 +90,10 @@ impl Downsampling {
         let mut flaws = std::mem::take(&mut *self.flaws.lock());
         if flaws.contains(&Flaw::Subquery) && parse().is_some_and(|expr| tolerates_averages(&expr)) {
             flaws.remove(&Flaw::Subquery);
+        }
+        let lacks_samples = flaws.iter().any(|flaw| matches!(flaw, Flaw::NoSamples(_)));
+        if lacks_samples && parse().is_some_and(|expr| shows_peaks_of_newest(&expr)) {
+            flaws.insert(Flaw::Subquery);
         }
         if flaws.contains(&Flaw::ReplicaInSubquery) && parse().is_some_and(|expr| !has_counter_subquery(&expr)) {
             flaws.remove(&Flaw::ReplicaInSubquery);

@@ -64,15 +64,29 @@ pub(crate) fn needs_spread(function: &str) -> bool {
 /// Whether only raw samples can answer `expr`, however wide its step is. A range selector needs no rule for subqueries,
 /// because it prefers data whose windows fit into its range.
 pub(crate) fn needs_raw(expr: &Expr) -> bool {
-    let (mut has_spread, mut has_instant_in_subquery) = (false, false);
-    expr.walk(&mut |node| match node {
-        Expr::Call(call) => has_spread |= needs_spread(call.function.as_str()),
-        Expr::Subquery(subquery) => {
-            (subquery.expr).walk(&mut |inner| has_instant_in_subquery |= matches!(inner, Expr::Vector(_)));
+    let mut has_spread = false;
+    expr.walk(&mut |node| has_spread |= matches!(node, Expr::Call(call) if needs_spread(call.function.as_str())));
+    has_spread || subquery_needs(expr, |inner| matches!(inner, Expr::Vector(_)) || reads_newest(inner))
+}
+
+/// Whether a subquery of `expr` is to show the peaks of `irate` or `last_over_time`, which a window smooths.
+pub(crate) fn shows_peaks_of_newest(expr: &Expr) -> bool {
+    subquery_needs(expr, reads_newest)
+}
+
+fn reads_newest(expr: &Expr) -> bool {
+    matches!(expr, Expr::Call(call) if matches!(Method::of(call.function.as_str()), Method::Newest))
+}
+
+/// Whether a subquery that averages cannot answer contains an expression that `is_chosen`.
+fn subquery_needs(expr: &Expr, is_chosen: impl Fn(&Expr) -> bool) -> bool {
+    let mut is_found = false;
+    expr.walk(&mut |node| {
+        if let Expr::Subquery(subquery) = node {
+            subquery.expr.walk(&mut |inner| is_found |= is_chosen(inner));
         }
-        _ => {}
     });
-    has_spread || (has_instant_in_subquery && !tolerates_averages(expr))
+    is_found && !tolerates_averages(expr)
 }
 
 /// Returns whether the subqueries of `expr` only add up values, so that a window's average can stand in for each of its

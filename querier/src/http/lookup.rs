@@ -300,7 +300,8 @@ pub(super) async fn metadata(State(querier): State<Arc<Querier>>, request: ApiRe
     let family = Some(request.first("metric").to_owned()).filter(|family| !family.is_empty());
     let (querier, request, family) = (&querier, &request, &family);
     let read = |tenants| async move {
-        let (select, family) = (request.select_of(tenants, querier)?, family.clone());
+        let select = request.select_with(tenants, &request.list_options(&querier.settings)?, querier)?;
+        let family = family.clone();
         let metadata = async move { select.metadata(family).await };
         Ok(querier.lookup(&request.tenant, metadata).await??)
     };

@@ -211,6 +211,8 @@ async fn subquery_warns_if_it_depends_on_peaks_that_windows_hide() {
         ("avg_over_time(clamp_max(gauge, 110)[96h:1m])", true),
         ("avg_over_time((1 / gauge)[96h:1m])", true),
         ("increase(counter[96h:1m])", true),
+        ("max_over_time(irate(counter[3h])[90h:1h])", true),
+        ("max_over_time(last_over_time(gauge[3h])[90h:1h])", true),
         ("avg_over_time((1 - gauge / 200)[96h:5m])", false),
         ("max_over_time(rate(steady[6h])[90h:1h])", false),
         ("max_over_time(gauge[20h:1m])", false),

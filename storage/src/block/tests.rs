@@ -455,8 +455,9 @@ fn tolerant_query_skips_only_the_corrupt_chunk_and_warns() {
     let mut set = block_on(tolerant.select(request())).unwrap();
     while block_on(set.next()).is_some() {}
     let warning = format!(
-        "a chunk is missing from the result: block {}: chunk at 8 of segment 1: the chunk fails its checksum",
-        meta.ulid
+        "a chunk is missing from the result: block {}: chunk at 8 of segment 1: the chunk fails its checksum{}",
+        meta.ulid,
+        crate::merge::warnings::REMEDY
     );
     assert_eq!(set.warnings(), [&*warning]);
     let error = read(&block, request()).unwrap_err();

@@ -345,7 +345,7 @@ impl RemoteBlock {
     /// Builds the query error for corrupt data. Logs only the first one per block.
     pub(super) fn corrupt(&self, error: impl std::fmt::Display) -> SelectError {
         if !self.status.logged.swap(true, Ordering::Relaxed) {
-            tracing::error!(block = %self.ulid(), %error, "a block is damaged: responses omit the damaged data and carry a warning");
+            tracing::error!(block = %self.ulid(), %error, "a block is damaged: queries that need the damaged data fail");
         }
         select_error(&self.ulid().to_string(), error)
     }

@@ -9,6 +9,7 @@ use super::{
     root::Summary,
 };
 use crate::bucket::BlockListing;
+use crate::merge::warnings::REMEDY;
 use model::{error::Warning, label::Labels, select::Resolution, tenant::Tenant, time::TimeRange};
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -262,9 +263,12 @@ impl State {
                 && block.range.is_none_or(|held| !held.is_empty() && held.overlaps(range))
         };
         // The reason could leak another tenant's data, so omit it if the block's owner is unknown.
-        let format_warning = |(ulid, block): (&Ulid, &UnreadableBlock)| match block.tenant {
-            Some(_) => format!("block {ulid} is missing from the result: {}", block.reason),
-            None => format!("block {ulid} cannot be read and may be missing from the result"),
+        let format_warning = |(ulid, block): (&Ulid, &UnreadableBlock)| {
+            let remedy = if block.transient { "" } else { REMEDY };
+            match block.tenant {
+                Some(_) => format!("block {ulid} is missing from the result: {}{remedy}", block.reason),
+                None => format!("block {ulid} cannot be read and may be missing from the result{remedy}"),
+            }
         };
         let mut warnings: Vec<Warning> = self
             .unreadable

@@ -6,6 +6,9 @@ use tracing_mutex::parkinglot::Mutex;
 /// The phrase that warnings use for a chunk that was skipped.
 pub(crate) const A_CHUNK: &str = "a chunk";
 
+/// Ends the warning about a damaged block.
+pub(crate) const REMEDY: &str = "; for a block in the bucket, `narthex tools bucket verify --deep` names the remedies";
+
 /// Maximum number of corrupt parts reported per response, since every chunk of a block may be corrupt.
 const REPORTED_MAX: usize = 8;
 
@@ -28,7 +31,10 @@ impl Gaps {
     pub(crate) fn note(&self, part: &str, error: &SelectError) {
         let mut warnings = self.warnings.lock();
         if warnings.len() < self.warnings_max {
-            let warning = Warning::from(error.clone()).context(format_args!("{part} is missing from the result"));
+            let mut warning = Warning::from(error.clone()).context(format_args!("{part} is missing from the result"));
+            if matches!(error, SelectError::Corrupt(_)) {
+                warning.text += REMEDY;
+            }
             if !warnings.contains(&warning) {
                 warnings.push(warning);
             }

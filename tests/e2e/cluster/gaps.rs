@@ -42,7 +42,7 @@ pub(super) fn count(server: &Server, name: &str) -> Result<usize> {
     Ok(response.series.len())
 }
 
-/// Checks that every read API warns with `phrase`, and fails if partial responses are not allowed.
+/// Checks that every read API fails by default, and warns with `phrase` if partial responses are allowed.
 fn warns(server: &Server, phrase: &str) -> Result<()> {
     for path in [
         "query?query=m",
@@ -51,10 +51,11 @@ fn warns(server: &Server, phrase: &str) -> Result<()> {
         "label/i/values?",
         "query_exemplars?query=m",
     ] {
-        let partial: Value = serde_json::from_slice(&server.api().get(&format!("/api/v1/{path}"))?.body)?;
-
+        let partial = server.api().get(&format!("/api/v1/{path}&partial_response=true"))?;
+        let partial: Value = serde_json::from_slice(&partial.body)?;
         ensure!(partial["warnings"].to_string().contains(phrase), "{path}: {partial}");
-        let strict = server.api().get(&format!("/api/v1/{path}&partial_response=false"))?;
+        let start = if path.starts_with("query?") { "" } else { "&start=0" };
+        let strict = server.api().get(&format!("/api/v1/{path}{start}"))?;
         ensure!(strict.status >= 500, "{path}: {}", strict.text());
     }
     // A ReadRequest for {__name__="m"} from 0 to 2^42 ms.

@@ -445,6 +445,8 @@ impl World {
             ("end", &end),
             ("step", "12h"),
             ("max_source_resolution", resolution),
+            // `resets` is otherwise refused on downsampled data. Any other warning fails the check.
+            ("partial_response", "true"),
         ];
         let (mut found, is_inexact) = self.query(tenant, "query_range", &fields)?;
         // Equal values can cause the warning by chance, so it excuses a wrong result only if samples may really have

@@ -6,9 +6,10 @@ use super::attributes::Attributes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Readable attributes, in the order in which they appear in the value.
-const NAMES: [&str; 8] = [
+const NAMES: [&str; 9] = [
     "k8s.cluster.name",
     "k8s.namespace.name",
+    "k8s.node.name",
     "host.name",
     "k8s.pod.name",
     "k8s.container.name",
@@ -21,7 +22,13 @@ const NAMES: [&str; 8] = [
 const QUALIFIERS: usize = 2;
 
 /// Opaque attributes, which tell apart pods, containers and hosts of the same name. They appear only as a hash.
-const IDS: [&str; 3] = ["k8s.pod.uid", "container.id", "host.id"];
+const IDS: [&str; 5] = [
+    "k8s.pod.uid",
+    "k8s.pod.ip",
+    "aws.ecs.task.arn",
+    "container.id",
+    "host.id",
+];
 
 /// Maximum length of the readable part of the value.
 const READABLE_BYTES_MAX: usize = 110;

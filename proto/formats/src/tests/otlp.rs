@@ -121,6 +121,7 @@ fn instance_is_derived_from_the_process_and_is_the_same_on_target_info() {
         (&[service, namespace][..], ""),
         (&[service, ("host.name", "")], ""),
         (&[host], "web-0"),
+        (&[service, ("k8s.node.name", "node-1")], "node-1"),
         (&[service, host, pid], "web-0/7"),
         (&[pid, ("service.version", "2"), host], "web-0/7"),
         (
@@ -129,13 +130,15 @@ fn instance_is_derived_from_the_process_and_is_the_same_on_target_info() {
         ),
         (&[host, ("service.instance.id", "")], "web-0"),
         (&[host, ("service.instance.id", "own")], "own"),
-        (&[host, ("container.id", "a")], "web-0/6a9558755f9564c3"),
+        (&[host, ("container.id", "a")], "web-0/1128683d3baec00d"),
     ] {
         assert_eq!(derived(resource), expected);
     }
     let distinct = [
         derived(&[("container.id", "a")]),
         derived(&[("host.id", "a")]),
+        derived(&[("k8s.pod.ip", "a")]),
+        derived(&[("aws.ecs.task.arn", "a")]),
         derived(&[pod, ("k8s.pod.uid", "a")]),
         derived(&[pod, ("k8s.pod.uid", "b")]),
         derived(&[("host.name", &long), pid]),

@@ -178,7 +178,7 @@ impl Ruler {
             }
             let arrival = match &mut current {
                 Some((awaited, arrival)) if *awaited == outage => arrival,
-                other => &mut other.insert((outage, group.arrival(outage).await)).1,
+                other => &mut other.insert((outage, group.arrival(outage, deadline).await)).1,
             };
             let check = async {
                 let slot = self.slots.enter(tenant).await;

@@ -40,12 +40,17 @@ struct Node {
 impl Node {
     /// Starts the node and runs it until the second 300.
     async fn new(offset: &str, is_remote: bool) -> Self {
+        Self::with(offset, is_remote, "", "").await
+    }
+
+    async fn with(offset: &str, is_remote: bool, more_rules: &str, more_groups: &str) -> Self {
         let (site, fs, ring) = (Site::new(), MemoryFs::new(), Arc::<FakeRing>::default());
         let rules = format!(
             "{{record: rate, expr: '{RATE}'}}, {{alert: Low, expr: '{RATE} < 1.9 and on() vector(time()) > 100'}}, \
              {{alert: Busy, expr: 'jobs{{sender=\"0\"}}', for: 20s, annotations: {{who: '{{{{ $labels.sender }}}}'}}}}"
         );
         let group = format!("{{name: g, interval: 5s, query_offset: {offset}, rules: [{rules}]}}");
+        let group = group.replace("]}", &format!("{more_rules}]}}{more_groups}"));
         write(&fs, "a", &group);
         let mut node = Self {
             ingestion: match is_remote {
@@ -236,4 +241,23 @@ async fn notifications_are_overtaken_once_another_process_may_evaluate_the_group
     ruler.state.lock().running.clear();
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(valid(), [false; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_that_reads_a_range_of_recorded_output_waits_until_that_has_caught_up() {
+    let rules = "{record: chained, expr: 'count_over_time(rate[30s])'}, \
+                 {alert: Holey, expr: 'count_over_time(rate[30s]) < 6 and on() vector(time()) > 200'}";
+    let (same_group, other_group) = (
+        format!(", {rules}"),
+        format!(", {{name: h, interval: 5s, query_offset: 30s, rules: [{rules}]}}"),
+    );
+    for (more_rules, more_groups) in [(&*same_group, ""), ("", &*other_group)] {
+        let mut node = Node::with("30s", false, more_rules, more_groups).await;
+        node.restart_after(45).await;
+        node.run(100, &[0, 1]).await;
+        node.assert_right().await;
+        let (site, end) = (&node.site, node.site.time.now() - 40_000);
+        assert_eq!(site.value("count_over_time(chained[200s])", end).await, Some(40.0));
+        assert_eq!(site.value("min_over_time(chained[200s])", end).await, Some(6.0));
+    }
 }
