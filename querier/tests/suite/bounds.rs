@@ -500,13 +500,13 @@ async fn partial_result_warns_or_fails_as_requested() {
         QuerierSettings::default(),
     );
     let uri = format!("/api/v1/query?query=up&time={SECOND}");
-    let reply = api.get(&uri).await;
+    let reply = api.get(&format!("{uri}&partial_response=true")).await;
     let warning = "the result may be incomplete: source bad failed: connection refused";
     assert_eq!(reply.json()["warnings"], json!([warning]));
     assert_eq!(reply.json()["data"]["result"].as_array().unwrap().len(), 2);
     assert_eq!(reply.headers["cache-control"], "no-store");
-    let strict = api.get(&format!("{uri}&partial_response=false")).await;
-    strict.fails(503, "unavailable", &format!("expanding series: {warning}"));
+    let error = format!("expanding series: {warning}; to accept an incomplete result, pass partial_response=true");
+    api.get(&uri).await.fails(503, "unavailable", &error);
 }
 
 #[tokio::test]
@@ -515,7 +515,11 @@ async fn more_than_ten_warnings_are_truncated_with_a_count_of_the_omitted() {
         warnings: (0..14).map(|index| format!("block {index:02}")).collect(),
         ..ten_minutes()
     };
-    let warnings = Api::new(doubtful).get("/api/v1/query?query=up").await.json()["warnings"].clone();
+    let warnings = Api::new(doubtful)
+        .get("/api/v1/query?query=up&partial_response=true")
+        .await
+        .json()["warnings"]
+        .clone();
     let warnings = warnings.as_array().unwrap();
     assert_eq!(
         (warnings.len(), &warnings[10]),

@@ -325,10 +325,13 @@ async fn partial_results_are_not_cached_and_split_queries_respect_the_sample_lim
     };
     for front in Front::both(&Data::new(partial), QuerierSettings::default(), 3600) {
         for _ in 0..2 {
-            let reply = front.checked(&hours("m_total", 0, 4)).await;
+            let reply = front
+                .checked(&(hours("m_total", 0, 4) + "&partial_response=true"))
+                .await;
             assert_eq!(reply.headers["cache-control"], "no-store");
         }
         assert_eq!((front.counter("cache_hits"), front.counter("fallbacks")), (0, 1));
+        assert_eq!(front.checked(&hours("m_total", 0, 4)).await.status, 503);
     }
     let settings = QuerierSettings {
         samples_max: 1000,

@@ -341,14 +341,10 @@ async fn incomplete_result_is_an_error_unless_partial_is_requested() {
         let body = request(accepted, vec![query("latency", 0, NOW)]);
         let partial = post(&api, &format!("{URI}?partial_response=true"), body.clone()).await;
         assert_eq!(partial.status, StatusCode::OK);
-        if accepted.is_empty() {
-            let strict = post(&api, URI, body).await;
-            assert_eq!(strict.status, StatusCode::SERVICE_UNAVAILABLE);
-            assert!(strict.text().contains("connection refused"), "{}", strict.text());
-            assert!(strict.headers.contains_key("retry-after"));
-        } else {
-            torn(&api, body).await;
-        }
+        let strict = post(&api, URI, body).await;
+        assert_eq!(strict.status, StatusCode::SERVICE_UNAVAILABLE);
+        assert!(strict.text().contains("connection refused"), "{}", strict.text());
+        assert!(strict.headers.contains_key("retry-after"));
     }
 }
 

@@ -29,10 +29,13 @@ fn push(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<u16> {
     Ok(server.probe().push_one(name, now_ms(), 1.0)?.status)
 }
 
-/// Waits until a query to the given node returns the series.
+/// Waits until a query to the given node returns the series, although members or disks may be missing.
 fn wait_for(cluster: &Cluster, number: usize, name: &str) -> anyhow::Result<()> {
     let server = cluster.nodes[number].server.as_ref().expect("the node runs");
-    let path = format!("/api/v1/query?query={name}&time={}", seconds(now_ms()));
+    let path = format!(
+        "/api/v1/query?query={name}&time={}&partial_response=true",
+        seconds(now_ms())
+    );
     try_until(&format!("node {number} has {name}"), || {
         Ok(server.api().get(&path)?.text().contains(name))
     })
