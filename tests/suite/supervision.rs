@@ -19,7 +19,7 @@ const INGESTER: &str = "disk-space ingest wal spill series-memory ingest-bucket 
     team-costs backup-status replica-labels wal.work:wal cut.work:ingest-admin team-costs.work:team-costs";
 const PROCESS: &str = "signals compute-memory grpc watch-file readiness write-readiness health churn usage";
 const RING: &str = "cluster-caretaker deletions members member-labels ring-custody ring-history ring-holes ring-life \
-    ring-rates ring-repair ring-shared-limits ring-sharing agreement";
+    ring-losses ring-rates ring-repair ring-shared-limits ring-sharing agreement";
 const RULES: &str = "ruler rule-group rule-reader alertmanager alertmanager-discovery";
 const REMOTE_RULES: &str = "query-discovery query-expiry rule-catch-up";
 const RULE_OUTPUT: &str = "rule-remote-write";

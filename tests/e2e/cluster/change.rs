@@ -108,7 +108,7 @@ fn killing_and_replacing_a_node_under_load_loses_no_write() -> anyhow::Result<()
 fn queries_warn_about_a_dead_node_only_if_older_data_is_under_replicated() -> anyhow::Result<()> {
     let warnings = |cluster: &Cluster| -> anyhow::Result<Vec<String>> {
         let server = cluster.nodes[0].server.as_ref().expect("it runs");
-        let api = server.api().with("partial_response", "true");
+        let mut api = server.api().with("partial_response", "true");
         Ok(api.instant("count({__name__=~\".+\"})", now_ms())?.warnings)
     };
     // In a ring whose replication factor has been three from the start, queries do not warn when one member is down.

@@ -5,7 +5,7 @@ use crate::cluster::{
     gaps::{SERIES, bucket_flag, count, file_ring, launch, server, wait_for_records, wait_for_voters, write},
     ring::{Cluster, Load, Node, TIMEOUT, under_load},
 };
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use loadtest::harness::{clock::now_ms, http::Client, process::Server, wait::eventually};
 
 /// Restarts a member on an empty disk.
@@ -100,7 +100,7 @@ fn ring_defined_by_a_file_survives_the_replacement_of_every_disk() -> Result<()>
 }
 
 #[test]
-fn down_member_causes_a_warning_until_a_replaced_disk_is_repaired() -> Result<()> {
+fn down_member_fails_queries_until_a_replaced_disk_is_repaired() -> Result<()> {
     let mut cluster = Cluster::start(3, 3)?;
     let join = format!("--cluster.join={}", cluster.nodes[0].grpc);
     let querier = launch(cluster.dir.path(), "querier", "query")?.with(&join).start()?;
@@ -111,7 +111,8 @@ fn down_member_causes_a_warning_until_a_replaced_disk_is_repaired() -> Result<()
     cluster.kill(1)?;
     for reader in [server(&cluster, 0), &querier] {
         eventually(|| {
-            ensure!(!reader.api().instant("m", now_ms())?.warnings.is_empty(), "no warning");
+            let error = format!("{:#}", reader.api().instant("m", now_ms()).err().context("no error")?);
+            ensure!(error.contains("may be incomplete"), "{error}");
             Ok(())
         })?;
     }

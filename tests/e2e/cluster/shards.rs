@@ -70,7 +70,7 @@ fn query_needs_only_the_members_that_hold_its_tenant() -> Result<()> {
     cluster.kill(holders(&cluster)?.iter().position(|holds| !holds).unwrap())?;
     let launch = &cluster.nodes[owner].launch;
     assert_eq!(value(launch, "a", "count(second)")?, 100.0);
-    let of_other = value(launch, "b", "absent(second)").unwrap_err().to_string();
+    let of_other = format!("{:#}", value(launch, "b", "absent(second)").unwrap_err());
     assert!(of_other.contains("incomplete"), "{of_other}");
     Ok(())
 }
@@ -129,7 +129,7 @@ fn site_queriers_aggregate_what_no_other_site_has() -> Result<()> {
     })?;
     assert_eq!(value(&global.launch, "b", "sum(m or vector(0))")?, 0.0);
     sites[0].kill(0)?;
-    let warning = value(&global.launch, "a", "sum(m)").unwrap_err().to_string();
+    let warning = format!("{:#}", value(&global.launch, "a", "sum(m)").unwrap_err());
     assert!(warning.contains(&sites[0].nodes[0].grpc), "{warning}");
     Ok(())
 }
@@ -328,7 +328,7 @@ fn one_member_of_each_replica_group_may_fail_but_not_two_of_one() -> Result<()> 
 
     cluster.kill(groups[1][2])?;
     write(&cluster.nodes[reader], "third", "")?;
-    let refusal = count(&cluster, "first").unwrap_err().to_string();
+    let refusal = format!("{:#}", count(&cluster, "first").unwrap_err());
     assert!(refusal.contains("incomplete"), "{refusal}");
     Ok(())
 }

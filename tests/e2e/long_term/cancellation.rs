@@ -68,10 +68,17 @@ fn get(server: &Server, path: &str) -> Result<Value> {
 
 /// Checks the sum of all stored values.
 fn expect(server: &Server, sum: &str) -> Result<()> {
-    let result = get(
-        server,
-        &format!("query?{}", form(&[("query", "sum(sum_over_time(logins[1h]))")])),
-    )?;
+    expect_with(server, sum, &[])
+}
+
+/// Like [`expect`], while members or the bucket are missing.
+fn expect_partial(server: &Server, sum: &str) -> Result<()> {
+    expect_with(server, sum, &[("partial_response", "true")])
+}
+
+fn expect_with(server: &Server, sum: &str, parameters: &[(&str, &str)]) -> Result<()> {
+    let fields = [&[("query", "sum(sum_over_time(logins[1h]))")], parameters].concat();
+    let result = get(server, &format!("query?{}", form(&fields)))?;
     ensure!(result["result"][0]["value"][1] == sum, "expected {sum}: {result}");
     Ok(())
 }
@@ -218,7 +225,7 @@ fn member_that_was_down_applies_missed_deletions_before_serving_queries() -> Res
     std::fs::rename(&requests, &moved)?;
     std::fs::write(&requests, "no directory")?;
     let back = down_launch.start()?;
-    expect(&back, "14")?;
+    expect_partial(&back, "14")?;
     std::fs::remove_file(&requests)?;
     std::fs::rename(&moved, &requests)?;
     cut(&back)?;
@@ -230,7 +237,7 @@ fn member_that_was_down_applies_missed_deletions_before_serving_queries() -> Res
     cancel(&ring[1], &missed, 200)?;
     ring.into_iter().try_for_each(Server::kill)?;
     let alone = down_launch.start()?;
-    expect(&alone, "3")?;
+    expect_partial(&alone, "3")?;
     let other = launch.start()?;
     eventually(|| expect(&other, "11"))
 }
