@@ -138,6 +138,8 @@ impl Ingester {
             self.visible_labels(&batch.tenant),
             BTreeMap::<_, BTreeMap<_, Vec<_>>>::new(),
         );
+        // Series whose own labels are overwritten look like others in the bucket, so a difference proves nothing.
+        let mut ambiguous = BTreeSet::new();
         for position in 0..batch.series.len() {
             let [floats, histograms, _] = batch.columns(position);
             let floats = floats.filter_map(|index| {
@@ -156,7 +158,9 @@ impl Ingester {
             let Some(labels) = samples.peek().and_then(|_| self.labels_of(batch, position as u32)) else {
                 continue;
             };
+            let is_overwritten = visible.iter().any(|(name, _)| labels.get(name).is_some());
             let labels = (visible.iter()).fold(labels, |labels, (name, value)| labels.with(name, value));
+            ambiguous.extend(is_overwritten.then(|| labels.clone()));
             for (index, at, sample) in samples {
                 let lookup = lookups.entry(at.div_euclid(LOOKUP_MS)).or_default();
                 lookup
@@ -165,6 +169,7 @@ impl Ingester {
                     .push(Probe { index, at, sample });
             }
         }
+        (lookups.values_mut()).for_each(|lookup| lookup.retain(|labels, _| !ambiguous.contains(labels)));
         let all = lookups.values_mut().flat_map(BTreeMap::values_mut);
         all.for_each(|probes| probes.sort_by_key(|probe| probe.at));
         lookups

@@ -169,10 +169,9 @@ fn member_removed_while_down_uploads_its_data_and_only_routes_until_it_rejoins()
         .push("--cluster.zone=other".to_owned());
     cluster.restart(2)?;
     write(server(&cluster, 2), "routed")?;
-    assert_eq!(
-        server(&cluster, 0).api().instant("routed", now_ms())?.series.len(),
-        SERIES
-    );
+    // The member may not have uploaded its data yet.
+    let mut partial = server(&cluster, 0).api().with("partial_response", "true");
+    assert_eq!(partial.instant("routed", now_ms())?.series.len(), SERIES);
     assert_eq!(count(server(&cluster, 0), "m")?, SERIES);
     cluster.wait_active(2)?;
 
