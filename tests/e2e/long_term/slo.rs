@@ -194,8 +194,8 @@ fn rules_read_downsampled_days_and_show_what_those_cannot_answer() -> Result<()>
             let body: Value = serde_json::from_slice(&api(&reader.launch).get("/api/v1/rules")?.body)?;
             let rules = &body["data"]["groups"][0]["rules"];
             let warns = |index: usize| rules[index]["lastError"].to_string().contains("downsampled");
-            let is_healthy = (0..3).all(|index| rules[index]["health"] == "ok");
-            ensure!(worst.series.len() == 1 && is_healthy, "{body}");
+            let is_healthy = [0, 1, 2].map(|index| rules[index]["health"] == "ok");
+            ensure!(worst.series.len() == 1 && is_healthy == [true, true, false], "{body}");
             ensure!([0, 1, 2].map(warns) == [false, false, true], "{body}");
             Ok(())
         })?;
