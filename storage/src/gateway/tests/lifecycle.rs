@@ -137,7 +137,8 @@ fn a_compacted_block_replaces_its_sources_even_if_they_vanish_between_syncs() {
         .iter()
         .for_each(|ulid| block_on(delete_block(&*world.bucket, *ulid)).unwrap());
     let (_, warnings) = world.read("t", vec![], TimeRange::ALL).unwrap();
-    assert!(warnings[0].ends_with("is not in the bucket any more"), "{warnings:?}");
+    let reason = format!("is not in the bucket any more{}", crate::merge::warnings::REMEDY);
+    assert!(warnings[0].ends_with(&reason), "{warnings:?}");
     assert_eq!(world.timestamps(), [[1, 2]]);
 }
 
