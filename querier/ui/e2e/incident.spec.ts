@@ -33,9 +33,10 @@ test("the preview of a deletion lists series", async ({ page }) => {
   await expect(page.getByRole("cell")).toHaveText(['m{id="c"}']);
 });
 
-test("an incomplete query fails, and one click shows the partial result", async ({ page }) => {
-  const source = await cluster.start("receive");
-  const querier = await cluster.start("query", `--endpoint=${source.grpc}`);
+test("an incomplete query fails, and one click shows the partial result", async ({ page, expectedErrors }) => {
+  expectedErrors.push(/status of 503/);
+  const [source, other] = [await cluster.start("receive"), await cluster.start("receive")];
+  const querier = await cluster.start("query", `--endpoint=${source.grpc}`, `--endpoint=${other.grpc}`);
   source.process.kill("SIGKILL");
   await page.goto(`${querier.url}/#/query?g0.expr=vector(42)%20or%20m&g0.tab=table`);
   await expect(page.getByText("the result may be incomplete")).toBeVisible();
