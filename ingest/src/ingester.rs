@@ -137,6 +137,7 @@ pub struct Ingester {
     lock: Mutex<Option<Box<dyn Send + Sync>>>,
     tenants: AllTenants,
     gateway: Option<Gateway>,
+    former_owners: OnceLock<Box<stored::FormerOwners>>,
     /// `None` unless [`Self::sample_requests`] was called.
     requests: Mutex<Option<replica_labels::Requests>>,
 }
@@ -229,6 +230,7 @@ impl Ingester {
             lock: Mutex::new(Some(lock)),
             tenants,
             gateway: parts.gateway,
+            former_owners: OnceLock::new(),
             requests: Mutex::new(None),
         }))
     }
@@ -421,7 +423,7 @@ impl Ingester {
         let received = received.max(self.core.env.clock.now());
         let prepared = self.core.starts.prepare_for(batch);
         prepared.map_err(|error| self.unavailable(&format!("cannot store start timestamps: {error}")))?;
-        let conflicting = self.conflicts_with_bucket(batch).await;
+        let conflicting = self.conflicts_elsewhere(batch).await;
         let conflicting = conflicting.map_err(|reason| self.unavailable(&reason))?;
         let batch = conflicting.as_ref().map_or(batch, |conflicting| &conflicting.batch);
         let commit = || commit(&self.core, origin, batch, received);

@@ -165,6 +165,13 @@ impl Build<'_> {
         if let Some(ingester) = &local.ingester {
             let own = (ingester.clone(), local.external.clone());
             labels::watch_members(own, reading.members.clone(), settings, env, self.stop.clone());
+            if let Some(ring) = membership.map(Arc::downgrade) {
+                let fanout = Arc::downgrade(&reading.fanout);
+                ingester.set_former_owners(move |tenant, range| {
+                    ring.upgrade()?.moved_until().filter(|until| range.min <= *until)?;
+                    Some(fanout.upgrade()?.tenant(tenant))
+                });
+            }
         }
         if let Some(ring) = self.ring(membership) {
             if let Ring::Other(follower) = &ring {

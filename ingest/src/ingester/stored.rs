@@ -1,5 +1,5 @@
-//! Compares old samples with the bucket before they are committed, so that a timestamp keeps its first value after the
-//! local blocks are gone.
+//! Compares old samples with the bucket, and after a ring change with the other members, before they are committed. So a
+//! timestamp keeps its first value although this node does not have it.
 
 use super::{Ingester, Probe, ProbeValue, verdict_of};
 use model::{
@@ -8,7 +8,8 @@ use model::{
     memory::{Consumer, Demand},
     push::{SampleKind, WriteBatch, WriteOutcome},
     sample::SampleBuffer,
-    select::{SelectError, Series},
+    select::{Select, SelectError, Series},
+    tenant::Tenant,
     time::{BLOCK_RANGE_MS, TimeRange, Timestamp, block_start},
     verdict::{Reason, Verdict},
 };
@@ -17,7 +18,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use storage::gateway::Gateway;
+use storage::gateway::{Gateway, read_chosen};
 
 /// Younger samples are compared only with this node's own data.
 const OLD_MS: i64 = 10 * 60_000;
@@ -35,7 +36,10 @@ const SERIES_BYTES: usize = 512;
 /// The timestamp that makes a commit reject a sample without storing or creating anything.
 const REJECTED_AT: Timestamp = Timestamp::MAX;
 
-/// A batch with samples for which the bucket has another value.
+/// Returns a reader of the ring, if its other members may have samples of a tenant's series here in a time range.
+pub(super) type FormerOwners = dyn Fn(&Tenant, TimeRange) -> Option<Arc<dyn Select>> + Send + Sync;
+
+/// A batch with samples for which another value is stored.
 pub(super) struct Conflicting {
     /// The batch to commit, in which those samples keep their places but cannot be stored.
     pub(super) batch: WriteBatch,
@@ -71,8 +75,16 @@ impl Conflicting {
 }
 
 impl Ingester {
-    /// Finds the samples of `batch` that contradict the bucket. Fails if the sender must retry.
-    pub(super) async fn conflicts_with_bucket(&self, batch: &WriteBatch) -> Result<Option<Conflicting>, String> {
+    /// Makes writes of old samples compare them with the reader that `of` returns for their tenant and times, if any.
+    pub fn set_former_owners(
+        &self,
+        of: impl Fn(&Tenant, TimeRange) -> Option<Arc<dyn Select>> + Send + Sync + 'static,
+    ) {
+        self.former_owners.get_or_init(|| Box::new(of));
+    }
+
+    /// Finds the samples of `batch` that contradict those stored elsewhere. Fails if the sender must retry.
+    pub(super) async fn conflicts_elsewhere(&self, batch: &WriteBatch) -> Result<Option<Conflicting>, String> {
         let Some(gateway) = &self.gateway else { return Ok(None) };
         let now = self.core.env.clock.now();
         let floats = batch.floats.iter().map(|sample| sample.at);
@@ -87,13 +99,13 @@ impl Ingester {
         let compared = within(&*self.core.env.clock, TIME_MAX, compared).await;
         // Only backfill waits for the bucket. A live sender would retry the request, and hold back all its later samples.
         let is_live = times.max() >= Some(now.saturating_sub(BLOCK_RANGE_MS));
-        match compared.unwrap_or_else(|| Err("it does not respond in time".to_owned())) {
-            Err(reason) if !is_live => Err(format!("cannot compare old samples with the bucket: {reason}")),
+        match compared.unwrap_or_else(|| Err("the read takes too long".to_owned())) {
+            Err(reason) if !is_live => Err(format!("cannot compare old samples with the stored ones: {reason}")),
             _ => Ok((!samples.is_empty()).then(|| Conflicting::new(batch, samples))),
         }
     }
 
-    /// Adds the samples in `old` for which the bucket has another value to `conflicts`.
+    /// Adds the samples in `old` for which another value is stored to `conflicts`.
     async fn compare(
         &self,
         gateway: &Gateway,
@@ -104,7 +116,8 @@ impl Ingester {
         let times = batch.floats.iter().map(|sample| sample.at);
         let newest = times.chain(batch.histograms.iter().map(|sample| sample.at)).max();
         let old = TimeRange::new(old.min, old.max.min(newest.unwrap_or(old.max)));
-        if !gateway.may_have_more(&batch.tenant, old).await {
+        let ring = self.former_owners.get().and_then(|of| of(&batch.tenant, old));
+        if ring.is_none() && !gateway.may_have_more(&batch.tenant, old).await {
             return Ok(());
         }
         let charge = self.core.env.memory().charge(Consumer::Backfill);
@@ -114,7 +127,7 @@ impl Ingester {
             let times = || probes.values().flatten().map(|probe| probe.at);
             let range = TimeRange::new(times().min().unwrap_or(0), times().max().unwrap_or(0));
             let mut stored = SampleBuffer::default();
-            let compare = |series: &Series| -> Result<(), SelectError> {
+            let mut compare = |series: &Series| -> Result<(), SelectError> {
                 let own = probes.get(&series.labels).map_or(&[][..], Vec::as_slice);
                 // Decode one window at a time, so that two samples of a request cannot cost weeks of stored ones.
                 for window in own.chunk_by(|one, next| block_start(one.at) == block_start(next.at)) {
@@ -126,6 +139,14 @@ impl Ingester {
                 Ok(())
             };
             let series = Vec::from_iter(probes.keys());
+            if let Some(ring) = &ring {
+                let gaps = read_chosen(&**ring, &series, range, &mut compare).await;
+                let gaps = gaps.map_err(|error| error.to_string())?;
+                // A recorded loss is no reason to refuse the samples that make up for it.
+                if let Some(failed) = gaps.into_iter().find(|gap| gap.source.is_some()) {
+                    return Err(failed.text);
+                }
+            }
             let read = gateway.read_stored(&batch.tenant, &series, range, compare).await;
             read.map_err(|error| error.to_string())?;
         }

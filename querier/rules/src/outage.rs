@@ -36,7 +36,8 @@ impl Outage {
 
     /// A time at which the series that the outage interrupted were still current.
     pub(crate) fn before(self) -> Timestamp {
-        self.began.map_or(self.ended, |began| began.min(self.ended))
+        // The end is noticed late, and a series that was first written just before that has missed nothing.
+        (self.ended - OUTAGE_MIN_MS).min(self.began.unwrap_or(Timestamp::MAX))
     }
 }
 
@@ -71,9 +72,11 @@ pub(crate) struct Saved {
 
 #[derive(Default)]
 enum Writes {
-    /// No write has been possible since the start or a pause of the process.
+    /// Nothing has been observed since the start or a pause of the process.
     #[default]
     Unknown,
+    /// No write has been possible since then.
+    ImpossibleAt(Timestamp),
     PossibleAt(Timestamp),
     FailingSince(Timestamp),
 }
@@ -115,6 +118,7 @@ impl Outages {
     pub(crate) fn observe(&mut self, is_writable: bool, now: Timestamp) {
         match (&self.writes, is_writable) {
             (Writes::PossibleAt(at), false) => return self.writes = Writes::FailingSince(*at),
+            (Writes::Unknown, false) => return self.writes = Writes::ImpossibleAt(now),
             (_, false) => return,
             (Writes::PossibleAt(_), true) => {}
             (Writes::FailingSince(at), true) if now - at < OUTAGE_MIN_MS => {}
@@ -125,8 +129,12 @@ impl Outages {
     }
 
     fn end(&mut self, now: Timestamp) {
+        let noticed = match self.writes {
+            Writes::ImpossibleAt(at) | Writes::FailingSince(at) => Some(at),
+            Writes::Unknown | Writes::PossibleAt(_) => None,
+        };
         let outage = Outage {
-            began: self.saved.writable_until,
+            began: self.saved.writable_until.into_iter().chain(noticed).min(),
             ended: now,
         };
         let deadline = self.saved.deadline.unwrap_or(Timestamp::MAX);
@@ -202,8 +210,18 @@ mod tests {
         assert_eq!((outages.recent(2 * HOUR), outages.last()), (None, None));
         outages.observe(true, 2 * HOUR);
         let (outage, deadline) = outages.recent(2 * HOUR).unwrap();
-        assert_eq!((outage.before(), deadline), (HOUR + 60_000, 2 * HOUR + 120_000));
+        assert_eq!((outage.before(), deadline), (HOUR + 2000, 2 * HOUR + 120_000));
         assert_eq!([deadline, HOUR].map(|now| outages.recent(now)), [None, None]);
+    }
+
+    #[test]
+    fn series_that_begin_before_the_end_of_an_outage_is_noticed_are_not_awaited() {
+        for (failures, before) in [(&[][..], HOUR - 5000), (&[HOUR - 20_000, HOUR - 2000], HOUR - 20_000)] {
+            let mut outages = Outages::default();
+            failures.iter().for_each(|at| outages.observe(false, *at));
+            outages.observe(true, HOUR);
+            assert_eq!(outages.recent(HOUR).unwrap().0.before(), before);
+        }
     }
 
     #[test]

@@ -59,6 +59,7 @@ pub use resolutions::{Choice, choose_resolutions, skip_matcher, source_hash};
 pub use root::ListingId;
 pub use settings::{GatewaySettings, TimeBound};
 pub use state::{Hidden, UnreadableBlock};
+pub use stored::read_chosen;
 pub use sync::SyncReport;
 
 use crate::{block::BlockInfo, bucket::BucketError};

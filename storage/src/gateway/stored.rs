@@ -5,9 +5,10 @@
 
 use super::{Gateway, coverage::Read, state::State};
 use model::{
+    error::{Fault, Warning},
     label::Labels,
     matcher::{MatchOp, Matcher},
-    select::{SelectError, SelectRequest, SelectTenants as _, Series},
+    select::{Select, SelectError, SelectRequest, SelectTenants as _, Series},
     tenant::Tenant,
     time::TimeRange,
 };
@@ -47,36 +48,16 @@ impl Gateway {
         tenant: &Tenant,
         series: &[&Labels],
         range: TimeRange,
-        mut visit: impl FnMut(&Series) -> Result<(), SelectError> + Send,
+        visit: impl FnMut(&Series) -> Result<(), SelectError> + Send,
     ) -> Result<(), SelectError> {
         if !self.may_have_more(tenant, range).await {
             return Ok(());
         }
-        let (source, mut groups) = (self.tenant(tenant), Vec::from_iter(series.chunks(SERIES_PER_READ)));
-        while let Some(group) = groups.pop() {
-            let read = async {
-                let mut set = source.select(SelectRequest::new(selector(group), range)).await?;
-                while let Some(batch) = set.next().await {
-                    for series in &batch? {
-                        match visit(series) {
-                            Err(SelectError::Corrupt(_)) => {}
-                            visited => visited?,
-                        }
-                    }
-                }
-                Ok(set.warnings().into_iter().find(|warning| warning.is_gap()))
-            };
-            match read.await {
-                // The combinations of the group's label values select too much.
-                Err(SelectError::Limit(_)) if group.len() > 1 => groups.extend(group.chunks(group.len().div_ceil(2))),
-                Ok(Some(gap)) if self.may_recover(tenant, range) => {
-                    return Err(SelectError::unavailable(gap.into_fault()));
-                }
-                Ok(_) | Err(SelectError::Corrupt(_)) => {}
-                Err(error) => return Err(error),
-            }
+        let gaps = read_chosen(&*self.tenant(tenant), series, range, visit).await?;
+        match gaps.into_iter().next() {
+            Some(gap) if self.may_recover(tenant, range) => Err(SelectError::unavailable(gap)),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Returns whether a later read may find more.
@@ -87,6 +68,39 @@ impl Gateway {
             || has_pending(&state, tenant, range)
             || blocks.iter().any(|block| block.status.wanted.load(Ordering::Relaxed))
     }
+}
+
+/// Passes the samples in `range` that `source` has of the sorted `series` to `visit`, and possibly those of others. Returns
+/// why some may be missing.
+pub async fn read_chosen(
+    source: &dyn Select,
+    series: &[&Labels],
+    range: TimeRange,
+    mut visit: impl FnMut(&Series) -> Result<(), SelectError> + Send,
+) -> Result<Vec<Fault>, SelectError> {
+    let (mut groups, mut gaps) = (Vec::from_iter(series.chunks(SERIES_PER_READ)), Vec::new());
+    while let Some(group) = groups.pop() {
+        let read = async {
+            let mut set = source.select(SelectRequest::new(selector(group), range)).await?;
+            while let Some(batch) = set.next().await {
+                for series in &batch? {
+                    match visit(series) {
+                        Err(SelectError::Corrupt(_)) => {}
+                        visited => visited?,
+                    }
+                }
+            }
+            Ok(set.warnings().into_iter().filter(Warning::is_gap))
+        };
+        match read.await {
+            // The combinations of the group's label values select too much.
+            Err(SelectError::Limit(_)) if group.len() > 1 => groups.extend(group.chunks(group.len().div_ceil(2))),
+            Ok(found) => gaps.extend(found.map(Warning::into_fault)),
+            Err(SelectError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(gaps)
 }
 
 /// Returns whether blocks that may have samples of `tenant` in `range` are still to be loaded.

@@ -1,9 +1,16 @@
 //! Changes the ring under load: nodes join, drain, fail and are replaced, and the replication factor changes. No write
 //! may be lost or rejected.
 
-use crate::cluster::ring::{Cluster, Load, under_load};
+use crate::cluster::{
+    gaps::server,
+    ring::{Cluster, Load, under_load},
+};
 use crate::long_term::site::{get, write};
-use loadtest::harness::{clock::now_ms, process::narthex_binary};
+use loadtest::{
+    harness::{clock::now_ms, process::narthex_binary, wait::eventually},
+    workload::wire::AnySeries,
+};
+use regex::Regex;
 use std::time::Duration;
 
 const SAMPLES: u64 = 15_000;
@@ -128,6 +135,34 @@ fn queries_warn_about_a_dead_node_only_if_older_data_is_under_replicated() -> an
     anyhow::ensure!(
         reported.iter().any(|warning| warning.contains(address.as_str())),
         "{reported:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn new_owner_refuses_a_second_value_that_only_a_former_owner_holds() -> anyhow::Result<()> {
+    let (mut cluster, at) = (Cluster::start(1, 1)?, now_ms() - 30 * 60_000);
+    let push = |cluster: &Cluster, value: f64| -> anyhow::Result<(u16, String)> {
+        let series = |i: usize| AnySeries::new(&[("__name__", "m"), ("i", &i.to_string())], &[(at, value)]);
+        let response = server(cluster, 0).probe().push(&Vec::from_iter((0..40).map(series)))?;
+        Ok((response.status, response.text()))
+    };
+    assert_eq!(push(&cluster, 5.0)?.0, 204);
+    cluster.join(1)?;
+    cluster.wait_active(2)?;
+    eventually(|| {
+        let records = std::fs::read_to_string(cluster.nodes[1].launch.data.join("ring-disks.json"))?;
+        anyhow::ensure!(Regex::new(r#""moved_until": ?\d"#)?.is_match(&records), "{records}");
+        Ok(())
+    })?;
+    for value in [9.0, 1.0] {
+        let (status, text) = push(&cluster, value)?;
+        assert!(status == 400 && text.contains("40 of 40"), "{status}: {text}");
+    }
+    assert_eq!(push(&cluster, 5.0)?.0, 204);
+    assert_eq!(
+        server(&cluster, 1).api().instant("sum(m)", at)?.series[0].samples[0].1,
+        200.0
     );
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The part of a disk record that holds two times: since when the disk's samples have had a copy in another zone, and,
-//! once the disk is drained, the time of its newest sample.
+//! The part of a disk record that holds three times: since when the disk's samples have had a copy in another zone, when
+//! its series last changed owners, and, once the disk is drained, the time of its newest sample.
 
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,12 @@ pub(crate) struct History {
     pub(crate) zoned_since: Option<Timestamp>,
     /// The time of the disk's newest sample, set once it is drained.
     pub(crate) drained_until: Option<Timestamp>,
+    /// Identifies the version of the ring that the disk's node last knew.
+    #[serde(default)]
+    pub(crate) ring: Option<u64>,
+    /// The time up to which the disk may have samples of series that a later version of the ring places elsewhere.
+    #[serde(default)]
+    pub(crate) moved_until: Option<Timestamp>,
 }
 
 impl History {
@@ -36,10 +42,19 @@ impl History {
         let from_now = || newest.map_or(Timestamp::MIN, |newest| newest.max(now).saturating_add(SETTLE_MS));
         Self {
             zone: zone.to_owned(),
-            replica: String::new(),
             zoned_since: is_zoned.then(|| unchanged.unwrap_or_else(from_now)),
-            drained_until: None,
+            ring: before.and_then(|before| before.ring),
+            moved_until: before.and_then(|before| before.moved_until),
+            ..Self::default()
         }
+    }
+
+    /// Returns this history under the version `ring`.
+    pub(crate) fn in_ring(mut self, ring: u64, has_samples: bool, now: Timestamp) -> Self {
+        if self.ring.replace(ring).is_some_and(|before| before != ring) && has_samples {
+            self.moved_until = Some(now.saturating_add(SETTLE_MS));
+        }
+        self
     }
 
     /// Returns the disk's zone, if all its samples from `at` on were replicated across zones.

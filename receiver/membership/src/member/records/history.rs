@@ -14,6 +14,9 @@ use querier::fanout::Zone;
 use receiver::ring::Placement;
 use std::collections::BTreeMap;
 
+/// The time within which a sample is cut, uploaded and listed.
+const UPLOADED_WITHIN_MS: i64 = 4 * 3_600_000;
+
 fn is_live(disk: &Disk) -> bool {
     disk.missing_since.is_none() && !disk.drained
 }
@@ -118,10 +121,20 @@ impl Membership {
         };
         let before = own.and_then(|disk| disk.history);
         let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
+        let ring = placement.epoch() ^ self.file.hash().cast_unsigned();
         History {
             replica: self.ingester.replica().to_owned(),
-            ..History::next(before.as_ref(), zone, is_zoned, newest, now)
+            ..History::next(before.as_ref(), zone, is_zoned, newest, now).in_ring(ring, newest.is_some(), now)
         }
+    }
+
+    /// Returns the time up to which samples may be only on members that no longer own their series, if there is one.
+    pub fn moved_until(&self) -> Option<Timestamp> {
+        let disks = self.gossip.disks.read();
+        let times = (disks.records.values()).filter_map(|disk| disk.history.as_ref()?.moved_until);
+        times
+            .max()
+            .filter(|until| self.env.clock.now() - until < UPLOADED_WITHIN_MS)
     }
 
     /// Returns the members' zones by address, omitting members whose samples are not known to be replicated across
