@@ -22,12 +22,12 @@ use crate::{
     },
     lock::{Mutex, MutexGuard},
     state::{Acceptable, Committer, Core, starts::StartUse},
-    wal::{format::RecordKind, log::Log},
+    wal::log::Log,
 };
 use lookup::Lookup;
 use model::{
     push::{Exception, Origin, SampleKind, SeriesId, WriteBatch, WriteOutcome},
-    time::{SECONDS, Timestamp},
+    time::{SECONDS, TimeRange, Timestamp},
     verdict::{Reason, Verdict},
 };
 use out_of_order::{Judged, OooStep};
@@ -353,14 +353,14 @@ impl Step<'_> {
             return;
         }
         let tenant = &mut committer.tenants[self.tenant as usize];
+        let mut range = TimeRange::new(Timestamp::MAX, Timestamp::MIN);
         for &at in &ooo.taken {
+            (range.min, range.max) = (range.min.min(at), range.max.max(at));
             tenant.note_chunk(at);
             tenant.newest = tenant.newest.max(at);
             tenant.oldest = tenant.oldest.min(at);
         }
-        log.record(RecordKind::OutOfOrder, self.durable, |out| {
-            out.extend_from_slice(ooo.encoder.payload())
-        });
+        log.late(&tenant.tenant, range, self.durable, ooo.encoder.payload());
         committed.ooo += ooo.encoder.samples();
         committed.written += ooo.encoder.samples();
     }

@@ -131,8 +131,6 @@ struct Chain {
     next: Option<u64>,
     /// The last sequence number before the newest segment. No earlier record was in a torn write.
     finished: u64,
-    /// The kind of an unreadable record that follows the last intact one.
-    lost_kind: Option<RecordKind>,
     repeats: Repeats,
 }
 
@@ -141,8 +139,7 @@ impl Chain {
     fn skip_to(&mut self, next: u64) -> Option<Step> {
         let first = self.next.filter(|expected| *expected < next);
         self.next = self.next.max(Some(next));
-        let kind = self.lost_kind.take();
-        first.map(|first| Step::Break(Break::Records { first, next }, kind))
+        first.map(|first| Step::Break(Break::Records { first, next }))
     }
 
     /// Like [`Self::skip_to`], and moves past the record.
@@ -213,7 +210,7 @@ impl<'a> Replay<'a> {
         if let Some(checkpoint) = &sources.checkpoint {
             self.file(checkpoint, End::Known(checkpoint.len))?;
             if self.found.damage_stats.gap_bytes > 0 || self.found.sequence == 0 {
-                self.steps.push(Step::Break(Break::Checkpoint(checkpoint.number), None));
+                self.steps.push(Step::Break(Break::Checkpoint(checkpoint.number)));
             }
             self.core
                 .replay
@@ -282,7 +279,7 @@ impl<'a> Replay<'a> {
         tracing::error!(missing = number, "segments of the write-ahead log are missing");
         self.found.damage_stats.gaps += 1;
         if self.chain.next.is_none() {
-            self.steps.push(Step::Break(Break::Segment(number), None));
+            self.steps.push(Step::Break(Break::Segment(number)));
         }
     }
 
@@ -348,7 +345,7 @@ impl<'a> Replay<'a> {
             true => Break::Segment(source.number),
             false => Break::Header(source.number),
         };
-        self.steps.push(Step::Break(place, None));
+        self.steps.push(Step::Break(place));
     }
 
     /// Replays several batches of records. Returns true at the end of the file or on shutdown.
@@ -496,11 +493,7 @@ fn decode_batch(
     let end = records.offset() + bytes.max(1);
     let mut steps = Vec::new();
     while records.offset() < end {
-        let record = records.next();
-        if let Some((chain, kind)) = chain.as_mut().zip(records.take_lost_kind()) {
-            chain.lost_kind = Some(kind);
-        }
-        let Some(record) = record else { break };
+        let Some(record) = records.next() else { break };
         *proven = (*proven).max(record.header.proves_durable());
         // A record may appear in two segments after a partially failed write.
         if record.header.sequence <= *sequence {

@@ -24,7 +24,7 @@ use rules::{
     files::RuleFiles,
     group::{Context, Options},
     notifier::{Notifier, NotifierSettings},
-    outage::{Ingestion, Outage, Ring},
+    outage::{Ingestion, Lags, Outage, Ring},
     remote_query::RemoteQuery,
     remote_write::{self, RemoteWrite, Tenancy},
     ruler::{Ruler, RulerOptions, RulerParts},
@@ -32,7 +32,7 @@ use rules::{
     store::RuleStore,
 };
 use serde::{Deserialize, Serialize};
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// The rule files, endpoints and relabelling that the ruler's settings refer to, loaded and validated.
@@ -256,6 +256,9 @@ impl Build<'_> {
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
         (membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
         (membership.handlers).serve(&ruler, async |ruler, LastOutage| Ok(ruler.last_outage()));
+        (membership.handlers).serve(&ruler, async |ruler, RuleLags(tenant, names)| {
+            Ok(Tenant::new(&tenant).map_or(Lags::new(), |tenant| ruler.lags(&tenant, &names)))
+        });
         self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
         Ok(ruler)
     }
@@ -336,6 +339,16 @@ impl Topic for LastOutage {
     type Reply = Option<Outage>;
 }
 
+/// Asks how far a member is behind in recording the named metrics of a tenant.
+#[derive(Serialize, Deserialize)]
+struct RuleLags(String, BTreeSet<String>);
+
+impl Topic for RuleLags {
+    const NAME: &'static str = "rule-lags";
+    const METHOD: Method = Method::new(Self::NAME).with_timeout(Duration::from_secs(2)).periodic();
+    type Reply = Lags;
+}
+
 struct OwnRing {
     membership: Arc<Membership>,
     ingester: Arc<Ingester>,
@@ -365,6 +378,20 @@ impl Ring for OwnRing {
                 Err(_) => None,
             };
             replies.into_iter().filter_map(outage).collect()
+        })
+    }
+
+    fn lags<'a>(&'a self, tenant: &'a Tenant, names: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>> {
+        Box::pin(async move {
+            let (request, mut peers) = (
+                RuleLags(tenant.to_string(), names.clone()),
+                self.membership.replicator.peers(),
+            );
+            peers.retain(|(_, is_up)| *is_up);
+            let calls = peers
+                .iter()
+                .map(|(address, _)| self.membership.client.call(address, &request));
+            join_all(calls).await.into_iter().flatten().collect()
         })
     }
 }

@@ -23,6 +23,9 @@ use storage::gateway::{Gateway, read_chosen};
 /// Younger samples are compared only with this node's own data.
 const OLD_MS: i64 = 10 * 60_000;
 
+/// Like [`OLD_MS`], after a ring change. It is above the usual lag of senders, whose writes must not wait for reads.
+const MOVED_OLD_MS: i64 = 60_000;
+
 /// Samples within this time of each other are looked up together.
 const LOOKUP_MS: i64 = 168 * BLOCK_RANGE_MS;
 
@@ -89,13 +92,18 @@ impl Ingester {
         let now = self.core.env.clock.now();
         let floats = batch.floats.iter().map(|sample| sample.at);
         let times = floats.chain(batch.histograms.iter().map(|sample| sample.at));
-        let old = TimeRange::new(times.clone().min().unwrap_or(now), now.saturating_sub(OLD_MS));
+        let mut old = TimeRange::new(times.clone().min().unwrap_or(now), now.saturating_sub(MOVED_OLD_MS));
+        let former_owners = self.former_owners.get().filter(|_| !old.is_empty());
+        let ring = former_owners.and_then(|of| of(&batch.tenant, old));
+        if ring.is_none() {
+            old.max = now.saturating_sub(OLD_MS);
+        }
         let old = self.core.retained(&batch.tenant, old);
         if old.is_empty() {
             return Ok(None);
         }
         let mut samples = BTreeSet::new();
-        let compared = Box::pin(self.compare(gateway, batch, old, &mut samples));
+        let compared = Box::pin(self.compare(gateway, ring, batch, old, &mut samples));
         let compared = within(&*self.core.env.clock, TIME_MAX, compared).await;
         // Only backfill waits for the bucket. A live sender would retry the request, and hold back all its later samples.
         let is_live = times.max() >= Some(now.saturating_sub(BLOCK_RANGE_MS));
@@ -109,6 +117,7 @@ impl Ingester {
     async fn compare(
         &self,
         gateway: &Gateway,
+        ring: Option<Arc<dyn Select>>,
         batch: &WriteBatch,
         old: TimeRange,
         conflicts: &mut BTreeSet<usize>,
@@ -116,7 +125,6 @@ impl Ingester {
         let times = batch.floats.iter().map(|sample| sample.at);
         let newest = times.chain(batch.histograms.iter().map(|sample| sample.at)).max();
         let old = TimeRange::new(old.min, old.max.min(newest.unwrap_or(old.max)));
-        let ring = self.former_owners.get().and_then(|of| of(&batch.tenant, old));
         if ring.is_none() && !gateway.may_have_more(&batch.tenant, old).await {
             return Ok(());
         }

@@ -28,7 +28,7 @@ use crate::{
         ended_series::identity,
         local_blocks::{BlockState, Break, Health, LocalBlock, is_absorbed},
     },
-    wal::{floats::FloatRuns, format::RecordKind, histograms::HistogramEntry, out_of_order::OooEntry},
+    wal::{floats::FloatRuns, histograms::HistogramEntry, out_of_order::OooEntry},
 };
 use model::{
     label::Labels,
@@ -371,7 +371,7 @@ impl<'a> Rebuild<'a> {
             }
             Step::Dropped(record) => self.rebuilt.dropped += record.bits.len() as u64,
             Step::Damaged(sequence, bytes, damage) => self.rebuilt.damaged(sequence, bytes, damage),
-            Step::Break(..) | Step::Nothing => {}
+            Step::Break(..) | Step::LateNote(..) | Step::Nothing => {}
         }
         Ok(())
     }
@@ -381,12 +381,8 @@ impl<'a> Rebuild<'a> {
         let (losses, committer, slots) = (&mut self.losses, &self.committer, &self.slots);
         let owner = |number| Owner::of(number, slots, committer);
         match step {
-            Step::Break(place, kind) => {
-                losses.begin(*place, committer);
-                if *kind == Some(RecordKind::OutOfOrder) {
-                    losses.expect_late();
-                }
-            }
+            Step::Break(place) => losses.begin(*place, committer),
+            Step::LateNote(tenant, range) => losses.noted(tenant, *range, committer),
             Step::Damaged(first, ..) => {
                 let (first, next) = (*first, first.saturating_add(1));
                 losses.begin(Break::Records { first, next }, committer);

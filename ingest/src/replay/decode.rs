@@ -20,7 +20,7 @@ use crate::{
         tombstones::Deletion,
     },
 };
-use model::{label::Labels, metadata::Metadata, sample::Exemplar, tenant::Tenant};
+use model::{label::Labels, metadata::Metadata, sample::Exemplar, tenant::Tenant, time::TimeRange};
 use std::collections::HashMap;
 
 /// A decoded record.
@@ -46,8 +46,10 @@ pub(crate) enum Step {
     Ends(Tenant, Vec<End>),
     /// Floats whose values cannot be decoded because an earlier record was lost. Their series and times are right.
     Dropped(FloatRuns),
-    /// The place of damage among the steps, and the kind of the first missing record if that is known.
-    Break(Break, Option<RecordKind>),
+    /// The place of damage among the steps.
+    Break(Break),
+    /// The range of a tenant's late samples in the records before; see `wal::late`.
+    LateNote(Tenant, TimeRange),
     /// An undecodable record: its sequence number, its size and the error.
     Damaged(u64, u64, Damage),
     /// A record that needs no action.
@@ -124,7 +126,10 @@ impl Decoder {
             }
             RecordKind::CheckpointSummary => Step::Nothing,
             RecordKind::OutOfOrder => Step::OutOfOrder(decode_ooo(payload)?),
-            RecordKind::Tombstones => Step::Delete(Deletion::decode(payload)?),
+            RecordKind::Tombstones => match Deletion::decode(payload)? {
+                note if note.selectors.is_empty() => Step::LateNote(note.tenant, note.range),
+                deletion => Step::Delete(deletion),
+            },
         })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A missing record says nothing, so its samples are placed by their neighbours: after the newest samples of the
 //! tenant's active series, and not much later than those that follow. A record that is intact but depends on a missing
-//! one shows its series and times.
+//! one shows its series and times. Late samples are placed by the notes that follow them.
 
 use super::series_table::Slots;
 use crate::{
@@ -31,7 +31,7 @@ const ACTIVE_MS: i64 = 5 * 60_000;
 /// How far the samples in a head normally reach back.
 const HEAD_MS: i64 = 2 * BLOCK_RANGE_MS;
 
-/// How many records of samples before and after damage count as its neighbours.
+/// How many records of samples after damage count as its neighbours.
 const NEIGHBOURS: u64 = 16;
 
 /// The most places of damage that are kept apart, since each costs a scan of the head. The rest join the last.
@@ -126,12 +126,12 @@ struct Hit {
     /// The times of the neighbours that follow, and of each tenant's first record that follows.
     following: Option<TimeRange>,
     after: BTreeMap<u32, TimeRange>,
-    /// The times of late samples among the neighbours, and of those that were dropped.
+    /// The times of late samples that may be missing, or were dropped.
     late: Times,
-    /// The tenants that have late samples among the neighbours before the damage, and among those after it.
-    late_sides: [BTreeSet<Option<u32>>; 2],
-    /// Whether a missing record is known to have had late samples.
-    lacks_late: bool,
+    /// The times of the intact late samples that follow.
+    intact_late: Times,
+    /// The tenants of which a note of late samples has followed.
+    noted: BTreeSet<Tenant>,
     /// The times of in-order samples that were dropped.
     dropped: Times,
     /// The same for series whose labels are missing so far.
@@ -213,8 +213,6 @@ pub(super) struct Losses {
     /// The number of records with samples so far, and the time of their newest sample.
     records: u64,
     newest: Option<Timestamp>,
-    /// The position, tenant and times of the last record with late samples.
-    last_late: Option<(u64, Option<u32>, TimeRange)>,
 }
 
 impl Losses {
@@ -227,6 +225,7 @@ impl Losses {
         if let Some(last) = self.hits.get_mut(HITS_MAX - 1) {
             last.breaks.push(place);
             (last.position, last.following, last.new_series) = (self.records, None, NewSeries::Possible);
+            last.noted.clear();
             return last.after.clear();
         }
         let mut before = BTreeMap::new();
@@ -240,11 +239,6 @@ impl Losses {
                 }
             }
         }
-        let (mut late, mut late_before) = (Times::default(), BTreeSet::new());
-        if let Some((_, tenant, times)) = self.last_late.filter(|(at, ..)| self.records - at < NEIGHBOURS) {
-            late.add(tenant, times);
-            late_before.insert(tenant);
-        }
         let in_head = committer.tenants.iter().map(|tenant| tenant.newest);
         self.hits.push(Hit {
             breaks: vec![place],
@@ -255,18 +249,24 @@ impl Losses {
             position: self.records,
             following: None,
             after: BTreeMap::new(),
-            late,
-            late_sides: [late_before, BTreeSet::new()],
-            lacks_late: false,
+            late: Times::default(),
+            intact_late: Times::default(),
+            noted: BTreeSet::new(),
             dropped: Times::default(),
             unnamed: BTreeMap::new(),
         });
     }
 
-    /// Notes that the last damage hit a record of late samples.
-    pub(super) fn expect_late(&mut self) {
-        if let Some(hit) = self.hits.last_mut() {
-            hit.lacks_late = true;
+    /// Takes in a note that `tenant` has had late samples in `range`. The first one after damage includes any that it hit.
+    pub(super) fn noted(&mut self, tenant: &Tenant, range: TimeRange, committer: &Committer) {
+        for hit in &mut self.hits {
+            if hit.noted.insert(tenant.clone()) {
+                let known = (0..).zip(&committer.tenants).find(|(_, state)| state.tenant == *tenant);
+                let id = known.map(|(id, _)| id);
+                if hit.intact_late.0.get(&id) != Some(&range) {
+                    hit.late.add(id, range);
+                }
+            }
         }
     }
 
@@ -320,23 +320,19 @@ impl Losses {
         // A record belongs to one tenant.
         let tenant = || runs.clone().find_map(|(first, ..)| owner(first).tenant());
         self.records += 1;
-        match order {
-            Order::InOrder => self.newest = self.newest.max(Some(times.max)),
-            Order::Late => self.last_late = Some((self.records, tenant(), times)),
+        if order == Order::InOrder {
+            self.newest = self.newest.max(Some(times.max));
         }
         if self.hits.is_empty() {
             return;
         }
         let tenant = tenant();
         for hit in &mut self.hits {
-            let is_neighbour = self.records - hit.position <= NEIGHBOURS;
             if order == Order::Late {
-                if is_neighbour {
-                    hit.late.add(tenant, times);
-                    hit.late_sides[1].insert(tenant);
-                }
+                hit.intact_late.add(tenant, times);
                 continue;
             }
+            let is_neighbour = self.records - hit.position <= NEIGHBOURS;
             if is_neighbour || hit.following.is_none() {
                 hit.following = Some(hit.following.map_or(times, |known| hull(known, times)));
             }
@@ -367,13 +363,6 @@ impl Losses {
         let is_torn = |place: &Break| matches!(place, Break::Records { first, .. } if *first > durable);
         hits.retain(|hit| !hit.breaks.iter().all(is_torn));
         for hit in &mut hits {
-            // Only neighbours on both sides show how old the missing late samples were.
-            let mut unbounded = &hit.late_sides[0] ^ &hit.late_sides[1];
-            unbounded.extend((hit.lacks_late && hit.late.0.is_empty()).then_some(None));
-            let until = (hit.following).map_or(now, |next| next.max.max(hit.newest.unwrap_or(next.max)));
-            for tenant in unbounded {
-                hit.late.add(tenant, TimeRange::new(Timestamp::MIN, until));
-            }
             for (number, times) in std::mem::take(&mut hit.unnamed) {
                 hit.dropped.add(owner(number).tenant(), times);
             }

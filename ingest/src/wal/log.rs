@@ -5,9 +5,14 @@
 use super::{
     floats::{FloatsEncoder, FloatsScratch},
     format::{RECORD_HEADER_BYTES, RecordHeader, RecordKind},
+    late::LateNotes,
     repeats::Repeats,
+    tombstones::Deletion,
 };
-use model::time::Timestamp;
+use model::{
+    tenant::Tenant,
+    time::{TimeRange, Timestamp},
+};
 
 /// The longest time that a segment spans. Values depend only on their own segment, so this bounds what damage costs.
 const SEGMENT_MS: u64 = 15 * 60_000;
@@ -47,6 +52,7 @@ pub(crate) struct Log {
     free_buffer: Vec<u8>,
     scratch: FloatsScratch,
     repeats: Repeats,
+    late: LateNotes,
     /// The time of the newest sample, unless it was history.
     newest: Option<Timestamp>,
     /// The clock and `newest` at the first commit of the current segment.
@@ -70,6 +76,7 @@ impl Log {
             free_buffer: Vec::new(),
             scratch: FloatsScratch::default(),
             repeats: Repeats::default(),
+            late: LateNotes::default(),
             newest: None,
             began_at: None,
             began_with: None,
@@ -110,6 +117,7 @@ impl Log {
         self.segment_bytes = 0;
         (self.began_at, self.began_with) = (None, None);
         self.repeats.release();
+        self.late.begin_segment();
         self.push_part(true);
     }
 
@@ -165,6 +173,28 @@ impl Log {
             self.push_part(false);
         }
         self.repeat_due();
+        self.note_late();
+    }
+
+    /// Logs the notes of late samples that are due. A note is a tombstone that deletes nothing.
+    pub(crate) fn note_late(&mut self) {
+        for (tenant, range) in self.late.take_due(self.segment_bytes) {
+            let selectors = Vec::new();
+            self.record(RecordKind::Tombstones, 0, |out| {
+                Deletion {
+                    tenant,
+                    selectors,
+                    range,
+                }
+                .encode(out)
+            });
+        }
+    }
+
+    /// Adds a record of a tenant's late samples, whose times lie in `range`.
+    pub(crate) fn late(&mut self, tenant: &Tenant, range: TimeRange, durable: u64, payload: &[u8]) {
+        self.record(RecordKind::OutOfOrder, durable, |out| out.extend_from_slice(payload));
+        self.late.add(tenant, range, self.segment_bytes);
     }
 
     /// Like [`Self::record`] for a series record, which is logged again later.

@@ -10,13 +10,14 @@ pub(crate) mod histograms;
 pub(crate) mod out_of_order;
 pub(crate) mod starts;
 pub(crate) mod repeats;
+mod late;
+pub(crate) mod payload;
+pub(crate) mod tombstones;
 pub(crate) mod log;
 mod outbox;
 pub(crate) mod parity;
-pub(crate) mod payload;
 pub(crate) mod reader;
 mod repair;
-pub(crate) mod tombstones;
 pub(crate) mod writer;
 
 use crate::lock::{Mutex, MutexGuard};
@@ -327,6 +328,7 @@ impl Wal {
         let mut log = self.log.lock();
         if log.has_records() {
             log.roll();
+            log.note_late();
             self.fill_outbox(&mut log);
         }
     }

@@ -5,7 +5,7 @@
 //! reading resumes at the next intact record and the gap is reported.
 
 use super::{
-    format::{RECORD_HEADER_BYTES, RecordHeader, RecordKind, crc_matches},
+    format::{RECORD_HEADER_BYTES, RecordHeader, crc_matches},
     repair,
 };
 use std::borrow::Cow;
@@ -114,8 +114,6 @@ pub(crate) struct Records<'a> {
     damage_stats: DamageStats,
     /// The number of preallocated zero bytes at the end.
     unused: usize,
-    /// The kind of the first record in the last gap, if the start of its header has survived.
-    lost_kind: Option<RecordKind>,
 }
 
 impl<'a> Records<'a> {
@@ -127,7 +125,6 @@ impl<'a> Records<'a> {
             last_sequence,
             damage_stats: DamageStats::default(),
             unused: 0,
-            lost_kind: None,
         }
     }
 
@@ -158,11 +155,6 @@ impl<'a> Records<'a> {
         self.bytes.len() - self.unused - self.damage_stats.torn_bytes as usize
     }
 
-    /// Returns the kind of the first record that the last call of `next` skipped, if that is known.
-    pub(crate) fn take_lost_kind(&mut self) -> Option<RecordKind> {
-        self.lost_kind.take()
-    }
-
     /// Returns the offset of the next record.
     pub(crate) fn offset(&self) -> usize {
         self.offset
@@ -186,8 +178,6 @@ impl<'a> Records<'a> {
             self.damage_stats.repaired += 1;
             return Some(self.accept(begin, end, header, Cow::Owned(repaired)));
         }
-        let header = RecordHeader::decode(rest).filter(|header| self.follows(header));
-        self.lost_kind = header.map(|header| header.kind);
         match next {
             Some(next) => {
                 self.damage_stats.gaps += 1;

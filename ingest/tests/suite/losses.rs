@@ -207,35 +207,21 @@ async fn lost_backfill_is_reported_for_its_own_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_backfill_without_neighbours_may_have_had_any_earlier_time() {
-    let node = Node::new(|world| world.settings.out_of_order = world.settings.out_of_order.clone().with_backfill());
-    let (mut node, week_ago) = (node.await, NOW - 7 * 24 * 60 * MINUTE);
-    node.scrape("a", 0..1).await;
-    let old = Vec::from_iter((0..500).map(|step| (week_ago + step, 1.0)));
-    push(&node.ingester, &batch_of("a", &[(series(0), &old)])).await;
-    node.scrape("a", 1..3).await;
-    node.erase(node.segments().last().unwrap(), 2000..2512);
-    node.restart().await;
-    assert_eq!(node.warnings("a", TimeRange::new(week_ago, week_ago)).await.len(), 1);
-    assert_eq!(node.warnings("a", TimeRange::new(NOW, NOW)).await, [""; 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn lost_backfill_with_neighbours_on_one_side_may_have_had_any_earlier_time() {
-    let node = Node::new(|world| world.settings.out_of_order = world.settings.out_of_order.clone().with_backfill());
-    let (mut node, week_ago) = (node.await, NOW - 7 * 24 * 60 * MINUTE);
-    node.scrape("a", 0..1).await;
-    let old = Vec::from_iter((0..500).map(|step| (week_ago + step, 1.0)));
-    push(&node.ingester, &batch_of("a", &[(series(0), &old)])).await;
-    push(
-        &node.ingester,
-        &batch_of("a", &[(series(0), &[(week_ago + 600 * MINUTE, 1.0)])]),
-    )
-    .await;
-    node.scrape("a", 1..3).await;
-    node.erase(node.segments().last().unwrap(), 2000..2512);
-    node.restart().await;
-    assert_eq!(node.warnings("a", TimeRange::new(week_ago, week_ago)).await.len(), 1);
+async fn lost_backfill_between_current_samples_is_reported_for_its_own_time() {
+    let week_ago = NOW - 7 * 24 * 60 * MINUTE;
+    for erased in [2000..2512, 40..8000] {
+        let node = Node::new(|world| world.settings.out_of_order = world.settings.out_of_order.clone().with_backfill());
+        let mut node = node.await;
+        node.scrape("a", 0..1).await;
+        let old = Vec::from_iter((0..500).map(|step| (week_ago + step, 1.0)));
+        push(&node.ingester, &batch_of("a", &[(series(0), &old)])).await;
+        node.scrape("a", 1..50).await;
+        let intact = week_ago + 600 * MINUTE;
+        node.erase(node.segments().last().unwrap(), erased);
+        node.restart().await;
+        assert_eq!(node.warnings("a", TimeRange::new(week_ago, week_ago)).await.len(), 1);
+        assert_eq!(node.warnings("a", TimeRange::new(intact, intact)).await, [""; 0]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

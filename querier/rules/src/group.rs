@@ -3,20 +3,22 @@
 mod memory;
 mod stored;
 mod arrival;
-mod holes;
 mod backlog;
 mod restore;
 mod rule;
+mod lag;
 mod catch_up;
 mod retire;
 #[cfg(test)]
 mod tests;
 
 pub use crate::alerts::Notification;
+pub(crate) use lag::Progress;
 
 use crate::{
     alerts::{Due, is_watchdog},
     backend::{self, Failure, Sink, Source, float},
+    outage::Lags,
     reads::Reads,
     spec::{GroupSpec, RuleSpec},
     template::Expander,
@@ -24,7 +26,7 @@ use crate::{
 use model::{
     admission::Gate,
     env::{Clock, Spawn},
-    error::{ErrorKind, Warning},
+    error::{ErrorKind, Warning, WarningKind},
     label::Labels,
     quota::{Lease, Quota, offload},
     rules::{AlertState, GroupStatus},
@@ -155,8 +157,8 @@ pub struct Group {
     resumed: Arc<Mutex<Option<Timestamp>>>,
     /// Whether the rules' selectors have been extracted from their expressions.
     is_analysed: bool,
-    /// The group's own output that its rules must not read ranges of yet.
-    holes: holes::Holes,
+    /// The recorded input that is incomplete for the next evaluation.
+    lags: Lags,
     /// The scheduled time of the last evaluation, as opposed to when it actually ran.
     scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
@@ -173,6 +175,13 @@ struct Inputs {
 
 /// The samples of a rule's query, and its warning if downsampled data may have made them wrong.
 type Queried = (Vec<VectorSample>, Option<String>);
+
+/// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
+/// `ALERTS_FOR_STATE` is exact.
+pub(crate) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
+    let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
+    after - (after - offset).rem_euclid(interval_ms) + interval_ms
+}
 
 fn milliseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
@@ -193,7 +202,7 @@ impl Group {
             is_resuming: false,
             resumed: Arc::default(),
             is_analysed: false,
-            holes: holes::Holes::default(),
+            lags: Lags::new(),
             scheduled: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
@@ -267,13 +276,16 @@ impl Group {
         }
         self.analyse().await;
         let (inputs, mut outputs) = (&self.inputs, Outputs::default());
-        let mut ended = HashSet::new();
+        let (mut ended, lags) = (HashSet::new(), std::mem::take(&mut self.lags));
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let awaited = match self.holes.check(&rule.reads, inputs, at).await {
+            let awaited = match lag::check(rule, &lags) {
                 Ok(()) => outputs.await_inputs(&rule.reads, inputs, at).await,
-                hole => hole,
+                Err(held) => {
+                    rule.recall_firing(inputs).await;
+                    Err(held)
+                }
             };
             let mut outcome = match awaited {
                 Ok(()) => rule.evaluate(inputs, at, &mut timeouts).await,
@@ -471,12 +483,18 @@ impl Inputs {
         let (source, at, partial) = (&self.context.source, self.data_time(at), self.spec.partial_response);
         let query = source.query_rule(&self.tenant, &rule.expr, at, partial, rule.alerting.is_none());
         let (value, warnings) = query.await?;
+        let samples = backend::vector(value)?;
+        // Nothing would tell a later quantile that the recorded buckets are incomplete.
+        if let Some(cut) = (warnings.iter()).find(|warning| warning.kind == WarningKind::PartialHistogram)
+            && !partial
+            && rule.alerting.is_none()
+            && samples.iter().any(|sample| sample.labels.get("le").is_some())
+        {
+            return Err(Failure::permanent(cut.text.clone()));
+        }
         let caveats = warnings.into_iter().filter(Warning::is_caveat);
         let caveats = Vec::from_iter(caveats.map(|caveat| caveat.text));
-        Ok((
-            backend::vector(value)?,
-            (!caveats.is_empty()).then(|| caveats.join("; ")),
-        ))
+        Ok((samples, (!caveats.is_empty()).then(|| caveats.join("; "))))
     }
 
     async fn vector(&self, expr: &str, at: Timestamp) -> Result<Vec<VectorSample>, Failure> {

@@ -4,12 +4,19 @@
 //! then asks the other ring members: if one of them could write meanwhile, the ring had no outage.
 
 use futures::future::BoxFuture;
-use model::time::Timestamp;
+use model::{tenant::Tenant, time::Timestamp};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The longest that rules wait after an outage.
 const WAIT_MAX_MS: i64 = 2 * 60_000;
+
+/// The longest that a rule waits after an outage for the recording rules that it reads. It covers their own wait, and the
+/// time after which catching up gives up on a series.
+pub(crate) const HOLD_MAX_MS: i64 = 10 * 60_000;
 
 /// Writes that fail for less time than this are no outage.
 const OUTAGE_MIN_MS: i64 = 5_000;
@@ -23,11 +30,17 @@ pub struct Outage {
     /// When it began, or shortly after; `None` if that is unknown.
     pub(crate) began: Option<Timestamp>,
     pub(crate) ended: Timestamp,
+    /// Whether no rule is known to have run before it.
+    pub(crate) is_first: bool,
 }
 
 impl Outage {
     /// Stands for the last outage of a member that does not track them. It ended long ago.
-    pub const LONG_AGO: Self = Self { began: None, ended: 0 };
+    pub const LONG_AGO: Self = Self {
+        began: None,
+        ended: 0,
+        is_first: false,
+    };
 
     /// A time before it began, as far as that is known.
     pub(crate) fn earliest(self) -> Timestamp {
@@ -41,6 +54,20 @@ impl Outage {
     }
 }
 
+/// What a recorded metric lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Lag {
+    /// Nothing.
+    None,
+    /// Missed evaluations before the newest.
+    Past,
+    /// Also the newest evaluation.
+    Present,
+}
+
+/// The lag of recorded metrics, by name.
+pub type Lags = BTreeMap<String, Lag>;
+
 /// The ring, or the single node, that stores the samples which rules read.
 pub trait Ring: Send + Sync {
     /// Whether this process can store samples now.
@@ -48,6 +75,8 @@ pub trait Ring: Send + Sync {
 
     /// Returns the last outage of each other member that responds and can store samples.
     fn outages(&self) -> BoxFuture<'_, Vec<Outage>>;
+    /// Returns the lags of the metrics `names` of `tenant` on each other member that responds.
+    fn lags<'a>(&'a self, tenant: &'a Tenant, names: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>>;
 }
 
 /// Where the samples that rules read are written.
@@ -136,6 +165,7 @@ impl Outages {
         let outage = Outage {
             began: self.saved.writable_until.into_iter().chain(noticed).min(),
             ended: now,
+            is_first: self.saved.writable_until.is_none(),
         };
         let deadline = self.saved.deadline.unwrap_or(Timestamp::MAX);
         self.last = Some((outage, deadline.min(now + WAIT_MAX_MS)));
@@ -156,6 +186,12 @@ impl Outages {
         (self.last).filter(|(_, deadline)| (deadline - WAIT_MAX_MS..*deadline).contains(&now))
     }
 
+    /// Returns the outage after which recording rules may still be catching up at `now`.
+    pub(crate) fn interrupting(&self, now: Timestamp) -> Option<Outage> {
+        let (outage, _) = self.last?;
+        (!outage.is_first && (0..HOLD_MAX_MS).contains(&(now - outage.ended))).then_some(outage)
+    }
+
     pub(crate) fn is_compared(&self) -> bool {
         self.last.is_none_or(|(outage, _)| self.compared == Some(outage.ended))
     }
@@ -171,7 +207,11 @@ impl Outages {
         let began = all().filter_map(|outage| outage.began);
         let began = began.filter(|began| *began <= ended.saturating_add(SAVE_STEP_MS)).max();
         (*outage, *deadline) = (
-            Outage { began, ended },
+            Outage {
+                began,
+                ended,
+                is_first: all().all(|outage| outage.is_first),
+            },
             (*deadline).min(ended.saturating_add(WAIT_MAX_MS)),
         );
         self.compared = Some(ended);
@@ -229,6 +269,7 @@ mod tests {
         let outage = |began, ended| Outage {
             began: Some(began),
             ended,
+            is_first: false,
         };
         let (own, shared) = (outage(HOUR, 9 * HOUR), outage(8 * HOUR, 9 * HOUR - 5000));
         for (others, expected) in [

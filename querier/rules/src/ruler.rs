@@ -2,6 +2,7 @@
 
 mod metrics;
 mod wait;
+mod lags;
 mod schedule;
 mod bucket;
 mod listing;
@@ -9,14 +10,12 @@ mod valid_files;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use schedule::next_time;
-
 use crate::spec::Problem;
 use crate::{
     alerts::is_watchdog,
     client,
     files::{Groups, Loaded, RuleFiles, Sources},
-    group::{Context, Group, Services},
+    group::{Context, Group, Progress, Services},
     notifier::{Delivery, Notifier},
     outage::{Ingestion, Outages},
     sharding::{Members, Peers, group_id},
@@ -161,6 +160,7 @@ struct Running {
     /// that it moved to another member.
     spec: watch::Sender<Option<Arc<GroupSpec>>>,
     status: Arc<Mutex<GroupStatus>>,
+    progress: Arc<Mutex<Progress>>,
 }
 
 impl State {
@@ -459,11 +459,13 @@ impl Ruler {
     fn spawn(self: &Arc<Self>, id: u64, tenant: &Tenant, spec: &Arc<GroupSpec>) -> Running {
         let group = Group::resume(tenant.clone(), spec.clone(), self.context.clone()).served_by(self.services.clone());
         let (status, (spec, changes)) = (Arc::new(Mutex::new(group.status())), watch::channel(Some(spec.clone())));
+        let progress = Arc::new(Mutex::new(group.progress()));
         let task = Task {
             id,
             tenant: tenant.clone(),
             changes,
             status: status.clone(),
+            progress: progress.clone(),
         };
         client::spawn(
             &self.env,
@@ -475,6 +477,7 @@ impl Ruler {
             tenant: tenant.clone(),
             spec,
             status,
+            progress,
         }
     }
 }

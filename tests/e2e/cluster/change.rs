@@ -141,7 +141,7 @@ fn queries_warn_about_a_dead_node_only_if_older_data_is_under_replicated() -> an
 
 #[test]
 fn new_owner_refuses_a_second_value_that_only_a_former_owner_holds() -> anyhow::Result<()> {
-    let (mut cluster, at) = (Cluster::start(1, 1)?, now_ms() - 30 * 60_000);
+    let (mut cluster, at) = (Cluster::start(1, 1)?, now_ms() - 2 * 60_000);
     let push = |cluster: &Cluster, value: f64| -> anyhow::Result<(u16, String)> {
         let series = |i: usize| AnySeries::new(&[("__name__", "m"), ("i", &i.to_string())], &[(at, value)]);
         let response = server(cluster, 0).probe().push(&Vec::from_iter((0..40).map(series)))?;

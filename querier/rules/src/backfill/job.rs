@@ -3,8 +3,7 @@
 use super::Server;
 use crate::{
     backend::Failure,
-    group::{Context, Group},
-    ruler::next_time,
+    group::{Context, Group, next_time},
     sharding::group_id,
     spec::{GroupSpec, RuleSpec},
 };

@@ -3,17 +3,12 @@
 //! Senders deliver each series in order, so a series is complete for a gap once it has a sample after the gap.
 
 use super::{
-    Group, Inputs, Rule,
-    holes::Holes,
+    Group, Inputs,
     stored::{LOOKBACK_MS, seconds},
 };
-use crate::{
-    backend::Failure,
-    outage::Outage,
-    reads::{Reads, Selector},
-};
+use crate::{backend::Failure, outage::Outage, reads::Selector};
 use model::time::Timestamp;
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 /// Returns an expression, to be evaluated at `now`, for the series of `selector` that have a sample after `end`.
 pub(super) fn continued(selector: &str, end: Timestamp, now: Timestamp) -> String {
@@ -44,52 +39,22 @@ pub(crate) struct Arrival {
     inputs: Inputs,
     before: Timestamp,
     selectors: BTreeMap<String, Progress>,
-    reads: Vec<Arc<Reads>>,
-    /// The output of other groups.
-    holes: Holes,
 }
 
 impl Group {
-    /// Returns a check of the group's input after `outage`. Until `deadline`, a rule that reads a range of the group's
-    /// own output also fails while that has not caught up.
-    pub(crate) async fn arrival(&mut self, outage: Outage, deadline: Timestamp) -> Arrival {
+    /// Returns a check of the group's input from senders after `outage`.
+    pub(crate) async fn arrival(&mut self, outage: Outage) -> Arrival {
         self.analyse().await;
-        let (inputs, rules) = (&self.inputs, &self.rules);
-        let [mut own, mut others] = [(); 2].map(|()| Holes::after(outage, deadline));
-        // A rule that reads its own output does not catch up, so nothing waits for it.
-        let is_recursive = |rule: &Rule| rule.reads.names(&rule.spec);
-        for selector in rules.iter().flat_map(|rule| &rule.reads.0) {
-            let Some(interval) = (selector.name.as_deref()).and_then(|name| inputs.interval_of(name, false)) else {
-                continue;
-            };
-            let holes = match rules.iter().find(|rule| selector.includes(&rule.spec)) {
-                Some(source) if is_recursive(source) => continue,
-                Some(_) => &mut own,
-                None => &mut others,
-            };
-            holes.intervals.insert(selector.text.clone(), interval);
-        }
-        self.holes = own;
-        let progress = |selector: &Selector| {
-            let Some(name) = selector.name.as_deref() else {
-                return Some(Progress::Behind(outage.ended));
-            };
-            if name.starts_with("ALERTS") || rules.iter().any(|rule| selector.includes(&rule.spec)) {
-                return None;
-            }
-            // The output of another group is dated back, so this is its first evaluation after the outage.
-            Some(Progress::Behind(match inputs.interval_of(name, false) {
-                Some(_) => inputs.data_time(outage.ended),
-                None => outage.ended,
-            }))
+        let inputs = &self.inputs;
+        let is_sent = |selector: &&Selector| {
+            let is_output = |name: &str| name.starts_with("ALERTS") || inputs.interval_of(name, false).is_some();
+            !selector.name.as_deref().is_some_and(is_output)
         };
-        let selectors = rules.iter().flat_map(|rule| &rule.reads.0);
+        let selectors = self.rules.iter().flat_map(|rule| &rule.reads.0).filter(is_sent);
         Arrival {
             inputs: inputs.clone(),
             before: outage.before(),
-            reads: rules.iter().map(|rule| rule.reads.clone()).collect(),
-            holes: others,
-            selectors: (selectors.filter_map(|selector| Some((selector.text.clone(), progress(selector)?)))).collect(),
+            selectors: (selectors.map(|selector| (selector.text.clone(), Progress::Behind(outage.ended)))).collect(),
         }
     }
 }
@@ -105,12 +70,6 @@ impl Arrival {
             };
             self.selectors.insert(selector, progress);
             return false;
-        }
-        let now = self.inputs.context.clock.now();
-        for reads in &self.reads {
-            if self.holes.check(reads, &self.inputs, now).await.is_err() {
-                return false;
-            }
         }
         true
     }

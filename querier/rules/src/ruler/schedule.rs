@@ -3,21 +3,14 @@
 use super::{Ruler, wait::Wait};
 use crate::{
     client,
-    group::{Counts, Group},
+    group::{Counts, Group, Progress, next_time},
     spec::GroupSpec,
 };
-use model::{rules::GroupStatus, tenant::Tenant, time::Timestamp};
+use model::{rules::GroupStatus, tenant::Tenant};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing_mutex::parkinglot::Mutex;
-
-/// The first evaluation time of a group after `after`. Groups are spread over their interval, on whole seconds so that
-/// `ALERTS_FOR_STATE` is exact.
-pub(crate) fn next_time(id: u64, interval_ms: i64, after: Timestamp) -> Timestamp {
-    let offset = (id % interval_ms as u64) as i64 / 1000 * 1000;
-    after - (after - offset).rem_euclid(interval_ms) + interval_ms
-}
 
 /// The identity of a group's task, and the channel and status through which it communicates with the ruler.
 pub(super) struct Task {
@@ -27,6 +20,7 @@ pub(super) struct Task {
     /// moved to another member.
     pub(super) changes: watch::Receiver<Option<Arc<GroupSpec>>>,
     pub(super) status: Arc<Mutex<GroupStatus>>,
+    pub(super) progress: Arc<Mutex<Progress>>,
 }
 
 impl Ruler {
@@ -72,6 +66,7 @@ impl Ruler {
                 () = may_evaluate => {
                     let keep_alive = group.keep_alerts_alive();
                     let evaluate = async {
+                        self.hold_for_lags((task.id, &task.tenant), &mut group, &mut wait).await;
                         let _slot = self.slots.enter(&task.tenant).await;
                         let count = self.pause_count();
                         if std::mem::replace(&mut pauses, count) < count {
@@ -92,6 +87,7 @@ impl Ruler {
                 }
             }
             *task.status.lock() = group.status();
+            *task.progress.lock() = group.progress();
         }
         drop((task, catching_up, wait));
         group.retire_unless_continued(clock.now().max(last + 1)).await

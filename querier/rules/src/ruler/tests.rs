@@ -2,7 +2,8 @@
 
 mod outages;
 
-use super::{schedule::next_time, *};
+use super::*;
+use crate::group::next_time;
 use crate::{
     notifier::NotifierSettings,
     store,

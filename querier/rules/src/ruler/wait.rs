@@ -51,6 +51,8 @@ pub(super) struct Wait {
     /// The end of the last outage that the group has finished waiting for.
     finished: Option<Timestamp>,
     pub(super) waiting: Option<Waiting>,
+    /// The end of the last outage after which the group's recorded input has caught up.
+    pub(super) caught_up: Option<Timestamp>,
 }
 
 /// Reads what the previous process saved. Without it, the wait is only less precise.
@@ -78,7 +80,7 @@ impl Ruler {
     }
 
     /// The outages, including any pause of the process that has just ended.
-    fn outages(&self) -> MutexGuard<'_, Outages> {
+    pub(super) fn outages(&self) -> MutexGuard<'_, Outages> {
         self.pause_count();
         self.outages.lock()
     }
@@ -178,7 +180,7 @@ impl Ruler {
             }
             let arrival = match &mut current {
                 Some((awaited, arrival)) if *awaited == outage => arrival,
-                other => &mut other.insert((outage, group.arrival(outage, deadline).await)).1,
+                other => &mut other.insert((outage, group.arrival(outage).await)).1,
             };
             let check = async {
                 let slot = self.slots.enter(tenant).await;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     backend::{Sink as _, float},
-    outage::{Outage, Ring},
+    outage::{Lags, Outage, Ring},
 };
 use futures::future::BoxFuture;
 use model::label::Labels;
@@ -23,6 +23,10 @@ impl Ring for FakeRing {
 
     fn outages(&self) -> BoxFuture<'_, Vec<Outage>> {
         Box::pin(async { self.others.lock().clone() })
+    }
+
+    fn lags<'a>(&'a self, _: &'a Tenant, _: &'a std::collections::BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>> {
+        Box::pin(async { Vec::new() })
     }
 }
 
@@ -260,4 +264,28 @@ async fn rule_that_reads_a_range_of_recorded_output_waits_until_that_has_caught_
         assert_eq!(site.value("count_over_time(chained[200s])", end).await, Some(40.0));
         assert_eq!(site.value("min_over_time(chained[200s])", end).await, Some(6.0));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn readers_of_a_group_that_waits_for_an_ended_series_do_not_see_its_gap() {
+    let source = ", {record: slow, expr: 'sum(jobs{sender=\"0\"}) or sum(once)'}";
+    // The two groups read each other.
+    let others = ", {name: h, interval: 5s, query_offset: 30s, rules: [\
+                  {record: counted, expr: 'count_over_time(slow[30s])'}, \
+                  {alert: Holey, expr: 'count_over_time(slow[30s]) < 6 and on() vector(time()) > 200'}]}";
+    let mut node = Node::with(
+        "30s",
+        false,
+        &format!("{source}, {{record: back, expr: counted}}"),
+        others,
+    )
+    .await;
+    let once = float(Labels::new([("__name__", "once")]).unwrap(), 290_000, 1.0);
+    node.site.storage.write(&tenant(), &[once]).await.unwrap();
+    node.restart_after(10).await;
+    node.run(560, &[0, 1]).await;
+    node.assert_right().await;
+    let (site, end) = (&node.site, node.site.time.now() - 40_000);
+    assert_eq!(site.value("count_over_time(counted[600s])", end).await, Some(120.0));
+    assert_eq!(site.value("min_over_time(counted[600s])", end).await, Some(6.0));
 }

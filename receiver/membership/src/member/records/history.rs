@@ -121,7 +121,8 @@ impl Membership {
         };
         let before = own.and_then(|disk| disk.history);
         let (zone, now) = (zone.map_or("", |zone| zone), self.env.clock.now());
-        let ring = placement.epoch() ^ self.file.hash().cast_unsigned();
+        let ring =
+            placement.epoch() ^ self.file.hash().cast_unsigned() ^ ((placement.replication_factor() as u64) << 56);
         History {
             replica: self.ingester.replica().to_owned(),
             ..History::next(before.as_ref(), zone, is_zoned, newest, now).in_ring(ring, newest.is_some(), now)

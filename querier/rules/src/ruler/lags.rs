@@ -1,0 +1,72 @@
+//! Holds the rules that read recorded output after an outage, until that has caught up on whichever member records it.
+
+use super::{Ruler, wait::Wait};
+use crate::{
+    group::{Group, next_time},
+    outage::{HOLD_MAX_MS, Ingestion, Lag, Lags},
+};
+use model::tenant::Tenant;
+use std::collections::BTreeSet;
+
+fn raise(lags: &mut Lags, name: &str, lag: Lag) {
+    let known = lags.entry(name.to_owned()).or_insert(lag);
+    *known = lag.max(*known);
+}
+
+impl Ruler {
+    /// Returns the lags of those of the metrics `names` that this process records for `tenant`.
+    pub fn lags(&self, tenant: &Tenant, names: &BTreeSet<String>) -> Lags {
+        self.lags_for(None, tenant, names)
+    }
+
+    /// Like [`Self::lags`], as the group `reader` will find them in its next evaluation.
+    fn lags_for(&self, reader: Option<u64>, tenant: &Tenant, names: &BTreeSet<String>) -> Lags {
+        let now = self.env.clock.now();
+        let (outage, mut lags) = (self.outages().interrupting(now), Lags::new());
+        let state = self.state.lock();
+        for (id, running) in state.running.iter().filter(|(_, running)| running.tenant == *tenant) {
+            let progress = running.progress.lock();
+            let interval = progress.interval_ms;
+            let was_due = next_time(*id, interval, now) - interval;
+            let has_missed = outage.is_some_and(|outage| {
+                let missed = was_due - if reader == Some(*id) { interval } else { 0 };
+                progress.evaluated < Some(outage.ended) && missed >= outage.earliest()
+            });
+            // A slower group would not catch up in time.
+            let most = match (interval <= HOLD_MAX_MS / 2, reader == Some(*id)) {
+                (false, _) => Lag::None,
+                (true, true) => Lag::Past,
+                (true, false) => Lag::Present,
+            };
+            for (name, lag) in progress.lags(names) {
+                raise(&mut lags, name, if has_missed { most } else { lag.min(most) });
+            }
+        }
+        lags
+    }
+
+    /// Tells the group `id` which of its recorded input is incomplete, if an outage is recent.
+    pub(super) async fn hold_for_lags(&self, (id, tenant): (u64, &Tenant), group: &mut Group, wait: &mut Wait) {
+        let outage = self.outages().interrupting(self.env.clock.now());
+        let Some(outage) = outage.filter(|outage| group.has_offset() && wait.caught_up != Some(outage.ended)) else {
+            return;
+        };
+        let names = group.recorded_inputs().await;
+        let mut lags = self.lags_for(Some(id), tenant, &names);
+        if let Ingestion::Local(ring) = &self.ingestion
+            && !names.is_empty()
+        {
+            for (name, lag) in ring.lags(tenant, &names).await.into_iter().flatten() {
+                raise(&mut lags, &name, lag);
+            }
+            // No member has started the group that records such a metric.
+            for name in names {
+                lags.entry(name).or_insert(Lag::Present);
+            }
+        }
+        if lags.values().all(|lag| *lag == Lag::None) {
+            wait.caught_up = Some(outage.ended);
+        }
+        group.hold_readers_of(lags);
+    }
+}
