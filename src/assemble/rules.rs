@@ -256,8 +256,8 @@ impl Build<'_> {
         let ruler = Ruler::start_with(parts, options, env, registry, stop.clone())?;
         (membership.handlers).serve_bytes(RULE_GROUPS, &ruler, async |ruler, tenant| Ok(ruler.respond(&tenant)));
         (membership.handlers).serve(&ruler, async |ruler, LastOutage| Ok(ruler.last_outage()));
-        (membership.handlers).serve(&ruler, async |ruler, RuleLags(tenant, names)| {
-            Ok(Tenant::new(&tenant).map_or(Lags::new(), |tenant| ruler.lags(&tenant, &names)))
+        (membership.handlers).serve(&ruler, async |ruler, RuleLags(tenant, outputs)| {
+            Ok(Tenant::new(&tenant).map_or(Lags::new(), |tenant| ruler.lags(&tenant, &outputs)))
         });
         self.rule_source.get_or_init(|| Arc::downgrade(&ruler) as _);
         Ok(ruler)
@@ -339,7 +339,7 @@ impl Topic for LastOutage {
     type Reply = Option<Outage>;
 }
 
-/// Asks how far a member is behind in recording the named metrics of a tenant.
+/// Asks how far a member is behind in recording these outputs of a tenant.
 #[derive(Serialize, Deserialize)]
 struct RuleLags(String, BTreeSet<String>);
 
@@ -367,6 +367,10 @@ impl Ring for OwnRing {
             && (!needs_all || replicator.peers().iter().all(|(_, is_up)| *is_up))
     }
 
+    fn is_new(&self) -> bool {
+        self.ingester.progress().bytes_total == 0
+    }
+
     fn outages(&self) -> BoxFuture<'_, Vec<Outage>> {
         Box::pin(async {
             let (client, peers) = (&self.membership.client, self.membership.replicator.peers());
@@ -381,10 +385,10 @@ impl Ring for OwnRing {
         })
     }
 
-    fn lags<'a>(&'a self, tenant: &'a Tenant, names: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>> {
+    fn lags<'a>(&'a self, tenant: &'a Tenant, outputs: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>> {
         Box::pin(async move {
             let (request, mut peers) = (
-                RuleLags(tenant.to_string(), names.clone()),
+                RuleLags(tenant.to_string(), outputs.clone()),
                 self.membership.replicator.peers(),
             );
             peers.retain(|(_, is_up)| *is_up);

@@ -130,6 +130,8 @@ pub(crate) struct Services {
     pub(crate) intervals: RwLock<HashMap<(Tenant, String, bool), i64>>,
     /// The tenant and name of each metric that is recorded by more than one loaded group.
     pub(crate) shared_names: RwLock<HashSet<(Tenant, String)>>,
+    /// The loaded recording rules, by tenant and name.
+    pub(crate) recorders: RwLock<HashMap<(Tenant, String), Vec<Arc<RuleSpec>>>>,
 }
 
 /// Counts of the rule evaluations in one run of a group.
@@ -159,6 +161,8 @@ pub struct Group {
     is_analysed: bool,
     /// The recorded input that is incomplete for the next evaluation.
     lags: Lags,
+    /// A time before the outage that ended just before the group's first evaluation, if there was one.
+    interrupted: Option<Timestamp>,
     /// The scheduled time of the last evaluation, as opposed to when it actually ran.
     scheduled: Option<Timestamp>,
     last_evaluation: Option<Timestamp>,
@@ -203,6 +207,7 @@ impl Group {
             resumed: Arc::default(),
             is_analysed: false,
             lags: Lags::new(),
+            interrupted: None,
             scheduled: None,
             last_evaluation: None,
             evaluation_time: Duration::ZERO,
@@ -280,7 +285,7 @@ impl Group {
         for rule in &mut self.rules {
             let started = clock.monotonic();
             rule.last_evaluation = Some(clock.now());
-            let awaited = match lag::check(rule, &lags) {
+            let awaited = match lag::check(rule, &lags, inputs) {
                 Ok(()) => outputs.await_inputs(&rule.reads, inputs, at).await,
                 Err(held) => {
                     rule.recall_firing(inputs).await;

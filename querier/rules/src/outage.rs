@@ -30,7 +30,7 @@ pub struct Outage {
     /// When it began, or shortly after; `None` if that is unknown.
     pub(crate) began: Option<Timestamp>,
     pub(crate) ended: Timestamp,
-    /// Whether no rule is known to have run before it.
+    /// Whether it is only the time before the first start, in which no series can have been interrupted.
     pub(crate) is_first: bool,
 }
 
@@ -65,7 +65,7 @@ pub enum Lag {
     Present,
 }
 
-/// The lag of recorded metrics, by name.
+/// The lag of the outputs of recording rules, each named by its metric and fixed labels.
 pub type Lags = BTreeMap<String, Lag>;
 
 /// The ring, or the single node, that stores the samples which rules read.
@@ -73,10 +73,12 @@ pub trait Ring: Send + Sync {
     /// Whether this process can store samples now.
     fn is_writable(&self) -> bool;
 
+    /// Whether this process started on an empty disk.
+    fn is_new(&self) -> bool;
     /// Returns the last outage of each other member that responds and can store samples.
     fn outages(&self) -> BoxFuture<'_, Vec<Outage>>;
-    /// Returns the lags of the metrics `names` of `tenant` on each other member that responds.
-    fn lags<'a>(&'a self, tenant: &'a Tenant, names: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>>;
+    /// Returns the lags of the `outputs` of `tenant` on each other member that responds.
+    fn lags<'a>(&'a self, tenant: &'a Tenant, outputs: &'a BTreeSet<String>) -> BoxFuture<'a, Vec<Lags>>;
 }
 
 /// Where the samples that rules read are written.
@@ -119,6 +121,8 @@ pub(crate) struct Outages {
     /// The end of the last outage that was compared with those of the other members.
     compared: Option<Timestamp>,
     saved: Saved,
+    /// See [`Ring::is_new`].
+    pub(crate) is_new: bool,
     /// The number of groups that wait, or have waited and have not been evaluated yet.
     waiting: usize,
 }
@@ -165,7 +169,7 @@ impl Outages {
         let outage = Outage {
             began: self.saved.writable_until.into_iter().chain(noticed).min(),
             ended: now,
-            is_first: self.saved.writable_until.is_none(),
+            is_first: self.is_new && self.saved.writable_until.is_none(),
         };
         let deadline = self.saved.deadline.unwrap_or(Timestamp::MAX);
         self.last = Some((outage, deadline.min(now + WAIT_MAX_MS)));

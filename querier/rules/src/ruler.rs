@@ -248,6 +248,7 @@ impl Ruler {
             watchdog_fired: metrics.watchdog_fired.clone(),
             intervals: Default::default(),
             shared_names: Default::default(),
+            recorders: Default::default(),
         };
         let local = options.groups_dir.map(|dir| LocalCopy { dir, env: env.clone() });
         let waiting = metrics.waiting.clone();
@@ -426,8 +427,15 @@ impl Ruler {
             change(state);
             let (mut intervals, mut watchdogs) = (HashMap::new(), 0);
             let (mut recorders, mut shared) = (HashMap::new(), HashSet::new());
+            let mut recording = HashMap::<_, Vec<_>>::new();
             for (id, tenant, spec) in state.groups(true) {
                 for rule in &spec.rules {
+                    if rule.alerting.is_none() {
+                        recording
+                            .entry((tenant.clone(), rule.name.clone()))
+                            .or_default()
+                            .push(rule.clone());
+                    }
                     if rule.alerting.is_none() && *recorders.entry((tenant, &rule.name)).or_insert(id) != id {
                         shared.insert((tenant.clone(), rule.name.clone()));
                     }
@@ -440,6 +448,7 @@ impl Ruler {
             self.metrics.watchdogs.set(watchdogs);
             *self.services.intervals.write() = intervals;
             *self.services.shared_names.write() = shared;
+            *self.services.recorders.write() = recording;
         });
     }
 

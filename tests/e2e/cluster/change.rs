@@ -2,7 +2,7 @@
 //! may be lost or rejected.
 
 use crate::cluster::{
-    gaps::server,
+    gaps::{self, server},
     ring::{Cluster, Load, under_load},
 };
 use crate::long_term::site::{get, write};
@@ -164,5 +164,16 @@ fn new_owner_refuses_a_second_value_that_only_a_former_owner_holds() -> anyhow::
         server(&cluster, 1).api().instant("sum(m)", at)?.series[0].samples[0].1,
         200.0
     );
+    Ok(())
+}
+
+#[test]
+fn ring_wait_uploads_the_samples_from_before_the_factor_was_raised() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3, 1)?;
+    gaps::write(server(&cluster, 0), "m")?;
+    cluster.nodes[0].tools_ring(&["replication-factor", "3"])?;
+    cluster.nodes[0].tools_ring(&["wait", "--timeout=90s"])?;
+    cluster.kill(2)?;
+    assert_eq!(gaps::count(server(&cluster, 0), "m")?, gaps::SERIES);
     Ok(())
 }

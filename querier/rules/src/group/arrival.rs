@@ -47,8 +47,8 @@ impl Group {
         self.analyse().await;
         let inputs = &self.inputs;
         let is_sent = |selector: &&Selector| {
-            let is_output = |name: &str| name.starts_with("ALERTS") || inputs.interval_of(name, false).is_some();
-            !selector.name.as_deref().is_some_and(is_output)
+            let is_alert = selector.name.as_deref().is_some_and(|name| name.starts_with("ALERTS"));
+            !is_alert && inputs.recorded_outputs(selector).is_empty()
         };
         let selectors = self.rules.iter().flat_map(|rule| &rule.reads.0).filter(is_sent);
         Arrival {

@@ -41,6 +41,8 @@ pub(crate) struct CatchUp {
     /// The time of the group's first evaluation after a restart or handover. Reset to `None` once the search for
     /// evaluations missed before that time has ended.
     resumed: Arc<Mutex<Option<Timestamp>>>,
+    /// A time before the outage that preceded `resumed`, if there was one.
+    interrupted: Option<Timestamp>,
 }
 
 struct Recording {
@@ -93,6 +95,7 @@ impl Group {
             inputs: self.inputs.clone(),
             rules: recordings.map(recording).collect(),
             resumed: self.resumed.clone(),
+            interrupted: self.interrupted,
         })
     }
 
@@ -197,7 +200,11 @@ impl CatchUp {
             best = self.last_output(rule, &expr, resumed).await.unwrap_or_default();
             *found = best;
         }
-        let Some((best, last)) = best else { return Ok(()) };
+        // Without earlier output, the group is new or its results were empty. They may not have been during an outage.
+        let before_outage = |at: Timestamp| (Evidence::Name, at + (resumed - at).rem_euclid(interval));
+        let Some((best, last)) = best.or(self.interrupted.map(before_outage)) else {
+            return Ok(());
+        };
         for (rule, found) in self.rules.iter().zip(found) {
             let found = found.filter(|(evidence, _)| *evidence >= best.min(Evidence::Schedule));
             // The group's last evaluation may have stopped before reaching this rule. If the rule has no output of its
@@ -284,7 +291,9 @@ impl CatchUp {
             };
             if self.rules.iter().any(is_own) && !name.is_some_and(is_shared) {
                 recorded.extend((!is_delivered).then(|| (selector, inputs.interval_ms())));
-            } else if let Some(interval) = name.and_then(|name| inputs.interval_of(name, false)) {
+            } else if let Some(interval) = name.and_then(|name| inputs.interval_of(name, false))
+                && !inputs.recorded_outputs(selector).is_empty()
+            {
                 recorded.push((selector, interval));
             } else {
                 sent.push(selector);

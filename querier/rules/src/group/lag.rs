@@ -1,14 +1,39 @@
 //! Tells how far recording rules are behind after an outage, so that the rules which read their output can wait.
 
-use super::{Group, backlog::Backlog, rule::Rule};
+use super::{Group, Inputs, backlog::Backlog, rule::Rule};
 use crate::{
     backend::Failure,
-    outage::{Lag, Lags},
+    outage::{Lag, Lags, Outage},
+    reads::{Selector, selector_text},
     spec::RuleSpec,
 };
-use model::time::Timestamp;
+use model::{matcher::Matcher, time::Timestamp};
 use std::{collections::BTreeSet, sync::Arc};
 use tracing_mutex::parkinglot::Mutex;
+
+/// Identifies the series of a recording rule by their name and fixed labels.
+fn output_of(rule: &RuleSpec) -> String {
+    let labels = rule.labels.iter().map(|(name, value)| Matcher::equal(name, value));
+    rule.name.clone() + &selector_text(&Vec::from_iter(labels))
+}
+
+impl Inputs {
+    /// Returns the outputs of the loaded recording rules that `selector` names.
+    pub(super) fn recorded_outputs(&self, selector: &Selector) -> Vec<String> {
+        let Some(name) = selector.name.as_deref() else {
+            return Vec::new();
+        };
+        let recorders = self.services.recorders.read();
+        let rules = recorders
+            .get(&(self.tenant.clone(), name.to_owned()))
+            .into_iter()
+            .flatten();
+        rules
+            .filter(|rule| selector.includes(rule))
+            .map(|rule| output_of(rule))
+            .collect()
+    }
+}
 
 /// A view of a group's recording rules for other tasks. It follows their catching up.
 pub(crate) struct Progress {
@@ -16,22 +41,22 @@ pub(crate) struct Progress {
     /// When the last evaluation began.
     pub(crate) evaluated: Option<Timestamp>,
     resumed: Arc<Mutex<Option<Timestamp>>>,
-    rules: Vec<(Arc<RuleSpec>, Arc<Mutex<Backlog>>)>,
+    rules: Vec<(String, Arc<Mutex<Backlog>>)>,
 }
 
 impl Progress {
-    /// Returns the lag of each rule that records one of `names`, as of the group's last evaluation.
-    pub(crate) fn lags<'a>(&'a self, names: &'a BTreeSet<String>) -> impl Iterator<Item = (&'a str, Lag)> {
+    /// Returns the lag of each rule that has one of the `outputs`, as of the group's last evaluation.
+    pub(crate) fn lags<'a>(&'a self, outputs: &'a BTreeSet<String>) -> impl Iterator<Item = (&'a str, Lag)> {
         let may_have_gap = self.resumed.lock().is_some();
-        let chosen = self.rules.iter().filter(|(spec, _)| names.contains(&spec.name));
-        chosen.map(move |(spec, backlog)| {
+        let chosen = self.rules.iter().filter(|(output, _)| outputs.contains(output));
+        chosen.map(move |(output, backlog)| {
             let backlog = backlog.lock();
             let lag = match (backlog.is_failing, may_have_gap || !backlog.is_empty()) {
                 (true, _) => Lag::Present,
                 (false, true) => Lag::Past,
                 (false, false) => Lag::None,
             };
-            (spec.name.as_str(), lag)
+            (output.as_str(), lag)
         })
     }
 }
@@ -43,34 +68,34 @@ impl Group {
             interval_ms: self.interval_ms(),
             evaluated: self.last_evaluation,
             resumed: self.resumed.clone(),
-            rules: Vec::from_iter(recordings.map(|rule| (rule.spec.clone(), rule.backlog.clone()))),
+            rules: Vec::from_iter(recordings.map(|rule| (output_of(&rule.spec), rule.backlog.clone()))),
         }
     }
 
-    /// Returns the names of the recorded metrics that the group selects.
+    /// Returns the outputs of recording rules that the group selects.
     pub(crate) async fn recorded_inputs(&mut self) -> BTreeSet<String> {
         self.analyse().await;
         let selectors = self.rules.iter().flat_map(|rule| &rule.reads.0);
-        let names = selectors.filter_map(|selector| selector.name.as_deref());
-        let recorded = names.filter(|name| self.inputs.interval_of(name, false).is_some());
-        recorded.map(str::to_owned).collect()
+        selectors
+            .flat_map(|selector| self.inputs.recorded_outputs(selector))
+            .collect()
     }
 
-    /// Makes the next evaluation fail for the rules that read what `lags` lack.
-    pub(crate) fn hold_readers_of(&mut self, lags: Lags) {
-        self.lags = lags;
+    /// Prepares the next evaluation after `outage`. It fails for the rules that read what `lags` lack.
+    pub(crate) fn follow(&mut self, outage: Outage, lags: Lags) {
+        (self.lags, self.interrupted) = (lags, Some(outage.earliest()));
     }
 }
 
 /// Fails temporarily if `rule` reads recorded samples that are still to come.
-pub(super) fn check(rule: &Rule, lags: &Lags) -> Result<(), Failure> {
-    for selector in &rule.reads.0 {
+pub(super) fn check(rule: &Rule, lags: &Lags, inputs: &Inputs) -> Result<(), Failure> {
+    for selector in rule.reads.0.iter().filter(|_| !lags.is_empty()) {
         let tolerated = if selector.looks_back { Lag::None } else { Lag::Past };
-        if let Some(name) = selector.name.as_deref().filter(|name| *name != rule.spec.name)
-            && lags.get(name).is_some_and(|lag| *lag > tolerated)
-        {
+        let is_behind = |output: &String| lags.get(output).is_some_and(|lag| *lag > tolerated);
+        let mut outputs = inputs.recorded_outputs(selector).into_iter().filter(is_behind);
+        if let Some(output) = outputs.find(|output| *output != output_of(&rule.spec)) {
             return Err(Failure::Temporary(format!(
-                "waiting for {name} to catch up after an outage"
+                "waiting for {output} to catch up after an outage"
             )));
         }
     }

@@ -14,13 +14,13 @@ fn raise(lags: &mut Lags, name: &str, lag: Lag) {
 }
 
 impl Ruler {
-    /// Returns the lags of those of the metrics `names` that this process records for `tenant`.
-    pub fn lags(&self, tenant: &Tenant, names: &BTreeSet<String>) -> Lags {
-        self.lags_for(None, tenant, names)
+    /// Returns the lags of those `outputs` of `tenant` that this process records.
+    pub fn lags(&self, tenant: &Tenant, outputs: &BTreeSet<String>) -> Lags {
+        self.lags_for(None, tenant, outputs)
     }
 
     /// Like [`Self::lags`], as the group `reader` will find them in its next evaluation.
-    fn lags_for(&self, reader: Option<u64>, tenant: &Tenant, names: &BTreeSet<String>) -> Lags {
+    fn lags_for(&self, reader: Option<u64>, tenant: &Tenant, outputs: &BTreeSet<String>) -> Lags {
         let now = self.env.clock.now();
         let (outage, mut lags) = (self.outages().interrupting(now), Lags::new());
         let state = self.state.lock();
@@ -38,7 +38,7 @@ impl Ruler {
                 (true, true) => Lag::Past,
                 (true, false) => Lag::Present,
             };
-            for (name, lag) in progress.lags(names) {
+            for (name, lag) in progress.lags(outputs) {
                 raise(&mut lags, name, if has_missed { most } else { lag.min(most) });
             }
         }
@@ -51,22 +51,22 @@ impl Ruler {
         let Some(outage) = outage.filter(|outage| group.has_offset() && wait.caught_up != Some(outage.ended)) else {
             return;
         };
-        let names = group.recorded_inputs().await;
-        let mut lags = self.lags_for(Some(id), tenant, &names);
+        let outputs = group.recorded_inputs().await;
+        let mut lags = self.lags_for(Some(id), tenant, &outputs);
         if let Ingestion::Local(ring) = &self.ingestion
-            && !names.is_empty()
+            && !outputs.is_empty()
         {
-            for (name, lag) in ring.lags(tenant, &names).await.into_iter().flatten() {
+            for (name, lag) in ring.lags(tenant, &outputs).await.into_iter().flatten() {
                 raise(&mut lags, &name, lag);
             }
-            // No member has started the group that records such a metric.
-            for name in names {
-                lags.entry(name).or_insert(Lag::Present);
+            // No member has started the group that records such an output.
+            for output in outputs {
+                lags.entry(output).or_insert(Lag::Present);
             }
         }
         if lags.values().all(|lag| *lag == Lag::None) {
             wait.caught_up = Some(outage.ended);
         }
-        group.hold_readers_of(lags);
+        group.follow(outage, lags);
     }
 }

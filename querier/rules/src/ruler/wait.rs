@@ -82,7 +82,10 @@ impl Ruler {
     /// The outages, including any pause of the process that has just ended.
     pub(super) fn outages(&self) -> MutexGuard<'_, Outages> {
         self.pause_count();
-        self.outages.lock()
+        let is_new = matches!(&self.ingestion, Ingestion::Local(ring) if ring.is_new());
+        let mut outages = self.outages.lock();
+        outages.is_new = is_new;
+        outages
     }
 
     /// Returns the last time in which this process could not store samples, or `None` if it cannot now.
@@ -158,7 +161,7 @@ impl Ruler {
                 self.outages().compare(own, &others);
             }
         }
-        recent()
+        recent().filter(|(outage, _)| !outage.is_first)
     }
 
     /// Returns once `group` may be evaluated: at once, unless an outage has just ended and the group's input still lags.

@@ -178,6 +178,10 @@ async fn catching_up_waits_for_the_group_that_records_the_input() {
     load(&site, "level 0+1x40", 0).await;
     let services = Arc::new(Services::default());
     (services.intervals.write()).insert((Tenant::default(), "copy".to_owned(), false), MINUTE);
+    (services.recorders.write()).insert(
+        (Tenant::default(), "copy".to_owned()),
+        start(&site, COPY).inputs.spec.rules.clone(),
+    );
     let reader = || start(&site, "{record: second, expr: copy}").served_by(services.clone());
     run(&mut start(&site, COPY), 0..3).await;
     run(&mut reader(), 0..3).await;
@@ -301,6 +305,8 @@ async fn catch_up_waits_for_every_group_that_records_the_input_metric() {
     (services.intervals.write()).insert((Tenant::default(), "part".to_owned(), false), MINUTE);
     (services.shared_names.write()).insert((Tenant::default(), "part".to_owned()));
     let part = |name| format!("{{record: part, expr: level, labels: {{n: {name}}}}}");
+    let recorders = start(&site, &part("a")).inputs.spec.rules.clone();
+    (services.recorders.write()).insert((Tenant::default(), "part".to_owned()), recorders);
     let groups = || {
         let rules = [part("a"), format!("{}, {{record: total, expr: sum(part)}}", part("b"))];
         rules.map(|rules| start(&site, &rules).served_by(services.clone()))

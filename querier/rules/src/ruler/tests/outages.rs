@@ -21,6 +21,10 @@ impl Ring for FakeRing {
         !self.is_failing.load(Relaxed)
     }
 
+    fn is_new(&self) -> bool {
+        true
+    }
+
     fn outages(&self) -> BoxFuture<'_, Vec<Outage>> {
         Box::pin(async { self.others.lock().clone() })
     }
@@ -288,4 +292,37 @@ async fn readers_of_a_group_that_waits_for_an_ended_series_do_not_see_its_gap() 
     let (site, end) = (&node.site, node.site.time.now() - 40_000);
     assert_eq!(site.value("count_over_time(counted[600s])", end).await, Some(120.0));
     assert_eq!(site.value("min_over_time(counted[600s])", end).await, Some(6.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_node_does_not_wait_for_a_series_that_was_written_once() {
+    let (site, fs) = (Site::new(), MemoryFs::new());
+    pass(100).await;
+    let once = float(Labels::new([("__name__", "once")]).unwrap(), 50_000, 1.0);
+    site.storage.write(&tenant(), &[once]).await.unwrap();
+    write(
+        &fs,
+        "a",
+        "{name: g, interval: 5s, query_offset: 30s, rules: [{record: copy, expr: once}]}",
+    );
+    let ingestion = Ingestion::Local(Arc::<FakeRing>::default());
+    let (ruler, _guard) = start_on(&site, &fs, None, (8, 0), None, ingestion).await;
+    pass(10).await;
+    assert_ne!(ruler.metrics.evaluations.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_whose_output_was_empty_catches_up_and_names_that_read_each_other_do_not_block() {
+    let sparse = ", {name: s, interval: 5s, query_offset: 30s, rules: [\
+                  {record: sparse, expr: 'sum(jobs) and on() vector(time()) > 300 <= 320'}]}";
+    let levels = ", {record: x, expr: sum(jobs), labels: {w: short}}, \
+                  {record: y, expr: 'sum(count_over_time(x{w=\"short\"}[30s]))'}, \
+                  {record: x, expr: 'min_over_time(y[30s])', labels: {w: long}}";
+    let mut node = Node::with("30s", false, levels, sparse).await;
+    node.restart_after(70).await;
+    node.run(90, &[0, 1]).await;
+    let (site, end) = (&node.site, node.site.time.now() - 40_000);
+    assert_eq!(site.value("count_over_time(sparse[1h])", end).await, Some(4.0));
+    assert_eq!(site.value("count_over_time(x{w='long'}[200s])", end).await, Some(40.0));
+    assert_eq!(site.value("min_over_time(x{w='long'}[200s])", end).await, Some(6.0));
 }

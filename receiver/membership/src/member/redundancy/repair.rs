@@ -133,7 +133,8 @@ impl Membership {
         }
         let is_whole = self.unrepaired(None).is_empty();
         self.repair.under_replicated.set((!is_whole).into());
-        self.repair.progress.lock().requested.take_if(|_| is_whole);
+        let is_done = is_whole && self.thin_reason().is_none();
+        self.repair.progress.lock().requested.take_if(|_| is_done);
 
         let ((unreachable, is_cut_off), reports) = (self.unreachable_partners(), self.reports_for_all());
         let is_reported = reports.iter().any(|(disk, at)| signs.reports.get(disk) != Some(at));

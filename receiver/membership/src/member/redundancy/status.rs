@@ -37,6 +37,15 @@ impl Membership {
         reasons
     }
 
+    /// Returns why samples from before a raise of the replication factor, or from before a member joined, still have too
+    /// few copies, if they do.
+    pub(super) fn thin_reason(&self) -> Option<String> {
+        let document = self.document()?;
+        let is_thin = document.tolerated_failures_since(i64::MIN) < document.tolerated_failures_since(i64::MAX);
+        (is_thin && !self.is_under_replication_repaired(&document))
+            .then(|| "older samples have too few copies, and are not uploaded yet".to_owned())
+    }
+
     /// Starts a repair now if one is needed, and returns the reasons why it is not yet safe to lose another disk.
     /// Unlike [`Self::under_replicated`], it requires a fresh report from every member.
     ///
@@ -48,7 +57,12 @@ impl Membership {
     ) -> anyhow::Result<(Vec<String>, Option<Versions>)> {
         self.share_disks(usize::MAX).await?;
         let before = self.gossip.disks.read().versions();
-        let earlier = self.under_replicated(until.as_ref());
+        let open = || {
+            let mut reasons = self.under_replicated(until.as_ref());
+            reasons.extend(self.thin_reason().filter(|_| reasons.is_empty()));
+            reasons
+        };
+        let earlier = open();
         // Each exchange makes the members republish their records once. `before` may already contain the versions from
         // the first exchange, so another is needed.
         self.share_disks(usize::MAX).await?;
@@ -61,7 +75,7 @@ impl Membership {
             absent.extend(self.under_replicated(None));
             return Ok((absent, None));
         }
-        let reasons = self.under_replicated(until.as_ref());
+        let reasons = open();
         if !reasons.is_empty() {
             let damage = self.gossip.disks.read().damage();
             self.repair.progress.lock().requested = Some(damage);
